@@ -1,7 +1,8 @@
-//! Requests to a container engine through bollard, in the version of the API that both know.
+//! Sends requests to a container engine through bollard, using the newest API version that both
+//! sides support.
 //!
-//! bollard's models are Docker's, with closed lists of states. Podman has more states, so a field
-//! that a model rejects is left out, and the rest of the answer is used.
+//! bollard's models follow Docker, and have closed enums for states. Podman has additional states,
+//! so a field that a model rejects is dropped, and the rest of the response is used.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -32,7 +33,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::Notify;
 
-/// The newest version of Docker's API whose answers are known to be read right.
+/// The newest Docker API version whose responses netpipe is known to parse correctly.
 const MAX_API_VERSION: ClientVersion = ClientVersion {
     major_version: 1,
     minor_version: 52,
@@ -40,19 +41,20 @@ const MAX_API_VERSION: ClientVersion = ClientVersion {
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The most bytes of an answer; that about one container has some 10 KiB.
+/// The maximum size of a response. A response about one container is around 10 KiB.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// The most bytes of an event, which includes all labels.
+/// The maximum size of one event, which includes all of the container's labels.
 const MAX_EVENT_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(super) enum EngineApiError {
-    /// The engine answered with an error.
+    /// The engine responded with an HTTP error status.
     Refused {
         status: u16,
         message: String,
     },
+    /// The engine did not respond in time, or its event stream ended.
     Silent,
     Broken(anyhow::Error),
 }
@@ -78,7 +80,7 @@ impl From<Error> for EngineApiError {
                 Self::Refused { status, message }
             }
             Error::RequestTimeoutError => Self::Silent,
-            // Callers look for the system's error among the causes.
+            // Unwrap the I/O error, because callers search the cause chain for it.
             Error::IOError { err } => Self::from_cause(err),
             other => Self::from_cause(other),
         }
@@ -87,17 +89,18 @@ impl From<Error> for EngineApiError {
 
 pub(super) type EngineApiResult<T> = Result<T, EngineApiError>;
 
-/// A container in an engine's list.
+/// One entry in an engine's container list.
 pub(super) struct ContainerListEntry {
     pub summary: ContainerSummary,
-    /// The engine's own word for the state, which bollard's model may lack.
+    /// The container's state as the engine reported it, which may be a state that bollard's model
+    /// lacks.
     pub state: String,
 }
 
-/// The result of the first request.
+/// What netpipe learned about the engine's API from the first request.
 #[derive(Debug, Default, Clone, Copy)]
 struct NegotiatedApi {
-    /// None if a proxy hides it.
+    /// The API version to use; `None` if a proxy hides the engine's version.
     version: Option<ClientVersion>,
     is_podman: bool,
 }
@@ -118,7 +121,7 @@ impl EngineApiClient {
         }
     }
 
-    /// The engine's version, asked once.
+    /// Returns the engine's version information, which is requested only once.
     pub(super) async fn version(&mut self) -> EngineApiResult<&SystemVersion> {
         if self.version.is_none() {
             let client =
@@ -143,7 +146,7 @@ impl EngineApiClient {
         Ok(self.negotiated_api().await?.is_podman)
     }
 
-    /// Makes a request whose answer is one object.
+    /// Sends a request whose response is a single JSON object.
     pub(super) async fn request_object<T: DeserializeOwned>(
         &mut self,
         request: impl AsyncFnOnce(Docker) -> Result<T, Error>,
@@ -162,52 +165,59 @@ impl EngineApiClient {
     ) -> EngineApiResult<ContainerInspectResponse> {
         let request = async |client: Docker| client.inspect_container(name, None).await;
         match self.request_object(request).await? {
-            found @ ContainerInspectResponse {
+            container @ ContainerInspectResponse {
                 id: Some(_),
                 name: Some(_),
                 state: Some(_),
                 ..
-            } => Ok(found),
+            } => Ok(container),
             _ => Err(EngineApiError::from_cause(anyhow::anyhow!(
                 "no container in the answer"
             ))),
         }
     }
 
-    /// The containers that pass the filters, running or not.
+    /// Lists the containers that match `filters`, whether running or not.
     pub(super) async fn list_all_containers(
         &mut self,
-        only: &[(&str, &[&str])],
+        filters: &[(&str, &[&str])],
     ) -> EngineApiResult<Vec<ContainerListEntry>> {
-        self.list_containers(true, only).await
+        self.list_containers(true, filters).await
     }
 
-    /// The same, but without `all` only the running containers.
+    /// Lists the containers that match `filters`. Unless `include_stopped` is set, only running
+    /// containers are listed.
     pub(super) async fn list_containers(
         &mut self,
-        all: bool,
-        only: &[(&str, &[&str])],
+        include_stopped: bool,
+        filters: &[(&str, &[&str])],
     ) -> EngineApiResult<Vec<ContainerListEntry>> {
         let options = ListContainersOptions {
-            all,
-            filters: build_query_filter_map(only),
+            all: include_stopped,
+            filters: build_query_filter_map(filters),
             ..Default::default()
         };
+
         let client = self.bollard_client().await?;
-        let typed = |summary: ContainerSummary| ContainerListEntry {
-            state: summary.state.map(|it| it.to_string()).unwrap_or_default(),
+        let from_summary = |summary: ContainerSummary| ContainerListEntry {
+            state: summary
+                .state
+                .map(|state| state.to_string())
+                .unwrap_or_default(),
             summary,
         };
-        let untyped = |one: Value| {
-            let state = one["State"].as_str().unwrap_or_default().to_owned();
-            parse_skipping_invalid_fields(one).map(|summary| ContainerListEntry { summary, state })
+        let from_json = |entry: Value| {
+            let state = entry["State"].as_str().unwrap_or_default().to_owned();
+            parse_skipping_invalid_fields(entry)
+                .map(|summary| ContainerListEntry { summary, state })
         };
+
         let request = async {
             match client.list_containers(Some(options)).await {
-                Ok(all) => Ok(all.into_iter().map(typed).collect()),
+                Ok(summaries) => Ok(summaries.into_iter().map(from_summary).collect()),
                 Err(error) => reparse_rejected_json::<Vec<_>>(error)?
                     .into_iter()
-                    .map(untyped)
+                    .map(from_json)
                     .collect(),
             }
         };
@@ -216,39 +226,43 @@ impl EngineApiClient {
 
     pub(super) async fn list_images(&mut self) -> EngineApiResult<Vec<ImageSummary>> {
         let client = self.bollard_client().await?;
-        // The model requires fields that Podman 3 leaves out when they are empty.
-        let untyped = |mut one: Value| ImageSummary {
-            id: one["Id"].as_str().unwrap_or_default().to_owned(),
-            size: one["Size"].as_i64().unwrap_or_default(),
-            repo_tags: (one.get_mut("RepoTags"))
+        // Fall back to parsing by hand: bollard's model requires fields that Podman 3 omits when
+        // they are empty.
+        let from_json = |mut image: Value| ImageSummary {
+            id: image["Id"].as_str().unwrap_or_default().to_owned(),
+            size: image["Size"].as_i64().unwrap_or_default(),
+            repo_tags: (image.get_mut("RepoTags"))
                 .and_then(|tags| serde_json::from_value(tags.take()).ok())
                 .unwrap_or_default(),
             ..ImageSummary::default()
         };
+
         let request = async {
-            let all = client.list_images(None::<ListImagesOptions>).await;
-            all.or_else(|error| {
+            let result = client.list_images(None::<ListImagesOptions>).await;
+            result.or_else(|error| {
                 Ok(reparse_rejected_json::<Vec<_>>(error)?
                     .into_iter()
-                    .map(untyped)
+                    .map(from_json)
                     .collect())
             })
         };
         with_timeout(REQUEST_TIMEOUT, request).await
     }
 
-    /// Returns once the engine has accepted the request. The stream has no deadline.
+    /// Subscribes to the engine's events, and returns once the engine has accepted the request. The
+    /// returned stream has no timeout.
     pub(super) async fn stream_events(
         &mut self,
         options: EventsOptions,
     ) -> EngineApiResult<impl Stream<Item = EngineApiResult<EventMessage>> + Unpin + use<>> {
         let version = self.negotiated_api().await?.version;
-        let exchange = HttpTransport::new(&self.socket, version, MAX_EVENT_BYTES);
-        // The stream sends its request when it is first polled.
-        let mut events = Box::pin(exchange.bollard_client()?.events(Some(options)).peekable());
+        let transport = HttpTransport::new(&self.socket, version, MAX_EVENT_BYTES);
+
+        // The stream sends its request only when it is first polled.
+        let mut events = Box::pin(transport.bollard_client()?.events(Some(options)).peekable());
         let accepted = async {
             tokio::select! {
-                () = exchange.accepted.notified() => Ok(()),
+                () = transport.accepted.notified() => Ok(()),
                 refusal = events.as_mut().next_if(Result::is_err) => match refusal {
                     Some(Err(error)) => Err(error.into()),
                     _ => Ok(()),
@@ -256,8 +270,9 @@ impl EngineApiClient {
             }
         };
         with_timeout(REQUEST_TIMEOUT, accepted).await?;
+
         Ok(events.map(move |event| {
-            exchange.set_read_limit(MAX_EVENT_BYTES);
+            transport.set_read_limit(MAX_EVENT_BYTES);
             Ok(event?)
         }))
     }
@@ -274,24 +289,27 @@ impl EngineApiClient {
         Ok(self.dialect.unwrap_or_default())
     }
 
-    /// Tries the headers of a ping first: to answer `/version`, Docker runs other programs.
+    /// Determines the API version, and whether the engine is Podman. Tries the headers of a ping
+    /// first, because Docker runs external programs to answer `/version`.
     async fn negotiate_api_version(&mut self) -> EngineApiResult<NegotiatedApi> {
-        let exchange = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
-        let ping = async { Ok(exchange.bollard_client()?.ping().await?) };
+        let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
+        let ping = async { Ok(transport.bollard_client()?.ping().await?) };
         if let Err(EngineApiError::Silent) = with_timeout(REQUEST_TIMEOUT, ping).await {
             return Err(EngineApiError::Silent);
         }
-        let header = |name| exchange.headers.get()?.get(name)?.to_str().ok();
-        let mut dialect = NegotiatedApi {
+
+        let header = |name| transport.headers.get()?.get(name)?.to_str().ok();
+        let mut negotiated = NegotiatedApi {
             version: header("api-version").and_then(newest_common_api_version),
             is_podman: header("libpod-api-version").is_some(),
         };
-        if dialect.version.is_none() {
+        if negotiated.version.is_none() {
             match self.version().await {
-                Ok(found) => {
-                    let mut parts = found.components.iter().flatten();
-                    dialect.is_podman |= parts.any(|part| part.name == "Podman Engine");
-                    dialect.version = found
+                Ok(system_version) => {
+                    let mut components = system_version.components.iter().flatten();
+                    negotiated.is_podman |=
+                        components.any(|component| component.name == "Podman Engine");
+                    negotiated.version = system_version
                         .api_version
                         .as_deref()
                         .and_then(newest_common_api_version);
@@ -300,11 +318,13 @@ impl EngineApiClient {
                 Err(_) => {}
             }
         }
-        Ok(dialect)
+
+        Ok(negotiated)
     }
 }
 
-/// The newest version that both know, given the engine's newest.
+/// Returns the newest API version that both netpipe and the engine support, given the engine's
+/// newest version.
 fn newest_common_api_version(text: &str) -> Option<ClientVersion> {
     let (major, minor) = text.split_once('.')?;
     let version = ClientVersion {
@@ -319,26 +339,29 @@ fn newest_common_api_version(text: &str) -> Option<ClientVersion> {
 }
 
 pub(super) fn build_query_filter_map(
-    all: &[(&str, &[&str])],
+    filters: &[(&str, &[&str])],
 ) -> Option<HashMap<String, Vec<String>>> {
-    let owned = |values: &[&str]| values.iter().map(ToString::to_string).collect();
-    let all = all
+    let map: HashMap<_, _> = filters
         .iter()
-        .map(|(key, values)| (key.to_string(), owned(values)));
-    Some(all.collect()).filter(|all: &HashMap<_, _>| !all.is_empty())
+        .map(|(key, values)| {
+            let values: Vec<String> = values.iter().map(ToString::to_string).collect();
+            (key.to_string(), values)
+        })
+        .collect();
+    (!map.is_empty()).then_some(map)
 }
 
-/// A time since 1970, as `since` and `until` take it.
+/// Formats a time since the Unix epoch for the API's `since` and `until` parameters.
 pub(super) fn format_unix_timestamp(time: Duration) -> String {
     format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
 }
 
 pub(super) async fn with_timeout<T>(
-    time: Duration,
+    timeout: Duration,
     request: impl Future<Output = EngineApiResult<T>>,
 ) -> EngineApiResult<T> {
-    let answer = tokio::time::timeout(time, request).await;
-    answer.unwrap_or(Err(EngineApiError::Silent))
+    let result = tokio::time::timeout(timeout, request).await;
+    result.unwrap_or(Err(EngineApiError::Silent))
 }
 
 async fn request_with_lenient_parsing<T: DeserializeOwned>(
@@ -349,7 +372,8 @@ async fn request_with_lenient_parsing<T: DeserializeOwned>(
         .or_else(|error| parse_skipping_invalid_fields(reparse_rejected_json(error)?))
 }
 
-/// The answer that a model has rejected, if that is the error.
+/// If `error` means that bollard's model rejected a response, parses that response as `T`. Passes
+/// any other error on.
 fn reparse_rejected_json<T: DeserializeOwned>(error: Error) -> EngineApiResult<T> {
     match error {
         Error::JsonDataError { contents, .. } => {
@@ -359,46 +383,46 @@ fn reparse_rejected_json<T: DeserializeOwned>(error: Error) -> EngineApiResult<T
     }
 }
 
-/// Reads an object without the fields that the model rejects. All of the model's are optional.
+/// Parses a response, dropping any fields that the model rejects. All of the model's fields are
+/// optional.
 pub(super) fn parse_skipping_invalid_fields<T: DeserializeOwned>(
-    mut answer: Value,
+    mut response: Value,
 ) -> EngineApiResult<T> {
-    // From bytes, as bollard does: `from_value` would compile each model a second time.
-    let read = |value: &Value| serde_json::from_slice::<T>(value.to_string().as_bytes());
-    read(&answer).or_else(|_| {
-        if let Value::Object(fields) = &mut answer {
-            remove_invalid_fields(fields, &|value| read(value).is_ok());
+    // Parse from bytes, as bollard does: `from_value` would instantiate each model's deserialiser a
+    // second time.
+    let parse = |value: &Value| serde_json::from_slice::<T>(value.to_string().as_bytes());
+    parse(&response).or_else(|_| {
+        if let Value::Object(fields) = &mut response {
+            remove_invalid_fields(fields, &|value| parse(value).is_ok());
         }
-        read(&answer).map_err(EngineApiError::from_cause)
+        parse(&response).map_err(EngineApiError::from_cause)
     })
 }
 
-/// Removes the innermost fields that do not fit.
-fn remove_invalid_fields(fields: &mut Map<String, Value>, fits: &dyn Fn(&Value) -> bool) {
+/// Removes the innermost fields that `is_valid` rejects.
+fn remove_invalid_fields(fields: &mut Map<String, Value>, is_valid: &dyn Fn(&Value) -> bool) {
     fields.retain(|name, value| {
-        let fits = |value: &Value| fits(&json!({ name: value }));
-        if fits(value) {
+        let is_valid = |value: &Value| is_valid(&json!({ name: value }));
+        if is_valid(value) {
             return true;
         }
         if let Value::Object(inner) = value {
-            remove_invalid_fields(inner, &fits);
+            remove_invalid_fields(inner, &is_valid);
         }
-        fits(value)
+        is_valid(value)
     });
 }
 
-/// bollard's connection to an engine's socket. Its own transport reads answers of any size, sends no
-/// version of the API, and shows no headers.
-///
-/// One request and its answer.
+/// A custom bollard transport for one request to an engine's socket. bollard's built-in transport
+/// has no limit on the response size, does not send the API version, and does not expose headers.
 struct HttpTransport {
     socket: PathBuf,
-    /// Without one, an engine takes its own newest.
+    /// The API version to request. With `None`, the engine uses its newest version.
     version: Option<ClientVersion>,
-    /// How many more bytes may be read.
+    /// How many more bytes of the response may be read.
     allowance: AtomicUsize,
     headers: OnceLock<HeaderMap>,
-    /// Notified when the head of a successful answer arrives.
+    /// Notified when the headers of a successful response arrive.
     accepted: Notify,
 }
 
@@ -413,15 +437,15 @@ impl HttpTransport {
         })
     }
 
-    /// Sets how many bytes may be read from now on.
+    /// Sets how many more bytes of the response may be read.
     fn set_read_limit(&self, bytes: usize) {
         self.allowance.store(bytes, Relaxed);
     }
 
     fn bollard_client(self: &Arc<Self>) -> Result<Docker, Error> {
-        let exchange = Arc::clone(self);
+        let transport = Arc::clone(self);
         Docker::connect_with_custom_transport(
-            move |request| Arc::clone(&exchange).send_request(request),
+            move |request| Arc::clone(&transport).send_request(request),
             Some("http://docker"),
             REQUEST_TIMEOUT.as_secs(),
             bollard::API_DEFAULT_VERSION,
@@ -441,26 +465,27 @@ impl HttpTransport {
         let host = HeaderValue::from_static("docker");
         request.headers_mut().insert(HOST, host);
 
-        let (read, write) = match UnixStream::connect(&self.socket).await {
-            // The listener's queue is full.
+        let (reader, writer) = match UnixStream::connect(&self.socket).await {
+            // The listener's queue is full, so report a timeout.
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 return Err(Error::RequestTimeoutError);
             }
             stream => stream?.into_split(),
         };
-        let stream = tokio::io::join(SizeLimitedReader(read, Arc::clone(&self)), write);
+        let stream = tokio::io::join(SizeLimitedReader(reader, Arc::clone(&self)), writer);
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
-        let answer = sender.send_request(request).await?;
-        self.headers.get_or_init(|| answer.headers().clone());
-        if answer.status().is_success() {
+
+        let response = sender.send_request(request).await?;
+        self.headers.get_or_init(|| response.headers().clone());
+        if response.status().is_success() {
             self.accepted.notify_one();
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
-/// Fails once the allowance is used up.
+/// A socket reader that fails once the transport's read limit is used up.
 struct SizeLimitedReader(OwnedReadHalf, Arc<HttpTransport>);
 
 impl AsyncRead for SizeLimitedReader {
@@ -473,10 +498,11 @@ impl AsyncRead for SizeLimitedReader {
         if allowance == 0 {
             return Poll::Ready(Err(io::Error::other("the answer is too long")));
         }
-        let before = buffer.filled().len();
+
+        let filled_before = buffer.filled().len();
         ready!(Pin::new(&mut self.0).poll_read(context, buffer))?;
-        let read = buffer.filled().len() - before;
-        self.1.set_read_limit(allowance.saturating_sub(read));
+        let bytes_read = buffer.filled().len() - filled_before;
+        self.1.set_read_limit(allowance.saturating_sub(bytes_read));
         Poll::Ready(Ok(()))
     }
 }
@@ -491,25 +517,26 @@ mod tests {
     #[test]
     fn the_older_version_is_used() {
         let common = |text| newest_common_api_version(text).map(|version| version.to_string());
-        for (engine, used) in [("1.9", "1.9"), ("1.41", "1.41"), ("1.100", "1.52")] {
-            assert_eq!(common(engine).as_deref(), Some(used));
+        for (engine, expected) in [("1.9", "1.9"), ("1.41", "1.41"), ("1.100", "1.52")] {
+            assert_eq!(common(engine).as_deref(), Some(expected));
         }
         assert_eq!(common("latest"), None);
     }
 
     #[test]
     fn only_the_fields_that_a_model_rejects_are_lost() {
-        let answer = json!({
+        let response = json!({
             "Id": "4f",
             "State": { "Status": "unknown", "Pid": 7, "Health": { "Status": "reset" } },
             "Config": { "Entrypoint": "sh", "StopSignal": 15, "Labels": { "a": "b" } },
             "HostConfig": { "RestartPolicy": { "Name": "never" }, "Dns": ["10.0.0.1"] },
         });
-        let found: ContainerInspectResponse = parse_skipping_invalid_fields(answer).unwrap();
-        let state = found.state.unwrap();
+
+        let container: ContainerInspectResponse = parse_skipping_invalid_fields(response).unwrap();
+        let state = container.state.unwrap();
         assert_eq!((state.status, state.pid), (None, Some(7)));
-        assert_eq!(found.config.unwrap().labels.unwrap()["a"], "b");
-        assert_eq!(found.host_config.unwrap().dns.unwrap(), ["10.0.0.1"]);
+        assert_eq!(container.config.unwrap().labels.unwrap()["a"], "b");
+        assert_eq!(container.host_config.unwrap().dns.unwrap(), ["10.0.0.1"]);
         assert!(parse_skipping_invalid_fields::<ContainerInspectResponse>(json!("text")).is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! The containers of a Compose project, and the sidecar that runs its hooks.
+//! Lists the containers of a Compose project, and inspects the sidecar container that runs the
+//! project's hooks.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,10 +27,11 @@ use netpipe_spec::topology::find_mac_address;
 use netpipe_sys::host_mount_namespace;
 use netpipe_sys::signal::Interrupt;
 
-/// Lists entries such as `web:service_started:false`, with commas between them.
+/// The label with a service's dependencies: comma-separated entries such as
+/// `web:service_started:false`.
 const DEPENDS_ON_LABEL: &str = "com.docker.compose.depends_on";
 
-/// Lists the absolute paths of the project's files, with commas between them.
+/// The label with the comma-separated absolute paths of the project's Compose files.
 const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 
 /// A container that Compose has created.
@@ -39,11 +41,11 @@ pub struct ProjectContainer {
     pub name: String,
     pub service: ComposeName,
     pub is_running: bool,
-    /// Whether `docker compose run` has created it.
+    /// Whether `docker compose run` created the container.
     pub is_one_off: bool,
 }
 
-/// The container in which this process runs.
+/// The Compose sidecar container in which this process runs.
 #[derive(Debug, Clone)]
 pub struct OwnSidecarContainer {
     pub id: String,
@@ -51,49 +53,56 @@ pub struct OwnSidecarContainer {
     pub service: ComposeName,
     pub config_hash: String,
     pub is_one_off: bool,
-    /// In nanoseconds since 1970.
+    /// When the container started, in nanoseconds since the Unix epoch.
     pub started: u64,
     pub dependencies: Vec<ComposeName>,
-    /// The project's files, on the machine where Compose has run.
+    /// The paths of the project's Compose files, on the machine where Compose ran.
     pub files: Vec<PathBuf>,
     health_check: Option<String>,
 }
 
-/// How a sidecar's list of hooks has ended.
+/// The outcome of running a sidecar's Compose hooks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SidecarHooksOutcome {
     NoneRan,
-    /// No more than `commands` hooks have run. Health checks count too, because a hook may look like one.
+    /// All hooks succeeded. `commands` is an upper bound on their number: it includes health
+    /// checks, because a hook may look like one.
     Succeeded {
         commands: usize,
     },
-    /// With the hook's command.
+    /// The hook with this command failed.
     Failed(String),
 }
 
-/// Engines mount these files from a directory that is named after the container.
+/// Finds the id of this process's container in its mount table. Engines mount /etc/hostname,
+/// /etc/hosts and /etc/resolv.conf from a directory named after that id.
 fn find_own_container_id() -> Option<String> {
     let files = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"].map(Path::new);
-    let mut all = host_mount_namespace::list_own_container_mounts().ok()?;
-    all.retain(|mount| files.contains(&mount.point.as_path()));
+    let mut mounts = host_mount_namespace::list_own_container_mounts().ok()?;
+    mounts.retain(|mount| files.contains(&mount.point.as_path()));
 
-    let parts = all.iter().flat_map(|mount| mount.root.iter().rev());
-    parts
+    mounts
+        .iter()
+        .flat_map(|mount| mount.root.iter().rev())
         .filter_map(|part| part.to_str())
         .find(|part| is_full_container_id(part))
         .map(Into::into)
 }
 
-/// Compose creates a replacement under the name `OLDID_NAME`, and renames it before its start.
+/// Removes the `<OLD_ID>_` prefix from a container name. Compose creates a replacement container
+/// under such a name, and renames it before starting it.
 fn strip_old_id_name_prefix(name: &str) -> &str {
     match name.split_once('_') {
-        Some((id, rest)) if id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit()) => rest,
+        Some((id, rest)) if id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+            rest
+        }
         _ => name,
     }
 }
 
 impl EngineClient {
-    /// The containers of a project, running or not: replicas in the order of their numbers, then one-off jobs.
+    /// Lists a project's containers, running or not: replicas in numeric order, followed by one-off
+    /// jobs.
     pub fn list_project_containers(
         &mut self,
         project: &ComposeName,
@@ -102,7 +111,7 @@ impl EngineClient {
         let label = format!("{COMPOSE_PROJECT_LABEL}={project}");
         let mut containers = Vec::new();
         for mut listed in self.list_containers(&[("label", &[&label])], interrupt)? {
-            // An image can carry any of Compose's labels.
+            // Ignore labels inherited from the image, which could include any of Compose's labels.
             self.remove_image_labels(&mut listed.labels, interrupt)?;
             let names = compose_project_and_service(&listed.labels)
                 .filter(|_| listed.labels.contains_key(COMPOSE_HASH_LABEL));
@@ -120,18 +129,19 @@ impl EngineClient {
             });
         }
 
-        containers.sort_by_key(|it| {
+        containers.sort_by_key(|container| {
             (
-                it.is_one_off,
-                it.name.len(),
-                it.name.clone(),
-                !it.is_running,
+                container.is_one_off,
+                container.name.len(),
+                container.name.clone(),
+                !container.is_running,
             )
         });
         Ok(containers)
     }
 
-    /// None if Compose has not created this process's container.
+    /// Inspects the container in which this process runs. Returns `None` if Compose did not create
+    /// it.
     pub fn find_own_sidecar(
         &mut self,
         interrupt: &Interrupt,
@@ -140,9 +150,10 @@ impl EngineClient {
             Error::failed("cannot determine the ID of the sidecar's container")
                 .with_hint("do not mount a file at /etc/hostname in the sidecar")
         })?;
-        let found =
+
+        let inspected =
             self.run_request(&id, interrupt, async |api| api.inspect_container(&id).await)?;
-        let config = found.config.unwrap_or_default();
+        let config = inspected.config.unwrap_or_default();
         let labels = BTreeMap::from_iter(config.labels.unwrap_or_default());
         let Some(((project, service), hash)) =
             compose_project_and_service(&labels).zip(labels.get(COMPOSE_HASH_LABEL))
@@ -150,7 +161,7 @@ impl EngineClient {
             return Ok(None);
         };
 
-        let started = found.state.and_then(|state| {
+        let started = inspected.state.and_then(|state| {
             let time = OffsetDateTime::parse(&state.started_at?, &Rfc3339).ok()?;
             time.unix_timestamp_nanos().try_into().ok()
         });
@@ -161,6 +172,7 @@ impl EngineClient {
         let health_check = config
             .healthcheck
             .and_then(|check| Some(check.test?.get(1..)?.join(" ")));
+
         Ok(Some(OwnSidecarContainer {
             id,
             project,
@@ -182,16 +194,17 @@ impl EngineClient {
         }))
     }
 
-    /// Waits until a hook fails, or none has run for the time `quiet`. Compose does not mark the last hook.
+    /// Waits until a hook fails, or no hook has run for `quiet_period`. The timeout is needed
+    /// because Compose does not mark the last hook.
     pub fn wait_for_compose_hooks(
         &mut self,
         sidecar: &OwnSidecarContainer,
-        quiet: Duration,
+        quiet_period: Duration,
         interrupt: &Interrupt,
         on_hook: &dyn Fn(),
     ) -> Result<SidecarHooksOutcome> {
         self.run_request(&sidecar.id, interrupt, async |api| {
-            wait_for_hook_execs(api, sidecar, quiet, on_hook).await
+            wait_for_hook_execs(api, sidecar, quiet_period, on_hook).await
         })
     }
 }
@@ -199,7 +212,7 @@ impl EngineClient {
 async fn wait_for_hook_execs(
     api: &mut EngineApiClient,
     sidecar: &OwnSidecarContainer,
-    quiet: Duration,
+    quiet_period: Duration,
     on_hook: &dyn Fn(),
 ) -> EngineApiResult<SidecarHooksOutcome> {
     let options = EventsOptions {
@@ -208,31 +221,31 @@ async fn wait_for_hook_execs(
         filters: build_query_filter_map(&[("type", &["container"]), ("container", &[&sidecar.id])]),
     };
     let mut messages = api.stream_events(options).await?;
-    // The commands of the hooks that have not ended, by their exec IDs.
-    let mut running = BTreeMap::<String, String>::new();
+    // The commands of the hooks that are still running, by exec id.
+    let mut running_hooks = BTreeMap::<String, String>::new();
     let mut has_hooks = false;
     let mut commands = 0;
-    let mut deadline = Instant::now() + quiet;
+    let mut deadline = Instant::now() + quiet_period;
 
     loop {
         let Ok(message) = timeout_at(deadline, messages.next()).await else {
-            if running.is_empty() {
+            if running_hooks.is_empty() {
                 return Ok(if has_hooks {
                     SidecarHooksOutcome::Succeeded { commands }
                 } else {
                     SidecarHooksOutcome::NoneRan
                 });
             }
-            // A command that could not start has no `exec_die`.
-            for (id, command) in std::mem::take(&mut running) {
+            // Inspect each exec, because a command that failed to start sends no `exec_die` event.
+            for (id, command) in std::mem::take(&mut running_hooks) {
                 let exec = inspect_exec(api, &id).await?;
                 if exec.running == Some(true) {
-                    running.insert(id, command);
+                    running_hooks.insert(id, command);
                 } else if exec.exit_code != Some(0) {
                     return Ok(SidecarHooksOutcome::Failed(command));
                 }
             }
-            deadline = Instant::now() + quiet;
+            deadline = Instant::now() + quiet_period;
             continue;
         };
 
@@ -246,62 +259,68 @@ async fn wait_for_hook_execs(
 
         if let Some(command) = action.strip_prefix("exec_create: ").map(str::trim_end) {
             commands += 1;
-            let is_check = sidecar
+            let is_health_check = sidecar
                 .health_check
                 .as_ref()
                 .is_some_and(|check| command.ends_with(check.trim_end()));
-            if is_check {
+            if is_health_check {
                 continue;
             }
-            // Unlike a hook, a command of `docker compose exec` has an input.
+            // Skip commands of `docker compose exec`. Unlike hooks, they have stdin open.
             let exec = inspect_exec(api, &id).await?;
             if exec.open_stdin == Some(true) {
                 continue;
             }
+
             on_hook();
-            running.insert(id, command.to_owned());
+            running_hooks.insert(id, command.to_owned());
             has_hooks = true;
         } else if action == "exec_die" {
-            let Some(command) = running.remove(&id) else {
+            let Some(command) = running_hooks.remove(&id) else {
                 continue;
             };
             if attributes.get("exitCode").is_none_or(|code| code != "0") {
                 return Ok(SidecarHooksOutcome::Failed(command));
             }
         } else if !matches!(action.as_str(), "exec" | "exec_died") {
-            // Those two are Podman's, which name no command and only prolong the wait.
+            // Podman's `exec` and `exec_died` events name no command, so they only extend the wait.
+            // Ignore all other events.
             continue;
         }
-        deadline = Instant::now() + quiet;
+
+        deadline = Instant::now() + quiet_period;
     }
 }
 
-/// All fields are empty if the engine has forgotten the command.
+/// Inspects an exec. Returns an empty response if the engine no longer knows the exec.
 async fn inspect_exec(api: &mut EngineApiClient, id: &str) -> EngineApiResult<ExecInspectResponse> {
     match api
         .request_object(async |client| client.inspect_exec(id).await)
         .await
     {
-        Err(fault) if fault.is_not_found() => Ok(ExecInspectResponse::default()),
-        answer => answer,
+        Err(error) if error.is_not_found() => Ok(ExecInspectResponse::default()),
+        result => result,
     }
 }
 
-/// The `mac_address` in the files of a container's Compose project, if they are on this host.
+/// Reads the service's `mac_address` from the files of the container's Compose project, if those
+/// files are on this host.
 pub fn read_mac_from_compose_files(labels: &BTreeMap<String, String>) -> Option<Mac> {
     const MAX_COMPOSE_FILE_BYTES: u64 = 1 << 20;
     let (_, service) = netpipe_spec::labels::compose_project_and_service(labels)?;
+
     let paths = labels
         .get(CONFIG_FILES_LABEL)?
         .split(',')
         .take(16)
         .map(Path::new);
     let files = paths.filter(|path| path.is_absolute() && path.is_file());
-    let read = |path| {
+    let read_file = |path| {
         String::from_utf8(netpipe_base::file::read_first_bytes(path, MAX_COMPOSE_FILE_BYTES).ok()?)
             .ok()
     };
-    find_mac_address(&Vec::from_iter(files.filter_map(read)), &service)
+
+    find_mac_address(&Vec::from_iter(files.filter_map(read_file)), &service)
 }
 
 #[cfg(test)]

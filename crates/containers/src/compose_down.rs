@@ -1,5 +1,5 @@
-//! Recognises `docker compose down` in the engine's recent events. The list of containers is not enough: a script's
-//! next `up` may have filled it again, and an updater may empty it for a moment.
+//! Detects `docker compose down` from the engine's recent events. The container list is not enough:
+//! a script may already have run `up` again, and an updater may empty the project for a moment.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -15,10 +15,12 @@ use netpipe_spec::ComposeName;
 use netpipe_spec::labels::COMPOSE_PROJECT_LABEL;
 use netpipe_sys::signal::Interrupt;
 
-/// The time that `down` may take from the sidecar, which it removes first, to the project's last container.
+/// The longest that `compose down` may take between removing the sidecar, which goes first, and
+/// removing the project's last container.
 const MAX_COMPOSE_DOWN_DURATION: Duration = Duration::from_secs(120);
 
-/// An event with the ID of a project's container, or the end of `docker container prune`.
+/// The creation or removal of a project's container, with its id, or the end of
+/// `docker container prune`.
 enum ProjectEvent {
     Created(String),
     Removed(String),
@@ -29,20 +31,25 @@ impl ProjectEvent {
     fn parse(message: EventMessage, project: &ComposeName) -> Option<Self> {
         let actor = message.actor.unwrap_or_default();
         let attributes = actor.attributes.unwrap_or_default();
-        let is_member = attributes
+        let is_in_project = attributes
             .get(COMPOSE_PROJECT_LABEL)
             .is_some_and(|name| name == project.as_str());
         match message.action?.as_str() {
             "prune" => Some(Self::Pruned),
-            "create" if is_member => actor.id.map(Self::Created),
-            "destroy" if is_member => actor.id.map(Self::Removed),
+            "create" if is_in_project => actor.id.map(Self::Created),
+            "destroy" if is_in_project => actor.id.map(Self::Removed),
             _ => None,
         }
     }
 }
 
-/// Whether the sidecar has been removed, but not pruned, and the project has then been empty.
-fn events_indicate_compose_down(events: &[ProjectEvent], sidecar: &str, current: &[&str]) -> bool {
+/// Returns whether the sidecar was removed other than by pruning, and the project was empty at some
+/// point afterwards.
+fn events_indicate_compose_down(
+    events: &[ProjectEvent],
+    sidecar: &str,
+    current_ids: &[&str],
+) -> bool {
     let is_removal =
         |event: &ProjectEvent| matches!(event, ProjectEvent::Removed(id) if id == sidecar);
     let Some(start) = events.iter().position(is_removal) else {
@@ -54,16 +61,18 @@ fn events_indicate_compose_down(events: &[ProjectEvent], sidecar: &str, current:
         match event {
             ProjectEvent::Created(id) => created.push(id.as_str()),
             ProjectEvent::Removed(id) if created.is_empty() || created.contains(&id.as_str()) => {}
-            // Compose creates a replacement before it removes the old container.
+            // This is an update rather than a `down`: Compose creates a replacement before it
+            // removes the old container.
             ProjectEvent::Removed(_) | ProjectEvent::Pruned => return false,
         }
     }
-    current.iter().all(|id| created.contains(id))
+    current_ids.iter().all(|id| created.contains(id))
 }
 
 impl EngineClient {
-    /// Whether a project has just been taken down with this sidecar, even if it has new `containers` by now. Docker
-    /// keeps only its last 256 events, and none across a restart.
+    /// Returns whether the project, including this sidecar, was recently taken down, even if it has
+    /// new `containers` by now. Docker keeps only its last 256 events, and loses them when it
+    /// restarts.
     pub fn was_project_taken_down(
         &mut self,
         project: &ComposeName,
@@ -82,6 +91,7 @@ impl EngineClient {
                 ("event", &["create", "destroy", "prune"]),
             ]),
         };
+
         let messages: Vec<_> = self.run_request(sidecar, interrupt, async |api| {
             with_timeout(
                 REQUEST_TIMEOUT,
@@ -95,8 +105,8 @@ impl EngineClient {
                 .into_iter()
                 .filter_map(|message| ProjectEvent::parse(message, project)),
         );
-        let current = Vec::from_iter(containers.iter().map(|container| container.id.as_str()));
-        Ok(events_indicate_compose_down(&events, sidecar, &current))
+        let current_ids = Vec::from_iter(containers.iter().map(|container| container.id.as_str()));
+        Ok(events_indicate_compose_down(&events, sidecar, &current_ids))
     }
 }
 
@@ -106,7 +116,7 @@ mod tests {
 
     #[test]
     fn only_a_project_that_was_empty_after_its_sidecars_removal_is_down() {
-        for (history, current, is_down) in [
+        for (history, current_ids, is_down) in [
             ("-sidecar -web", "", true),
             ("-sidecar -web +new", "new", true),
             ("-sidecar -web +job -job +new", "new", true),
@@ -122,9 +132,9 @@ mod tests {
                 ("-", id) => ProjectEvent::Removed(id.into()),
                 _ => ProjectEvent::Pruned,
             }));
-            let current = Vec::from_iter(current.split_whitespace());
+            let current_ids = Vec::from_iter(current_ids.split_whitespace());
             assert_eq!(
-                events_indicate_compose_down(&events, "sidecar", &current),
+                events_indicate_compose_down(&events, "sidecar", &current_ids),
                 is_down,
                 "{history}"
             );

@@ -1,4 +1,4 @@
-//! A container as its engine describes it, whether by its API or in its files.
+//! Describes a container, using information from the engine's API or from its state files.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -17,46 +17,49 @@ use netpipe_spec::{BackendHealth, ComposeIdentity, Mac};
 pub struct Container {
     pub id: String,
     pub name: String,
-    /// Its first process, if it runs.
+    /// The PID of the container's first process; `None` if it is not running.
     pub pid: Option<u32>,
     pub hostname: Option<String>,
     pub labels: EngineLabels,
-    /// Whether its engine's files have failed to tell its labels.
+    /// Whether the container's labels could not be read from the engine's files.
     pub labels_unknown: bool,
-    /// The values of `--volumes-from`. Only the API tells these.
+    /// The values of `--volumes-from`. Available only from the API.
     pub volumes_from: Vec<String>,
-    /// The value of `--mac-address`. Only Docker's files tell it.
+    /// The value of `--mac-address`. Available only from Docker's files.
     pub requested_mac: Option<Mac>,
-    /// The result of its health check; none if it has no check.
+    /// The result of the container's health check; `None` if it has no check.
     pub check: Option<BackendHealth>,
-    /// How many networks the engine itself connects it to, as `eth0`, `eth1` and so on.
+    /// How many networks the engine itself connects the container to, as `eth0`, `eth1` and so on.
     pub networks: u32,
-    /// The DNS servers that it was given (`--dns`).
+    /// The DNS servers configured with `--dns`.
     pub dns: Vec<IpAddr>,
-    /// The resolv.conf that the engine has made for it; none if it has a user's file or another container's.
+    /// The resolv.conf that the engine generated for the container; `None` if it uses a user's file
+    /// or another container's.
     pub resolv_conf: Option<PathBuf>,
-    /// Its links in the engine's networks. Only the API tells these, their addresses and the ports.
+    /// The container's endpoints in the engine's networks. Like `addresses` and `ports`, available
+    /// only from the API.
     pub endpoints: Vec<ContainerEndpoint>,
     pub addresses: Vec<IpAddr>,
     pub ports: Vec<DockerPortBinding>,
     pub(super) has_volume: bool,
 }
 
-/// A container's name without the slash that Docker puts before it.
+/// Removes the leading slash that Docker adds to container names.
 pub(super) fn strip_leading_slash(name: &str) -> String {
     name.trim_start_matches('/').to_owned()
 }
 
-/// Whether a writable mount at this path is likely to hold data, and not settings or a socket.
+/// Returns whether a writable mount at this path probably holds data, rather than configuration or
+/// a socket.
 pub(super) fn mount_path_likely_holds_data(path: &Path) -> bool {
-    let others = [
+    let non_data_dirs = [
         "/etc", "/run", "/var/run", "/var/log", "/tmp", "/dev", "/proc", "/sys",
     ];
-    path.extension().is_none() && !others.iter().any(|it| path.starts_with(it))
+    path.extension().is_none() && !non_data_dirs.iter().any(|dir| path.starts_with(dir))
 }
 
 impl Container {
-    /// From an engine's fields, where a process id of 0 means none.
+    /// Creates a container from an engine's fields. A `pid` of 0 means that it is not running.
     pub(super) fn new(id: String, name: &str, pid: i64) -> Self {
         let pid = u32::try_from(pid).ok().filter(|pid| *pid > 0);
         Self {
@@ -67,8 +70,8 @@ impl Container {
         }
     }
 
-    /// A container that is in none of its engine's files. A step of `podman build` has an id of another form, and no
-    /// labels.
+    /// Returns a placeholder for a container that is missing from the engine's files. Its labels
+    /// count as unknown, unless the id has the form of a `podman build` step, which has no labels.
     pub fn placeholder_for_unreadable(id: &str) -> Self {
         Self {
             labels_unknown: is_full_container_id(id),
@@ -84,53 +87,68 @@ impl Container {
         }
     }
 
-    /// A one-off job gets rights by its role, so it has none while the labels may be its image's.
+    /// Returns the container's Compose identity, if any. A one-off job is granted access by its
+    /// role, so it has no identity while its labels might be inherited from its image.
     pub fn compose_identity(&self) -> Option<Box<ComposeIdentity>> {
-        let is_doubtful =
+        let has_unverified_labels =
             is_one_off(&self.labels) && self.labels.image_needing_label_check().is_some();
         ComposeIdentity::parse(&self.labels, self.has_volume)
-            .filter(|_| !is_doubtful)
+            .filter(|_| !has_unverified_labels)
             .map(Box::new)
     }
 }
 
 impl From<ContainerInspectResponse> for Container {
-    fn from(found: ContainerInspectResponse) -> Self {
-        let ports = ports::list_port_bindings(&found);
-        let check = healthcheck_status(&found);
-        let id = found.id.unwrap_or_default();
-        let state = found.state.unwrap_or_default();
-        let runs = state.running == Some(true) && state.restarting != Some(true);
-        let pid = state.pid.filter(|_| runs).unwrap_or_default();
-        let config = found.config.unwrap_or_default();
-        let options = found.host_config.unwrap_or_default();
+    fn from(inspected: ContainerInspectResponse) -> Self {
+        let ports = ports::list_port_bindings(&inspected);
+        let check = healthcheck_status(&inspected);
+
+        let id = inspected.id.unwrap_or_default();
+        let state = inspected.state.unwrap_or_default();
+        let is_running = state.running == Some(true) && state.restarting != Some(true);
+        let pid = state.pid.filter(|_| is_running).unwrap_or_default();
+        let config = inspected.config.unwrap_or_default();
+        let host_config = inspected.host_config.unwrap_or_default();
         let (endpoints, addresses) = network_settings::parse_endpoints_and_addresses(
-            found.network_settings.and_then(|all| all.networks),
+            inspected
+                .network_settings
+                .and_then(|settings| settings.networks),
         );
-        // Docker's, and Podman's.
-        let own = ["", "/userdata"].map(|below| format!("{id}{below}/resolv.conf"));
-        let file = found.resolv_conf_path.map(PathBuf::from);
-        // A tmpfs has no source.
-        let mounts = found.mounts.into_iter().flatten();
-        let mut mounts = mounts.filter(|it| {
-            it.rw == Some(true) && it.source.as_ref().is_some_and(|it| !it.is_empty())
+
+        // The paths of the generated resolv.conf in Docker and in Podman.
+        let engine_resolv_confs =
+            ["", "/userdata"].map(|subdir| format!("{id}{subdir}/resolv.conf"));
+        let resolv_conf = inspected.resolv_conf_path.map(PathBuf::from);
+        // Skip tmpfs mounts, which have no source.
+        let mut mounts = inspected.mounts.into_iter().flatten().filter(|mount| {
+            mount.rw == Some(true)
+                && mount
+                    .source
+                    .as_ref()
+                    .is_some_and(|source| !source.is_empty())
         });
+
         Self {
             hostname: config.hostname,
-            labels: EngineLabels::from_api(config.labels, options.annotations, found.image),
-            volumes_from: options.volumes_from.unwrap_or_default(),
+            labels: EngineLabels::from_api(config.labels, host_config.annotations, inspected.image),
+            volumes_from: host_config.volumes_from.unwrap_or_default(),
             check,
             networks: endpoints.len().try_into().unwrap_or(u32::MAX),
-            dns: parse_dns_server_addresses(options.dns),
-            resolv_conf: file.filter(|path| own.iter().any(|own| path.ends_with(own))),
+            dns: parse_dns_server_addresses(host_config.dns),
+            resolv_conf: resolv_conf.filter(|path| {
+                engine_resolv_confs
+                    .iter()
+                    .any(|suffix| path.ends_with(suffix))
+            }),
             endpoints,
-            addresses: if runs { addresses } else { Vec::new() },
+            addresses: if is_running { addresses } else { Vec::new() },
             ports,
-            has_volume: mounts.any(|it| {
-                it.destination
+            has_volume: mounts.any(|mount| {
+                mount
+                    .destination
                     .is_some_and(|path| mount_path_likely_holds_data(path.as_ref()))
             }),
-            ..Self::new(id, &found.name.unwrap_or_default(), pid)
+            ..Self::new(id, &inspected.name.unwrap_or_default(), pid)
         }
     }
 }
@@ -142,6 +160,7 @@ mod tests {
         for path in ["/var/lib/postgresql/data", "/data", "/runtime"] {
             assert!(super::mount_path_likely_holds_data(path.as_ref()), "{path}");
         }
+
         for path in [
             "/etc/caddy/Caddyfile",
             "/var/run/docker.sock",

@@ -1,4 +1,5 @@
-//! What discovery takes from an engine: the description of a container, and the containers that ask.
+//! Queries an engine for service discovery: describes containers, and finds the containers that
+//! have opted in.
 
 use std::collections::BTreeMap;
 
@@ -16,85 +17,105 @@ use netpipe_spec::labels::{DISCOVERY_LABEL, is_label_shown_in_discovery, parse_b
 use netpipe_sys::signal::Interrupt;
 
 pub(super) fn inspect_to_discovery_description(
-    found: &ContainerInspectResponse,
+    inspected: &ContainerInspectResponse,
 ) -> ContainerDescription {
-    let config = found.config.as_ref();
-    let state = found.state.as_ref();
-    let seconds = |text: Option<&String>| {
+    let config = inspected.config.as_ref();
+    let state = inspected.state.as_ref();
+    let to_unix_seconds = |text: Option<&String>| {
         let time = text.and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
         time.map_or(0, |time| time.unix_timestamp().max(0))
     };
-    let labels = config.iter().flat_map(|it| it.labels.iter().flatten());
-    let labels = labels.filter(|(name, _)| is_label_shown_in_discovery(name));
-    // Some releases of Podman have the exposed ports only in the second place.
-    let exposed = config.and_then(|it| it.exposed_ports.as_ref());
-    let exposed = exposed.into_iter().flatten();
-    let settings = found.network_settings.iter();
-    let mapped = settings.flat_map(|it| it.ports.iter().flat_map(|all| all.keys()));
-    let port = |text: &String| {
+
+    let labels = config
+        .iter()
+        .flat_map(|config| config.labels.iter().flatten())
+        .filter(|(name, _)| is_label_shown_in_discovery(name));
+
+    // Some Podman releases list exposed ports only in the network settings, so read both places.
+    let exposed = config
+        .and_then(|config| config.exposed_ports.as_ref())
+        .into_iter()
+        .flatten();
+    let mapped = inspected
+        .network_settings
+        .iter()
+        .flat_map(|settings| settings.ports.iter().flat_map(|ports| ports.keys()));
+    let parse_port = |text: &String| {
         let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         Some((number.parse().ok()?, protocol.to_owned()))
     };
+
     let description = ContainerDescription {
-        id: found.id.clone().unwrap_or_default(),
-        name: strip_leading_slash(found.name.as_deref().unwrap_or_default()),
-        image: config.and_then(|it| it.image.clone()).unwrap_or_default(),
-        image_id: found.image.clone().unwrap_or_default(),
-        created: seconds(found.created.as_ref()),
-        started: seconds(state.and_then(|it| it.started_at.as_ref())),
-        has_check: healthcheck_status(found).is_some(),
-        labels: labels.map(|(a, b)| (a.clone(), b.clone())).collect(),
-        ports: exposed.chain(mapped).filter_map(port).collect(),
+        id: inspected.id.clone().unwrap_or_default(),
+        name: strip_leading_slash(inspected.name.as_deref().unwrap_or_default()),
+        image: config
+            .and_then(|config| config.image.clone())
+            .unwrap_or_default(),
+        image_id: inspected.image.clone().unwrap_or_default(),
+        created: to_unix_seconds(inspected.created.as_ref()),
+        started: to_unix_seconds(state.and_then(|state| state.started_at.as_ref())),
+        has_check: healthcheck_status(inspected).is_some(),
+        labels: labels
+            .map(|(name, value)| (name.clone(), value.clone()))
+            .collect(),
+        ports: exposed.chain(mapped).filter_map(parse_port).collect(),
         is_too_large: false,
     };
     description.stripped_if_too_large()
 }
 
-/// Whether a container asks, or its name if its image is gone, and may have set the label.
+/// Whether a container has opted in to discovery. The error is the container's name if its image no
+/// longer exists, so that the label may have come from the image.
 type DiscoveryOptInResult = std::result::Result<bool, String>;
 
 impl EngineClient {
-    /// The running containers whose ids begin with `id` and that share another's network, each with that one's id.
+    /// Lists the running containers whose id starts with `id` and that share another container's
+    /// network namespace. Returns pairs of the container's id and the other container's id.
     pub fn list_netns_sharing_containers(
         &mut self,
         id: &str,
-        stop: &Interrupt,
+        interrupt: &Interrupt,
     ) -> Result<Vec<(String, String)>> {
-        let only = Vec::from_iter((!id.is_empty()).then_some(("id", std::slice::from_ref(&id))));
-        self.run_request("", stop, async |api| {
-            let mut all = Vec::new();
-            for row in api.list_containers(false, &only).await? {
-                let id = row.summary.id.unwrap_or_default();
-                let mut mode = row.summary.host_config.and_then(|it| it.network_mode);
-                // Podman's list lacks the true mode.
+        let filters = Vec::from_iter((!id.is_empty()).then_some(("id", std::slice::from_ref(&id))));
+        self.run_request("", interrupt, async |api| {
+            let mut sharing = Vec::new();
+            for entry in api.list_containers(false, &filters).await? {
+                let id = entry.summary.id.unwrap_or_default();
+                let mut mode = entry
+                    .summary
+                    .host_config
+                    .and_then(|host_config| host_config.network_mode);
+                // Podman's container list lacks the real network mode, so inspect the container.
                 if api.is_podman().await? {
-                    let found = api.inspect_container(&id).await.ok();
-                    mode = found.and_then(|it| it.host_config?.network_mode);
+                    let inspected = api.inspect_container(&id).await.ok();
+                    mode = inspected.and_then(|container| container.host_config?.network_mode);
                 }
-                all.extend(mode.and_then(|it| Some((id, it.strip_prefix("container:")?.into()))));
+                sharing.extend(
+                    mode.and_then(|mode| Some((id, mode.strip_prefix("container:")?.into()))),
+                );
             }
-            Ok(all)
+            Ok(sharing)
         })
     }
 
-    /// The containers with the label `netpipe.discovery`, by their ids.
+    /// Lists the containers that have the label `netpipe.discovery`, by id.
     pub fn list_discovery_clients(
         &mut self,
         interrupt: &Interrupt,
     ) -> Result<BTreeMap<String, DiscoveryOptInResult>> {
-        let mut all = BTreeMap::new();
-        for found in self.list_containers(&[("label", &[DISCOVERY_LABEL])], interrupt)? {
-            let value = found.labels.get(DISCOVERY_LABEL);
-            let image = found.labels.image_needing_label_check();
-            let of_image = image.map(|id| self.image_labels(id, interrupt));
-            let asks = match of_image.unwrap_or(Ok(Some(BTreeMap::new())))? {
-                _ if value.and_then(|it| parse_bool_label(it)) != Some(true) => Ok(false),
-                None => Err(escape_and_truncate(&found.name)),
-                Some(all) => Ok(all.get(DISCOVERY_LABEL) != value),
+        let mut clients = BTreeMap::new();
+        for container in self.list_containers(&[("label", &[DISCOVERY_LABEL])], interrupt)? {
+            let value = container.labels.get(DISCOVERY_LABEL);
+            let image = container.labels.image_needing_label_check();
+            let image_labels = image.map(|id| self.image_labels(id, interrupt));
+            let opt_in = match image_labels.unwrap_or(Ok(Some(BTreeMap::new())))? {
+                _ if value.and_then(|text| parse_bool_label(text)) != Some(true) => Ok(false),
+                None => Err(escape_and_truncate(&container.name)),
+                Some(image_labels) => Ok(image_labels.get(DISCOVERY_LABEL) != value),
             };
-            all.insert(found.id, asks);
+            clients.insert(container.id, opt_in);
         }
-        Ok(all)
+        Ok(clients)
     }
 }
 
@@ -104,7 +125,7 @@ mod tests {
 
     #[test]
     fn a_description_has_no_secret_and_no_other_network() {
-        let found = json!({
+        let inspected = json!({
             "Id": "4f", "Name": "/web", "Created": "2026-01-01T02:00:00.5+02:00", "Path": "secret", "Args": ["secret"],
             "State": {"StartedAt": "0001-01-01T00:00:00Z", "Health": {"Status": "healthy", "Log": [{"Output": "secret"}]}},
             "Mounts": [{"Source": "/secret"}],
@@ -114,8 +135,9 @@ mod tests {
             },
             "NetworkSettings": {"Ports": {"53/udp": [{"HostIp": "secret"}]}, "Networks": {"secret": {}}},
         });
+
         let described =
-            super::inspect_to_discovery_description(&serde_json::from_value(found).unwrap());
+            super::inspect_to_discovery_description(&serde_json::from_value(inspected).unwrap());
         let expected = json!({
             "id": "4f", "name": "web", "image": "web:1", "created": 1_767_225_600, "started": 0, "has_check": true,
             "labels": {"a": "b"}, "ports": [[53, "udp"], [80, "tcp"]],

@@ -1,4 +1,4 @@
-//! Containers, through the Docker Engine API (Podman's socket answers the same).
+//! A blocking client for the Docker Engine API, which Podman's socket also serves.
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -21,14 +21,15 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::unix_socket::connect_with_deadline;
 use netpipe_sys::{boot, watch};
 
-/// The deadline of a request whose answer the caller can do without.
+/// The timeout for a request whose result is optional for the caller.
 pub(super) const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct EngineClient {
     pub(super) socket: PathBuf,
     client: Option<BlockingApiClient>,
-    /// The container that it is starting: until that has started, its files are read.
+    /// The container that the engine is currently starting, if any. While this is set, containers
+    /// are read from the engine's files instead of its API.
     starting: Option<Rc<StartingContainer>>,
 }
 
@@ -39,66 +40,76 @@ struct BlockingApiClient {
 }
 
 impl BlockingApiClient {
-    /// Runs a question until its answer, or until a signal arrives: then the error does not
-    /// matter, for [`Interrupt::fail_if_interrupted`] has a better one.
+    /// Runs a request until it completes or a signal arrives. After a signal, the returned error is
+    /// a placeholder: callers get the real one from [`Interrupt::fail_if_interrupted`].
     fn block_on_request<T>(
         &mut self,
         interrupt: &Interrupt,
-        question: impl AsyncFnOnce(&mut EngineApiClient) -> EngineApiResult<T>,
+        request: impl AsyncFnOnce(&mut EngineApiClient) -> EngineApiResult<T>,
     ) -> EngineApiResult<T> {
         let Self { runtime, api } = self;
         runtime.block_on(async {
             tokio::select! {
-                answer = question(api) => answer,
+                answer = request(api) => answer,
                 () = wait_for_interrupt(interrupt) => Err(EngineApiError::Silent),
             }
         })
     }
 
-    /// All containers; none if the engine does not say.
+    /// Lists all containers. Returns an empty list if the request fails.
     fn list_all_containers(&mut self, interrupt: &Interrupt) -> Vec<ListedContainer> {
         self.list_containers(&[], REQUEST_TIMEOUT, interrupt)
             .unwrap_or_default()
     }
 
-    /// The containers that pass the filters, running or not.
+    /// Lists the containers that match `filters`, running or not. Returns `None` if the request
+    /// fails.
     fn list_containers(
         &mut self,
-        only: &[(&str, &[&str])],
-        time: Duration,
+        filters: &[(&str, &[&str])],
+        timeout: Duration,
         interrupt: &Interrupt,
     ) -> Option<Vec<ListedContainer>> {
-        let all = self.block_on_request(interrupt, async |api| {
-            with_timeout(time, api.list_all_containers(only)).await
-        });
-        let all = all.ok()?.into_iter();
-        Some(all.filter_map(ListedContainer::from_list_entry).collect())
+        let entries = self
+            .block_on_request(interrupt, async |api| {
+                with_timeout(timeout, api.list_all_containers(filters)).await
+            })
+            .ok()?;
+        Some(
+            entries
+                .into_iter()
+                .filter_map(ListedContainer::from_list_entry)
+                .collect(),
+        )
     }
 
-    /// The containers whose ids start so, as people know them. All are listed, for Docker's own
-    /// filter takes no prefix that is ambiguous.
+    /// Describes each container whose id starts with `prefix`, by name and short id. Lists all
+    /// containers, because Docker's id filter rejects an ambiguous prefix.
     fn describe_id_prefix_matches(&mut self, prefix: &str, interrupt: &Interrupt) -> Vec<String> {
-        let found = self.list_all_containers(interrupt).into_iter();
-        let meant = found.filter(|one| one.id.starts_with(prefix));
-        let named = meant.map(|ListedContainer { id, name, .. }| {
-            let short: String = id.chars().take(12).collect();
-            format!(
-                "`{}` ({})",
-                escape_and_truncate(&name),
-                escape_and_truncate(&short)
-            )
-        });
-        let mut all: Vec<_> = named.collect();
-        all.sort();
-        all
+        let mut descriptions: Vec<_> = self
+            .list_all_containers(interrupt)
+            .into_iter()
+            .filter(|container| container.id.starts_with(prefix))
+            .map(|ListedContainer { id, name, .. }| {
+                let short_id: String = id.chars().take(12).collect();
+                format!(
+                    "`{}` ({})",
+                    escape_and_truncate(&name),
+                    escape_and_truncate(&short_id)
+                )
+            })
+            .collect();
+
+        descriptions.sort();
+        descriptions
     }
 }
 
-/// Whether an engine refused an id prefix that several containers have. Docker answers with
-/// 500 and `Multiple IDs found with provided prefix` (pkg/truncindex), Podman with 404 and
-/// `more than one result for container ID` (libpod/sqlite_state.go, boltdb_state.go).
-fn is_ambiguous_id_error(fault: &EngineApiError) -> bool {
-    let EngineApiError::Refused { message, .. } = fault else {
+/// Returns whether the engine rejected an id prefix because it matches several containers. Docker
+/// responds with 500 and `Multiple IDs found with provided prefix` (pkg/truncindex), Podman with
+/// 404 and `more than one result for container ID` (libpod/sqlite_state.go, boltdb_state.go).
+fn is_ambiguous_id_error(error: &EngineApiError) -> bool {
+    let EngineApiError::Refused { message, .. } = error else {
         return false;
     };
     let message = message.to_ascii_lowercase();
@@ -108,20 +119,21 @@ fn is_ambiguous_id_error(fault: &EngineApiError) -> bool {
 fn ambiguous_id_error(prefix: &str, candidates: &[String]) -> Error {
     const MAX_SHOWN_MATCHES: usize = 8;
     let prefix = escape_and_truncate(prefix);
-    let mut named = candidates[..candidates.len().min(MAX_SHOWN_MATCHES)].join(", ");
+    let mut shown = candidates[..candidates.len().min(MAX_SHOWN_MATCHES)].join(", ");
     if candidates.len() > MAX_SHOWN_MATCHES {
-        named.push_str(", …");
+        shown.push_str(", …");
     }
-    let of = if named.is_empty() { "" } else { ": " };
+
+    let separator = if shown.is_empty() { "" } else { ": " };
     Error::usage(format!(
-        "`{prefix}` matches the ids of several containers{of}{named}"
+        "`{prefix}` matches the ids of several containers{separator}{shown}"
     ))
     .with_hint("specify a longer prefix, or a name")
 }
 
 async fn wait_for_interrupt(interrupt: &Interrupt) {
     let stream = interrupt.wakeup_socket().map(UnixStream::try_clone);
-    // The clone shares the original's being non-blocking, as tokio asks for.
+    // The cloned socket is non-blocking like the original, as Tokio requires.
     match stream.map(|stream| stream.and_then(tokio::net::UnixStream::from_std)) {
         Some(Ok(stream)) if stream.readable().await.is_ok() => {}
         _ => std::future::pending().await,
@@ -142,7 +154,7 @@ impl EngineClient {
         })
     }
 
-    /// The engine at that address, which is starting a container.
+    /// Creates a client for the engine at `url`, which is in the middle of starting a container.
     pub fn for_starting_container(
         starting: &Rc<StartingContainer>,
         url: Option<&str>,
@@ -154,36 +166,41 @@ impl EngineClient {
         })
     }
 
-    /// Whether something listens at its socket.
+    /// Returns whether any process listens on the engine's socket.
     pub fn is_listening(&self, interrupt: &Interrupt) -> bool {
-        let there = connect_with_deadline(
+        let connection = connect_with_deadline(
             &self.socket,
             Instant::now() + SHORT_REQUEST_TIMEOUT,
             interrupt,
         );
-        there.is_ok_and(|stream| stream.is_ok())
+        connection.is_ok_and(|stream| stream.is_ok())
     }
 
-    /// Where it describes its containers, if that is known.
+    /// Returns the directory with the engine's container files. It is known only while the engine
+    /// is starting a container.
     pub fn containers_dir(&self) -> Option<PathBuf> {
         let starting = self.starting.as_ref()?;
         Some(starting.containers_dir().to_owned())
     }
 
-    /// Its socket, by the one path that leads there without links.
+    /// Returns the path of the engine's socket, with symbolic links resolved.
     pub fn canonical_socket_path(&self) -> String {
-        let real = self.socket.canonicalize();
-        real.as_ref().unwrap_or(&self.socket).display().to_string()
+        let canonical = self.socket.canonicalize();
+        canonical
+            .as_ref()
+            .unwrap_or(&self.socket)
+            .display()
+            .to_string()
     }
 
-    /// Its socket, as records name it.
+    /// Returns the host's path for the engine's socket, which is how records refer to it.
     pub fn socket_path_on_host(&self) -> String {
         engine_socket::socket_path_on_host(&self.socket)
             .display()
             .to_string()
     }
 
-    /// Whether it is the engine at this socket.
+    /// Returns whether `socket` refers to this client's engine.
     pub fn is_at_socket(&self, socket: &str) -> bool {
         engine_socket::is_same_socket(&self.socket, socket)
     }
@@ -191,41 +208,44 @@ impl EngineClient {
     fn get_or_init_client(&mut self) -> Result<&mut BlockingApiClient> {
         match &mut self.client {
             Some(client) => Ok(client),
-            none => {
+            slot => {
                 let runtime = watch::new_current_thread_runtime()?;
                 let api = EngineApiClient::new(&self.socket);
-                Ok(none.insert(BlockingApiClient { runtime, api }))
+                Ok(slot.insert(BlockingApiClient { runtime, api }))
             }
         }
     }
 
-    /// The container of that name, id or id prefix.
+    /// Finds a container by name, id or id prefix.
     pub fn find_container(&mut self, name: &str, interrupt: &Interrupt) -> Result<Container> {
         self.find_container_with_side_task(name, interrupt, &|| ())
     }
 
-    /// The same; the time that the engine takes is used for `meanwhile`.
+    /// Finds a container by name, id or id prefix, and runs `side_task` while waiting for the
+    /// engine's response.
     pub fn find_container_with_side_task(
         &mut self,
         name: &str,
         interrupt: &Interrupt,
-        meanwhile: &dyn Fn(),
+        side_task: &dyn Fn(),
     ) -> Result<Container> {
         if let Some(starting) = &self.starting {
             return starting.find_container(name);
         }
-        let asked = inspect::try_inspect_via_raw_http(
+
+        let fast_result = inspect::try_inspect_via_raw_http(
             &self.socket,
             name,
             REQUEST_TIMEOUT,
             interrupt,
-            meanwhile,
+            side_task,
         )?;
-        if let Some(found) = asked {
-            return Ok(found);
+        if let Some(container) = fast_result {
+            return Ok(container);
         }
+
         let client = self.get_or_init_client()?;
-        let answer = match client
+        let result = match client
             .block_on_request(interrupt, async |api| api.inspect_container(name).await)
         {
             Err(error) if is_ambiguous_id_error(&error) => Err(ambiguous_id_error(
@@ -233,29 +253,36 @@ impl EngineClient {
                 &client.describe_id_prefix_matches(name, interrupt),
             )),
             Err(error) if error.is_not_found() => {
-                let all = client.list_all_containers(interrupt);
-                let near = find_similar_name(name, all.iter().map(|one| one.name.as_str()));
-                let missing = self.explain_api_error(name, error);
-                Err(match near {
-                    Some(near) => missing
-                        .replace_hints(format!("did you mean `{}`?", escape_and_truncate(near))),
-                    None => missing,
+                let containers = client.list_all_containers(interrupt);
+                let similar_name = find_similar_name(
+                    name,
+                    containers.iter().map(|container| container.name.as_str()),
+                );
+                let not_found = self.explain_api_error(name, error);
+                Err(match similar_name {
+                    Some(similar_name) => not_found.replace_hints(format!(
+                        "did you mean `{}`?",
+                        escape_and_truncate(similar_name)
+                    )),
+                    None => not_found,
                 })
             }
-            answer => answer.map_err(|error| self.explain_api_error(name, error)),
+            result => result.map_err(|error| self.explain_api_error(name, error)),
         };
+
         interrupt.fail_if_interrupted()?;
-        answer.map(Container::from)
+        result.map(Container::from)
     }
 
-    /// All containers, if the engine says them at once.
+    /// Lists all containers. Returns `None` if the engine does not respond promptly.
     pub fn try_list_containers(&mut self, interrupt: &Interrupt) -> Option<Vec<ListedContainer>> {
         self.get_or_init_client()
             .ok()?
             .list_containers(&[], SHORT_REQUEST_TIMEOUT, interrupt)
     }
 
-    /// Those with one of these values for `id` or `name`, which the engine takes for a part of it.
+    /// Lists the containers whose `key`, either `id` or `name`, matches one of `values`. The engine
+    /// also accepts partial matches.
     pub fn try_list_matching_containers(
         &mut self,
         key: &str,
@@ -266,6 +293,7 @@ impl EngineClient {
         if !values.iter().all(|value| value.chars().all(is_plain)) {
             return None;
         }
+
         let values: Vec<_> = values.iter().map(String::as_str).collect();
         self.get_or_init_client().ok()?.list_containers(
             &[(key, &values)],
@@ -274,13 +302,16 @@ impl EngineClient {
         )
     }
 
-    /// The names of all containers; none if the engine does not say.
+    /// Returns the names of all containers, or an empty list if the request fails.
     pub fn list_container_names(&mut self, interrupt: &Interrupt) -> Vec<String> {
-        let all = self
+        let containers = self
             .get_or_init_client()
-            .map(|client| client.list_all_containers(interrupt));
-        let all = all.unwrap_or_default().into_iter();
-        all.map(|one| one.name).collect()
+            .map(|client| client.list_all_containers(interrupt))
+            .unwrap_or_default();
+        containers
+            .into_iter()
+            .map(|container| container.name)
+            .collect()
     }
 
     pub fn version(&mut self, interrupt: &Interrupt) -> Result<String> {
@@ -291,7 +322,8 @@ impl EngineClient {
         Ok(format!("{name} {number}").trim().to_owned())
     }
 
-    /// The engine's support for containers that ask for their links.
+    /// Queries the engine's `/info`, which shows how the engine lets containers request their own
+    /// links.
     pub fn query_info(&mut self, interrupt: &Interrupt) -> Result<EngineInfo> {
         self.run_request("", interrupt, async |api| {
             let info = api
@@ -302,50 +334,54 @@ impl EngineClient {
         })
     }
 
-    /// The container of this id, without its image's labels if the engine tells those.
+    /// Inspects the container with this id. Labels inherited from its image are removed, if the
+    /// engine can report them.
     pub fn inspect_container(&mut self, id: &str, interrupt: &Interrupt) -> Result<Container> {
-        let mut found = Container::from(
+        let mut container = Container::from(
             self.run_request(id, interrupt, async |api| api.inspect_container(id).await)?,
         );
-        // A caller that has to trust the labels asks again, and gets the error.
-        let _ = self.remove_image_labels(&mut found.labels, interrupt);
-        Ok(found)
+        // Ignore failure here: a caller that must trust the labels repeats this call, and gets the
+        // error then.
+        let _ = self.remove_image_labels(&mut container.labels, interrupt);
+        Ok(container)
     }
 
-    /// Whether this is a Docker that creates a container's process before it connects the networks.
+    /// Returns whether the engine is a Docker version that creates a container's process before
+    /// connecting its networks.
     pub fn creates_process_before_networks(&mut self, interrupt: &Interrupt) -> Result<bool> {
         let major = self.run_request("", interrupt, async |api| api.major_version().await)?;
         Ok(major.is_none_or(|major| major >= 28))
     }
 
-    /// Whether a container runs. This is answered also while the engine starts or connects it.
+    /// Returns whether a container is running. The engine answers this even while it is starting or
+    /// connecting the container.
     pub fn is_container_running(&mut self, container: &str, interrupt: &Interrupt) -> Result<bool> {
-        let found = self.run_request(container, interrupt, async |api| {
+        let running = self.run_request(container, interrupt, async |api| {
             api.list_containers(false, &[("id", &[container])]).await
         })?;
-        Ok(!found.is_empty())
+        Ok(!running.is_empty())
     }
 
-    /// Runs a request. An error names the container `about`.
+    /// Runs an API request. `container_name` is used in error messages.
     pub(super) fn run_request<T>(
         &mut self,
-        about: &str,
+        container_name: &str,
         interrupt: &Interrupt,
         request: impl AsyncFnOnce(&mut EngineApiClient) -> EngineApiResult<T>,
     ) -> Result<T> {
-        let answer = self
+        let result = self
             .get_or_init_client()?
             .block_on_request(interrupt, request);
         interrupt.fail_if_interrupted()?;
-        answer.map_err(|fault| self.explain_api_error(about, fault))
+        result.map_err(|error| self.explain_api_error(container_name, error))
     }
 
     fn system_version(&mut self, interrupt: &Interrupt) -> Result<SystemVersion> {
         self.run_request("", interrupt, async |api| api.version().await.cloned())
     }
 
-    /// Refuses an engine that says that it runs in a virtual machine: its containers' processes
-    /// are not this host's, whatever has their ids here.
+    /// Fails if the engine reports that it runs in a virtual machine. Its containers' PIDs would
+    /// then refer to unrelated processes on this host.
     pub fn reject_engine_in_vm(&mut self, interrupt: &Interrupt) -> Result<()> {
         if self.starting.is_some() {
             return Ok(());
@@ -357,15 +393,20 @@ impl EngineClient {
     }
 
     fn require_same_kernel(&self, version: &SystemVersion) -> Result<()> {
-        let name = version.platform.as_ref().map_or("", |one| &one.name);
-        let is_here = match version.kernel_version.as_deref().unwrap_or_default() {
+        let name = version
+            .platform
+            .as_ref()
+            .map_or("", |platform| &platform.name);
+        let is_same_kernel = match version.kernel_version.as_deref().unwrap_or_default() {
             "" => !name.contains("Docker Desktop"),
-            // Docker Desktop has that name inside its machine too, where netpipe can work.
+            // Prefer the kernel release to the name: Docker Desktop has the same name inside its
+            // virtual machine, where netpipe can work.
             kernel => matches_host_kernel_release(kernel),
         };
-        if is_here {
+        if is_same_kernel {
             return Ok(());
         }
+
         let socket = self.socket.display();
         let engine = if name.is_empty() {
             format!("the engine at {socket}")
@@ -384,12 +425,12 @@ impl EngineClient {
         timeout: Duration,
         interrupt: &Interrupt,
     ) -> Result<Container> {
-        let found = self.run_request(name, interrupt, async |api| {
-            let found = tokio::time::timeout(timeout, wait_until_running(api, name)).await;
-            found.ok().transpose()
+        let result = self.run_request(name, interrupt, async |api| {
+            let wait_result = tokio::time::timeout(timeout, wait_until_running(api, name)).await;
+            wait_result.ok().transpose()
         });
-        match found? {
-            Some(found) => Ok(found),
+        match result? {
+            Some(container) => Ok(container),
             None => Err(Error::failed(format!(
                 "container `{name}` did not start within {} seconds",
                 timeout.as_secs()
@@ -398,10 +439,10 @@ impl EngineClient {
         }
     }
 
-    fn explain_api_error(&self, name: &str, fault: EngineApiError) -> Error {
+    fn explain_api_error(&self, name: &str, error: EngineApiError) -> Error {
         let socket = self.socket.display();
-        match fault {
-            fault if fault.is_not_found() => Error::not_found(format!(
+        match error {
+            error if error.is_not_found() => Error::not_found(format!(
                 "there is no container `{}`",
                 escape_and_truncate(name)
             ))
@@ -423,13 +464,16 @@ impl EngineClient {
     }
 }
 
-/// Whether an engine that names this release of its kernel may run on this host's.
+/// Returns whether an engine that reports this kernel release may be running on this host's kernel.
 fn matches_host_kernel_release(release: &str) -> bool {
-    let own = boot::kernel_release();
-    own.is_empty() || release == own || release == kernel_release_to_docker_format(&own)
+    let host_release = boot::kernel_release();
+    host_release.is_empty()
+        || release == host_release
+        || release == kernel_release_to_docker_format(&host_release)
 }
 
-/// Docker gives a release of two numbers a third one (pkg/parsers/kernel).
+/// Formats a kernel release as Docker does, which appends `.0` to a release with only two numbers
+/// (pkg/parsers/kernel).
 fn kernel_release_to_docker_format(release: &str) -> String {
     let is_number = |c: char| c.is_ascii_digit();
     let minor = release.split_once('.').map_or("", |(_, rest)| rest);
@@ -450,13 +494,13 @@ mod tests {
 
     #[test]
     fn a_release_has_three_numbers_for_docker() {
-        for (own, told) in [
+        for (release, expected) in [
             ("6.1.0-18-amd64", "6.1.0-18-amd64"),
             ("6.10.14-linuxkit", "6.10.14-linuxkit"),
             ("6.12-rc1", "6.12.0-rc1"),
             ("6.12", "6.12.0"),
         ] {
-            assert_eq!(kernel_release_to_docker_format(own), told);
+            assert_eq!(kernel_release_to_docker_format(release), expected);
         }
     }
 }

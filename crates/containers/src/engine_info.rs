@@ -1,14 +1,15 @@
-//! A container engine's support for containers that ask for their links, as it reports it.
+//! What a container engine reports about itself, in particular the features by which containers can
+//! request their own links.
 
 use std::path::{Path, PathBuf};
 
 use bollard::models::SystemInfo;
 use ipnetwork::IpNetwork;
 
-/// Where Podman looks for devices.
+/// The directories in which Podman looks for CDI device specifications.
 const PODMAN_CDI_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
-/// An engine's answer to `/info`.
+/// An engine's response to `/info`.
 #[derive(Debug, Default, Clone)]
 pub struct EngineInfo {
     pub(super) info: SystemInfo,
@@ -18,9 +19,9 @@ pub struct EngineInfo {
 /// An engine's support for CDI devices.
 #[derive(Debug, PartialEq, Eq)]
 pub enum CdiSupport {
-    /// It reads them in these directories.
+    /// The engine reads CDI specifications from these directories.
     In(Vec<PathBuf>),
-    /// It would if its settings said so.
+    /// The engine supports CDI, but its configuration does not enable it.
     Off,
     Unknown,
 }
@@ -30,7 +31,7 @@ impl EngineInfo {
         self.is_podman
     }
 
-    /// Whether it has neither an image nor a container.
+    /// Returns whether the engine has neither images nor containers.
     pub fn has_no_images_or_containers(&self) -> bool {
         (self.info.images, self.info.containers) == (Some(0), Some(0))
     }
@@ -41,52 +42,66 @@ impl EngineInfo {
 
     pub fn is_snap(&self) -> bool {
         self.data_root()
-            .is_some_and(|it| it.starts_with("/var/snap"))
+            .is_some_and(|root| root.starts_with("/var/snap"))
     }
 
     pub fn id(&self) -> &str {
         self.info.id.as_deref().unwrap_or_default()
     }
 
-    /// The `default-address-pools` of its settings, each with the prefix length of its subnets.
+    /// Returns the engine's `default-address-pools`, each with the prefix length of the subnets
+    /// taken from it.
     pub fn address_pools(&self) -> Vec<(IpNetwork, u8)> {
-        let all = self.info.default_address_pools.iter().flatten();
-        all.filter_map(|pool| {
-            Some((
-                pool.base.as_ref()?.parse().ok()?,
-                pool.size?.try_into().ok()?,
-            ))
-        })
-        .collect()
+        self.info
+            .default_address_pools
+            .iter()
+            .flatten()
+            .filter_map(|pool| {
+                Some((
+                    pool.base.as_ref()?.parse().ok()?,
+                    pool.size?.try_into().ok()?,
+                ))
+            })
+            .collect()
     }
 
     fn version(&self) -> &str {
         self.info.server_version.as_deref().unwrap_or_default()
     }
 
-    /// The engine with its version.
+    /// Returns the engine's name and version, such as `Docker 28.5.1`.
     pub fn name_with_version(&self) -> String {
         let name = if self.is_podman() { "Podman" } else { "Docker" };
         format!("{name} {}", self.version()).trim().to_owned()
     }
 
     pub fn cdi_support(&self) -> CdiSupport {
-        let read = self.info.cdi_spec_dirs.iter().flatten();
-        let read: Vec<_> = read.map(PathBuf::from).collect();
-        let major = self.version().split('.').next();
-        let major: u32 = major.and_then(|text| text.parse().ok()).unwrap_or_default();
-        match (self.is_podman(), read.is_empty()) {
+        let spec_dirs: Vec<_> = self
+            .info
+            .cdi_spec_dirs
+            .iter()
+            .flatten()
+            .map(PathBuf::from)
+            .collect();
+        let major: u32 = self
+            .version()
+            .split('.')
+            .next()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or_default();
+
+        match (self.is_podman(), spec_dirs.is_empty()) {
             (true, _) => CdiSupport::In(PODMAN_CDI_DIRS.map(PathBuf::from).to_vec()),
-            (false, false) => CdiSupport::In(read),
+            (false, false) => CdiSupport::In(spec_dirs),
             (false, true) if major >= 25 => CdiSupport::Off,
             (false, true) => CdiSupport::Unknown,
         }
     }
 
-    /// The program of a runtime in the engine's settings.
+    /// Returns the executable of the named OCI runtime in the engine's configuration.
     pub fn runtime_path(&self, name: &str) -> Option<&Path> {
-        let found = self.info.runtimes.as_ref()?.get(name)?;
-        Some(found.path.as_deref().unwrap_or_default().as_ref())
+        let runtime = self.info.runtimes.as_ref()?.get(name)?;
+        Some(runtime.path.as_deref().unwrap_or_default().as_ref())
     }
 }
 
@@ -98,7 +113,7 @@ mod tests {
     fn engines_differ_in_what_they_do_with_devices() {
         let etc = || CdiSupport::In(vec!["/etc/cdi".into()]);
         let podman = || CdiSupport::In(vec!["/etc/cdi".into(), "/var/run/cdi".into()]);
-        for (text, name, devices) in [
+        for (text, name, cdi_support) in [
             (
                 r#"{"ServerVersion": "28.5.1", "CDISpecDirs": ["/etc/cdi"]}"#,
                 "Docker 28.5.1",
@@ -118,10 +133,13 @@ mod tests {
         ] {
             let info = serde_json::from_str(text).unwrap();
             let is_podman = name.starts_with("Podman");
-            let told = EngineInfo { info, is_podman };
+            let engine_info = EngineInfo { info, is_podman };
             assert_eq!(
-                (told.name_with_version().as_str(), told.cdi_support()),
-                (name, devices)
+                (
+                    engine_info.name_with_version().as_str(),
+                    engine_info.cdi_support()
+                ),
+                (name, cdi_support)
             );
         }
     }
@@ -129,11 +147,11 @@ mod tests {
     #[test]
     fn a_runtime_is_found_by_its_name() {
         let text = r#"{"Runtimes": {"runc": {"path": "runc"}, "io.containerd.runc.v2": {}}}"#;
-        let told = EngineInfo {
+        let engine_info = EngineInfo {
             info: serde_json::from_str(text).unwrap(),
             is_podman: false,
         };
-        assert_eq!(told.runtime_path("runc"), Some("runc".as_ref()));
-        assert_eq!(told.runtime_path("netpipe"), None);
+        assert_eq!(engine_info.runtime_path("runc"), Some("runc".as_ref()));
+        assert_eq!(engine_info.runtime_path("netpipe"), None);
     }
 }

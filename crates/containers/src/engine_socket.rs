@@ -1,4 +1,4 @@
-//! Where the container engine listens, found as its own tools find it.
+//! Finds the container engine's socket, in the same way as the engine's own tools.
 
 use std::env;
 use std::fs;
@@ -15,69 +15,74 @@ use netpipe_sys::mounts;
 pub(super) const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 pub(super) const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 
-/// Sockets tried when nothing names one.
+/// The sockets to try, in order, if none is configured.
 const DEFAULT_SOCKETS: [&str; 2] = [DOCKER_SOCKET, PODMAN_SOCKET];
 
-/// The socket that the user's settings of Docker name, if it is not a usual one.
+/// Returns the socket that the user's Docker settings select, unless it is one of the default
+/// sockets.
 pub fn find_custom_socket_in_docker_config() -> Option<PathBuf> {
-    let found = find(None).ok()?;
+    let socket = find(None).ok()?;
     (!DEFAULT_SOCKETS
         .iter()
-        .any(|usual| found == Path::new(usual)))
-    .then_some(found)
+        .any(|default| socket == Path::new(default)))
+    .then_some(socket)
 }
 
-/// Whether netpipe finds the engine at this URL without being told.
+/// Returns whether `url` names a default socket, which netpipe finds without configuration.
 pub fn is_default_socket_url(url: &str) -> bool {
     DEFAULT_SOCKETS.contains(&url.trim_start_matches("unix://"))
 }
 
-/// The path of a socket as records have it. It is the host's, because a sidecar may mount the socket anywhere.
+/// Returns a socket's path on the host, which is the form stored in records. A sidecar may mount
+/// the socket at any path.
 pub(super) fn socket_path_on_host(socket: &Path) -> PathBuf {
-    let found = mounts::path_on_host(socket).or_else(|| socket.canonicalize().ok());
-    found.unwrap_or_else(|| socket.into())
+    mounts::path_on_host(socket)
+        .or_else(|| socket.canonicalize().ok())
+        .unwrap_or_else(|| socket.into())
 }
 
-/// Whether two paths, each of this process or of a record, lead to one engine.
-pub fn is_same_socket(one: impl AsRef<Path>, other: impl AsRef<Path>) -> bool {
-    let one = one.as_ref();
-    let other = other.as_ref();
-    if one == other {
+/// Returns whether two paths refer to the same engine socket. Each may be a path in this process,
+/// or a path from a record.
+pub fn is_same_socket(a: impl AsRef<Path>, b: impl AsRef<Path>) -> bool {
+    let a = a.as_ref();
+    let b = b.as_ref();
+    if a == b {
         return true;
     }
-    if one.exists() && other.exists() {
-        mounts::is_same_file(one, other)
+    if a.exists() && b.exists() {
+        mounts::is_same_file(a, b)
     } else {
-        socket_path_on_host(one) == socket_path_on_host(other)
+        socket_path_on_host(a) == socket_path_on_host(b)
     }
 }
 
-/// Whether this is Podman's usual socket.
+/// Returns whether `socket` is Podman's default socket path.
 pub fn is_default_podman_socket_path(socket: &Path) -> bool {
     socket == Path::new(PODMAN_SOCKET)
 }
 
-/// Whether Docker's variables name an engine.
+/// Returns whether `DOCKER_HOST` or `DOCKER_CONTEXT` selects an engine.
 pub fn is_set_in_environment() -> bool {
-    let mut values = ["DOCKER_HOST", "DOCKER_CONTEXT"]
+    ["DOCKER_HOST", "DOCKER_CONTEXT"]
         .into_iter()
-        .filter_map(env::var_os);
-    values.any(|value| !value.is_empty())
+        .filter_map(env::var_os)
+        .any(|value| !value.is_empty())
 }
 
-/// The sockets to follow: the one that was named, or those that engines usually have.
-pub fn sockets_to_watch(given: Option<&str>) -> Result<Vec<PathBuf>> {
-    match given {
-        Some(_) => find(given).map(|socket| vec![socket]),
+/// Returns the sockets whose events to watch: the socket at `explicit_url` if given, and otherwise
+/// all default sockets.
+pub fn sockets_to_watch(explicit_url: Option<&str>) -> Result<Vec<PathBuf>> {
+    match explicit_url {
+        Some(_) => find(explicit_url).map(|socket| vec![socket]),
         None => Ok(DEFAULT_SOCKETS.map(PathBuf::from).to_vec()),
     }
 }
 
-/// The engine's socket: `given` (`--engine`), else DOCKER_HOST, else the active
-/// docker context's, else the first usual one that exists. A socket that Docker has left behind does not hide
-/// Podman's.
-pub fn find(given: Option<&str>) -> Result<PathBuf> {
-    if let Some(url) = given {
+/// Finds the engine's socket. The order of precedence is `explicit_url` (`--engine`),
+/// `DOCKER_HOST`, the active Docker context, and then the first default socket that exists. A stale
+/// Docker socket does not take precedence over Podman's.
+pub fn find(explicit_url: Option<&str>) -> Result<PathBuf> {
+    if let Some(url) = explicit_url {
         return url_to_socket_path(url);
     }
     if let Some(url) = env::var("DOCKER_HOST").ok().filter(|url| !url.is_empty()) {
@@ -86,6 +91,7 @@ pub fn find(given: Option<&str>) -> Result<PathBuf> {
     if let Some(url) = active_docker_context_url()? {
         return url_to_socket_path(&url);
     }
+
     let is_socket =
         |path: &str| fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
     if DEFAULT_SOCKETS.into_iter().all(is_socket)
@@ -93,6 +99,7 @@ pub fn find(given: Option<&str>) -> Result<PathBuf> {
     {
         return Ok(PODMAN_SOCKET.into());
     }
+
     DEFAULT_SOCKETS
         .iter()
         .find(|path| is_socket(path))
@@ -107,8 +114,8 @@ pub fn find(given: Option<&str>) -> Result<PathBuf> {
         })
 }
 
-/// The path in `unix:///path`. Engines of other hosts are refused: the namespaces of
-/// their containers cannot be reached from here.
+/// Extracts the path from `unix:///path`. Remote engines are rejected, because netpipe cannot enter
+/// their containers' namespaces.
 fn url_to_socket_path(url: &str) -> Result<PathBuf> {
     let path = url.strip_prefix("unix://").unwrap_or(url);
     if path.starts_with('/') && path.len() <= 4095 && !path.contains('\0') {
@@ -121,13 +128,13 @@ fn url_to_socket_path(url: &str) -> Result<PathBuf> {
     .with_hint("netpipe enters namespaces, so it runs where the engine runs: unix:///PATH"))
 }
 
-/// A file of docker's in JSON.
+/// Reads one of Docker's JSON files. Returns `None` if it is missing or invalid.
 fn read_json_file(path: &Path) -> Option<Value> {
     serde_json::from_str(&fs::read_to_string(path).ok()?).ok()
 }
 
 fn active_docker_context_url() -> Result<Option<String>> {
-    // As Docker's own tools take it, an empty one is none (docker/cli, cli/config).
+    // Treat an empty `DOCKER_CONFIG` as unset, as Docker's own tools do (docker/cli, cli/config).
     let Some(config) = env::var_os("DOCKER_CONFIG")
         .filter(|directory| !directory.is_empty())
         .map(PathBuf::from)
@@ -135,14 +142,16 @@ fn active_docker_context_url() -> Result<Option<String>> {
     else {
         return Ok(None);
     };
-    let chosen = env::var("DOCKER_CONTEXT")
+
+    let context_name = env::var("DOCKER_CONTEXT")
         .ok()
         .filter(|name| !name.is_empty())
         .or_else(|| {
             let config = read_json_file(&config.join("config.json"))?;
             config["currentContext"].as_str().map(ToOwned::to_owned)
         });
-    match chosen.as_deref() {
+
+    match context_name.as_deref() {
         None | Some("default") => Ok(None),
         Some(name) => read_docker_context_url(&config, name)
             .map(Some)
@@ -174,8 +183,11 @@ mod tests {
             find(Some("unix:///x/y.sock")).unwrap().to_str(),
             Some("/x/y.sock")
         );
-        for bad in ["tcp://10.0.0.1:2375", "ssh://host", "unix://", "x", ""] {
-            assert!(find(Some(bad)).is_err(), "{bad:?} was accepted");
+        for invalid_url in ["tcp://10.0.0.1:2375", "ssh://host", "unix://", "x", ""] {
+            assert!(
+                find(Some(invalid_url)).is_err(),
+                "{invalid_url:?} was accepted"
+            );
         }
     }
 
@@ -187,6 +199,7 @@ mod tests {
         let text =
             r#"{"Name":"lab","Metadata":{},"Endpoints":{"docker":{"Host":"unix:///lab.sock"}}}"#;
         std::fs::write(meta.join("meta.json"), text).unwrap();
+
         assert_eq!(
             read_docker_context_url(dir.path(), "lab").as_deref(),
             Some("unix:///lab.sock")

@@ -1,5 +1,5 @@
-//! Whether an engine is there. To ask it would start one that systemd keeps a socket for, and an
-//! administrator who stops Docker wants it to stay stopped.
+//! Checks whether an engine is running, without sending it a request. A request would start an
+//! engine that systemd socket-activates, even if an administrator has stopped it on purpose.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -13,32 +13,35 @@ use netpipe_sys::process;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::unix_socket::connect_with_deadline;
 
-/// The end of the path of Docker's socket, which /var/run and /run both lead to.
+/// The common suffix of Docker's socket paths under /var/run and /run.
 const DOCKER_SOCKET_SUFFIX: &str = "/run/docker.sock";
 
 const SYSTEMD_PID: u32 = 1;
 
-/// Whether this is Docker's usual socket on a host with systemd.
+/// Returns whether `socket` is Docker's default socket, on a host that runs systemd.
 fn is_docker_path_on_systemd_host(socket: &Path) -> bool {
     let socket = resolve_socket_symlink(socket);
-    let mut usual = ["", "/var"]
-        .map(|start| [start, DOCKER_SOCKET_SUFFIX].concat())
+    let mut default_paths = ["", "/var"]
+        .map(|prefix| [prefix, DOCKER_SOCKET_SUFFIX].concat())
         .into_iter();
-    usual.any(|path| socket == Path::new(&path)) && Path::new("/run/systemd/system").exists()
+    default_paths.any(|path| socket == Path::new(&path))
+        && Path::new("/run/systemd/system").exists()
 }
 
-/// Whether only systemd listens at a socket. Docker closes its API before it stops its containers, and
-/// has its file of the process id until it ends.
+/// Returns whether systemd holds Docker's socket, but Docker itself is not listening. This is also
+/// the case during shutdown: Docker closes its API before it stops its containers, and keeps its
+/// PID file until it exits.
 pub fn is_only_systemd_listening(socket: &Path) -> bool {
     if !is_docker_path_on_systemd_host(socket) {
         return false;
     }
+
     let pid = fs::read_to_string("/run/docker.pid").unwrap_or_default();
     match pid.trim().parse() {
         Ok(pid) => {
             process::is_pid_listening_on_unix_socket(pid, DOCKER_SOCKET_SUFFIX) == Some(false)
         }
-        // It may have its file elsewhere.
+        // Docker may keep its PID file elsewhere, so check whether systemd holds the socket.
         Err(_) => {
             process::is_pid_listening_on_unix_socket(SYSTEMD_PID, DOCKER_SOCKET_SUFFIX)
                 != Some(false)
@@ -46,15 +49,17 @@ pub fn is_only_systemd_listening(socket: &Path) -> bool {
     }
 }
 
-/// Ends when systemd's Docker begins to stop, and never for another engine. Docker closes idle
-/// connections at once then, but waits 5 seconds for a stream of events, and a shutdown with it.
+/// Completes when a systemd-managed Docker begins to stop; never completes for another engine. A
+/// stopping Docker closes idle connections immediately, but waits 5 seconds for an open event
+/// stream, which would delay a system shutdown.
 pub(super) async fn wait_until_docker_begins_stopping(socket: &Path) {
     let closed = async {
-        let mut idle = tokio::net::UnixStream::connect(socket).await?;
+        let mut idle_connection = tokio::net::UnixStream::connect(socket).await?;
         let ping = b"HEAD /_ping HTTP/1.1\r\nHost: docker\r\n\r\n";
-        idle.write_all(ping).await?;
-        tokio::io::copy(&mut idle, &mut tokio::io::sink()).await
+        idle_connection.write_all(ping).await?;
+        tokio::io::copy(&mut idle_connection, &mut tokio::io::sink()).await
     };
+
     if !(is_docker_path_on_systemd_host(socket)
         && closed.await.is_ok()
         && is_only_systemd_listening(socket))
@@ -67,17 +72,18 @@ pub fn is_engine_running(socket: &Path) -> bool {
     !is_only_systemd_listening(socket) && UnixStream::connect(socket).is_ok()
 }
 
-/// Whether nothing listens at a socket, not even systemd.
+/// Returns whether no process listens on the socket, not even systemd.
 pub(super) fn is_stale_socket(socket: &Path) -> bool {
     let attempt = || connect_with_deadline(socket, Instant::now(), &Interrupt::default());
     !is_only_systemd_listening(socket)
         && matches!(attempt(), Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// The socket that a symbolic link leads to: a new one is noticed in its own directory.
+/// Follows a symbolic link to a socket by one level, so that the directory in which the socket is
+/// recreated can be watched.
 pub fn resolve_socket_symlink(socket: &Path) -> PathBuf {
     match fs::read_link(socket) {
-        Ok(to) => socket.parent().unwrap_or(Path::new("/")).join(to),
+        Ok(target) => socket.parent().unwrap_or(Path::new("/")).join(target),
         Err(_) => socket.to_owned(),
     }
 }

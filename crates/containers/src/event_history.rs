@@ -1,5 +1,5 @@
-//! Whether Docker's lists have changed, by the last 256 events that it keeps in memory
-//! (moby: `daemon/events`).
+//! Detects whether Docker's lists may have changed, using the last 256 events that Docker keeps in
+//! memory (moby: `daemon/events`).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,11 +11,12 @@ use crate::api::{REQUEST_TIMEOUT, format_unix_timestamp, with_timeout};
 use crate::engine::EngineClient;
 use netpipe_sys::signal::Interrupt;
 
-/// Docker logs some events just before its lists show them.
+/// How long an event's effect may take to appear in Docker's lists. Docker logs some events just
+/// before applying them.
 const EVENT_SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// The time of an event, in nanoseconds since 1970. While Docker still has that event, it has all later
-/// ones, and was not restarted.
+/// The time of a Docker event, in nanoseconds since the Unix epoch. If Docker still has this event,
+/// it also has all later events, and has not restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventBookmark(u64);
 
@@ -25,24 +26,27 @@ struct PastEvent {
 }
 
 impl PastEvent {
-    /// Health checks are most of all events.
+    /// Returns whether this is an exec or health check event. These are the majority of events, and
+    /// change no list.
     fn is_exec_or_health_event(&self) -> bool {
         self.action.starts_with("exec_") || self.action.starts_with("health_status")
     }
 }
 
 impl EngineClient {
-    /// The bookmark for lists that were asked for at a time; none if something changed about then.
+    /// Returns a bookmark for lists that were requested at `listed_at`, or `None` if something
+    /// changed around that time.
     pub fn find_event_bookmark(
         &mut self,
-        asked: SystemTime,
+        listed_at: SystemTime,
         interrupt: &Interrupt,
     ) -> Option<EventBookmark> {
-        let settled = asked.checked_sub(EVENT_SETTLE_TIME)?;
-        let is_old = |one: &PastEvent| UNIX_EPOCH + Duration::from_nanos(one.at.0) < settled;
-        let all = self.query_events_since(EventBookmark(1), interrupt)?;
-        let recent = &all[all.iter().rposition(is_old)? + 1..];
-        let last = all.last()?.at;
+        let settled = listed_at.checked_sub(EVENT_SETTLE_TIME)?;
+        let is_old = |event: &PastEvent| UNIX_EPOCH + Duration::from_nanos(event.at.0) < settled;
+        let events = self.query_events_since(EventBookmark(1), interrupt)?;
+
+        let recent = &events[events.iter().rposition(is_old)? + 1..];
+        let last = events.last()?.at;
         recent
             .iter()
             .all(PastEvent::is_exec_or_health_event)
@@ -50,35 +54,36 @@ impl EngineClient {
     }
 
     pub fn is_unchanged_since(&mut self, bookmark: EventBookmark, interrupt: &Interrupt) -> bool {
-        let all = self
+        let events = self
             .query_events_since(bookmark, interrupt)
             .unwrap_or_default();
-        all.split_first().is_some_and(|(first, later)| {
+        events.split_first().is_some_and(|(first, later)| {
             first.at == bookmark && later.iter().all(PastEvent::is_exec_or_health_event)
         })
     }
 
     fn query_events_since(
         &mut self,
-        first: EventBookmark,
+        since: EventBookmark,
         interrupt: &Interrupt,
     ) -> Option<Vec<PastEvent>> {
         let options = EventsOptions {
-            since: Some(format_unix_timestamp(Duration::from_nanos(first.0))),
+            since: Some(format_unix_timestamp(Duration::from_nanos(since.0))),
             until: Some(format_unix_timestamp(UNIX_EPOCH.elapsed().ok()?)),
             filters: None,
         };
-        let all = self.run_request("", interrupt, async |api| {
-            // Podman would read its whole journal.
+
+        let result = self.run_request("", interrupt, async |api| {
+            // Skip Podman, which would read its whole journal to answer.
             if api.is_podman().await? {
                 return Ok(Vec::new());
             }
-            let all = api.stream_events(options).await?.map_ok(|event| PastEvent {
+            let events = api.stream_events(options).await?.map_ok(|event| PastEvent {
                 action: event.action.unwrap_or_default(),
                 at: EventBookmark(event.time_nano.unwrap_or_default().cast_unsigned()),
             });
-            with_timeout(REQUEST_TIMEOUT, all.try_collect()).await
+            with_timeout(REQUEST_TIMEOUT, events.try_collect()).await
         });
-        all.ok()
+        result.ok()
     }
 }

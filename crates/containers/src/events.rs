@@ -1,4 +1,4 @@
-//! The events of an engine's containers.
+//! Watches the events of an engine's containers and networks.
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,8 @@ use netpipe_spec::labels::{
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
 
-/// Podman says `died` and `remove` where Docker says `die` and `destroy`.
+/// The event actions to subscribe to. Podman uses `died` and `remove` where Docker uses `die` and
+/// `destroy`.
 const WATCHED_ACTIONS: [&str; 13] = [
     "create",
     "start",
@@ -41,14 +42,14 @@ const WATCHED_ACTIONS: [&str; 13] = [
     "disconnect",
 ];
 
-/// An event of a container, or of the engine itself.
+/// An event about a container, a network, or the connection to the engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineEvent {
-    /// The engine answers, perhaps again. Earlier events are unknown; no later one is missed until
-    /// [`EngineEvent::Gone`].
+    /// The event stream has been connected or reconnected. Earlier events are unknown, but no event
+    /// is missed until `Disconnected`.
     Connected,
-    /// A container with the label `netpipe.discovery`, or of a Compose project and service, was created. The labels may
-    /// be its image's.
+    /// A container was created that has the label `netpipe.discovery`, or belongs to a Compose
+    /// service. Its labels may be inherited from its image.
     Created {
         asks: bool,
         compose: Option<(ComposeName, ComposeName)>,
@@ -56,40 +57,43 @@ pub enum EngineEvent {
     Started {
         id: String,
         name: String,
-        /// Whether it only continues after a pause.
+        /// Whether the container was only unpaused.
         was_paused: bool,
-        /// Its Compose project, which may be its image's.
+        /// The container's Compose project. The label may be inherited from its image.
         project: Option<ComposeName>,
     },
-    /// Something has happened to a running container that may change its health.
+    /// Something happened to a running container that may change its health.
     Health {
         id: String,
         sign: ContainerHealthEvent,
     },
-    /// A container has ended; it may start again.
+    /// A container has stopped; it may be started again.
     Stopped {
         id: String,
         project: Option<ComposeName>,
     },
-    /// The stream of events has ended. The containers may run on.
+    /// The event stream has ended. The containers may still be running.
     Gone,
     Removed {
         id: String,
         project: Option<ComposeName>,
     },
-    /// A container was renamed, or connected to a network of netpipe's or disconnected from one.
+    /// A container was renamed, or was connected to or disconnected from a network with the netpipe
+    /// driver.
     Changed {
         id: String,
     },
-    /// A container was connected to a network of another driver, perhaps with an address of netpipe's.
+    /// A container was connected to another driver's network, possibly with an address that netpipe
+    /// assigned.
     Joined {
         id: String,
     },
-    /// A container has left a network of another driver, so one of netpipe's may have its default route now.
+    /// A container was disconnected from another driver's network, so a netpipe network may now
+    /// have to provide its default route.
     Left {
         id: String,
     },
-    /// A network with the driver netpipe was created.
+    /// A network with the netpipe driver was created.
     NetworkCreated,
     NetworkRemoved {
         name: String,
@@ -98,62 +102,76 @@ pub enum EngineEvent {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContainerHealthEvent {
-    /// The engine has sent it this signal.
+    /// The engine sent this signal to the container.
     Signal(i32),
     Paused,
-    /// Its health check has a new result.
+    /// The container's health check has a new result.
     Checked(BackendHealth),
-    /// Only the engine can tell. Podman's events have no signal, and no result in a field that Docker's API has.
+    /// The event lacks details, so the engine must be queried. Podman's events have no signal
+    /// number, and no health result in a field of Docker's API.
     Unclear,
 }
 
-/// Passes the events of the engine at a socket to `tell`, until that returns false. Waits for an engine
-/// that is not there, and never starts one that systemd keeps a socket for.
-pub fn watch_events(socket: &Path, tell: &mut dyn FnMut(EngineEvent) -> bool) -> Result<()> {
+/// Passes the events of the engine at `socket` to `on_event`, until that returns false. Waits for
+/// an engine that is not running, and never triggers systemd's socket activation.
+pub fn watch_events(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool) -> Result<()> {
     loop {
-        // From here on no new socket is missed.
+        // Watch the directory before checking the socket, so that a newly created socket is not
+        // missed.
         let directory = nearest_existing_parent_dir(socket);
         let watch = watch::open_directory_watch(&directory).or_file_error("watch", &directory)?;
-        let mut left = MAX_CONNECT_ATTEMPTS;
-        while left > 0 && socket.exists() && !engine_status::is_only_systemd_listening(socket) {
-            left -= 1;
+
+        let mut attempts_left = MAX_CONNECT_ATTEMPTS;
+        while attempts_left > 0
+            && socket.exists()
+            && !engine_status::is_only_systemd_listening(socket)
+        {
+            attempts_left -= 1;
             let mut was_connected = false;
             let mut forward = |event| {
-                (left, was_connected) = (MAX_CONNECT_ATTEMPTS, true);
-                tell(event)
+                (attempts_left, was_connected) = (MAX_CONNECT_ATTEMPTS, true);
+                on_event(event)
             };
-            // The connection is a task, which ends only with its runtime.
+
+            // Use a new runtime for each attempt, because the connection's task ends only when its
+            // runtime is dropped.
             let streamed = watch::new_current_thread_runtime()?
                 .block_on(forward_event_stream(socket, &mut forward));
             match streamed {
                 Ok(()) => return Ok(()),
                 Err(fault) => tracing::debug!(?fault, "no events"),
             }
-            if was_connected && !tell(EngineEvent::Gone) {
+
+            if was_connected && !on_event(EngineEvent::Gone) {
                 return Ok(());
             }
-            // The engine is about to listen, or to remove its socket.
+            // Retry shortly: the engine is about to start listening, or to remove its socket.
             std::thread::sleep(RECONNECT_INTERVAL);
         }
-        let slept = Interrupt::default().wait_any_readable(&[watch.as_fd()], None);
-        slept.or_file_error("watch", &directory)?;
+
+        Interrupt::default()
+            .wait_any_readable(&[watch.as_fd()], None)
+            .or_file_error("watch", &directory)?;
     }
 }
 
-/// How often a socket that does not answer is tried, and the pause in between. After that, only a change
-/// in its directory causes another try.
+/// How many times to try a socket that does not respond, with `RECONNECT_INTERVAL` between
+/// attempts. After that, only a change in the socket's directory triggers another attempt.
 const MAX_CONNECT_ATTEMPTS: u32 = 50;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The nearest directory above a socket that exists.
+/// Returns the nearest existing ancestor directory of `socket`.
 fn nearest_existing_parent_dir(socket: &Path) -> PathBuf {
-    let mut above = socket.ancestors().skip(1);
-    let found = above.find(|directory| directory.is_dir());
-    found.unwrap_or(Path::new("/")).to_owned()
+    socket
+        .ancestors()
+        .skip(1)
+        .find(|directory| directory.is_dir())
+        .unwrap_or(Path::new("/"))
+        .to_owned()
 }
 
-/// Asks for events from now on. Docker and Podman send the head of their answer before they subscribe;
-/// `since` makes them repeat what falls in between.
+/// Builds the options for subscribing to events from now on. Docker and Podman send their response
+/// headers before they subscribe, so `since` makes them replay any events in that gap.
 fn event_options_since_now(types: &[&str], actions: &[&str]) -> EventsOptions {
     EventsOptions {
         since: UNIX_EPOCH.elapsed().ok().map(format_unix_timestamp),
@@ -162,25 +180,30 @@ fn event_options_since_now(types: &[&str], actions: &[&str]) -> EventsOptions {
     }
 }
 
-/// Follows one connection. Returns `Ok` when `tell` wants no more.
+/// Forwards the events of one connection to `on_event`. Returns `Ok` when `on_event` returns false.
 async fn forward_event_stream(
     socket: &Path,
-    tell: &mut dyn FnMut(EngineEvent) -> bool,
+    on_event: &mut dyn FnMut(EngineEvent) -> bool,
 ) -> EngineApiResult<()> {
     let mut api = EngineApiClient::new(socket);
     let is_podman = api.is_podman().await?;
-    // Podman applies `since` to new events too: after the clock is set back, it would drop them.
+
+    // Reconnect to Podman when the clock is set. Podman applies `since` to new events too, and
+    // would drop them after the clock is set back.
     let clock = watch::open_clock_change_watch().map_err(EngineApiError::from_cause)?;
     let clock = watch::register_async_fd(clock.as_fd()).map_err(EngineApiError::from_cause)?;
-    // Other types, such as Podman's `pod`, are not in bollard's model and would end the stream.
+
+    // Subscribe only to these types: others, such as Podman's `pod`, are missing from bollard's
+    // model and would end the stream.
     let options = event_options_since_now(&["container", "network"], &WATCHED_ACTIONS);
     let mut messages = api.stream_events(options).await?;
+
     let mut event = Some(EngineEvent::Connected);
-    let mut stops = pin!(engine_status::wait_until_docker_begins_stopping(socket));
-    while event.is_none_or(&mut *tell) {
+    let mut docker_stopping = pin!(engine_status::wait_until_docker_begins_stopping(socket));
+    while event.is_none_or(&mut *on_event) {
         event = tokio::select! {
             message = messages.next() => EngineEvent::from_message(message.ok_or(EngineApiError::Silent)??),
-            () = &mut stops => return Err(EngineApiError::Silent),
+            () = &mut docker_stopping => return Err(EngineApiError::Silent),
             _ = clock.readable(), if is_podman => {
                 return Err(EngineApiError::from_cause(anyhow::anyhow!("the clock was set")));
             }
@@ -189,34 +212,38 @@ async fn forward_event_stream(
     Ok(())
 }
 
-/// Waits until the container of that name, id or id prefix runs.
+/// Waits until the container with this name, id or id prefix is running.
 pub(super) async fn wait_until_running(
     api: &mut EngineApiClient,
     name: &str,
 ) -> EngineApiResult<Container> {
-    // Taken before the first look, so that a start between it and the subscription is repeated.
+    // Take the timestamp before the first inspection, so that a start between the inspection and
+    // the subscription is replayed.
     let options = event_options_since_now(&["container"], &["start", "unpause"]);
     let mut messages = None;
     loop {
         match api.inspect_container(name).await.map(Container::from) {
             Ok(container) if container.pid.is_some() => return Ok(container),
-            Err(fault) if !fault.is_not_found() => return Err(fault),
+            Err(error) if !error.is_not_found() => return Err(error),
             _ => {}
         }
+
         let messages = match &mut messages {
             Some(messages) => messages,
-            none => none.insert(api.stream_events(options.clone()).await?),
+            slot => slot.insert(api.stream_events(options.clone()).await?),
         };
         while !may_concern_container(messages.next().await.ok_or(EngineApiError::Silent)??, name) {}
     }
 }
 
-/// False only if the message names another container.
+/// Returns false only if the event is certainly about a different container than `name`.
 fn may_concern_container(message: EventMessage, name: &str) -> bool {
     let actor = message.actor.unwrap_or_default();
-    let named = actor.attributes.and_then(|mut all| all.remove("name"));
+    let event_name = actor
+        .attributes
+        .and_then(|mut attributes| attributes.remove("name"));
     actor.id.is_some_and(|id| id.starts_with(name))
-        || named.is_none_or(|named| strip_leading_slash(&named) == name)
+        || event_name.is_none_or(|event_name| strip_leading_slash(&event_name) == name)
 }
 
 impl EngineEvent {
@@ -224,6 +251,7 @@ impl EngineEvent {
         let action = message.action?;
         let actor = message.actor?;
         let mut attributes = actor.attributes.unwrap_or_default();
+
         if message.typ == Some(EventMessageTypeEnum::NETWORK) {
             if action == "destroy" {
                 let name = attributes.remove("name")?;
@@ -241,13 +269,15 @@ impl EngineEvent {
                 _ => None,
             };
         }
+
         let id = actor.id.unwrap_or_default();
         let name = strip_leading_slash(attributes.get("name").map_or("", String::as_str));
         let project = attributes
             .get(COMPOSE_PROJECT_LABEL)
             .and_then(|name| name.parse().ok());
+
         let (action, result) = action.split_once(": ").unwrap_or((action.as_str(), ""));
-        let sign = match action {
+        let health_event = match action {
             "start" | "unpause" => {
                 let was_paused = action == "unpause";
                 return Some(Self::Started {
@@ -258,21 +288,28 @@ impl EngineEvent {
                 });
             }
             "create" => {
-                let asks = attributes.contains_key(DISCOVERY_LABEL);
+                let wants_discovery = attributes.contains_key(DISCOVERY_LABEL);
                 let labels = attributes.into_iter().collect();
                 let compose = compose_dns_alias(&labels).and(compose_project_and_service(&labels));
-                return (asks || compose.is_some()).then_some(Self::Created { asks, compose });
+                return (wants_discovery || compose.is_some()).then_some(Self::Created {
+                    asks: wants_discovery,
+                    compose,
+                });
             }
             "die" | "died" => return Some(Self::Stopped { id, project }),
             "destroy" | "remove" => return Some(Self::Removed { id, project }),
             "rename" => return Some(Self::Changed { id }),
             "pause" => Some(ContainerHealthEvent::Paused),
             "kill" => (attributes.get("signal"))
-                .and_then(|it| it.parse().ok().map(ContainerHealthEvent::Signal)),
+                .and_then(|signal| signal.parse().ok().map(ContainerHealthEvent::Signal)),
             "health_status" => parse_health_status(result).map(ContainerHealthEvent::Checked),
             _ => return None,
         };
-        let sign = sign.unwrap_or(ContainerHealthEvent::Unclear);
-        Some(Self::Health { id, sign })
+
+        let health_event = health_event.unwrap_or(ContainerHealthEvent::Unclear);
+        Some(Self::Health {
+            id,
+            sign: health_event,
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! A container's health, and the signals that stop it, as its engine reports them.
+//! Reads a container's health, and the signals sent to stop it, from its engine.
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -21,7 +21,7 @@ use netpipe_spec::BackendHealth;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;
 
-/// A container's health check in an engine's files.
+/// A container's health check configuration, as stored in an engine's files.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct OnDiskHealthcheckConfig {
@@ -29,7 +29,7 @@ pub(super) struct OnDiskHealthcheckConfig {
 }
 
 impl OnDiskHealthcheckConfig {
-    /// Its result at the container's start; none if it is turned off.
+    /// Returns the container's health when it starts, or `None` if its health check is disabled.
     pub(super) fn initial_health(&self) -> Option<BackendHealth> {
         is_healthcheck_enabled(self.test.as_deref()).then_some(BackendHealth::Starting)
     }
@@ -40,9 +40,9 @@ fn is_healthcheck_enabled(test: Option<&[String]>) -> bool {
     kind.is_some_and(|kind| kind != "NONE")
 }
 
-/// The result of a health check, from the engine's word for it.
-pub(super) fn parse_health_status(word: &str) -> Option<BackendHealth> {
-    match word {
+/// Parses an engine's health status string.
+pub(super) fn parse_health_status(status: &str) -> Option<BackendHealth> {
+    match status {
         "starting" => Some(BackendHealth::Starting),
         "healthy" => Some(BackendHealth::Healthy),
         "unhealthy" => Some(BackendHealth::Unhealthy),
@@ -50,36 +50,49 @@ pub(super) fn parse_health_status(word: &str) -> Option<BackendHealth> {
     }
 }
 
-/// The result of a container's health check; none if it has no check.
-pub(super) fn healthcheck_status(found: &ContainerInspectResponse) -> Option<BackendHealth> {
-    let status = || found.state.as_ref()?.health.as_ref()?.status.as_ref();
-    let test = || found.config.as_ref()?.healthcheck.as_ref()?.test.as_deref();
+/// Returns the result of the container's health check, or `None` if it has no check.
+pub(super) fn healthcheck_status(inspected: &ContainerInspectResponse) -> Option<BackendHealth> {
+    let status = || inspected.state.as_ref()?.health.as_ref()?.status.as_ref();
+    let test = || {
+        inspected
+            .config
+            .as_ref()?
+            .healthcheck
+            .as_ref()?
+            .test
+            .as_deref()
+    };
     let result = status().and_then(|status| parse_health_status(status.as_ref()));
     result.or_else(|| is_healthcheck_enabled(test()).then_some(BackendHealth::Starting))
 }
 
-/// The number of a signal, which Docker takes as `SIGQUIT`, `quit`, `3` or `RTMIN+3`.
+/// Parses a signal in any form that Docker accepts, such as `SIGQUIT`, `quit`, `3` or `RTMIN+3`.
 fn signal_name_to_number(text: &str) -> Option<i32> {
-    // The real-time signals as glibc numbers them, and Docker too (moby/sys, signal_linux.go).
+    // glibc's numbers for the real-time signals, which Docker also uses (moby/sys,
+    // signal_linux.go).
     const REALTIME_SIGNAL_NUMBERS: [(&str, i32); 2] = [("RTMIN", 34), ("RTMAX", 64)];
+
     let text = text.to_ascii_uppercase();
     let name = text.strip_prefix("SIG").unwrap_or(&text);
-    for (word, number) in REALTIME_SIGNAL_NUMBERS {
-        match name.strip_prefix(word) {
+    for (base_name, number) in REALTIME_SIGNAL_NUMBERS {
+        match name.strip_prefix(base_name) {
             Some("") => return Some(number),
             Some(offset) => return number.checked_add(offset.parse().ok()?),
             None => {}
         }
     }
-    let named = format!("SIG{name}").parse::<Signal>().ok();
-    named.map(|it| it as i32).or_else(|| name.parse().ok())
+
+    let signal = format!("SIG{name}").parse::<Signal>().ok();
+    signal
+        .map(|signal| signal as i32)
+        .or_else(|| name.parse().ok())
 }
 
-/// The signals that an engine has sent to a container since its start.
+/// The signals that an engine has sent to a container since the container started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SentSignals {
     pub sent: Vec<i32>,
-    /// Whether the start itself is known, so that no signal is missing.
+    /// Whether the container's start event was seen, so that no signal is missing from the list.
     pub is_complete: bool,
 }
 
@@ -98,68 +111,79 @@ impl SentSignals {
     }
 }
 
-/// An engine's answer about one container.
+/// A container's health and signal history, as reported by its engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerHealthAndSignals {
-    /// Docker has no state between running and stopped, so only `signals` tell that it stops the container.
+    /// The container's health. Docker has no state between running and stopped, so only `signals`
+    /// shows that Docker is stopping the container.
     pub health: BackendHealth,
-    /// The signals that end it, besides those of [`Self::TERMINATION_SIGNALS`].
+    /// The signals that stop this container, in addition to [`Self::TERMINATION_SIGNALS`].
     pub stop_signals: Vec<i32>,
     pub signals: SentSignals,
-    /// The cookie of its network namespace, if it runs.
+    /// The cookie of the container's network namespace; `None` if it is not running.
     pub cookie: Option<u64>,
-    /// Its first process, if it runs.
+    /// The PID of the container's first process; `None` if it is not running.
     pub process: Option<u32>,
     pub is_podmans: bool,
     pub description: Arc<ContainerDescription>,
 }
 
 impl ContainerHealthAndSignals {
-    /// The signals that ask any program to end. Docker reports `docker stop --signal` like `docker kill`.
+    /// The signals that ask any program to exit. Docker reports `docker stop --signal` in the same
+    /// way as `docker kill`.
     pub const TERMINATION_SIGNALS: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGKILL];
 
     fn from_inspect_response(
-        found: &ContainerInspectResponse,
+        inspected: &ContainerInspectResponse,
         signals: SentSignals,
-        is_podmans: bool,
+        is_podman: bool,
     ) -> Self {
-        let state = found.state.clone().unwrap_or_default();
+        let state = inspected.state.clone().unwrap_or_default();
         let health = match state.status {
             Some(Status::STOPPING) => BackendHealth::Stopping,
             Some(Status::CREATED) => BackendHealth::Starting,
             Some(Status::PAUSED) => BackendHealth::Paused,
-            Some(Status::RUNNING) => healthcheck_status(found).unwrap_or(BackendHealth::Healthy),
+            Some(Status::RUNNING) => {
+                healthcheck_status(inspected).unwrap_or(BackendHealth::Healthy)
+            }
             _ => BackendHealth::Stopped,
         };
-        let given = || signal_name_to_number(found.config.as_ref()?.stop_signal.as_deref()?);
-        // Java prints its threads at SIGQUIT, and goes on.
-        let variables = found.config.iter().flat_map(|it| it.env.iter().flatten());
-        let is_java = variables
-            .chain(&found.path)
-            .any(|it| it.starts_with("JAVA_HOME=") || it.ends_with("java"));
-        let cookie = |pid: i64| {
+
+        let configured_stop_signal =
+            || signal_name_to_number(inspected.config.as_ref()?.stop_signal.as_deref()?);
+        // SIGQUIT does not stop Java, which prints a thread dump and continues.
+        let env_vars = inspected
+            .config
+            .iter()
+            .flat_map(|config| config.env.iter().flatten());
+        let is_java = env_vars
+            .chain(&inspected.path)
+            .any(|value| value.starts_with("JAVA_HOME=") || value.ends_with("java"));
+        let netns_cookie_of = |pid: i64| {
             let netns = Netns::open(format!("/proc/{pid}/ns/net").as_ref());
             netns.ok()?.cookie().ok()
         };
+
         Self {
             health,
-            stop_signals: given()
+            stop_signals: configured_stop_signal()
                 .into_iter()
                 .chain((!is_java).then_some(libc::SIGQUIT))
                 .collect(),
             signals,
-            cookie: state.pid.filter(|pid| *pid > 0).and_then(cookie),
+            cookie: state.pid.filter(|pid| *pid > 0).and_then(netns_cookie_of),
             process: state
                 .pid
                 .filter(|pid| *pid > 0)
                 .and_then(|pid| pid.try_into().ok()),
-            is_podmans,
-            description: Arc::new(discovery::inspect_to_discovery_description(found)),
+            is_podmans: is_podman,
+            description: Arc::new(discovery::inspect_to_discovery_description(inspected)),
         }
     }
 }
 
-/// Reads a container's signals from the last 256 events, which Docker keeps (daemon/events/events.go).
+/// Finds the signals sent to a container among the last 256 events, which is all that Docker keeps
+/// (daemon/events/events.go).
 async fn query_signals_since_start(
     api: &mut EngineApiClient,
     id: &str,
@@ -171,13 +195,14 @@ async fn query_signals_since_start(
         filters: build_query_filter_map(&[("container", &[id]), ("event", &events)]),
     };
     let mut messages = api.stream_events(options).await?;
+
     let mut signals = SentSignals::default();
     while let Some(message) = messages.next().await.transpose()? {
         let actor = message.actor.unwrap_or_default();
-        let number = || actor.attributes.as_ref()?.get("signal")?.parse().ok();
-        match (message.action.as_deref(), number()) {
+        let signal = || actor.attributes.as_ref()?.get("signal")?.parse().ok();
+        match (message.action.as_deref(), signal()) {
             (Some("start"), _) => signals = SentSignals::empty_since_start(),
-            (_, Some(number)) => signals.add(number),
+            (_, Some(signal)) => signals.add(signal),
             _ => {}
         }
     }
@@ -185,52 +210,56 @@ async fn query_signals_since_start(
 }
 
 impl EngineClient {
-    /// The answer waits while the engine has locked the container, as during its start.
+    /// Queries a container's health and signals. Blocks while the engine has the container locked,
+    /// for example during its start.
     pub fn query_health_and_signals(
         &mut self,
         id: &str,
         interrupt: &Interrupt,
     ) -> Result<ContainerHealthAndSignals> {
-        let (found, signals, is_podmans) = self.run_request(id, interrupt, async |api| {
-            let found = api.inspect_container(id).await?;
-            let is_podmans = api.is_podman().await?;
-            let signals = if is_podmans {
+        let (inspected, signals, is_podman) = self.run_request(id, interrupt, async |api| {
+            let inspected = api.inspect_container(id).await?;
+            let is_podman = api.is_podman().await?;
+            let signals = if is_podman {
                 SentSignals::empty_since_start()
             } else {
-                // A proxy before the socket may refuse this request.
+                // Ignore failure: a proxy in front of the socket may reject this request.
                 (with_timeout(REQUEST_TIMEOUT, query_signals_since_start(api, id)).await)
                     .unwrap_or_default()
             };
-            Ok((found, signals, is_podmans))
+            Ok((inspected, signals, is_podman))
         })?;
-        let mut vitals =
-            ContainerHealthAndSignals::from_inspect_response(&found, signals, is_podmans);
-        if is_podmans
-            && vitals.cookie.is_some()
+
+        let mut status =
+            ContainerHealthAndSignals::from_inspect_response(&inspected, signals, is_podman);
+        if is_podman
+            && status.cookie.is_some()
             && !self.find_stopping_containers(&[id], interrupt)?.is_empty()
         {
-            vitals.health = BackendHealth::Stopping;
+            status.health = BackendHealth::Stopping;
         }
-        Ok(vitals)
+        Ok(status)
     }
 
-    /// Those of these containers that Podman is stopping. `podman stop` sends no event until the container has
-    /// ended (`stop` in libpod/container_internal.go).
+    /// Returns which of these containers Podman is stopping. `podman stop` sends no event until the
+    /// container has exited (`stop` in libpod/container_internal.go).
     pub fn find_stopping_containers(
         &mut self,
         ids: &[&str],
         interrupt: &Interrupt,
     ) -> Result<Vec<String>> {
-        // The filter `status` does not know this state.
-        let only = [("id", ids)];
-        let all = self.run_request("", interrupt, async |api| {
-            api.list_all_containers(&only).await
+        // Filter by id, because the `status` filter does not accept the state `stopping`.
+        let filters = [("id", ids)];
+        let entries = self.run_request("", interrupt, async |api| {
+            api.list_all_containers(&filters).await
         })?;
-        // From Podman 5.6 on, the state of such a container is `running`, and only its status differs.
-        let stopping = all.into_iter().filter(|row| {
-            row.state == "stopping" || row.summary.status.as_deref() == Some("Stopping")
+
+        // Since Podman 5.6, a stopping container has the state `running`, and only its status text
+        // differs.
+        let stopping = entries.into_iter().filter(|entry| {
+            entry.state == "stopping" || entry.summary.status.as_deref() == Some("Stopping")
         });
-        Ok(stopping.filter_map(|row| row.summary.id).collect())
+        Ok(stopping.filter_map(|entry| entry.summary.id).collect())
     }
 }
 

@@ -1,5 +1,6 @@
-//! The one question that every command on a container asks the engine, without a runtime:
-//! a client that can do more takes longer to start than the engine to answer.
+//! A fast path for inspecting a container, which every command on a container does. It uses plain
+//! HTTP without an async runtime, because starting the full client takes longer than the engine
+//! takes to respond.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -17,109 +18,119 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::unix_socket::connect_with_deadline;
 use netpipe_sys::wait_notice;
 
-/// The most bytes of an answer that are read; a container's own is some 10 KiB.
+/// The maximum size of a response. A response about one container is around 10 KiB.
 const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 
-/// The container of that name, id or id prefix, if the engine simply says which it is. None
-/// means nothing but that [`crate::engine`]'s client must be asked, which knows all answers.
-/// While the engine thinks about it, `meanwhile` is called.
+/// Inspects the container with this name, id or id prefix, and runs `side_task` while waiting for
+/// the response. Returns `None` for anything but a simple success; the caller must then use the
+/// full client in [`crate::engine`].
 pub(super) fn try_inspect_via_raw_http(
     socket: &Path,
     name: &str,
     timeout: Duration,
     interrupt: &Interrupt,
-    meanwhile: &dyn Fn(),
+    side_task: &dyn Fn(),
 ) -> Result<Option<Container>> {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    if name.is_empty() || !name.bytes().all(plain) {
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    if name.is_empty() || !name.bytes().all(is_name_byte) {
         return Ok(None);
     }
+
     let deadline = Instant::now() + timeout;
-    let asked = connect_with_deadline(socket, deadline, interrupt)?
+    let request_result = connect_with_deadline(socket, deadline, interrupt)?
         .and_then(|stream| send_inspect_request(stream, name));
-    let stream = match asked {
+    let stream = match request_result {
         Ok(stream) => stream,
-        // Its queue was full all the while.
+        // The listener's queue stayed full until the deadline.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             return Err(engine::engine_timeout_error(socket));
         }
         Err(_) => return Ok(None),
     };
-    meanwhile();
+
+    side_task();
     read_inspect_response(socket, stream, deadline, interrupt)
 }
 
-/// The container in the engine's answer, if that is plain.
+/// Reads the engine's response. Returns `None` unless it is a simple success that describes a
+/// container.
 fn read_inspect_response(
     socket: &Path,
     mut stream: UnixStream,
     deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<Option<Container>> {
-    let mut answer = Vec::with_capacity(16 << 10);
+    let mut response = Vec::with_capacity(16 << 10);
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let quiet = left.min(wait_notice::NOTICE_DELAY);
-        if !interrupt.wait_readable(&stream, quiet)? {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let silent_wait = remaining.min(wait_notice::NOTICE_DELAY);
+        if !interrupt.wait_readable(&stream, silent_wait)? {
             let engine = escape_and_truncate(&socket.to_string_lossy());
             wait_notice::print(&format!("waiting for the container engine at {engine}"));
-            if !interrupt.wait_readable(&stream, left.saturating_sub(quiet))? {
+            if !interrupt.wait_readable(&stream, remaining.saturating_sub(silent_wait))? {
                 return Err(engine::engine_timeout_error(socket));
             }
         }
+
         match (&mut stream)
             .take(MAX_RESPONSE_BYTES)
-            .read_to_end(&mut answer)
+            .read_to_end(&mut response)
         {
-            Ok(_) => return Ok(parse_inspect_response(&answer)),
-            // A proxy in between may keep the connection open all the same.
+            Ok(_) => return Ok(parse_inspect_response(&response)),
+            // A proxy may keep the connection open after the response is complete.
             Err(error)
-                if error.kind() == io::ErrorKind::WouldBlock && is_response_complete(&answer) =>
+                if error.kind() == io::ErrorKind::WouldBlock && is_response_complete(&response) =>
             {
-                return Ok(parse_inspect_response(&answer));
+                return Ok(parse_inspect_response(&response));
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(_) => return Ok(None),
         }
-        if answer.len() as u64 >= MAX_RESPONSE_BYTES {
+
+        if response.len() as u64 >= MAX_RESPONSE_BYTES {
             return Ok(None);
         }
     }
 }
 
 fn send_inspect_request(mut stream: UnixStream, name: &str) -> io::Result<UnixStream> {
-    // In HTTP/1.0 an answer comes in one piece, and ends with the connection.
-    let question = format!("GET /containers/{name}/json HTTP/1.0\r\nHost: docker\r\n\r\n");
-    stream.write_all(question.as_bytes())?;
+    // With HTTP/1.0, the response is not chunked, and ends when the connection closes.
+    let request = format!("GET /containers/{name}/json HTTP/1.0\r\nHost: docker\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
     Ok(stream)
 }
 
-fn split_http_head_and_body(answer: &[u8]) -> Option<(&str, &[u8])> {
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n")?;
-    let head = std::str::from_utf8(answer.get(..end)?).ok()?;
-    Some((head, answer.get(end + 4..)?))
+fn split_http_head_and_body(response: &[u8]) -> Option<(&str, &[u8])> {
+    let end = response
+        .windows(4)
+        .position(|window| window == b"\r\n\r\n")?;
+    let head = std::str::from_utf8(response.get(..end)?).ok()?;
+    Some((head, response.get(end + 4..)?))
 }
 
-fn is_response_complete(answer: &[u8]) -> bool {
-    let told = split_http_head_and_body(answer).and_then(|(head, body)| {
+fn is_response_complete(response: &[u8]) -> bool {
+    let is_complete = split_http_head_and_body(response).and_then(|(head, body)| {
         let mut fields = head.split("\r\n").filter_map(|line| line.split_once(':'));
         let (_, length) = fields.find(|(name, _)| name.eq_ignore_ascii_case("content-length"))?;
         Some(body.len() >= length.trim().parse().ok()?)
     });
-    told.unwrap_or(false)
+    is_complete.unwrap_or(false)
 }
 
-fn parse_inspect_response(answer: &[u8]) -> Option<Container> {
-    let (head, body) = split_http_head_and_body(answer)?;
+fn parse_inspect_response(response: &[u8]) -> Option<Container> {
+    let (head, body) = split_http_head_and_body(response)?;
     let mut lines = head.split("\r\n");
     let status = lines.next()?.split(' ').nth(1)?;
     let chunked = lines.any(|line| line.to_ascii_lowercase().starts_with("transfer-encoding:"));
     if status != "200" || chunked {
         return None;
     }
-    let leniently = || parse_skipping_invalid_fields(serde_json::from_slice(body).ok()?).ok();
-    let found: ContainerInspectResponse = serde_json::from_slice(body).ok().or_else(leniently)?;
-    (found.id.is_some() && found.name.is_some() && found.state.is_some()).then(|| found.into())
+
+    let parse_leniently = || parse_skipping_invalid_fields(serde_json::from_slice(body).ok()?).ok();
+    let inspected: ContainerInspectResponse =
+        serde_json::from_slice(body).ok().or_else(parse_leniently)?;
+    (inspected.id.is_some() && inspected.name.is_some() && inspected.state.is_some())
+        .then(|| inspected.into())
 }
 
 #[cfg(test)]
@@ -131,12 +142,13 @@ mod tests {
 
     #[test]
     fn a_plain_answer_is_read() {
-        let answer = format!(
+        let response = format!(
             "HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n{SAMPLE_RESPONSE_BODY}"
         );
-        let found = parse_inspect_response(answer.as_bytes()).unwrap();
-        assert_eq!((found.name.as_str(), found.pid), ("web", Some(42)));
-        let stopped = answer.replace("true", "false");
+        let container = parse_inspect_response(response.as_bytes()).unwrap();
+        assert_eq!((container.name.as_str(), container.pid), ("web", Some(42)));
+
+        let stopped = response.replace("true", "false");
         assert_eq!(
             parse_inspect_response(stopped.as_bytes()).unwrap().pid,
             None
@@ -163,7 +175,7 @@ mod tests {
 
     #[test]
     fn every_other_answer_is_left_to_the_client() {
-        for answer in [
+        for response in [
             String::new(),
             format!("HTTP/1.1 404 Not Found\r\n\r\n{SAMPLE_RESPONSE_BODY}"),
             format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{SAMPLE_RESPONSE_BODY}"),
@@ -171,8 +183,8 @@ mod tests {
             format!("HTTP/1.1 200 OK\r\n{SAMPLE_RESPONSE_BODY}"),
         ] {
             assert!(
-                parse_inspect_response(answer.as_bytes()).is_none(),
-                "{answer}"
+                parse_inspect_response(response.as_bytes()).is_none(),
+                "{response}"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! A container's labels and annotations, of which some may be its image's.
+//! A container's labels and annotations, some of which may be inherited from its image.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Deref;
@@ -15,14 +15,17 @@ use netpipe_spec::labels::{
 };
 use netpipe_spec::{ContainerLabels, ServicesAndPorts};
 
-/// An engine's API merges a container's labels with those of its image, and
-/// [`EngineClient::remove_image_labels`](crate::EngineClient::remove_image_labels) separates them again.
+/// A container's labels and netpipe annotations. An engine's API merges a container's labels with
+/// its image's labels;
+/// [`EngineClient::remove_image_labels`](crate::EngineClient::remove_image_labels) separates them
+/// again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineLabels {
     all: BTreeMap<String, String>,
-    /// The names of those that are annotations.
+    /// The names of the entries that are annotations rather than labels.
     annotations: Vec<String>,
-    /// The image whose labels may be among them. A container of Podman's `--rootfs` has none.
+    /// The id of the image whose labels may still be included. `None` once they have been removed,
+    /// or for a Podman `--rootfs` container.
     image: Option<String>,
 }
 
@@ -43,7 +46,7 @@ impl EngineLabels {
         image: Option<String>,
     ) -> Self {
         let [labels, annotations] =
-            [labels, annotations].map(|it| it.into_iter().flatten().collect());
+            [labels, annotations].map(|map| map.into_iter().flatten().collect());
         let image = image.filter(|id| !id.is_empty());
         Self {
             image,
@@ -51,44 +54,51 @@ impl EngineLabels {
         }
     }
 
-    /// For labels from which the image's have been removed already.
+    /// Builds the label set from labels that no longer include the image's labels.
     pub(super) fn from_container_labels(
-        mut all: BTreeMap<String, String>,
+        mut labels: BTreeMap<String, String>,
         mut annotations: BTreeMap<String, String>,
     ) -> Self {
         annotations.retain(|name, _| is_netpipe_label(name));
         let names = annotations.keys().cloned().collect();
-        all.append(&mut annotations);
+        labels.append(&mut annotations);
         Self {
-            all,
+            all: labels,
             annotations: names,
             image: None,
         }
     }
 
     pub fn is_annotation(&self, name: &str) -> bool {
-        self.annotations.iter().any(|it| it == name)
+        self.annotations.iter().any(|annotation| annotation == name)
     }
 
-    /// The image that has to be looked at before these labels can be trusted.
+    /// Returns the id of the image that must be inspected before these labels can be trusted, if
+    /// any.
     pub fn image_needing_label_check(&self) -> Option<&str> {
-        let matters = |name: &String| is_distrusted_from_image(name) && !self.is_annotation(name);
-        self.image.as_deref().filter(|_| self.keys().any(matters))
+        let is_distrusted =
+            |name: &String| is_distrusted_from_image(name) && !self.is_annotation(name);
+        self.image
+            .as_deref()
+            .filter(|_| self.keys().any(is_distrusted))
     }
 
-    pub(super) fn separate_image_labels(&mut self, of_image: &BTreeMap<String, String>) {
+    pub(super) fn separate_image_labels(&mut self, image_labels: &BTreeMap<String, String>) {
         strip_image_labels(&mut self.all, |name, value| {
-            of_image.get(name).is_some_and(|it| it == value)
-                && !self.annotations.iter().any(|it| it == name)
+            image_labels
+                .get(name)
+                .is_some_and(|image_value| image_value == value)
+                && !self.annotations.iter().any(|annotation| annotation == name)
         });
         self.image = None;
     }
 
-    /// The id of the container whose `pre_start` hook this container may be. Compose gives a hook's container the
-    /// service's names and volumes, but none of its labels (`createPreStartContainer` in pkg/compose/pre_start.go).
+    /// If this container may be a Compose `pre_start` hook, returns the id of its service's
+    /// container. Compose gives a hook's container the service's names and volumes, but none of its
+    /// labels (`createPreStartContainer` in pkg/compose/pre_start.go).
     ///
     /// # Errors
-    /// It is certainly a hook, but its service's container is unknown.
+    /// The container is certainly a hook, but its service's container cannot be determined.
     pub fn find_hook_service_container<'a>(
         &self,
         volumes_from: &'a [String],
@@ -97,8 +107,8 @@ impl EngineLabels {
             return Ok(None);
         }
         match volumes_from {
-            [only] if is_full_container_id(only) => Ok(Some(only)),
-            _ if self.get(COMPOSE_HOOK_LABEL).is_some_and(|it| it == "pre_start") => Err(Error::failed(
+            [id] if is_full_container_id(id) => Ok(Some(id)),
+            _ if self.get(COMPOSE_HOOK_LABEL).is_some_and(|hook| hook == "pre_start") => Err(Error::failed(
                 "cannot find the service of this `pre_start` hook, so its access lists are unknown",
             )
             .with_hint("run the hook's command with `docker compose run` instead")),
@@ -106,21 +116,25 @@ impl EngineLabels {
         }
     }
 
-    /// Makes a hook a one-off job of its service, as `docker compose run` does. Both sets of labels must be free of
-    /// their images' labels. Nothing changes if `service` is not the container of the same Compose service.
+    /// Gives a hook its service's access lists, and marks it as a one-off job, as
+    /// `docker compose run` would. Neither label set may still include image labels. Does nothing
+    /// if `service` belongs to a different Compose service.
     pub fn inherit_hook_service_labels(&mut self, service: &Self) {
-        // A hook has no lists of its own, so this is a container of `docker run --volumes-from`.
+        // A hook never has access lists of its own, so this container must come from
+        // `docker run --volumes-from`.
         if self
             .keys()
             .any(|name| is_access_list_label(name) && !is_marked_as_image_label(name))
         {
             return;
         }
+
         if !service.contains_key(COMPOSE_HASH_LABEL)
             || compose_project_and_service(service) != compose_project_and_service(self)
         {
             return;
         }
+
         for (name, value) in service.iter() {
             if is_access_list_label(name) || name == SERVICE_LABEL {
                 self.all.insert(name.clone(), value.clone());
@@ -134,16 +148,19 @@ impl EngineLabels {
         self.keys().any(|name| is_access_list_label(name))
     }
 
-    /// A one-off job has the lists of its Compose service, and not its services and ports.
+    /// Returns whether the container declares services or published ports. A one-off job inherits
+    /// only the access lists of its Compose service, so it has neither.
     pub fn has_services_or_ports(&self) -> bool {
         !is_one_off(self) && (declares_service_backend(self) || self.contains_key(PUBLISH_LABEL))
     }
 
     pub fn parse(&self) -> ContainerLabels {
-        // The agent reports a mistake in an announcement, which must not cost the container its ports.
-        let mut all = self.all.clone();
-        all.retain(|name, _| name != SERVICE_LABEL || declares_service_backend(self));
-        let mut parsed = ContainerLabels::parse(&all);
+        // Drop a service label that declares no backend. The agent reports mistakes in such an
+        // announcement, which must not make the container lose its ports.
+        let mut labels = self.all.clone();
+        labels.retain(|name, _| name != SERVICE_LABEL || declares_service_backend(self));
+
+        let mut parsed = ContainerLabels::parse(&labels);
         if !self.has_services_or_ports() {
             parsed.offer = Ok(ServicesAndPorts::default());
         }
@@ -160,8 +177,8 @@ mod tests {
 
     fn parse_labels(text: &str) -> EngineLabels {
         let pairs = text.split(' ').filter_map(|label| label.split_once('='));
-        let all = pairs.map(|(name, value)| (name.into(), value.into()));
-        EngineLabels::from_container_labels(all.collect(), [].into())
+        let labels = pairs.map(|(name, value)| (name.into(), value.into()));
+        EngineLabels::from_container_labels(labels.collect(), [].into())
     }
 
     #[test]
@@ -173,10 +190,10 @@ mod tests {
         hook.inherit_hook_service_labels(&parse_labels(&service.replace("=app", "=db")));
         assert_eq!(hook, parse_labels(SAMPLE_HOOK_LABELS));
 
-        let listed = parse_labels(&format!("{SAMPLE_HOOK_LABELS} netpipe.out=53"));
-        let mut job = listed.clone();
+        let with_own_list = parse_labels(&format!("{SAMPLE_HOOK_LABELS} netpipe.out=53"));
+        let mut job = with_own_list.clone();
         job.inherit_hook_service_labels(&parse_labels(&service));
-        assert_eq!(job, listed);
+        assert_eq!(job, with_own_list);
 
         hook.inherit_hook_service_labels(&parse_labels(&service));
         let parsed = hook.parse();

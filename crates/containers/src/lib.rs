@@ -1,5 +1,7 @@
-//! The clients of Docker and Podman, and the readers of their files. It must not change the host's networking, or open
-//! the store.
+//! Clients for the Docker and Podman APIs, and readers for those engines' state files. This crate
+//! must not change the host's networking, or open the store.
+//!
+//! Start reading at `engine::EngineClient::find_container`.
 
 mod api;
 pub mod compose;

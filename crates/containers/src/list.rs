@@ -1,4 +1,4 @@
-//! An engine's lists of containers and images.
+//! Lists an engine's containers and images.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,12 +16,13 @@ use netpipe_base::{ErrorKind, Result, lock_ignoring_poison};
 use netpipe_spec::labels::is_distrusted_from_image;
 use netpipe_sys::signal::Interrupt;
 
-/// The labels of up to [`MAX_CACHED_IMAGES`] images, by their ids. An image never changes.
+/// The labels of up to [`MAX_CACHED_IMAGES`] images, by image id. Entries never go stale, because
+/// images are immutable.
 static IMAGE_LABEL_CACHE: Mutex<BTreeMap<String, BTreeMap<String, String>>> =
     Mutex::new(BTreeMap::new());
 const MAX_CACHED_IMAGES: usize = 256;
 
-/// A container in an engine's list.
+/// One entry in an engine's container list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct ListedContainer {
     pub id: String,
@@ -29,19 +30,19 @@ pub struct ListedContainer {
     pub image: String,
     pub image_id: String,
     pub command: String,
-    /// Seconds since 1970.
+    /// The creation time, in seconds since the Unix epoch.
     pub created: i64,
-    /// Such as `running`.
+    /// The container's state, such as `running`.
     pub state: String,
-    /// Such as `Up 3 seconds`.
+    /// The human-readable status, such as `Up 3 seconds`.
     #[serde(skip)]
     pub status: String,
-    /// Such as `0.0.0.0:8080->80/tcp`.
+    /// The port mappings, such as `0.0.0.0:8080->80/tcp`.
     pub ports: Vec<String>,
     pub labels: EngineLabels,
-    /// Such as `host` or `container:ID`.
+    /// The network mode, such as `host` or `container:ID`.
     pub network_mode: String,
-    /// Its links in the engine's networks, and their addresses.
+    /// The container's endpoints in the engine's networks. `addresses` has their IP addresses.
     pub endpoints: Vec<ContainerEndpoint>,
     pub addresses: Vec<IpAddr>,
 }
@@ -49,50 +50,58 @@ pub struct ListedContainer {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct ListedImage {
     pub id: String,
-    /// None for one that has lost its name to a newer one.
+    /// The image's tags. Empty if a newer image has taken over its tag.
     pub names: Vec<String>,
     pub size: u64,
 }
 
 fn format_port_mapping(port: PortSummary) -> String {
     let protocol = port.typ.map(|name| name.to_string()).unwrap_or_default();
-    let inner = format!("{}/{protocol}", port.private_port);
+    let container_port = format!("{}/{protocol}", port.private_port);
     let ip = port.ip.unwrap_or_default();
     match port.public_port.unwrap_or_default() {
-        0 => inner,
-        outer if ip.contains(':') => format!("[{ip}]:{outer}->{inner}"),
-        outer => format!("{ip}:{outer}->{inner}"),
+        0 => container_port,
+        host_port if ip.contains(':') => format!("[{ip}]:{host_port}->{container_port}"),
+        host_port => format!("{ip}:{host_port}->{container_port}"),
     }
 }
 
 impl ListedContainer {
-    pub(super) fn from_list_entry(row: ContainerListEntry) -> Option<Self> {
-        let found = row.summary;
-        let options = found.host_config.unwrap_or_default();
-        let (endpoints, addresses) =
-            parse_endpoints_and_addresses(found.network_settings.and_then(|all| all.networks));
-        // Docker adds `/app/db` for each `--link` to a container.
-        let names = found
+    pub(super) fn from_list_entry(entry: ContainerListEntry) -> Option<Self> {
+        let summary = entry.summary;
+        let host_config = summary.host_config.unwrap_or_default();
+        let (endpoints, addresses) = parse_endpoints_and_addresses(
+            summary
+                .network_settings
+                .and_then(|settings| settings.networks),
+        );
+        // Docker adds an extra name such as `/app/db` for each `--link` to the container.
+        let names = summary
             .names?
             .into_iter()
             .map(|name| strip_leading_slash(&name));
+
         Some(Self {
-            id: found.id?,
+            id: summary.id?,
             name: names.min_by_key(|name| name.contains('/'))?,
-            image: found.image.unwrap_or_default(),
-            image_id: found.image_id.clone().unwrap_or_default(),
-            command: found.command.unwrap_or_default(),
-            created: found.created.unwrap_or_default(),
-            state: row.state,
-            status: found.status.unwrap_or_default(),
-            ports: found
+            image: summary.image.unwrap_or_default(),
+            image_id: summary.image_id.clone().unwrap_or_default(),
+            command: summary.command.unwrap_or_default(),
+            created: summary.created.unwrap_or_default(),
+            state: entry.state,
+            status: summary.status.unwrap_or_default(),
+            ports: summary
                 .ports
                 .into_iter()
                 .flatten()
                 .map(format_port_mapping)
                 .collect(),
-            labels: EngineLabels::from_api(found.labels, options.annotations, found.image_id),
-            network_mode: options.network_mode.unwrap_or_default(),
+            labels: EngineLabels::from_api(
+                summary.labels,
+                host_config.annotations,
+                summary.image_id,
+            ),
+            network_mode: host_config.network_mode.unwrap_or_default(),
             endpoints,
             addresses,
         })
@@ -100,69 +109,80 @@ impl ListedContainer {
 }
 
 impl ListedImage {
-    fn from_summary(mut found: ImageSummary) -> Self {
-        found.repo_tags.retain(|name| name != "<none>:<none>");
+    fn from_summary(mut summary: ImageSummary) -> Self {
+        summary.repo_tags.retain(|name| name != "<none>:<none>");
         Self {
-            id: found.id,
-            names: found.repo_tags,
-            size: u64::try_from(found.size).unwrap_or_default(),
+            id: summary.id,
+            names: summary.repo_tags,
+            size: u64::try_from(summary.size).unwrap_or_default(),
         }
     }
 }
 
 impl EngineClient {
-    /// The containers that pass these filters, running or not. This is answered also while the engine starts one.
+    /// Lists the containers that match `filters`, running or not. The engine answers this even
+    /// while it is starting a container.
     pub fn list_containers(
         &mut self,
-        only: &[(&str, &[&str])],
-        stop: &Interrupt,
+        filters: &[(&str, &[&str])],
+        interrupt: &Interrupt,
     ) -> Result<Vec<ListedContainer>> {
-        let all = self.run_request("", stop, async |api| api.list_all_containers(only).await)?;
-        Ok(all
+        let entries = self.run_request("", interrupt, async |api| {
+            api.list_all_containers(filters).await
+        })?;
+        Ok(entries
             .into_iter()
             .filter_map(ListedContainer::from_list_entry)
             .collect())
     }
 
     pub fn list_images(&mut self, interrupt: &Interrupt) -> Result<Vec<ListedImage>> {
-        let all = self.run_request("", interrupt, async |api| api.list_images().await)?;
-        Ok(all.into_iter().map(ListedImage::from_summary).collect())
+        let summaries = self.run_request("", interrupt, async |api| api.list_images().await)?;
+        Ok(summaries
+            .into_iter()
+            .map(ListedImage::from_summary)
+            .collect())
     }
 
-    /// Leaves the labels that take effect. An image's lists only narrow, and its other labels are removed.
+    /// Reduces `labels` to the labels that take effect. Access lists inherited from the image can
+    /// only restrict access; its other netpipe labels are removed.
     pub fn remove_image_labels(
         &mut self,
         labels: &mut EngineLabels,
-        stop: &Interrupt,
+        interrupt: &Interrupt,
     ) -> Result<()> {
         if let Some(id) = labels.image_needing_label_check() {
-            let of_image = self.image_labels(id, stop)?;
-            labels.separate_image_labels(&of_image.unwrap_or_default());
+            let image_labels = self.image_labels(id, interrupt)?;
+            labels.separate_image_labels(&image_labels.unwrap_or_default());
         }
         Ok(())
     }
 
-    /// The labels that take effect for a container: without its image's, and for a `pre_start` hook with its service's.
+    /// Returns the labels that take effect for a container: without its image's labels and, for a
+    /// `pre_start` hook, with its service's access lists.
     pub fn read_effective_labels(
         &mut self,
         container: &Container,
-        stop: &Interrupt,
+        interrupt: &Interrupt,
     ) -> Result<EngineLabels> {
         let mut labels = container.labels.clone();
-        self.remove_image_labels(&mut labels, stop)?;
+        self.remove_image_labels(&mut labels, interrupt)?;
+
         if let Some(id) = labels.find_hook_service_container(&container.volumes_from)? {
-            let mut service = match self.find_container(id, stop) {
-                // A container that was started with `--volumes-from` may outlive that container.
+            let mut service = match self.find_container(id, interrupt) {
+                // A container started with `--volumes-from` may outlive the container that it
+                // names.
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(labels),
-                found => found?.labels,
+                result => result?.labels,
             };
-            self.remove_image_labels(&mut service, stop)?;
+            self.remove_image_labels(&mut service, interrupt)?;
             labels.inherit_hook_service_labels(&service);
         }
         Ok(labels)
     }
 
-    /// The labels of an image that matter to netpipe; none if the image is gone.
+    /// Returns the image's labels that are relevant to netpipe, or `None` if the image no longer
+    /// exists.
     pub(super) fn image_labels(
         &mut self,
         id: &str,
@@ -172,9 +192,11 @@ impl EngineClient {
         if !id.chars().all(is_plain) {
             return Ok(None);
         }
-        if let Some(known) = lock_ignoring_poison(&IMAGE_LABEL_CACHE).get(id) {
-            return Ok(Some(known.clone()));
+
+        if let Some(cached) = lock_ignoring_poison(&IMAGE_LABEL_CACHE).get(id) {
+            return Ok(Some(cached.clone()));
         }
+
         let image = self.run_request("", interrupt, async |api| {
             api.request_object(async |client| client.inspect_image(id).await)
                 .await
@@ -187,12 +209,13 @@ impl EngineClient {
             .into_iter()
             .flatten()
             .filter(|(name, _)| is_distrusted_from_image(name));
-        let mut known = lock_ignoring_poison(&IMAGE_LABEL_CACHE);
-        if known.len() >= MAX_CACHED_IMAGES {
-            known.pop_first();
+
+        let mut cache = lock_ignoring_poison(&IMAGE_LABEL_CACHE);
+        if cache.len() >= MAX_CACHED_IMAGES {
+            cache.pop_first();
         }
         Ok(Some(
-            known.entry(id.into()).or_insert(labels.collect()).clone(),
+            cache.entry(id.into()).or_insert(labels.collect()).clone(),
         ))
     }
 }
@@ -209,10 +232,11 @@ mod tests {
             {"IP":"::","PrivatePort":80,"PublicPort":8080,"Type":"tcp"}]}"#;
         let summary = serde_json::from_str(text).unwrap();
         let state = "running".into();
-        let shown =
+        let container =
             ListedContainer::from_list_entry(super::ContainerListEntry { summary, state }).unwrap();
-        assert_eq!(shown.name, "web");
+
+        assert_eq!(container.name, "web");
         let ports = ["443/tcp", "0.0.0.0:8080->80/tcp", "[::]:8080->80/tcp"];
-        assert_eq!(shown.ports, ports);
+        assert_eq!(container.ports, ports);
     }
 }

@@ -6,17 +6,18 @@ use std::net::IpAddr;
 use bollard::models::{EndpointSettings, IpamConfig};
 use serde::{Deserialize, Serialize};
 
-/// Whether the engine gives a container a link for the network of this name.
+/// Returns whether the engine creates an interface in the container for the network of this name.
 fn is_network_other_than_host_or_none(network: &str) -> bool {
     !["none", "host"].contains(&network)
 }
 
-/// Whether the network of this name is not one that Docker has by itself.
+/// Returns whether the named network is user-defined, rather than one of Docker's built-in
+/// networks.
 pub(super) fn is_user_defined_network(network: &str) -> bool {
     is_network_other_than_host_or_none(network) && !["bridge", "default"].contains(&network)
 }
 
-/// The names of a container's networks, where they are read without bollard.
+/// A container's networks, for the code that reads the engine's files without bollard.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct ContainerNetworkSettings {
@@ -36,7 +37,7 @@ pub(super) struct ContainerEndpointSettings {
 }
 
 impl ContainerNetworkSettings {
-    /// How many of them the engine makes a link for.
+    /// Returns how many of the container's networks get an interface from the engine.
     pub(super) fn interface_count(&self) -> u32 {
         let names = self.networks.iter().flat_map(BTreeMap::keys);
         u32::try_from(
@@ -47,59 +48,67 @@ impl ContainerNetworkSettings {
         .unwrap_or(u32::MAX)
     }
 
-    /// Whether one of them is a user's, on which containers have Docker's DNS server.
+    /// Returns whether the container is in a user-defined network, where it uses Docker's embedded
+    /// DNS server.
     pub(super) fn has_user_defined_network(&self) -> bool {
         let mut names = self.networks.iter().flat_map(BTreeMap::keys);
         names.any(|name| is_user_defined_network(name))
     }
 }
 
-/// A link of a container by Docker's id, and the name of its network.
+/// A container's endpoint in one of the engine's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerEndpoint {
     pub network: String,
-    /// Empty while the container is not connected.
+    /// Docker's endpoint id; empty while the container is not connected.
     pub id: String,
-    /// The container's further names there, such as that of its Compose service.
+    /// The container's additional names in this network, such as its Compose service's name.
     pub aliases: Vec<String>,
-    /// Its `gw_priority`, if that is not 0.
+    /// The endpoint's `gw_priority`; `None` if it is 0.
     pub priority: Option<i64>,
 }
 
-/// The gateways in a network's configuration. Docker 28 lists one that it has made up only for a subnet
-/// that it has chosen too, and Docker 29 always. One at the start of `--ip-range` counts as made up in any version.
+/// Returns the gateways in a network's IPAM configuration. Docker also lists gateways that it chose
+/// itself: version 28 only if it chose the subnet too, and version 29 always. A gateway at the
+/// start of `--ip-range` is assumed to be Docker's choice in any version, and is omitted.
 pub(super) fn user_specified_gateways(subnets: &[IpamConfig]) -> Vec<IpAddr> {
-    let ip = |text: &str| text.split('/').next()?.parse::<IpAddr>().ok();
-    let given = |one: &IpamConfig| {
-        let start = one.ip_range.as_deref().and_then(ip);
-        ip(one.gateway.as_deref()?).filter(|gateway| Some(*gateway) != start)
+    let parse_ip = |text: &str| text.split('/').next()?.parse::<IpAddr>().ok();
+    let explicit_gateway = |subnet: &IpamConfig| {
+        let range_start = subnet.ip_range.as_deref().and_then(parse_ip);
+        parse_ip(subnet.gateway.as_deref()?).filter(|gateway| Some(*gateway) != range_start)
     };
-    subnets.iter().filter_map(given).collect()
+    subnets.iter().filter_map(explicit_gateway).collect()
 }
 
-/// The addresses in the values of `--dns`.
-pub(super) fn parse_dns_server_addresses(all: Option<Vec<String>>) -> Vec<IpAddr> {
-    let without_zone = |text: String| text.split('%').next()?.parse().ok();
-    all.into_iter().flatten().filter_map(without_zone).collect()
+/// Parses the values of `--dns`, ignoring any IPv6 zone suffix.
+pub(super) fn parse_dns_server_addresses(servers: Option<Vec<String>>) -> Vec<IpAddr> {
+    let parse_without_zone = |text: String| text.split('%').next()?.parse().ok();
+    servers
+        .into_iter()
+        .flatten()
+        .filter_map(parse_without_zone)
+        .collect()
 }
 
-/// Links and addresses, in the order of the networks' names.
+/// Returns a container's endpoints and IP addresses, sorted by network name.
 pub(super) fn parse_endpoints_and_addresses(
     networks: Option<HashMap<String, EndpointSettings>>,
 ) -> (Vec<ContainerEndpoint>, Vec<IpAddr>) {
     let mut endpoints = Vec::new();
     let mut addresses = Vec::new();
-    for (network, link) in BTreeMap::from_iter(networks.unwrap_or_default()) {
-        let aliases = link.aliases.unwrap_or_default();
+
+    for (network, endpoint) in BTreeMap::from_iter(networks.unwrap_or_default()) {
+        let aliases = endpoint.aliases.unwrap_or_default();
         endpoints.extend(
             is_network_other_than_host_or_none(&network).then(|| ContainerEndpoint {
                 network,
-                id: link.endpoint_id.unwrap_or_default(),
+                id: endpoint.endpoint_id.unwrap_or_default(),
                 aliases,
-                priority: link.gw_priority.filter(|it| *it != 0),
+                priority: endpoint.gw_priority.filter(|priority| *priority != 0),
             }),
         );
-        let texts = [link.ip_address, link.global_ipv6_address].into_iter();
+
+        let texts = [endpoint.ip_address, endpoint.global_ipv6_address].into_iter();
         addresses.extend(texts.filter_map(|text| text?.parse::<IpAddr>().ok()));
     }
     (endpoints, addresses)

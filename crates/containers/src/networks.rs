@@ -1,4 +1,4 @@
-//! The networks of an engine.
+//! Lists, creates and removes an engine's networks.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -20,22 +20,23 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::{NetworkName, NetworkSpec};
 use netpipe_sys::signal::Interrupt;
 
-/// The name of netpipe's drivers for networks and addresses.
+/// The name of netpipe's Docker network driver and IPAM driver.
 pub const DRIVER_NAME: &str = "netpipe";
 
-/// The option of both drivers that names a registered network.
+/// The option, of both the network and the IPAM driver, that names a registered netpipe network.
 const NETWORK_OPTION: &str = "network";
 
-/// The option by which a Docker network leads to the tenant's network of its own name.
+/// The driver option that connects a Docker network to the given tenant's network of the same name.
 pub const TENANT_OPTION: &str = "tenant";
 
-/// A network in an engine's list.
+/// One entry in an engine's network list.
 #[derive(Debug)]
 pub struct ListedNetwork {
     pub id: String,
     pub name: String,
     pub labels: HashMap<String, String>,
-    /// The registered network that it leads to, if its driver is netpipe.
+    /// The name of the registered netpipe network behind this Docker network; `None` if it has
+    /// another driver.
     pub leads_to: Option<String>,
     pub subnets: Vec<IpNetwork>,
 }
@@ -44,27 +45,31 @@ pub struct ListedNetwork {
 #[derive(Debug)]
 pub struct DockerNetworkGateways {
     pub listed: Vec<IpAddr>,
-    /// Whether those that Docker has made up are among them, as from Docker 29 on (`buildIPAMResources` in
-    /// moby's daemon/network.go).
+    /// Whether `listed` may include gateways that Docker chose itself, as it does since Docker 29
+    /// (`buildIPAMResources` in moby's daemon/network.go).
     pub may_be_made_up: bool,
 }
 
 impl ListedNetwork {
-    fn from_api(found: Network) -> Option<Self> {
-        let is_own = found.driver.as_deref() == Some(DRIVER_NAME);
-        let mut options = found.options.filter(|_| is_own).unwrap_or_default();
-        let name = found.name?;
-        let own = options.contains_key(TENANT_OPTION).then(|| name.clone());
-        let pools = found
+    fn from_api(network: Network) -> Option<Self> {
+        let is_netpipe_driver = network.driver.as_deref() == Some(DRIVER_NAME);
+        let mut options = network
+            .options
+            .filter(|_| is_netpipe_driver)
+            .unwrap_or_default();
+        let name = network.name?;
+        let tenant_network = options.contains_key(TENANT_OPTION).then(|| name.clone());
+        let pools = network
             .ipam
             .and_then(|ipam| ipam.config)
             .into_iter()
             .flatten();
+
         Some(Self {
-            id: found.id?,
+            id: network.id?,
             name,
-            labels: found.labels.unwrap_or_default(),
-            leads_to: options.remove(NETWORK_OPTION).or(own),
+            labels: network.labels.unwrap_or_default(),
+            leads_to: options.remove(NETWORK_OPTION).or(tenant_network),
             subnets: pools.filter_map(|pool| pool.subnet?.parse().ok()).collect(),
         })
     }
@@ -72,23 +77,24 @@ impl ListedNetwork {
 
 async fn list_networks(
     api: &mut EngineApiClient,
-    only: &[(&str, &[&str])],
+    filters: &[(&str, &[&str])],
 ) -> EngineApiResult<Vec<Network>> {
     let options = ListNetworksOptions {
-        filters: build_query_filter_map(only),
+        filters: build_query_filter_map(filters),
     };
     api.request_object(async |client| client.list_networks(Some(options)).await)
         .await
 }
 
-/// Separates the engine's refusal, which it words for people, from a failure to talk to it.
-fn separate_rejection_from_io_error<T>(answer: EngineApiResult<T>) -> EngineApiResult<Result<()>> {
-    match answer {
+/// Moves an engine's rejection, whose message is meant for users, into the inner result.
+/// Communication failures stay in the outer result.
+fn separate_rejection_from_io_error<T>(result: EngineApiResult<T>) -> EngineApiResult<Result<()>> {
+    match result {
         Err(EngineApiError::Refused { message, .. }) => {
-            let plain = message.chars().filter(|c| !c.is_control());
-            Ok(Err(Error::failed(plain.take(500).collect::<String>())))
+            let printable = message.chars().filter(|c| !c.is_control());
+            Ok(Err(Error::failed(printable.take(500).collect::<String>())))
         }
-        answer => answer.map(|_| Ok(())),
+        result => result.map(|_| Ok(())),
     }
 }
 
@@ -97,22 +103,29 @@ fn build_create_network_request(
     spec: &NetworkSpec,
     labels: &[(&str, &str)],
 ) -> NetworkCreateRequest {
-    let owned = |&(key, value): &(&str, &str)| (key.to_owned(), value.to_owned());
+    let to_owned_pair = |&(key, value): &(&str, &str)| (key.to_owned(), value.to_owned());
     let options = HashMap::from([(NETWORK_OPTION.to_owned(), name.to_string())]);
     let subnets = spec.subnets.iter().map(|subnet| IpamConfig {
         subnet: Some(subnet.to_string()),
         gateway: spec.gateway_for(*subnet).map(|ip| ip.to_string()),
         ..IpamConfig::default()
     });
-    let has = |v4: bool| Some(spec.subnets.iter().any(|one| one.is_ipv4() == v4));
+    let has_family = |is_ipv4: bool| {
+        Some(
+            spec.subnets
+                .iter()
+                .any(|subnet| subnet.is_ipv4() == is_ipv4),
+        )
+    };
+
     NetworkCreateRequest {
         name: name.to_string(),
         driver: Some(DRIVER_NAME.into()),
         options: Some(options.clone()),
-        labels: Some(labels.iter().map(owned).collect()),
+        labels: Some(labels.iter().map(to_owned_pair).collect()),
         internal: Some(spec.internal),
-        enable_ipv4: has(true),
-        enable_ipv6: has(false),
+        enable_ipv4: has_family(true),
+        enable_ipv6: has_family(false),
         ipam: Some(Ipam {
             driver: Some(DRIVER_NAME.into()),
             config: Some(subnets.collect()),
@@ -122,111 +135,136 @@ fn build_create_network_request(
     }
 }
 
-/// The MAC that a stopped container has asked for in a network. Only its file has that.
+/// Reads the MAC that a stopped container requested in a network from its config file, the only
+/// place that has it.
 fn read_requested_mac(file: &std::path::Path, network: &str) -> Option<String> {
-    let all: serde_json::Value = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
-    let mac = &all["NetworkSettings"]["Networks"][network]["DesiredMacAddress"];
+    let config: serde_json::Value = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
+    let mac = &config["NetworkSettings"]["Networks"][network]["DesiredMacAddress"];
     mac.as_str().map(Into::into)
 }
 
 impl EngineClient {
-    /// The names of the networks that have their links or addresses from a plugin.
+    /// Lists the names of the networks that use `plugin` as their network driver or IPAM driver.
     pub fn list_networks_using_plugin(
         &mut self,
         plugin: &str,
         interrupt: &Interrupt,
     ) -> Option<Vec<String>> {
-        let all = self.run_request("", interrupt, async |api| list_networks(api, &[]).await);
-        let mut all = all.ok()?;
-        all.retain(|one| {
-            let ipam = one.ipam.as_ref().and_then(|ipam| ipam.driver.as_deref());
-            [one.driver.as_deref(), ipam].contains(&Some(plugin))
+        let result = self.run_request("", interrupt, async |api| list_networks(api, &[]).await);
+        let mut networks = result.ok()?;
+        networks.retain(|network| {
+            let ipam = network
+                .ipam
+                .as_ref()
+                .and_then(|ipam| ipam.driver.as_deref());
+            [network.driver.as_deref(), ipam].contains(&Some(plugin))
         });
-        Some(all.into_iter().filter_map(|one| one.name).collect())
+        Some(
+            networks
+                .into_iter()
+                .filter_map(|network| network.name)
+                .collect(),
+        )
     }
 
-    /// The gateways of the network with this id, if the engine says them soon.
+    /// Returns the gateways of the network with this id, or `None` if the engine does not respond
+    /// promptly.
     pub fn query_network_gateways(
         &mut self,
         id: &str,
         interrupt: &Interrupt,
     ) -> Option<DockerNetworkGateways> {
-        let answer = self.run_request("", interrupt, async |api| {
-            let all = with_timeout(3 * SHORT_REQUEST_TIMEOUT, list_networks(api, &[])).await?;
-            Ok((all, api.major_version().await?))
+        let result = self.run_request("", interrupt, async |api| {
+            let networks = with_timeout(3 * SHORT_REQUEST_TIMEOUT, list_networks(api, &[])).await?;
+            Ok((networks, api.major_version().await?))
         });
-        let (all, major) = answer.ok()?;
-        let found = all.into_iter().find(|one| one.id.as_deref() == Some(id))?;
+
+        let (networks, major) = result.ok()?;
+        let network = networks
+            .into_iter()
+            .find(|network| network.id.as_deref() == Some(id))?;
         Some(DockerNetworkGateways {
-            listed: user_specified_gateways(&found.ipam?.config?),
+            listed: user_specified_gateways(&network.ipam?.config?),
             may_be_made_up: major.is_none_or(|major| major >= 29),
         })
     }
 
-    /// Whether a network with IPv6 and outbound access is among those of the container with this id, or among
-    /// all. None unless the engine says so soon. Docker answers both requests while it starts the container.
+    /// Returns whether the container with this `id` is in a non-internal IPv6 network or, without
+    /// an `id`, whether any such network exists. Returns `None` if the engine does not respond
+    /// promptly. Docker answers both requests even while it is starting the container.
     pub fn has_ipv6_network(&mut self, id: Option<&str>, interrupt: &Interrupt) -> Option<bool> {
-        let question = async |api: &mut EngineApiClient| {
-            let mut all = list_networks(api, &[]).await?;
-            all.retain(|one| one.enable_ipv6 == Some(true) && one.internal != Some(true));
-            let Some(id) = id.filter(|_| !all.is_empty()) else {
-                return Ok(!all.is_empty());
+        let request = async |api: &mut EngineApiClient| {
+            let mut networks = list_networks(api, &[]).await?;
+            networks.retain(|network| {
+                network.enable_ipv6 == Some(true) && network.internal != Some(true)
+            });
+            let Some(id) = id.filter(|_| !networks.is_empty()) else {
+                return Ok(!networks.is_empty());
             };
-            let found = api.list_all_containers(&[("id", &[id])]).await?.into_iter();
-            let own = found.filter_map(|row| row.summary.network_settings?.networks);
-            // A network that was named by its id has that id here until it is connected.
-            let is_it = |one: &Network, name: &str| {
-                one.name.as_deref() == Some(name)
-                    || one.id.as_ref().is_some_and(|id| id.starts_with(name))
+
+            let entries = api.list_all_containers(&[("id", &[id])]).await?.into_iter();
+            let container_networks =
+                entries.filter_map(|entry| entry.summary.network_settings?.networks);
+            // If the user referred to a network by id, the container lists it under that id until
+            // it is connected.
+            let is_named = |network: &Network, name: &str| {
+                network.name.as_deref() == Some(name)
+                    || network.id.as_ref().is_some_and(|id| id.starts_with(name))
             };
-            let mut names = own.flat_map(HashMap::into_keys);
-            Ok(names.any(|name| all.iter().any(|one| is_it(one, &name))))
+            let mut names = container_networks.flat_map(HashMap::into_keys);
+            Ok(names.any(|name| networks.iter().any(|network| is_named(network, &name))))
         };
-        let answer = self.run_request("", interrupt, async |api| {
-            with_timeout(3 * SHORT_REQUEST_TIMEOUT, question(api)).await
+
+        let result = self.run_request("", interrupt, async |api| {
+            with_timeout(3 * SHORT_REQUEST_TIMEOUT, request(api)).await
         });
-        answer.ok()
+        result.ok()
     }
 
-    /// The addresses that containers have asked for in a network, if the engine says them soon.
+    /// Lists the static addresses that containers have requested in a network. Returns `None` if
+    /// the engine does not respond promptly.
     pub fn list_static_addresses(
         &mut self,
         name: &NetworkName,
         interrupt: &Interrupt,
     ) -> Option<Vec<IpAddr>> {
-        let all = self.run_request("", interrupt, async |api| {
+        let result = self.run_request("", interrupt, async |api| {
             with_timeout(3 * SHORT_REQUEST_TIMEOUT, api.list_all_containers(&[])).await
         });
-        let asked = all.ok()?.into_iter().filter_map(|row| {
-            let mut networks = row.summary.network_settings?.networks?;
+
+        let ipam_configs = result.ok()?.into_iter().filter_map(|entry| {
+            let mut networks = entry.summary.network_settings?.networks?;
             networks.remove(name.as_str())?.ipam_config
         });
-        let texts = asked.flat_map(|asked| [asked.ipv4_address, asked.ipv6_address]);
+        let texts = ipam_configs.flat_map(|config| [config.ipv4_address, config.ipv6_address]);
         Some(texts.filter_map(|text| text?.parse().ok()).collect())
     }
 
-    /// Docker's networks of that name, or all of them; none if the engine is Podman.
+    /// Lists Docker's networks, optionally only those with this `name`. Returns `None` if the
+    /// engine is Podman.
     pub fn list_docker_networks(
         &mut self,
         name: Option<&NetworkName>,
         interrupt: &Interrupt,
     ) -> Result<Option<Vec<ListedNetwork>>> {
-        // The filter is a regular expression, and no name has a backslash.
-        let exactly = name.map_or_else(String::new, |name| format!("^\\Q{name}\\E$"));
+        // The name filter is a regular expression. Quoting with `\Q…\E` is safe, because names
+        // contain no backslash.
+        let name_pattern = name.map_or_else(String::new, |name| format!("^\\Q{name}\\E$"));
         self.run_request("networks", interrupt, async |api| {
             if api.is_podman().await? {
                 return Ok(None);
             }
-            let all = list_networks(api, &[("name", &[exactly.as_str()])]).await?;
+            let networks = list_networks(api, &[("name", &[name_pattern.as_str()])]).await?;
             Ok(Some(
-                all.into_iter()
+                networks
+                    .into_iter()
                     .filter_map(ListedNetwork::from_api)
                     .collect(),
             ))
         })
     }
 
-    /// Has Docker create a network that leads to the registered one of the same name.
+    /// Creates a Docker network that is backed by the registered netpipe network of the same name.
     pub fn create_network(
         &mut self,
         name: &NetworkName,
@@ -236,26 +274,29 @@ impl EngineClient {
     ) -> Result<()> {
         let request = build_create_network_request(name, spec, labels);
         self.run_request("", interrupt, async |api| {
-            let made = api.request_object(async |client| client.create_network(request).await);
-            separate_rejection_from_io_error(made.await)
+            let response = api.request_object(async |client| client.create_network(request).await);
+            separate_rejection_from_io_error(response.await)
         })?
     }
 
-    /// The names of a network's containers, also of the stopped ones.
+    /// Lists the names of the containers in a network, including stopped containers.
     pub fn list_containers_in_network(
         &mut self,
         network: &str,
         interrupt: &Interrupt,
     ) -> Result<Vec<String>> {
-        let all = self.run_request("containers", interrupt, async |api| {
+        let entries = self.run_request("containers", interrupt, async |api| {
             api.list_all_containers(&[]).await
         })?;
-        let names = all.into_iter().filter_map(|row| {
-            row.summary.network_settings?.networks?.get(network)?;
-            // Legacy links add names with a second slash.
-            let names = row.summary.names?;
-            let mut bare = names.iter().filter_map(|name| name.strip_prefix('/'));
-            bare.find(|name| !name.contains('/')).map(str::to_owned)
+
+        let names = entries.into_iter().filter_map(|entry| {
+            entry.summary.network_settings?.networks?.get(network)?;
+            // Skip the extra names that legacy links add, which contain a second slash.
+            let names = entry.summary.names?;
+            let mut bare_names = names.iter().filter_map(|name| name.strip_prefix('/'));
+            bare_names
+                .find(|name| !name.contains('/'))
+                .map(str::to_owned)
         });
         Ok(names.collect())
     }
@@ -271,80 +312,89 @@ impl EngineClient {
             force: Some(true),
         };
         self.run_request("", interrupt, async |api| {
-            let done = api
+            let response = api
                 .request_object(async |client| client.disconnect_network(network, request).await);
-            separate_rejection_from_io_error(done.await)
+            separate_rejection_from_io_error(response.await)
         })?
     }
 
-    /// Whether Docker is pruning. It refuses a second prune before it reads the filters (moby's daemon/prune.go), and
-    /// these are invalid and match nothing.
+    /// Returns whether Docker is currently pruning, by requesting a prune with invalid filters that
+    /// match nothing. Docker rejects a concurrent prune before it reads the filters (moby's
+    /// daemon/prune.go).
     pub fn is_pruning(&mut self, interrupt: &Interrupt) -> Result<bool> {
         let filters =
             build_query_filter_map(&[("until", &["never"]), ("label", &["no such label"])]);
         let options = Some(PruneNetworksOptions { filters });
         self.run_request("", interrupt, async |api| {
-            let answer = api
-                .request_object(async |it| it.prune_networks(options).await)
+            let result = api
+                .request_object(async |client| client.prune_networks(options).await)
                 .await;
             Ok(matches!(
-                answer,
+                result,
                 Err(EngineApiError::Refused { status: 409, .. })
             ))
         })
     }
 
-    /// Has the stopped containers of a removed network start in the next one of its name. Docker would look for its
-    /// id. `connect` replaces such a container's settings (`ConnectToNetwork` in moby).
+    /// Reconnects the stopped containers of a removed network by name, so that they start in its
+    /// replacement. Otherwise Docker would look for the old network's id. `connect` replaces a
+    /// stopped container's endpoint settings (`ConnectToNetwork` in moby).
     pub fn reconnect_stopped_containers(
         &mut self,
         name: &str,
         id: &str,
         interrupt: &Interrupt,
     ) -> Result<()> {
-        let only = [("network", &[id][..])];
-        let rows = self.run_request("", interrupt, async |api| {
-            api.list_all_containers(&only).await
+        let filters = [("network", &[id][..])];
+        let entries = self.run_request("", interrupt, async |api| {
+            api.list_all_containers(&filters).await
         })?;
+
         let mut outcome = Ok(());
-        for container in rows.into_iter().filter_map(|row| row.summary.id) {
+        for container in entries.into_iter().filter_map(|entry| entry.summary.id) {
             let root = self.query_info(interrupt)?.data_root().unwrap_or_default();
             let file = root.join(format!("containers/{container}/config.v2.json"));
             let mac = read_requested_mac(&file, name);
-            let lost = format!("Docker drops the MAC of {container:.12}, so recreate it");
-            let moved = self.run_request("", interrupt, async |api| {
-                let all = api.inspect_container(&container).await?.network_settings;
-                let Some(mut own) = all.and_then(|it| it.networks?.remove(name)) else {
+            let mac_lost_message =
+                format!("Docker drops the MAC of {container:.12}, so recreate it");
+
+            let reconnect_result = self.run_request("", interrupt, async |api| {
+                let settings = api.inspect_container(&container).await?.network_settings;
+                let Some(mut endpoint) =
+                    settings.and_then(|settings| settings.networks?.remove(name))
+                else {
                     return Ok(Ok(()));
                 };
-                (own.network_id, own.mac_address) = (None, mac.clone());
+                (endpoint.network_id, endpoint.mac_address) = (None, mac.clone());
                 let request = NetworkConnectRequest {
                     container,
-                    endpoint_config: Some(own),
+                    endpoint_config: Some(endpoint),
                 };
                 separate_rejection_from_io_error(
-                    api.request_object(async |it| it.connect_network(name, request).await)
+                    api.request_object(async |client| client.connect_network(name, request).await)
                         .await,
                 )
             });
-            // Docker 25 to 29.2 ignore the MAC of a stopped container.
-            let kept = (read_requested_mac(&file, name) == mac).then_some(());
+
+            // Check that the MAC survived: Docker 25 to 29.2 ignore the MAC when connecting a
+            // stopped container.
+            let mac_kept = (read_requested_mac(&file, name) == mac).then_some(());
             outcome = outcome
-                .and(moved.flatten())
-                .and(kept.ok_or(Error::failed(lost)));
+                .and(reconnect_result.flatten())
+                .and(mac_kept.ok_or(Error::failed(mac_lost_message)));
         }
         outcome
     }
 
-    /// Has Docker remove a network, and succeeds if it has none of that id.
+    /// Removes a Docker network. Succeeds if no network has this id.
     pub fn remove_network(&mut self, id: &str, interrupt: &Interrupt) -> Result<()> {
         self.run_request("", interrupt, async |api| {
             match api
                 .request_object(async |client| client.remove_network(id).await)
                 .await
             {
-                Err(fault) if fault.is_not_found() => Ok(Ok(())),
-                answer => separate_rejection_from_io_error(answer),
+                Err(error) if error.is_not_found() => Ok(Ok(())),
+                result => separate_rejection_from_io_error(result),
             }
         })?
     }

@@ -1,4 +1,5 @@
-//! Whether a container does what its engine was told, and who has stopped it.
+//! Classifies a container's state: whether it is running as intended and, if not, whether it
+//! crashed or was stopped.
 
 use std::path::Path;
 
@@ -10,26 +11,28 @@ use netpipe_base::Result;
 use netpipe_spec::{BackendHealth, labels::is_one_off};
 use netpipe_sys::signal::Interrupt;
 
-/// The seconds after which Docker counts a start as successful (restartmanager.go in moby).
+/// The uptime in seconds after which Docker counts a start as successful (restartmanager.go in
+/// moby).
 const MIN_STABLE_UPTIME_SECS: i64 = 10;
 
-/// The seconds that a server without a health check gets to open its ports.
+/// How many seconds a server without a health check is given to open its ports.
 const STARTUP_GRACE_SECS: i64 = 20;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum ContainerRunState {
-    /// It is a job, or has not finished its start.
+    /// The container is a job, or is still starting, so its state says nothing about failure.
     Passing,
-    /// With the number of its restarts, if the last one is recent.
+    /// The container is running. Holds its restart count if it restarted recently.
     Running(Option<i64>),
     Unhealthy,
     Paused,
-    /// Its restart policy has started it so many times, and the last start has not succeeded.
+    /// The restart policy has restarted the container this many times, and the last start has not
+    /// succeeded.
     Crashing(i64),
     CannotStart(String),
-    /// It has ended by itself, with this exit code.
+    /// The container exited by itself, with this exit code.
     Ended(i64),
-    /// A person has stopped it, or it may be a job that has failed.
+    /// A user stopped the container, or it may be a job that failed.
     Stopped,
 }
 
@@ -39,66 +42,85 @@ impl EngineClient {
         id: &str,
         interrupt: &Interrupt,
     ) -> Result<ContainerRunState> {
-        let found = self.run_request(id, interrupt, async |api| api.inspect_container(id).await)?;
-        // Only Docker's file tells whether a person has stopped a container.
-        let is_stopped = || {
-            let all = Path::new(found.hostname_path.as_ref()?)
+        let inspected =
+            self.run_request(id, interrupt, async |api| api.inspect_container(id).await)?;
+        // Only Docker's config file records whether a user stopped the container.
+        let read_manually_stopped = || {
+            let containers_dir = Path::new(inspected.hostname_path.as_ref()?)
                 .parent()?
                 .parent()?;
-            let file = std::fs::read(all.join(id).join("config.v2.json")).ok()?;
-            let file: serde_json::Value = serde_json::from_slice(&file).ok()?;
-            file["HasBeenManuallyStopped"].as_bool()
+            let file = std::fs::read(containers_dir.join(id).join("config.v2.json")).ok()?;
+            let config: serde_json::Value = serde_json::from_slice(&file).ok()?;
+            config["HasBeenManuallyStopped"].as_bool()
         };
+
         Ok(classify_run_state(
-            &found,
-            is_stopped(),
+            &inspected,
+            read_manually_stopped(),
             OffsetDateTime::now_utc(),
         ))
     }
 }
 
 fn classify_run_state(
-    found: &ContainerInspectResponse,
-    is_stopped: Option<bool>,
+    inspected: &ContainerInspectResponse,
+    manually_stopped: Option<bool>,
     now: OffsetDateTime,
 ) -> ContainerRunState {
-    let own = Container::from(found.clone());
-    let state = found.state.clone();
-    let state = state.unwrap_or_default();
-    let options = found.host_config.as_ref();
-    let policy = options.and_then(|it| it.restart_policy.as_ref()?.name);
+    let container = Container::from(inspected.clone());
+    let state = inspected.state.clone().unwrap_or_default();
+    let host_config = inspected.host_config.as_ref();
+    let policy = host_config.and_then(|config| config.restart_policy.as_ref()?.name);
+
     let started = OffsetDateTime::parse(&state.started_at.unwrap_or_default(), &Rfc3339);
-    let started = started.ok().filter(|it| it.year() > 1);
-    let age = started.map_or(0, |it| (now - it).whole_seconds().abs());
-    let [restarts, code] = [found.restart_count, state.exit_code].map(Option::unwrap_or_default);
-    let is_signalled = [0, 137, 143].contains(&code) && state.oom_killed != Some(true);
-    // Anything else may be a job, whose failure the person who has started it sees.
-    let serves = !own.ports.is_empty() || own.labels.has_services_or_ports();
-    let is_server = serves || matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
-    let has_failed = is_server || code > 128 || code != 0 && (own.check.is_some() || restarts > 0);
-    // After `docker unpause`, a container is called unhealthy until its next check.
-    let failures = state.health.and_then(|it| it.failing_streak);
-    let is_unhealthy = own.check == Some(BackendHealth::Unhealthy) && failures != Some(0);
-    match (own.pid, state.error.filter(|it| !it.is_empty())) {
-        _ if is_one_off(&own.labels) => ContainerRunState::Passing,
-        // A worker may end after each batch.
-        _ if state.restarting == Some(true) && code == 0 && !serves => ContainerRunState::Passing,
+    let started = started.ok().filter(|time| time.year() > 1);
+    let uptime_secs = started.map_or(0, |time| (now - time).whole_seconds().abs());
+
+    let [restarts, exit_code] =
+        [inspected.restart_count, state.exit_code].map(Option::unwrap_or_default);
+    let is_signalled = [0, 137, 143].contains(&exit_code) && state.oom_killed != Some(true);
+    // A container that is not a server may be a job, whose failure is visible to the user who
+    // started it.
+    let has_ports_or_services =
+        !container.ports.is_empty() || container.labels.has_services_or_ports();
+    let is_server =
+        has_ports_or_services || matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
+    let has_failed = is_server
+        || exit_code > 128
+        || exit_code != 0 && (container.check.is_some() || restarts > 0);
+
+    // After `docker unpause`, Docker reports a container as unhealthy until its next check, so
+    // require a failed check.
+    let failures = state.health.and_then(|health| health.failing_streak);
+    let is_unhealthy = container.check == Some(BackendHealth::Unhealthy) && failures != Some(0);
+
+    match (container.pid, state.error.filter(|error| !error.is_empty())) {
+        _ if is_one_off(&container.labels) => ContainerRunState::Passing,
+        // A worker may exit successfully after each batch, and be restarted.
+        _ if state.restarting == Some(true) && exit_code == 0 && !has_ports_or_services => {
+            ContainerRunState::Passing
+        }
         _ if state.restarting == Some(true) => ContainerRunState::Crashing(restarts),
         _ if state.paused == Some(true) => ContainerRunState::Paused,
-        (Some(_), _) if restarts > 0 && age < MIN_STABLE_UPTIME_SECS => {
+        (Some(_), _) if restarts > 0 && uptime_secs < MIN_STABLE_UPTIME_SECS => {
             ContainerRunState::Crashing(restarts)
         }
         (Some(_), _) if is_unhealthy => ContainerRunState::Unhealthy,
-        (Some(_), _) if restarts > 1 && age < 60 => ContainerRunState::Running(Some(restarts)),
-        (Some(_), _) if own.check == Some(BackendHealth::Starting) || age < STARTUP_GRACE_SECS => {
+        (Some(_), _) if restarts > 1 && uptime_secs < 60 => {
+            ContainerRunState::Running(Some(restarts))
+        }
+        (Some(_), _)
+            if container.check == Some(BackendHealth::Starting)
+                || uptime_secs < STARTUP_GRACE_SECS =>
+        {
             ContainerRunState::Passing
         }
         (Some(_), _) => ContainerRunState::Running(None),
-        (None, Some(why)) if has_failed => ContainerRunState::CannotStart(why),
+        (None, Some(error)) if has_failed => ContainerRunState::CannotStart(error),
         (None, _) if started.is_none() => ContainerRunState::Passing,
-        (None, _) if is_stopped.unwrap_or(is_signalled) => ContainerRunState::Stopped,
-        (None, _) if has_failed => ContainerRunState::Ended(code),
-        (None, _) if code == 0 => ContainerRunState::Passing,
+        (None, _) if manually_stopped.unwrap_or(is_signalled) => ContainerRunState::Stopped,
+        (None, _) if has_failed => ContainerRunState::Ended(exit_code),
+        (None, _) if exit_code == 0 => ContainerRunState::Passing,
         (None, _) => ContainerRunState::Stopped,
     }
 }
@@ -112,40 +134,41 @@ mod tests {
 
     #[test]
     fn only_what_should_run_and_does_not_has_failed() {
-        let runs = || json!({"Running": true, "Pid": 7});
-        let ended = |code: u8| json!({"ExitCode": code});
-        let sick = |streak: u8| json!({"Running": true, "Pid": 7, "Health": {"Status": "unhealthy", "FailingStreak": streak}});
-        let refused = || json!({"ExitCode": 128, "Error": "port"});
+        let running = || json!({"Running": true, "Pid": 7});
+        let exited = |exit_code: u8| json!({"ExitCode": exit_code});
+        let unhealthy = |streak: u8| json!({"Running": true, "Pid": 7, "Health": {"Status": "unhealthy", "FailingStreak": streak}});
+        let start_failed = || json!({"ExitCode": 128, "Error": "port"});
+
         #[rustfmt::skip]
         let table = [
-            ("always", 0, 60, runs(), None, Running( None)),
-            ("always", 0, 2, runs(), None, Passing),
-            ("always", 3, 2, runs(), None, Crashing(3)),
-            ("always", 3, 60, runs(), None, Running( None)),
+            ("always", 0, 60, running(), None, Running( None)),
+            ("always", 0, 2, running(), None, Passing),
+            ("always", 3, 2, running(), None, Crashing(3)),
+            ("always", 3, 60, running(), None, Running( None)),
             ("always", 3, 60, json!({"Restarting": true, "ExitCode": 1}), None, Crashing(3)),
             ("always", 3, 60, json!({"Restarting": true, "ExitCode": 0}), None, Passing),
-            ("always", 0, 60, sick(3), None, Unhealthy),
-            ("always", 0, 60, sick(0), None, Running(None)),
-            ("always", 3, 60, ended(1), Some(true), Stopped),
-            ("always", 0, 60, refused(), Some(true), CannotStart("port".into())),
-            ("always", 0, 60, ended(143), None, Stopped),
+            ("always", 0, 60, unhealthy(3), None, Unhealthy),
+            ("always", 0, 60, unhealthy(0), None, Running(None)),
+            ("always", 3, 60, exited(1), Some(true), Stopped),
+            ("always", 0, 60, start_failed(), Some(true), CannotStart("port".into())),
+            ("always", 0, 60, exited(143), None, Stopped),
             ("always", 0, 60, json!({"ExitCode": 137, "OOMKilled": true}), None, Ended(137)),
-            ("on-failure", 3, 60, ended(1), Some(false), Ended(1)),
-            ("on-failure", 3, 60, ended(0), Some(false), Passing),
-            ("always", 3, 12, runs(), None, Running( Some(3))),
-            ("no", 0, 60, ended(137), Some(false), Ended(137)),
-            ("no", 0, 60, ended(1), Some(false), Stopped),
-            ("no", 0, 60, refused(), Some(false), Stopped),
+            ("on-failure", 3, 60, exited(1), Some(false), Ended(1)),
+            ("on-failure", 3, 60, exited(0), Some(false), Passing),
+            ("always", 3, 12, running(), None, Running( Some(3))),
+            ("no", 0, 60, exited(137), Some(false), Ended(137)),
+            ("no", 0, 60, exited(1), Some(false), Stopped),
+            ("no", 0, 60, start_failed(), Some(false), Stopped),
         ];
-        for (policy, restarts, age, mut state, is_stopped, wanted) in table {
+        for (policy, restarts, uptime_secs, mut state, is_stopped, expected) in table {
             state["StartedAt"] = "1970-01-01T00:00:00Z".into();
-            let found = json!({"State": state, "RestartCount": restarts, "HostConfig": {"RestartPolicy": {"Name": policy}}});
-            let now = OffsetDateTime::from_unix_timestamp(age).unwrap();
-            let parsed = serde_json::from_value(found.clone()).unwrap();
+            let inspected = json!({"State": state, "RestartCount": restarts, "HostConfig": {"RestartPolicy": {"Name": policy}}});
+            let now = OffsetDateTime::from_unix_timestamp(uptime_secs).unwrap();
+            let parsed = serde_json::from_value(inspected.clone()).unwrap();
             assert_eq!(
                 classify_run_state(&parsed, is_stopped, now),
-                wanted,
-                "{found}"
+                expected,
+                "{inspected}"
             );
         }
     }

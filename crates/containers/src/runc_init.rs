@@ -1,5 +1,5 @@
-//! Containers that runc has created, and whose first program has not started yet. Their engine tells
-//! nobody which one it is about to connect.
+//! Finds containers that runc has created, but whose entrypoint has not started yet. Docker does
+//! not tell a plugin which container it is about to connect.
 
 use netpipe_base::lock_ignoring_poison;
 use std::collections::BTreeSet;
@@ -10,30 +10,35 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::SystemTime;
 
-/// The name of runc's process in such a container.
+/// The name of runc's init process in a container that has been created but not started.
 const RUNC_INIT_PROCESS_NAME: &[u8] = b"runc:[2:INIT]";
 
-/// The length of an id as people know it.
+/// The length of a container's short id, as `docker ps` shows it.
 pub const SHORT_ID_LEN: usize = 12;
 
-/// Whether a text is the full id of a container.
+/// Returns whether `text` has the form of a full container id.
 pub(super) fn is_full_container_id(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// The processes that are not runc's. None of them becomes a waiting one, which is born with the name
-/// `runc:[1:CHILD]`. A later process with the same id has another inode in /proc.
+/// The PID and /proc inode of each process known not to be runc. Such a process never becomes a
+/// runc init, which starts out named `runc:[1:CHILD]`. A reused PID has a different inode.
 static NON_RUNC_PROCESS_CACHE: Mutex<BTreeSet<(u32, u64)>> = Mutex::new(BTreeSet::new());
 
-/// The short ids of these containers, in the order in which Docker connects them.
+/// Returns the short ids of the containers that are created but not yet started, in the order in
+/// which Docker connects them.
 pub fn list_starting_container_ids() -> Vec<String> {
-    let mut others = lock_ignoring_poison(&NON_RUNC_PROCESS_CACHE);
-    let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let all = all.filter_map(|one| Some((one.file_name().to_str()?.parse().ok()?, one.ino())));
-    let mut all: BTreeSet<(u32, u64)> = all.collect();
+    let mut non_runc_cache = lock_ignoring_poison(&NON_RUNC_PROCESS_CACHE);
+    let mut processes: BTreeSet<(u32, u64)> = fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.ino())))
+        .collect();
+
     let mut waiting = Vec::new();
-    all.retain(|process @ &(pid, _)| {
-        others.contains(process)
+    processes.retain(|process @ &(pid, _)| {
+        non_runc_cache.contains(process)
             || read_process_name(pid).is_some_and(|name| {
                 if name == RUNC_INIT_PROCESS_NAME {
                     waiting.extend(container_id_of_pid(pid).map(|id| (pid, id)));
@@ -41,8 +46,9 @@ pub fn list_starting_container_ids() -> Vec<String> {
                 !name.starts_with(b"runc")
             })
     });
-    *others = all;
-    waiting.dedup_by(|(_, one), (_, other)| one == other);
+    *non_runc_cache = processes;
+
+    waiting.dedup_by(|(_, a), (_, b)| a == b);
     waiting.sort_by_cached_key(|(pid, _)| {
         let since = connect_timestamp_from_hosts_mtime(Path::new(&format!("/proc/{pid}/root")));
         (since.is_none(), since)
@@ -50,26 +56,27 @@ pub fn list_starting_container_ids() -> Vec<String> {
     waiting.into_iter().map(|(_, id)| id).collect()
 }
 
-/// When Docker began to connect the container with this root; none if it has not.
+/// Returns when Docker began connecting the container with this root directory, or `None` if it has
+/// not begun.
 ///
-/// Docker 28 writes the container's /etc/hosts before runc makes its /dev, and again as the last step
-/// before it queues for an address (`Sandbox.SetKey` in moby's libnetwork).
+/// Docker 28 writes the container's /etc/hosts before runc creates its /dev, and again just before
+/// it requests an address (`Sandbox.SetKey` in moby's libnetwork).
 fn connect_timestamp_from_hosts_mtime(root: &Path) -> Option<SystemTime> {
-    let written = |name| fs::symlink_metadata(root.join(name)).ok()?.modified().ok();
-    let hosts = written("etc/hosts")?;
-    let made = written("dev")?;
-    (hosts >= made).then_some(hosts)
+    let modified_at = |name| fs::symlink_metadata(root.join(name)).ok()?.modified().ok();
+    let hosts_time = modified_at("etc/hosts")?;
+    let dev_time = modified_at("dev")?;
+    (hosts_time >= dev_time).then_some(hosts_time)
 }
 
 fn read_process_name(pid: u32) -> Option<Vec<u8>> {
-    // A name has 15 bytes at most, and a line break.
+    // A process name has at most 15 bytes, followed by a newline.
     let mut name = [0; 16];
     let mut file = File::open(format!("/proc/{pid}/comm")).ok()?;
     let length = file.read(&mut name).ok()?;
     Some(name[..length].trim_ascii_end().to_vec())
 }
 
-/// The short id of the container that a process is in.
+/// Returns the short id of the container that a process belongs to, based on its cgroup path.
 fn container_id_of_pid(pid: u32) -> Option<String> {
     let cgroup = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
     let mut words = cgroup.split(|c: char| !c.is_ascii_hexdigit());

@@ -1,7 +1,9 @@
-//! A container's document in Podman's database (`ContainerConfig` in libpod/container_config.go).
+//! A container's configuration document in Podman's database (`ContainerConfig` in
+//! libpod/container_config.go).
 //!
-//! The format is private to Podman. A document that lacks a field that Podman always writes is refused, because its
-//! other fields may have other names too, and a renamed `labels` would read as "no access lists".
+//! The format is private to Podman. A document is rejected if it lacks a field that Podman always
+//! writes: other fields may have been renamed too, and a renamed `labels` would be read as "no
+//! access lists".
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,7 +16,7 @@ use crate::health::OnDiskHealthcheckConfig;
 use crate::starting::OciMount;
 use netpipe_spec::labels::{IN_LABEL, OUT_LABEL, SERVICE_LABEL};
 
-/// The start of a document.
+/// The text with which every configuration document starts.
 const CONFIG_JSON_PREFIX: &str = r#"{"spec":"#;
 
 const VOLUMES_FROM_ANNOTATION: &str = "io.podman.annotations.volumes-from";
@@ -33,22 +35,24 @@ pub(super) struct PodmanContainerConfig {
     pub spec: PodmanOciSpec,
     #[serde(default, rename = "rootfsImageID")]
     pub image: String,
-    /// The directory of `--rootfs`, which a container has in place of an image.
+    /// The directory given with `--rootfs`, which a container uses instead of an image.
     #[serde(default)]
     rootfs: String,
-    /// Whether it holds the namespaces of its pod.
+    /// Whether this is a pod's infra container, which owns the pod's namespaces.
     #[serde(rename = "pause")]
     pub is_infra: bool,
-    /// The container whose network it uses.
+    /// The id of the container whose network namespace this container shares; empty if it has its
+    /// own.
     #[serde(default, rename = "netNsCtr")]
     pub network_of: String,
     pub healthcheck: Option<OnDiskHealthcheckConfig>,
     #[serde(default, rename = "namedVolumes")]
     pub volumes: Vec<OciMount>,
-    /// The networks up to Podman 5. Only the SQLite database has them here.
+    /// The container's networks, up to Podman 5. Only the SQLite database stores them in this
+    /// document.
     #[serde(rename = "newNetworks")]
     networks_by_name: Option<BTreeMap<String, IgnoredAny>>,
-    /// The networks from Podman 6 on.
+    /// The container's networks, since Podman 6.
     #[serde(rename = "orderedNetworks")]
     ordered_networks: Option<Vec<IgnoredAny>>,
     #[serde(flatten)]
@@ -72,19 +76,19 @@ impl PodmanContainerConfig {
         by_name.max(self.ordered_networks.as_ref().map_or(0, Vec::len))
     }
 
-    /// The containers of `--volumes-from`, each as `ID` or `ID:MODE`.
+    /// Returns the containers given with `--volumes-from`, each as `ID` or `ID:MODE`.
     pub(super) fn list_volumes_from_containers(&self) -> Vec<String> {
-        let all = self
-            .spec
+        self.spec
             .annotations
             .get(VOLUMES_FROM_ANNOTATION)
-            .into_iter();
-        all.flat_map(|text| text.split(';'))
+            .into_iter()
+            .flat_map(|text| text.split(';'))
             .map(str::to_owned)
             .collect()
     }
 
-    /// Podman leaves empty fields out, so a renamed one shows only by what it holds.
+    /// Returns whether the document appears to have the expected format. Podman omits empty fields,
+    /// so a renamed field can be detected only by its contents.
     fn has_known_format(&self) -> bool {
         let has_root = !self.image.is_empty() || !self.rootfs.is_empty();
         let mut unread = self.unread.values().chain(self.spec.unread.values());
@@ -92,7 +96,7 @@ impl PodmanContainerConfig {
     }
 }
 
-/// Whether a value has, at any depth, a label that restricts a container or makes it a backend.
+/// Returns whether `value` contains, at any depth, an access list or service label.
 fn has_access_or_service_label(value: &Value) -> bool {
     match value {
         Value::Object(fields) => fields.iter().any(|(name, value)| {
@@ -104,21 +108,22 @@ fn has_access_or_service_label(value: &Value) -> bool {
     }
 }
 
-/// The documents in a text that are of the container with this id, or of one that uses its network.
+/// Finds the configuration documents in `text` of the container with this id, and of containers
+/// that share its network namespace.
 pub(super) fn parse_own_and_netns_sharer_configs(
     text: &str,
     id: &str,
 ) -> Vec<PodmanContainerConfig> {
-    let mut found = Vec::new();
+    let mut configs = Vec::new();
     for key in ["id", "netNsCtr"] {
-        for (at, _) in text.match_indices(&format!(r#""{key}":"{id}""#)) {
-            let begin = text[..at].rfind(CONFIG_JSON_PREFIX).unwrap_or(at);
+        for (offset, _) in text.match_indices(&format!(r#""{key}":"{id}""#)) {
+            let begin = text[..offset].rfind(CONFIG_JSON_PREFIX).unwrap_or(offset);
             let mut documents = serde_json::Deserializer::from_str(&text[begin..]).into_iter();
             let document = documents.next().and_then(Result::ok);
-            found.extend(document.filter(PodmanContainerConfig::has_known_format));
+            configs.extend(document.filter(PodmanContainerConfig::has_known_format));
         }
     }
-    found
+    configs
 }
 
 #[cfg(test)]
@@ -131,12 +136,13 @@ mod tests {
 
     #[test]
     fn documents_are_found_among_other_bytes() {
-        let guest = SAMPLE_CONFIG_JSON.replace(r#""id":"ab""#, r#""id":"cd","netNsCtr":"ab""#);
-        let text = format!("x{SAMPLE_CONFIG_JSON}config{guest}{{");
-        let found = parse_own_and_netns_sharer_configs(&text, "ab");
-        let ids = Vec::from_iter(found.iter().map(|config| config.id.as_str()));
+        let sharer = SAMPLE_CONFIG_JSON.replace(r#""id":"ab""#, r#""id":"cd","netNsCtr":"ab""#);
+        let text = format!("x{SAMPLE_CONFIG_JSON}config{sharer}{{");
+        let configs = parse_own_and_netns_sharer_configs(&text, "ab");
+
+        let ids = Vec::from_iter(configs.iter().map(|config| config.id.as_str()));
         assert_eq!(ids, ["ab", "cd"]);
-        assert_eq!(found[0].dns_servers.len(), 1);
+        assert_eq!(configs[0].dns_servers.len(), 1);
         assert!(parse_own_and_netns_sharer_configs(&text, "a").is_empty());
         assert!(parse_own_and_netns_sharer_configs(&text[..80], "ab").is_empty());
     }

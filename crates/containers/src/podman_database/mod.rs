@@ -1,7 +1,8 @@
-//! A starting container's labels and `--dns`, from Podman's database.
+//! Reads a starting container's labels and `--dns` values from Podman's database.
 //!
-//! Podman passes neither on to a plugin, and cannot be asked, because it keeps the container locked until the
-//! plugin has answered. Both of its databases hold each container's configuration as one JSON document.
+//! Podman passes neither to a plugin, and cannot be queried, because it keeps the container locked
+//! until the plugin has responded. Both database formats, SQLite and BoltDB, store each container's
+//! configuration as one JSON document.
 
 mod config;
 mod sqlite;
@@ -29,28 +30,32 @@ use netpipe_sys::{procfile, syslog};
 
 const SQLITE_FILE: &str = "db.sql";
 
-/// The places of a database below Podman's storage. Before Podman 4.8, it was the last of these.
+/// The possible database paths below Podman's storage directory. Podman before 4.8 used the last of
+/// them.
 const DATABASE_FILES: [&str; 3] = [SQLITE_FILE, "libpod/db.sql", "libpod/bolt_state.db"];
 
-/// The bytes that are read of a database, which hold several thousand containers.
+/// The maximum number of bytes read from a database, which is enough for several thousand
+/// containers.
 const MAX_DATABASE_BYTES: u64 = 128 << 20;
 
 const USE_NETWORK_OPTIONS_HINT: &str =
     "pass the lists as options instead: --network NETWORK:in=LIST,out=LIST";
 
-/// The result of a search in Podman's databases.
+/// The state of a search for one container in Podman's databases.
 #[derive(Default)]
 struct ContainerSearch {
     own: Option<PodmanContainerConfig>,
-    /// The containers that use its network, such as those of its pod.
+    /// The containers that share the searched container's network namespace, such as the members of
+    /// its pod.
     guests: Vec<PodmanContainerConfig>,
-    /// Whether the container's database was there. With `static_dir`, the usual place may have an unused one.
+    /// Whether the container's database was found. With `static_dir` set, the default location may
+    /// hold an unused database.
     is_read: bool,
-    /// Whether the container's id is in a database, in whatever format.
+    /// Whether the container's id appears in any database, even in an unknown format.
     is_mentioned: bool,
-    /// Whether any container in it has access lists or services.
+    /// Whether any container in the database has access list or service labels.
     has_labels: bool,
-    /// The directories that may be Podman's storage.
+    /// The candidate Podman storage directories.
     roots: Vec<PathBuf>,
 }
 
@@ -59,18 +64,20 @@ fn find_parent_pid(pid: u32) -> Option<u32> {
     stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()
 }
 
-/// The container for which Podman calls this process as a plugin; none if Podman is not the caller. A caller with
-/// another name counts as Podman if Podman's database has the container.
+/// Returns the container for which Podman has invoked this process as a plugin, or `None` if the
+/// caller is not Podman. A caller with a different executable name counts as Podman if Podman's
+/// database has the container.
 pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<Result<Container>> {
     let parent = std::os::unix::process::parent_id();
-    // netavark stands between Podman and its plugins.
+    // Check the grandparent too, because Podman runs its plugins through netavark.
     let callers = Vec::from_iter(std::iter::once(parent).chain(find_parent_pid(parent)));
     let is_podman = |pid: &u32| {
         let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
         let name = program.file_name().and_then(|name| name.to_str());
-        // Nix calls it `.podman-wrapped`.
+        // Match a substring, because Nix names the executable `.podman-wrapped`.
         name.is_some_and(|name| name.contains("podman"))
     };
+
     if let Some(podman) = callers.iter().copied().find(is_podman) {
         return Some(read_container_labels_and_dns(
             find_storage_roots(podman),
@@ -90,28 +97,31 @@ pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<R
         .then(|| read_container_labels_and_dns(search.roots, id, warn))
 }
 
-/// The container of this id, in the first of these directories that has it. Its networks include the hook's links as one.
+/// Reads the container with this id from the first of `roots` that has it. All links that the OCI
+/// hook adds count as one of its networks.
 pub(super) fn read_container_labels_and_dns(
     roots: Vec<PathBuf>,
     id: &str,
     warn: &dyn Fn(&str),
 ) -> Result<Container> {
-    let found = ContainerSearch::search_with_retries(roots, id);
-    // Podman shows the output of a plugin or a hook only if it fails.
-    let warn = |why: &str| {
-        let name = found.own.as_ref().map_or(id, |own| &own.name);
-        let text = format!("container {}: {why}", escape_and_truncate(name));
+    let search = ContainerSearch::search_with_retries(roots, id);
+    // Also warn in syslog, because Podman shows a plugin's or hook's output only if it fails.
+    let warn = |message: &str| {
+        let name = search.own.as_ref().map_or(id, |config| &config.name);
+        let text = format!("container {}: {message}", escape_and_truncate(name));
         syslog::send_warning(&text);
         warn(&text);
     };
-    if !found.is_read {
+
+    if !search.is_read {
         warn(&format!(
             "cannot find Podman's database, so labels such as {IN_LABEL} have no effect; {USE_NETWORK_OPTIONS_HINT}, or as annotations with a device"
         ));
     }
-    let Some(own) = &found.own else {
+
+    let Some(config) = &search.own else {
         let error = Error::failed("cannot read the container's labels in Podman's database");
-        return if found.has_labels {
+        return if search.has_labels {
             Err(error.with_hint(
                 "try again; if this persists, netpipe does not know this version of Podman",
             ))
@@ -119,68 +129,76 @@ pub(super) fn read_container_labels_and_dns(
             Ok(Container::placeholder_for_unreadable(id))
         };
     };
-    let labels = found.effective_labels(own, &warn)?;
-    found.reject_pod_member_access_lists(own, &labels)?;
-    let has_hook = own.spec.annotations.contains_key(ATTACH_LABEL);
-    let networks = own.count_networks() + usize::from(has_hook);
+
+    let labels = search.effective_labels(config, &warn)?;
+    search.reject_pod_member_access_lists(config, &labels)?;
+    let has_hook = config.spec.annotations.contains_key(ATTACH_LABEL);
+    let networks = config.count_networks() + usize::from(has_hook);
 
     let mut labels = EngineLabels::from_container_labels(labels, PodmanLabels::new());
     let unfiltered = EngineLabels::from_container_labels(
-        own.labels.clone().unwrap_or_default(),
+        config.labels.clone().unwrap_or_default(),
         PodmanLabels::new(),
     );
-    if let Some(id) = unfiltered.find_hook_service_container(&own.list_volumes_from_containers())?
-        && let Some(service) = ContainerSearch::search_with_retries(found.roots.clone(), id).own
+    if let Some(id) =
+        unfiltered.find_hook_service_container(&config.list_volumes_from_containers())?
+        && let Some(service) = ContainerSearch::search_with_retries(search.roots.clone(), id).own
     {
-        let service = found.effective_labels(&service, &|_| ())?;
+        let service = search.effective_labels(&service, &|_| ())?;
         labels.inherit_hook_service_labels(&EngineLabels::from_container_labels(
             service,
             PodmanLabels::new(),
         ));
     }
+
     Ok(Container {
         labels,
-        hostname: own.spec.hostname.clone(),
-        check: own
+        hostname: config.spec.hostname.clone(),
+        check: config
             .healthcheck
             .as_ref()
             .and_then(OnDiskHealthcheckConfig::initial_health),
         networks: networks.try_into().unwrap_or(u32::MAX),
-        dns: own.dns_servers.clone(),
-        has_volume: own
+        dns: config.dns_servers.clone(),
+        has_volume: config
             .volumes
             .iter()
-            .chain(&own.spec.mounts)
+            .chain(&config.spec.mounts)
             .any(OciMount::is_writable_data_volume),
-        ..Container::new(own.id.clone(), &own.name, 0)
+        ..Container::new(config.id.clone(), &config.name, 0)
     })
 }
 
 impl ContainerSearch {
     fn search_with_retries(roots: Vec<PathBuf>, id: &str) -> Self {
-        let mut found = Self {
+        let mut search = Self {
             roots,
             ..Self::default()
         };
-        // A step of `podman build` has an id of another form, and is in no database.
-        let is_of_build = !is_full_container_id(id);
-        // Another Podman may be writing to the file.
-        for pause in [0, 20, 200] {
-            std::thread::sleep(Duration::from_millis(pause));
-            found.search_all_databases(id);
-            if found.own.is_some() || !found.has_labels || is_of_build {
+        // A `podman build` step has an id of a different form, and is not in any database.
+        let is_build_step = !is_full_container_id(id);
+
+        // Retry, because another Podman process may be writing to the database.
+        for delay_ms in [0, 20, 200] {
+            std::thread::sleep(Duration::from_millis(delay_ms));
+            search.search_all_databases(id);
+            if search.own.is_some() || !search.has_labels || is_build_step {
                 break;
             }
         }
-        found.has_labels &= !is_of_build;
-        found.is_read &= found.own.is_some() || is_of_build;
-        found
+
+        search.has_labels &= !is_build_step;
+        search.is_read &= search.own.is_some() || is_build_step;
+        search
     }
 
     fn search_all_databases(&mut self, id: &str) {
-        let roots = self.roots.iter();
-        let files = roots.flat_map(|root| DATABASE_FILES.map(|file| root.join(file)));
-        for file in Vec::from_iter(files) {
+        let files: Vec<_> = self
+            .roots
+            .iter()
+            .flat_map(|root| DATABASE_FILES.map(|file| root.join(file)))
+            .collect();
+        for file in files {
             if self.own.is_none() {
                 self.search_database_file(&file, id);
             }
@@ -192,22 +210,26 @@ impl ContainerSearch {
             return;
         };
         self.is_read = true;
-        // SQLite spreads a long row over several pages. The other database has each value in one piece.
+
+        // SQLite splits a long row across pages, so rows must be reassembled. BoltDB stores each
+        // value contiguously.
         let rows = match sqlite::SqliteReader::new(&bytes).filter(|_| file.ends_with(SQLITE_FILE)) {
             Some(database) => database.rows().collect(),
             None => vec![bytes],
         };
+
         for row in &rows {
             let text = String::from_utf8_lossy(row);
             self.is_mentioned |= text.contains(id);
             self.has_labels |= [IN_LABEL, OUT_LABEL, SERVICE_LABEL]
                 .iter()
-                .any(|it| text.contains(it));
+                .any(|label| text.contains(label));
             for config in parse_own_and_netns_sharer_configs(&text, id) {
                 if config.id == id {
                     self.own = Some(config);
                 } else if config.network_of == id && file.ends_with(SQLITE_FILE) {
-                    // The other database keeps removed containers in its free pages.
+                    // Only trust SQLite here, because BoltDB keeps removed containers in its free
+                    // pages.
                     self.guests.push(config);
                 }
             }
@@ -216,18 +238,19 @@ impl ContainerSearch {
 
     fn reject_pod_member_access_lists(
         &self,
-        own: &PodmanContainerConfig,
+        config: &PodmanContainerConfig,
         labels: &PodmanLabels,
     ) -> Result<()> {
-        let is_member = |guest: &&PodmanContainerConfig| own.is_infra && guest.pod == own.pod;
+        let is_member =
+            |sharer: &&PodmanContainerConfig| config.is_infra && sharer.pod == config.pod;
         for member in self.guests.iter().filter(is_member) {
-            let wanted = self.effective_labels(member, &|_| ())?;
+            let member_labels = self.effective_labels(member, &|_| ())?;
             let differs = |(name, list): &(&String, &String)| {
                 is_access_list_label(name)
                     && !is_marked_as_image_label(name)
                     && labels.get(*name) != Some(*list)
             };
-            if let Some((label, _)) = wanted.iter().find(differs) {
+            if let Some((label, _)) = member_labels.iter().find(differs) {
                 let label = escape_and_truncate(label);
                 let name = escape_and_truncate(&member.name);
                 return Err(Error::usage(format!(
@@ -239,7 +262,8 @@ impl ContainerSearch {
         Ok(())
     }
 
-    /// The labels and annotations that take effect.
+    /// Returns the container's labels and annotations that take effect, without those inherited
+    /// from its image.
     fn effective_labels(
         &self,
         config: &PodmanContainerConfig,
@@ -249,15 +273,18 @@ impl ContainerSearch {
         let mut annotations = config.spec.annotations.clone();
         remove_unsupported_and_warn(&mut labels, AttachEntryPointKind::Podman, warn);
         annotations.retain(|name, _| is_netpipe_label(name));
-        // The hook judges the other annotations.
+        // Do not warn about unsupported annotations, because the OCI hook validates them.
         remove_unsupported_and_warn(&mut annotations, AttachEntryPointKind::Podman, &|_| ());
+
         let mut names = labels.keys().chain(annotations.keys());
-        // A container of `--rootfs` has no image.
+        // A `--rootfs` container has no image.
         if !config.image.is_empty() && names.clone().any(|name| is_distrusted_from_image(name)) {
             let files = match self.read_image_metadata(&config.image) {
                 Err(error)
-                    if !names.any(|it| {
-                        is_access_list_label(it) || it == SERVICE_LABEL || it == DISCOVERY_LABEL
+                    if !names.any(|name| {
+                        is_access_list_label(name)
+                            || name == SERVICE_LABEL
+                            || name == DISCOVERY_LABEL
                     }) =>
                 {
                     warn(&error.to_string());
@@ -265,61 +292,80 @@ impl ContainerSearch {
                 }
                 files => files?,
             };
-            for (given, at) in [
+
+            for (entries, json_pointer) in [
                 (&mut labels, "/config/Labels"),
                 (&mut annotations, "/annotations"),
             ] {
-                strip_image_labels(given, |name, list| {
-                    let mut own = files.iter().filter_map(|file| file.pointer(at)?.get(name));
-                    own.any(|own| own.as_str() == Some(list))
+                strip_image_labels(entries, |name, list| {
+                    let mut image_values = files
+                        .iter()
+                        .filter_map(|file| file.pointer(json_pointer)?.get(name));
+                    image_values.any(|value| value.as_str() == Some(list))
                 });
             }
         }
+
         labels.append(&mut annotations);
         Ok(labels)
     }
 
-    /// The manifests and the configuration of an image.
+    /// Reads the JSON files of an image: its manifests and its configuration.
     fn read_image_metadata(&self, image: &str) -> Result<Vec<Value>> {
-        let entries = |directory: &Path| {
-            let all = fs::read_dir(directory).into_iter().flatten().flatten();
-            Vec::from_iter(all.map(|entry| entry.path()))
+        let list_directory = |directory: &Path| {
+            let children = fs::read_dir(directory).into_iter().flatten().flatten();
+            Vec::from_iter(children.map(|entry| entry.path()))
         };
-        let stores = self.roots.iter().flat_map(|root| entries(root));
-        let stores = stores.filter(|store| store.to_string_lossy().ends_with("-images"));
-        let found = stores.map(|store| store.join(image)).find(|it| it.is_dir());
-        let found = found.ok_or_else(|| {
-            let why = "cannot distinguish the container's labels from those of its image, which is \
+
+        let image_dir = self.roots.iter().flat_map(|root| list_directory(root)).filter(|store| store.to_string_lossy().ends_with("-images")).map(|store| store.join(image)).find(|path| path.is_dir()).ok_or_else(|| {
+            let message = "cannot distinguish the container's labels from those of its image, which is \
                        not in Podman's own store";
-            Error::not_found(why).with_hint(USE_NETWORK_OPTIONS_HINT)
+            Error::not_found(message).with_hint(USE_NETWORK_OPTIONS_HINT)
         })?;
-        let read = |file: PathBuf| serde_json::from_slice(&fs::read(file).ok()?).ok();
-        Ok(entries(&found).into_iter().filter_map(read).collect())
+
+        let read_json = |file: PathBuf| serde_json::from_slice(&fs::read(file).ok()?).ok();
+        Ok(list_directory(&image_dir)
+            .into_iter()
+            .filter_map(read_json)
+            .collect())
     }
 }
 
-/// Where a Podman may have its storage. Options and settings can put it anywhere.
+/// Returns the candidate storage directories of the Podman process with this PID. Its options and
+/// configuration can put the storage anywhere.
 fn find_storage_roots(podman: u32) -> Vec<PathBuf> {
-    let open = fs::read_dir(format!("/proc/{podman}/fd"));
-    let open = open.into_iter().flatten().flatten();
-    let open = open.filter_map(|entry| fs::read_link(entry.path()).ok());
-    let mut open = open.filter(|path| path.ends_with(SQLITE_FILE));
-    let open = open.find_map(|path| Some(path.parent()?.to_owned()));
-    let line = fs::read(format!("/proc/{podman}/cmdline")).unwrap_or_default();
-    let line = String::from_utf8_lossy(&line).replace("\0--root=", "\0--root\0");
-    let given = line.split('\0').skip_while(|word| *word != "--root").nth(1);
-    let given = given.map(|path| Path::new(&format!("/proc/{podman}/cwd")).join(path));
+    let open_database_dir = fs::read_dir(format!("/proc/{podman}/fd"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| fs::read_link(entry.path()).ok())
+        .filter(|path| path.ends_with(SQLITE_FILE))
+        .find_map(|path| Some(path.parent()?.to_owned()));
+
+    let cmdline = fs::read(format!("/proc/{podman}/cmdline")).unwrap_or_default();
+    let cmdline = String::from_utf8_lossy(&cmdline).replace("\0--root=", "\0--root\0");
+    let root_option = cmdline
+        .split('\0')
+        .skip_while(|word| *word != "--root")
+        .nth(1);
+    let root_option = root_option.map(|path| Path::new(&format!("/proc/{podman}/cwd")).join(path));
+
     let settings = fs::read_to_string("/etc/containers/storage.conf").unwrap_or_default();
-    let set = settings.lines().find_map(|line| {
+    let graphroot = settings.lines().find_map(|line| {
         let (key, value) = line.split_once('=')?;
         value
             .split('"')
             .nth(1)
             .filter(|_| key.trim() == "graphroot")
     });
-    let usual = set.filter(|path| !path.is_empty());
-    let usual = PathBuf::from(usual.unwrap_or("/var/lib/containers/storage"));
-    let mut roots = Vec::from_iter(open.into_iter().chain([given.unwrap_or(usual)]));
+    let default_root = graphroot.filter(|path| !path.is_empty());
+    let default_root = PathBuf::from(default_root.unwrap_or("/var/lib/containers/storage"));
+
+    let mut roots = Vec::from_iter(
+        open_database_dir
+            .into_iter()
+            .chain([root_option.unwrap_or(default_root)]),
+    );
     roots.dedup();
     roots
 }

@@ -1,11 +1,11 @@
-//! The rows of a SQLite database, read from the file's pages without an SQL library.
+//! Reads the rows of a SQLite database directly from the file's pages, without an SQL library.
 //!
 //! Source: "Database File Format" at sqlite.org, sections 1.3, 1.6, 1.7 and 2.1.
 
-/// The first byte of a page with rows.
+/// The type byte of a table leaf page, which is the kind of page that holds rows.
 const TABLE_LEAF_PAGE_TYPE: u8 = 13;
 
-/// The most bytes of a row.
+/// The maximum size of a row. Larger rows are skipped.
 const MAX_ROW_BYTES: usize = 4 << 20;
 
 pub(super) struct SqliteReader<'d> {
@@ -14,68 +14,83 @@ pub(super) struct SqliteReader<'d> {
 
 impl<'d> SqliteReader<'d> {
     pub fn new(bytes: &'d [u8]) -> Option<Self> {
-        let size = match read_big_endian(bytes.get(16..18)?) {
+        let page_size = match read_big_endian(bytes.get(16..18)?) {
             1 => 1 << 16,
-            size @ 1024.. => size,
+            page_size @ 1024.. => page_size,
             _ => return None,
         };
-        let usable = size - usize::from(*bytes.get(20)?);
-        let pages = bytes.chunks_exact(size).map(|page| &page[..usable]);
+
+        let usable_size = page_size - usize::from(*bytes.get(20)?);
+        let pages = bytes
+            .chunks_exact(page_size)
+            .map(|page| &page[..usable_size]);
         Some(Self {
             pages: pages.collect(),
         })
     }
 
-    /// The rows of all tables.
+    /// Iterates over the rows of all tables.
     pub fn rows(&self) -> impl Iterator<Item = Vec<u8>> {
-        let pages = self.pages.iter().rev();
-        let leaves = pages.filter(|page| page.first() == Some(&TABLE_LEAF_PAGE_TYPE));
-        let cells = leaves.flat_map(|page| {
-            let starts = page[8..].chunks_exact(2).take(read_big_endian(&page[3..5]));
-            starts.filter_map(|start| page.get(read_big_endian(start)..))
-        });
-        cells.filter_map(|cell| self.read_row(cell))
+        self.pages
+            .iter()
+            .rev()
+            .filter(|page| page.first() == Some(&TABLE_LEAF_PAGE_TYPE))
+            .flat_map(|page| {
+                let cell_offsets = page[8..].chunks_exact(2).take(read_big_endian(&page[3..5]));
+                cell_offsets.filter_map(|offset| page.get(read_big_endian(offset)..))
+            })
+            .filter_map(|cell| self.read_row(cell))
     }
 
-    /// The values of a cell's columns one after the other.
+    /// Returns the concatenated column values of the row in `cell`.
     fn read_row(&self, cell: &[u8]) -> Option<Vec<u8>> {
         let (length, rest) = read_varint(cell).filter(|(length, _)| *length <= MAX_ROW_BYTES)?;
         let (_row_id, rest) = read_varint(rest)?;
-        let (first, rest) = rest.split_at_checked(self.payload_bytes_in_leaf(length)?)?;
-        let (header, _) = read_varint(first)?;
-        let mut values = first.get(header..)?.to_vec();
-        // The rest is in a chain of pages, each of which begins with the number of the next.
-        let mut link = rest;
-        while header + values.len() < length {
-            link = self
+        let (local_payload, rest) = rest.split_at_checked(self.payload_bytes_in_leaf(length)?)?;
+        let (header_bytes, _) = read_varint(local_payload)?;
+        let mut values = local_payload.get(header_bytes..)?.to_vec();
+
+        // The rest of the row is in a chain of overflow pages, each of which starts with the number
+        // of the next.
+        let mut overflow_page = rest;
+        while header_bytes + values.len() < length {
+            overflow_page = self
                 .pages
-                .get(read_big_endian(link.get(..4)?).checked_sub(1)?)?;
-            values.extend(&link[4..]);
+                .get(read_big_endian(overflow_page.get(..4)?).checked_sub(1)?)?;
+            values.extend(&overflow_page[4..]);
         }
-        values.truncate(length - header);
+
+        values.truncate(length - header_bytes);
         Some(values)
     }
 
-    /// How many bytes of a row are in its leaf page.
+    /// Returns how many bytes of a row of this `length` are stored in its leaf page.
     fn payload_bytes_in_leaf(&self, length: usize) -> Option<usize> {
         let usable = self.pages.first()?.len();
-        let least = (usable - 12) * 32 / 255 - 23;
-        let most = usable - 35;
-        if length <= most {
+        let min_local = (usable - 12) * 32 / 255 - 23;
+        let max_local = usable - 35;
+        if length <= max_local {
             return Some(length);
         }
-        let fitting = least + (length - least) % (usable - 4);
-        Some(if fitting <= most { fitting } else { least })
+
+        let fitting = min_local + (length - min_local) % (usable - 4);
+        Some(if fitting <= max_local {
+            fitting
+        } else {
+            min_local
+        })
     }
 }
 
-/// A big-endian number of at most four bytes.
+/// Parses a big-endian number of at most four bytes.
 fn read_big_endian(bytes: &[u8]) -> usize {
-    let digits = bytes.iter();
-    digits.fold(0, |value, byte| value << 8 | usize::from(*byte))
+    bytes
+        .iter()
+        .fold(0, |value, byte| value << 8 | usize::from(*byte))
 }
 
-/// A number of seven bits a byte, and the bytes behind it. No length or row id here needs more than four bytes.
+/// Parses a SQLite varint, and returns it with the remaining bytes. Only varints of up to four
+/// bytes are supported, which suffices for the lengths and row ids here.
 fn read_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let last = bytes.iter().take(4).position(|byte| *byte < 0x80)?;
     let (digits, rest) = bytes.split_at(last + 1);
@@ -87,7 +102,8 @@ fn read_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
 mod tests {
     use super::{SqliteReader, TABLE_LEAF_PAGE_TYPE};
 
-    /// Three pages of 1,024 bytes: the header, a leaf with 180 bytes of a row, and the other 1,020.
+    /// Builds a database of three 1,024-byte pages: the header, a leaf with the first 180 bytes of
+    /// a row, and an overflow page with the other 1,020.
     fn sample_database() -> Vec<u8> {
         let json = r#""id":"abc","dnsServer":["10.1.0.53"]}"#;
         let row = format!("\x02\x00abc{{{json:>1194}");
@@ -105,24 +121,29 @@ mod tests {
         let bytes = sample_database();
         let database = SqliteReader::new(&bytes).unwrap();
         let rows = Vec::from_iter(database.rows());
+
         assert_eq!(rows.len(), 1);
         assert!(rows[0].starts_with(b"abc{") && rows[0].ends_with(br#"["10.1.0.53"]}"#));
     }
 
     #[test]
     fn a_file_that_is_being_written_gives_no_longer_row() {
-        let good = sample_database();
-        for at in (0..24)
+        let valid = sample_database();
+        for offset in (0..24)
             .chain(1024..1044)
             .chain(1215..1222)
             .chain(2048..2052)
         {
-            assert!(SqliteReader::new(&good[..at]).is_none_or(|it| it.rows().count() == 0));
+            assert!(
+                SqliteReader::new(&valid[..offset]).is_none_or(|reader| reader.rows().count() == 0)
+            );
             for value in [0, 1, 2, 0x7f, 0x80, 0xff] {
-                let mut bad = good.clone();
-                bad[at] = value;
+                let mut damaged = valid.clone();
+                damaged[offset] = value;
                 let is_bounded = |row: Vec<u8>| row.len() <= super::MAX_ROW_BYTES;
-                assert!(SqliteReader::new(&bad).is_none_or(|it| it.rows().all(is_bounded)));
+                assert!(
+                    SqliteReader::new(&damaged).is_none_or(|reader| reader.rows().all(is_bounded))
+                );
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Docker's description of its containers: a directory each, with `config.v2.json`.
+//! Reads Docker's container files: each container has a directory that contains `config.v2.json`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,17 +20,17 @@ use netpipe_spec::labels::{is_distrusted_from_image, is_netpipe_label, strip_ima
 
 const CONFIG_V2_FILE: &str = "config.v2.json";
 
-/// netpipe's copy of the image's labels that matter to it. It is in the container's directory, so Docker removes
-/// it with the container.
+/// The file in which netpipe caches the image's relevant labels. It is in the container's
+/// directory, so Docker deletes it with the container.
 const IMAGE_LABELS_CACHE_FILE: &str = "netpipe-image-labels.json";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ConfigV2File {
-    /// `sha256:HEX`
+    /// The image id, as `sha256:HEX`.
     #[serde(default)]
     image: String,
-    /// In containerd's store of images.
+    /// The image's manifest; present only with containerd's image store.
     #[serde(default)]
     image_manifest: Option<BlobDescriptor>,
     #[serde(default)]
@@ -43,7 +43,7 @@ struct ConfigV2File {
     network_settings: ContainerNetworkSettings,
 }
 
-/// The part of the same file on which no access list depends.
+/// The fields of `config.v2.json` on which no access list depends, so they can be parsed leniently.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ConfigV2Summary {
@@ -58,7 +58,7 @@ struct ConfigV2Summary {
     network_settings: ContainerNetworkSettings,
 }
 
-/// Where Docker before 25 has the value of `--mac-address`.
+/// The place where Docker before 25 stores the value of `--mac-address`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct LegacyMacConfig {
@@ -76,13 +76,14 @@ struct ContainerProcessState {
 #[serde(rename_all = "PascalCase")]
 struct DockerContainerConfig {
     hostname: Option<String>,
-    /// Docker writes this field even if it is empty. A file without it is refused, and never read as "no labels".
+    /// The container's labels. Docker always writes this field, so a file without it is rejected
+    /// rather than read as "no labels".
     #[serde(deserialize_with = "Option::deserialize")]
     labels: Option<BTreeMap<String, String>>,
     healthcheck: Option<OnDiskHealthcheckConfig>,
 }
 
-/// The options of a container, in `hostconfig.json`.
+/// The container options that netpipe reads from `hostconfig.json`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct DockerHostConfig {
@@ -95,28 +96,30 @@ fn read_hostconfig_json(directory: &Path) -> DockerHostConfig {
     read_json(&directory.join("hostconfig.json")).unwrap_or_default()
 }
 
-/// The directory of a container. Docker has its root file system and the files that it mounts into
-/// it, such as /etc/hostname, below the same data root.
+/// Finds a container's directory. It is below Docker's data root, as are the container's root file
+/// system and mounted files such as /etc/hostname.
 pub(super) fn find_container_dir(id: &str, bundle: &OciConfig) -> Option<PathBuf> {
-    let above = bundle.mount_source_ancestors();
-    let mut all = above.flat_map(|path| [path.join("containers").join(id), path.join(id)]);
-    all.find(|directory| directory.join(CONFIG_V2_FILE).exists())
+    bundle
+        .mount_source_ancestors()
+        .flat_map(|path| [path.join("containers").join(id), path.join(id)])
+        .find(|directory| directory.join(CONFIG_V2_FILE).exists())
 }
 
-/// Whether a container has a label for netpipe, its own or its image's. A file of unknown format is searched as text.
+/// Returns whether the container has a netpipe label, including labels from its image. A config
+/// file of unknown format is searched as plain text.
 pub(super) fn has_netpipe_label(directory: &Path) -> bool {
     let file = directory.join(CONFIG_V2_FILE);
     match read_json::<ConfigV2File>(&file) {
-        Ok(described) => {
-            let labels = described.config.labels.unwrap_or_default();
+        Ok(config) => {
+            let labels = config.config.labels.unwrap_or_default();
             labels.keys().any(|name| is_netpipe_label(name))
         }
         Err(_) => fs::read_to_string(file).is_ok_and(|text| text.contains("\"netpipe.")),
     }
 }
 
-/// Gives the container of a `pre_start` hook the labels of its service. `read_labels` returns those of a container
-/// in a directory.
+/// If the container is a `pre_start` hook, gives it its service's labels. `read_labels` reads the
+/// labels of the container in a given directory.
 fn inherit_labels_for_pre_start_container(
     labels: &mut EngineLabels,
     directory: &Path,
@@ -128,8 +131,9 @@ fn inherit_labels_for_pre_start_container(
     let Some(id) = labels.find_hook_service_container(&sources)? else {
         return Ok(());
     };
+
     let service = directory.with_file_name(id);
-    // A container that was started with `--volumes-from` may outlive that container.
+    // A container started with `--volumes-from` may outlive the container that it names.
     if service.exists() {
         let annotations = read_hostconfig_json(&service)
             .annotations
@@ -142,111 +146,127 @@ fn inherit_labels_for_pre_start_container(
     Ok(())
 }
 
-/// The labels of the containers that a Docker before 28 may be connecting: it has just written their /etc/hosts
-/// (`setupResolutionFiles` in moby's libnetwork), and they have no process yet.
+/// Reads the labels of the containers that Docker before 28 may be connecting right now. Such a
+/// container has a freshly written /etc/hosts (`setupResolutionFiles` in moby's libnetwork), and no
+/// process yet.
 pub fn read_labels_of_starting_containers(data_root: &Path) -> Vec<Result<EngineLabels>> {
     const MAX_HOSTS_FILE_AGE: std::time::Duration = std::time::Duration::from_secs(5);
-    let all = fs::read_dir(data_root.join("containers"))
+    let entries = fs::read_dir(data_root.join("containers"))
         .into_iter()
         .flatten()
         .flatten();
-    let starting = all.filter_map(|entry| {
-        let written = |name| fs::metadata(entry.path().join(name)).ok()?.modified().ok();
-        // Docker writes its file again when the container has started, and when it has ended.
-        let hosts =
-            written("hosts").filter(|it| it.elapsed().is_ok_and(|age| age < MAX_HOSTS_FILE_AGE))?;
-        written(CONFIG_V2_FILE).filter(|it| *it <= hosts)?;
+
+    let starting = entries.filter_map(|entry| {
+        let modified_at = |name| fs::metadata(entry.path().join(name)).ok()?.modified().ok();
+        // Docker rewrites `config.v2.json` when a container has started or stopped, so it must not
+        // be newer than the hosts file.
+        let hosts_time = modified_at("hosts")
+            .filter(|time| time.elapsed().is_ok_and(|age| age < MAX_HOSTS_FILE_AGE))?;
+        modified_at(CONFIG_V2_FILE).filter(|time| *time <= hosts_time)?;
         let is_running = read_json::<ConfigV2Summary>(&entry.path().join(CONFIG_V2_FILE))
-            .is_ok_and(|it| it.state.pid != 0);
+            .is_ok_and(|summary| summary.state.pid != 0);
         (!is_running).then(|| read_labels_including_image(&entry.path()))
     });
     starting.collect()
 }
 
-/// The labels of the container in a directory, with those of its image.
+/// Reads the labels of the container in `directory`, including labels inherited from its image.
 fn read_labels_including_image(directory: &Path) -> Result<EngineLabels> {
     let read_labels = |directory: &Path| {
-        let described: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
-        Ok(described.config.labels.unwrap_or_default())
+        let config: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
+        Ok(config.config.labels.unwrap_or_default())
     };
+
     let mut labels = EngineLabels::from_container_labels(read_labels(directory)?, BTreeMap::new());
     inherit_labels_for_pre_start_container(&mut labels, directory, read_labels)?;
     Ok(labels)
 }
 
-/// An image, as far as it matters here.
+/// The part of an image's metadata that netpipe needs.
 #[derive(Default, Deserialize)]
 struct ImageMetadata {
     #[serde(default)]
     config: ImageConfig,
 }
 
-/// The OCI image specification leaves empty labels out.
+/// An image's configuration. The OCI image specification omits `Labels` if there are none.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct ImageConfig {
     labels: Option<BTreeMap<String, String>>,
 }
 
-/// `sha256:HEX`, the name of a file.
+/// A reference to a blob by its digest, `sha256:HEX`, which also gives its file name.
 #[derive(Deserialize)]
 struct BlobDescriptor {
     digest: String,
 }
 
-/// The manifest of an image: where its settings are.
+/// An image's manifest, which refers to the blob with the image's configuration.
 #[derive(Deserialize)]
 struct ImageManifest {
     config: BlobDescriptor,
 }
 
-/// The labels that an image brings, which Docker adds to those of its containers. They are copied at the
-/// container's first start, because the image may be removed later: in containerd's store, a rebuild does that.
+/// Reads the image's relevant labels, which Docker adds to the container's labels. They are cached
+/// at the container's first start, because the image may be deleted later; with containerd's store,
+/// a rebuild does that.
 fn read_and_cache_image_labels(
-    described: &ConfigV2File,
-    all: &Path,
+    config: &ConfigV2File,
+    containers_dir: &Path,
     bundle: &Path,
 ) -> Result<BTreeMap<String, String>> {
-    let copy = all.join(&described.id).join(IMAGE_LABELS_CACHE_FILE);
-    if let Ok(labels) = read_json(&copy) {
+    let cache_file = containers_dir
+        .join(&config.id)
+        .join(IMAGE_LABELS_CACHE_FILE);
+    if let Ok(labels) = read_json(&cache_file) {
         return Ok(labels);
     }
-    let image: ImageMetadata = match &described.image_manifest {
+
+    let image: ImageMetadata = match &config.image_manifest {
         Some(manifest) => read_containerd_image_config(bundle, &manifest.digest)?,
-        None => read_json(&find_docker_image_file(all, &described.image)?)?,
+        None => read_json(&find_docker_image_file(containers_dir, &config.image)?)?,
     };
     let mut labels = image.config.labels.unwrap_or_default();
     labels.retain(|name, _| is_distrusted_from_image(name));
-    // A missing or partial copy is written again at the next start.
+
+    // Ignore write errors: a missing or partial cache file is rewritten at the next start.
     if let Ok(text) = serde_json::to_vec(&labels) {
-        let _ = fs::write(copy, text);
+        let _ = fs::write(cache_file, text);
     }
     Ok(labels)
 }
 
-/// The file of an image in Docker's own store, one directory for each storage driver.
-fn find_docker_image_file(all: &Path, image: &str) -> Result<PathBuf> {
-    let stores = fs::read_dir(all.with_file_name("image"));
-    let stores = stores.into_iter().flatten().flatten();
+/// Finds an image's metadata file in Docker's own image store, which has one directory per storage
+/// driver.
+fn find_docker_image_file(containers_dir: &Path, image: &str) -> Result<PathBuf> {
+    let stores = fs::read_dir(containers_dir.with_file_name("image"))
+        .into_iter()
+        .flatten()
+        .flatten();
     let hex = digest_to_hex(image)?;
-    let mut files = stores.map(|store| store.path().join("imagedb/content/sha256").join(hex));
-    let found = files.find(|file| file.exists());
-    found.ok_or_else(|| Error::not_found("its image is not there any more"))
+
+    stores
+        .map(|store| store.path().join("imagedb/content/sha256").join(hex))
+        .find(|file| file.exists())
+        .ok_or_else(|| Error::not_found("its image is not there any more"))
 }
 
-/// An image in containerd's store, whose directory is found by the bundle's link into it.
+/// Reads an image's metadata from containerd's store, which is located by following the bundle's
+/// `work` link.
 fn read_containerd_image_config(bundle: &Path, manifest: &str) -> Result<ImageMetadata> {
-    let cannot = || "cannot find containerd's images".to_owned();
-    let work = fs::read_link(bundle.join("work")).or_fail_with(cannot)?;
-    let is_own = |path: &&Path| path.join(CONTAINERD_BLOBS_DIR).is_dir();
-    let root = work
+    let error_context = || "cannot find containerd's images".to_owned();
+    let work_dir = fs::read_link(bundle.join("work")).or_fail_with(error_context)?;
+    let is_containerd_root = |path: &&Path| path.join(CONTAINERD_BLOBS_DIR).is_dir();
+    let root = work_dir
         .ancestors()
-        .find(is_own)
-        .ok_or_else(|| Error::not_found(cannot()))?;
-    let blob =
+        .find(is_containerd_root)
+        .ok_or_else(|| Error::not_found(error_context()))?;
+
+    let blob_path =
         |digest: &str| Ok::<_, Error>(root.join(CONTAINERD_BLOBS_DIR).join(digest_to_hex(digest)?));
-    let manifest: ImageManifest = read_json(&blob(manifest)?)?;
-    read_json(&blob(&manifest.config.digest)?)
+    let manifest: ImageManifest = read_json(&blob_path(manifest)?)?;
+    read_json(&blob_path(&manifest.config.digest)?)
 }
 
 const CONTAINERD_BLOBS_DIR: &str = "io.containerd.content.v1.content/blobs/sha256";
@@ -258,17 +278,19 @@ fn digest_to_hex(digest: &str) -> Result<&str> {
     hex.ok_or_else(|| Error::failed("its image has an unknown name"))
 }
 
-/// A container's labels without those of its image.
+/// Returns the container's labels without the labels inherited from its image.
 fn cache_and_strip_image_labels(
-    described: &ConfigV2File,
-    all: &Path,
+    config: &ConfigV2File,
+    containers_dir: &Path,
     bundle: &Path,
 ) -> Result<BTreeMap<String, String>> {
-    let mut labels = described.config.labels.clone().unwrap_or_default();
+    let mut labels = config.config.labels.clone().unwrap_or_default();
     if labels.keys().any(|name| is_distrusted_from_image(name)) {
-        match read_and_cache_image_labels(described, all, bundle) {
-            Ok(of_image) => strip_image_labels(&mut labels, |name, value| {
-                of_image.get(name).is_some_and(|it| it == value)
+        match read_and_cache_image_labels(config, containers_dir, bundle) {
+            Ok(image_labels) => strip_image_labels(&mut labels, |name, value| {
+                image_labels
+                    .get(name)
+                    .is_some_and(|image_value| image_value == value)
             }),
             Err(_) if !labels.keys().any(|name| is_netpipe_label(name)) => {
                 labels.retain(|name, _| !is_distrusted_from_image(name));
@@ -292,58 +314,66 @@ pub(super) fn read_starting_container(
     bundle: &OciConfig,
     directory: &Path,
 ) -> Result<StartingContainer> {
-    let described: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
-    let all = directory.parent().unwrap_or(directory);
-    let labels = cache_and_strip_image_labels(&described, all, &state.bundle)?;
-    // Annotations come from `docker run --annotation` alone; Docker takes none from images.
+    let config: ConfigV2File = read_json(&directory.join(CONFIG_V2_FILE))?;
+    let containers_dir = directory.parent().unwrap_or(directory);
+    let labels = cache_and_strip_image_labels(&config, containers_dir, &state.bundle)?;
+    // Annotations can be trusted: they come only from `docker run --annotation`, never from the
+    // image.
     let mut labels = EngineLabels::from_container_labels(labels, state.annotations.clone());
     inherit_labels_for_pre_start_container(&mut labels, directory, |service| {
         cache_and_strip_image_labels(
             &read_json(&service.join(CONFIG_V2_FILE))?,
-            all,
+            containers_dir,
             &state.bundle,
         )
     })?;
 
-    let own = docker_resolv_conf_path(all, &state.id);
+    let generated_resolv_conf = docker_resolv_conf_path(containers_dir, &state.id);
     Ok(StartingContainer {
         container: Container {
-            hostname: described.config.hostname,
+            hostname: config.config.hostname,
             labels,
-            check: described
+            check: config
                 .config
                 .healthcheck
-                .and_then(|it| it.initial_health()),
-            networks: described.network_settings.interface_count(),
+                .and_then(|healthcheck| healthcheck.initial_health()),
+            networks: config.network_settings.interface_count(),
             dns: parse_dns_server_addresses(read_hostconfig_json(directory).dns),
-            resolv_conf: (bundle.resolv_conf_source() == Some(own.as_path())).then_some(own),
-            ..Container::new(described.id, &described.name, state.pid.into())
+            resolv_conf: (bundle.resolv_conf_source() == Some(generated_resolv_conf.as_path()))
+                .then_some(generated_resolv_conf),
+            ..Container::new(config.id, &config.name, state.pid.into())
         },
         devices: Vec::new(),
-        is_new: !described.has_been_started_before,
-        gets_dockers_server: described.network_settings.has_user_defined_network(),
+        is_new: !config.has_been_started_before,
+        gets_dockers_server: config.network_settings.has_user_defined_network(),
         shares_network: bundle.joins_existing_netns(),
         naming: NetworkAliases {
-            networks: described.network_settings.networks.unwrap_or_default(),
+            networks: config.network_settings.networks.unwrap_or_default(),
         },
-        siblings: EngineContainersDir::Docker(all.to_owned()),
+        siblings: EngineContainersDir::Docker(containers_dir.to_owned()),
     })
 }
 
-/// The container of that name or id; none if Docker has none. Those that are being removed have no
-/// description any more.
-pub(super) fn find_container_in_config_files(all: &Path, name: &str) -> Result<Option<Container>> {
+/// Finds a Docker container by name or id in its config files. Returns `None` if there is no such
+/// container, or it is being removed and has no config file any more.
+pub(super) fn find_container_in_config_files(
+    containers_dir: &Path,
+    name: &str,
+) -> Result<Option<Container>> {
     if is_full_container_id(name) {
-        let file = all.join(name).join(CONFIG_V2_FILE);
-        return file
-            .exists()
-            .then(|| read_container_from_config_v2(&file))
-            .transpose();
+        let file = containers_dir.join(name).join(CONFIG_V2_FILE);
+        if !file.exists() {
+            return Ok(None);
+        }
+        return read_container_from_config_v2(&file).map(Some);
     }
-    let directories = fs::read_dir(all).or_file_error("look into", all)?.flatten();
-    let files = directories.map(|entry| entry.path().join(CONFIG_V2_FILE));
-    let mut containers = files.filter_map(|file| read_container_from_config_v2(&file).ok());
-    Ok(containers.find(|container| container.name == name))
+
+    Ok(fs::read_dir(containers_dir)
+        .or_file_error("look into", containers_dir)?
+        .flatten()
+        .map(|entry| entry.path().join(CONFIG_V2_FILE))
+        .filter_map(|file| read_container_from_config_v2(&file).ok())
+        .find(|container| container.name == name))
 }
 
 fn read_container_from_config_v2(file: &Path) -> Result<Container> {
@@ -351,9 +381,13 @@ fn read_container_from_config_v2(file: &Path) -> Result<Container> {
     let ContainerProcessState { running, pid } = summary.state;
     let pid = if running { pid } else { 0 };
 
-    let networks = summary.network_settings.networks.into_iter().flatten();
-    let macs = networks.filter_map(|(_, network)| network.requested_mac);
-    let mut macs = macs.chain(summary.config.mac_address);
+    let mut macs = summary
+        .network_settings
+        .networks
+        .into_iter()
+        .flatten()
+        .filter_map(|(_, network)| network.requested_mac)
+        .chain(summary.config.mac_address);
     Ok(Container {
         requested_mac: macs.find_map(|text| text.parse().ok()),
         ..Container::new(summary.id, &summary.name, pid)

@@ -1,5 +1,5 @@
-//! A container that its engine is just starting, as the engine's files tell of it. The engine itself
-//! cannot be asked: it keeps the container locked until the hook has ended.
+//! Reads a container that is currently starting from its engine's files. The engine cannot be
+//! queried, because it keeps the container locked until the hook has finished.
 
 mod docker;
 mod network_aliases;
@@ -22,33 +22,35 @@ use netpipe_spec::labels::is_netpipe_label;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::procfile;
 
-/// The most bytes of a file that describes a container, and of the state that a runtime tells.
+/// The maximum size of a container's JSON file, and of the state that an OCI runtime passes to a
+/// hook.
 pub const MAX_CONTAINER_JSON_BYTES: u64 = 16 << 20;
 
-/// The start of a container: what only the engine's files tell about it, and where the engine keeps the others.
+/// A container that is currently starting, as read from its engine's files, and the location of the
+/// engine's other containers.
 #[derive(Debug, Clone)]
 pub struct StartingContainer {
     pub container: Container,
-    /// The networks whose devices it has.
+    /// The networks that the container requests through netpipe's CDI devices.
     pub devices: Vec<String>,
-    /// Whether it has never run, so that nobody can have attached it, under whatever name.
+    /// Whether the container has never run before, and so cannot have been attached under any name.
     pub is_new: bool,
-    /// Whether it is on a network with Docker's own DNS server.
+    /// Whether the container is in a network that uses Docker's embedded DNS server.
     pub gets_dockers_server: bool,
-    /// Whether Docker gives it the network of another container.
+    /// Whether Docker makes the container share another container's network namespace.
     pub shares_network: bool,
     pub naming: network_aliases::NetworkAliases,
     siblings: EngineContainersDir,
 }
 
-/// Where an engine describes all of its containers.
+/// The directory in which an engine stores the files of all its containers.
 #[derive(Debug, Clone)]
 enum EngineContainersDir {
     Docker(PathBuf),
     Podman(PathBuf),
 }
 
-/// The state that an OCI runtime writes to a hook (runtime-spec, runtime.md).
+/// The container state that an OCI runtime passes to a hook (runtime-spec, runtime.md).
 #[derive(Debug, Deserialize)]
 struct OciState {
     id: String,
@@ -59,7 +61,7 @@ struct OciState {
     annotations: BTreeMap<String, String>,
 }
 
-/// The configuration of a container for its runtime (runtime-spec, config.md).
+/// A container's OCI runtime configuration (runtime-spec, config.md).
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct OciConfig {
@@ -95,7 +97,7 @@ struct OciLinuxConfig {
 struct OciNamespace {
     #[serde(rename = "type")]
     kind: String,
-    /// Empty for a new one.
+    /// The path of the namespace to join; empty if a new namespace is created.
     path: String,
 }
 
@@ -106,26 +108,30 @@ struct OciRootfs {
 }
 
 impl OciConfig {
-    /// The directories above the container's files. The engine's own is among them, whatever the user
-    /// has mounted.
+    /// Returns all ancestor directories of the container's root file system and mount sources. They
+    /// include the engine's data directory, whatever the user has mounted.
     fn mount_source_ancestors(&self) -> impl Iterator<Item = &Path> {
         let sources = self.mounts.iter().map(|mount| &mount.source);
-        let all = std::iter::once(&self.root.path).chain(sources);
-        all.filter(|path| path.is_absolute())
+        std::iter::once(&self.root.path)
+            .chain(sources)
+            .filter(|path| path.is_absolute())
             .flat_map(|path| path.ancestors())
     }
 
-    /// Whether the container enters a network namespace that exists already.
+    /// Returns whether the container joins an existing network namespace.
     fn joins_existing_netns(&self) -> bool {
-        let mut all = self.linux.namespaces.iter();
-        all.any(|one| one.kind == "network" && !one.path.is_empty())
+        self.linux
+            .namespaces
+            .iter()
+            .any(|namespace| namespace.kind == "network" && !namespace.path.is_empty())
     }
 
-    /// The file that is mounted as /etc/resolv.conf.
+    /// Returns the host file that is mounted as the container's /etc/resolv.conf.
     fn resolv_conf_source(&self) -> Option<&Path> {
-        let mut mounts = self.mounts.iter();
-        let last = mounts.rfind(|mount| mount.destination == Path::new("/etc/resolv.conf"));
-        last.map(|mount| mount.source.as_path())
+        self.mounts
+            .iter()
+            .rfind(|mount| mount.destination == Path::new("/etc/resolv.conf"))
+            .map(|mount| mount.source.as_path())
     }
 }
 
@@ -133,7 +139,8 @@ impl OciConfig {
 #[serde(default)]
 pub(super) struct OciMount {
     source: PathBuf,
-    /// Podman's named volumes have the other key, and no source.
+    /// The mount point in the container. Podman's named volumes use the key `dest`, and have no
+    /// source.
     #[serde(alias = "dest")]
     destination: PathBuf,
     options: Vec<String>,
@@ -141,7 +148,10 @@ pub(super) struct OciMount {
 
 impl OciMount {
     pub(super) fn is_writable_data_volume(&self) -> bool {
-        let is_writable = !self.options.iter().any(|it| it == "ro" || it == "rro");
+        let is_writable = !self
+            .options
+            .iter()
+            .any(|option| option == "ro" || option == "rro");
         is_writable
             && self.source != Path::new("tmpfs")
             && mount_path_likely_holds_data(&self.destination)
@@ -162,7 +172,8 @@ struct OciHook {
 }
 
 impl StartingContainer {
-    /// Reads the state that a runtime has written, and what the engine has on disk.
+    /// Parses the state from an OCI runtime, and reads the container's files from the engine's
+    /// directory.
     pub fn from_oci_state_json(state: &[u8]) -> Result<Self> {
         let state: OciState = serde_json::from_slice(state)
             .or_fail_with(|| "this is not the state of a container".into())
@@ -172,42 +183,49 @@ impl StartingContainer {
             return Err(Error::failed(format!("container `{id}` has no process"))
                 .with_hint(CALLED_BY_ENGINES_HINT));
         }
+
         let bundle: OciConfig = read_json(&state.bundle.join("config.json"))?;
         Self::from_engine_files(&state, bundle)
     }
 
-    /// [`Self::find_by_netns`] for a caller that can do without the container.
+    /// Like [`Self::find_by_netns`], but returns `None` on an error.
     pub fn find_by_netns_or_none(netns: &Netns) -> Option<Self> {
         Self::find_by_netns(netns).ok().flatten()
     }
 
-    /// The container of Docker's for which this network namespace was created; none if no container is in it.
+    /// Finds the Docker container for which this network namespace was created. Returns `None` if
+    /// no such container has a process in it.
     pub fn find_by_netns(netns: &Netns) -> Result<Option<Self>> {
-        let names = std::fs::read_dir("/proc").or_fail_with(|| "cannot read /proc".into())?;
-        let names = names.flatten().map(|entry| entry.file_name());
-        let mut pids: Vec<u32> = names
+        let mut pids: Vec<u32> = std::fs::read_dir("/proc")
+            .or_fail_with(|| "cannot read /proc".into())?
+            .flatten()
+            .map(|entry| entry.file_name())
             .filter_map(|name| name.to_str()?.parse().ok())
             .collect();
         pids.sort_unstable();
+
         let host = Netns::current()?;
-        // A starting container is among the newest processes. A running one may have children and sidecars there.
+        // Try the newest processes first, because they include a starting container. A running
+        // container's namespace may also hold its children and sidecars.
         for pid in pids.into_iter().rev() {
-            let is_inside = netns.is_at_path(&proc_pid_path(pid, "ns/net"));
-            let Some((id, path)) = is_inside
-                .then(|| find_oci_bundle_of_pid(pid, &host))
-                .flatten()
-            else {
+            if !netns.is_at_path(&proc_pid_path(pid, "ns/net")) {
+                continue;
+            }
+            let Some((id, path)) = find_oci_bundle_of_pid(pid, &host) else {
                 continue;
             };
+
             let bundle: OciConfig = read_json(&path.join("config.json"))?;
             if bundle.joins_existing_netns() {
                 continue;
             }
-            // The processes of `docker exec` have the same parent.
-            let first = std::fs::read_to_string(path.join("init.pid")).unwrap_or_default();
+
+            // Prefer the PID in `init.pid`, because `docker exec` processes have the same parent as
+            // the container's first process.
+            let init_pid = std::fs::read_to_string(path.join("init.pid")).unwrap_or_default();
             let state = OciState {
                 id,
-                pid: first.trim().parse().unwrap_or(pid),
+                pid: init_pid.trim().parse().unwrap_or(pid),
                 bundle: path,
                 annotations: bundle.annotations.clone(),
             };
@@ -221,22 +239,25 @@ impl StartingContainer {
             Some(directory) => docker::read_starting_container(state, &bundle, &directory)?,
             None => podman::read_starting_container(state, &bundle)?,
         };
+
         starting.container.has_volume = bundle.mounts.iter().any(OciMount::is_writable_data_volume);
-        let hooks = bundle.hooks.create_runtime.into_iter();
-        starting.devices = hooks
+        starting.devices = bundle
+            .hooks
+            .create_runtime
+            .into_iter()
             .filter_map(|hook| network_in_hook_args(&hook))
             .collect();
         Ok(starting)
     }
 
-    /// Counts Podman's networks again, without these interfaces.
-    pub fn recount_networks_excluding(&mut self, known: &[&str]) {
+    /// Recounts a Podman container's networks from its interfaces, ignoring the `excluded` names.
+    pub fn recount_networks_excluding(&mut self, excluded: &[&str]) {
         if let Some(pid) = self.container.pid {
-            self.container.networks = podman::count_interfaces_excluding(pid, known);
+            self.container.networks = podman::count_interfaces_excluding(pid, excluded);
         }
     }
 
-    /// The file that Docker mounts as /etc/hosts, unless the user mounts another.
+    /// Returns the file that Docker mounts as /etc/hosts, unless the user mounts a different file.
     pub fn docker_hosts_file(&self) -> PathBuf {
         self.containers_dir().join(&self.container.id).join("hosts")
     }
@@ -245,37 +266,39 @@ impl StartingContainer {
         matches!(self.siblings, EngineContainersDir::Docker(_))
     }
 
-    /// The address of its engine. Docker and Podman read the same file of devices, and so the same
-    /// options: a socket that is named there is Docker's, unless its name says otherwise.
-    pub fn engine_url(&self, given: Option<String>) -> String {
-        let (usual, is_podman) = match self.siblings {
+    /// Returns the URL of the container's engine. Docker and Podman read the same CDI file, and so
+    /// pass the same `configured_url`. That URL is taken to be Docker's unless it contains
+    /// `podman`, and the other engine gets its default socket.
+    pub fn engine_url(&self, configured_url: Option<String>) -> String {
+        let (default_socket, is_podman) = match self.siblings {
             EngineContainersDir::Docker(_) => (engine_socket::DOCKER_SOCKET, false),
             EngineContainersDir::Podman(_) => (engine_socket::PODMAN_SOCKET, true),
         };
-        let given = given.filter(|url| url.contains("podman") == is_podman);
-        given.unwrap_or_else(|| format!("unix://{usual}"))
+        let configured_url = configured_url.filter(|url| url.contains("podman") == is_podman);
+        configured_url.unwrap_or_else(|| format!("unix://{default_socket}"))
     }
 
-    /// Where its engine describes its containers.
+    /// Returns the directory in which the engine stores its containers' files.
     pub(super) fn containers_dir(&self) -> &Path {
         let (EngineContainersDir::Docker(directory) | EngineContainersDir::Podman(directory)) =
             &self.siblings;
         directory
     }
 
-    /// The container of that name or id, of the same engine.
+    /// Finds a container of the same engine by name or id, using only the engine's files.
     pub fn find_container(&self, name: &str) -> Result<Container> {
         if name == self.container.name || name == self.container.id {
             return Ok(self.container.clone());
         }
-        let found = find_container_on_disk(self.containers_dir(), name)?;
-        let missing = || {
+
+        let container = find_container_on_disk(self.containers_dir(), name)?;
+        let not_found = || {
             Error::not_found(format!(
                 "there is no container `{}`",
                 escape_and_truncate(name)
             ))
         };
-        found.ok_or_else(missing)
+        container.ok_or_else(not_found)
     }
 }
 
@@ -283,20 +306,22 @@ fn proc_pid_path(pid: u32, name: &str) -> PathBuf {
     PathBuf::from(format!("/proc/{pid}/{name}"))
 }
 
-/// The id and the bundle of a container, if the parent of this process is containerd's shim, which works in the
-/// bundle (containerd, core/runtime/v2/README.md).
+/// Returns the id and bundle directory of the process's container, if the process's parent is
+/// containerd's shim. The shim's working directory is the bundle (containerd,
+/// core/runtime/v2/README.md).
 fn find_oci_bundle_of_pid(pid: u32, host: &Netns) -> Option<(String, PathBuf)> {
     let stat = procfile::read(proc_pid_path(pid, "stat")).ok()?;
     let parent = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
-    // A process of the container would choose its directory itself.
-    let is_hosts = host.is_at_path(&proc_pid_path(parent, "ns/net"));
+    // Trust the parent only if it is on the host, because a process in the container can choose its
+    // own working directory.
+    let parent_is_on_host = host.is_at_path(&proc_pid_path(parent, "ns/net"));
     let path = std::fs::read_link(proc_pid_path(parent, "cwd")).ok()?;
     let id = path.file_name()?.to_str()?.to_owned();
-    (is_hosts && is_full_container_id(&id)).then_some((id, path))
+    (parent_is_on_host && is_full_container_id(&id)).then_some((id, path))
 }
 
-/// The container of that name or id as its engine describes it in that directory; none if there is
-/// none.
+/// Finds a container by name or id in the engine's container `directory`. Returns `None` if there
+/// is no such container.
 pub fn find_container_on_disk(directory: &Path, name: &str) -> Result<Option<Container>> {
     if podman::is_storage_dir(directory) {
         podman::find_container_in_storage(directory, name)
@@ -305,7 +330,7 @@ pub fn find_container_on_disk(directory: &Path, name: &str) -> Result<Option<Con
     }
 }
 
-/// The resolv.conf that an engine has made for the container with this id.
+/// Returns the path of the resolv.conf that the engine generated for the container with this id.
 pub fn find_resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
     if podman::is_storage_dir(directory) {
         podman::find_resolv_conf(id, &podman::read_oci_config(directory, id).ok()?)
@@ -314,7 +339,7 @@ pub fn find_resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
     }
 }
 
-/// The resolv.conf of a running container of Podman's, in Podman's default `runroot`.
+/// Finds the resolv.conf of a running Podman container, in Podman's default `runroot`.
 pub fn find_podman_resolv_conf(id: &str) -> Option<PathBuf> {
     let stores = std::fs::read_dir("/run/containers/storage")
         .ok()
@@ -329,7 +354,7 @@ fn docker_resolv_conf_path(directory: &Path, id: &str) -> PathBuf {
     directory.join(id).join("resolv.conf")
 }
 
-/// Whether the container of a bundle is known to have a label or an annotation for netpipe.
+/// Returns whether the bundle's container is known to have a netpipe label or annotation.
 pub fn has_netpipe_labels(bundle: &Path, id: &str) -> bool {
     read_json::<OciConfig>(&bundle.join("config.json")).is_ok_and(|bundle| {
         let directory = docker::find_container_dir(id, &bundle);
@@ -338,41 +363,45 @@ pub fn has_netpipe_labels(bundle: &Path, id: &str) -> bool {
     })
 }
 
-/// Whether a directory is the bundle of a container that starts with this capability, such as `CAP_NET_ADMIN`.
+/// Returns whether `bundle` is the bundle of a container whose bounding set has this capability,
+/// such as `CAP_NET_ADMIN`.
 pub fn oci_bundle_grants_capability(bundle: &Path, capability: &str) -> bool {
     let file = bundle.join("config.json");
     let bundle = file.is_file().then(|| read_json::<OciConfig>(&file).ok());
     let granted = bundle
         .flatten()
-        .and_then(|it| it.process.capabilities.bounding);
-    granted.is_some_and(|all| all.iter().any(|it| it == capability))
+        .and_then(|config| config.process.capabilities.bounding);
+    granted.is_some_and(|capabilities| capabilities.iter().any(|name| name == capability))
 }
 
-/// The hint for a hook that was called by hand.
+/// The hint shown when a user runs a hook command by hand.
 pub const CALLED_BY_ENGINES_HINT: &str =
     "container engines call this: see `netpipe setup`; by hand, use `netpipe attach`";
 
-/// The network that a hook of netpipe's is for, as `netpipe setup` writes it:
+/// Returns the network named in one of netpipe's OCI hooks, which `netpipe setup` writes as
 /// `netpipe hook NETWORK OPTION…`.
 fn network_in_hook_args(hook: &OciHook) -> Option<String> {
-    let [program, word, network, ..] = hook.args.as_slice() else {
+    let [program, subcommand, network, ..] = hook.args.as_slice() else {
         return None;
     };
-    let is_own = program == "netpipe" && word == "hook" && !network.starts_with('-');
-    is_own.then(|| network.clone())
+    let is_netpipe_hook = program == "netpipe" && subcommand == "hook" && !network.starts_with('-');
+    is_netpipe_hook.then(|| network.clone())
 }
 
-/// Reads a file that an engine wrote. One that is longer than any is refused.
+/// Reads one of an engine's JSON files. Fails if it exceeds `MAX_CONTAINER_JSON_BYTES`.
 fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    let cannot = || {
+    let error_context = || {
         format!(
             "cannot read `{}`",
             escape_and_truncate(&path.to_string_lossy())
         )
     };
-    let text = file::read_first_bytes(path, MAX_CONTAINER_JSON_BYTES + 1).or_fail_with(cannot)?;
+
+    let text =
+        file::read_first_bytes(path, MAX_CONTAINER_JSON_BYTES + 1).or_fail_with(error_context)?;
     if text.len() as u64 > MAX_CONTAINER_JSON_BYTES {
-        return Err(Error::failed(cannot()).with_hint("it is longer than 16 MiB"));
+        return Err(Error::failed(error_context()).with_hint("it is longer than 16 MiB"));
     }
-    serde_json::from_slice(&text).or_fail_with(cannot)
+
+    serde_json::from_slice(&text).or_fail_with(error_context)
 }

@@ -1,4 +1,5 @@
-//! The names that Docker has stored for a container, which it tells a network driver only after the start.
+//! A container's network aliases from Docker's files. Docker passes them to a network driver only
+//! after the container has started.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +7,13 @@ use crate::network_settings::{ContainerEndpointSettings, is_user_defined_network
 
 #[derive(Debug, Clone, Default)]
 pub struct NetworkAliases {
-    /// By the name or id under which the user has given each network.
+    /// The container's endpoint settings, keyed by the network name or id that the user specified.
     pub(super) networks: BTreeMap<String, ContainerEndpointSettings>,
 }
 
 impl NetworkAliases {
-    /// The number of its networks that may be netpipe's.
+    /// Returns how many of the container's networks are user-defined, and so may be netpipe
+    /// networks.
     pub fn user_defined_network_count(&self) -> usize {
         self.networks
             .keys()
@@ -19,33 +21,43 @@ impl NetworkAliases {
             .count()
     }
 
-    /// The aliases in the network with this id. `usual` is the name that the network probably has, and `ask` gets
-    /// its name from Docker. Those of `docker network connect` to a running container are not stored yet.
+    /// Returns the container's aliases in the network with this id. `likely_name` is the network's
+    /// probable name, and `query_name` asks Docker for its real name. Aliases from
+    /// `docker network connect` on a running container are not on disk yet.
     pub fn aliases_in_network(
         &self,
         id: &str,
-        usual: Option<&str>,
-        ask: impl FnOnce() -> Option<String>,
+        likely_name: Option<&str>,
+        query_name: impl FnOnce() -> Option<String>,
     ) -> &[String] {
-        let is_it = |(key, one): &(&String, &ContainerEndpointSettings)| {
-            one.network.as_deref() == Some(id) || key.len() >= 12 && id.starts_with(key.as_str())
+        let has_id = |(key, settings): &(&String, &ContainerEndpointSettings)| {
+            settings.network.as_deref() == Some(id)
+                || key.len() >= 12 && id.starts_with(key.as_str())
         };
-        let found = self.networks.iter().find(is_it).map(|(_, one)| one);
-        let found = found.or_else(|| {
-            // Docker stores a network's id when it has first connected it.
-            let is_new =
-                |one: &&ContainerEndpointSettings| one.network.as_deref().is_none_or(str::is_empty);
-            let new = Vec::from_iter(self.networks.values().filter(is_new));
-            match new.as_slice() {
+
+        let endpoint = self
+            .networks
+            .iter()
+            .find(has_id)
+            .map(|(_, settings)| settings);
+        let endpoint = endpoint.or_else(|| {
+            // Docker stores a network's id only after first connecting the container to it, so look
+            // among the endpoints without an id.
+            let is_unconnected = |settings: &&ContainerEndpointSettings| {
+                settings.network.as_deref().is_none_or(str::is_empty)
+            };
+            let unconnected = Vec::from_iter(self.networks.values().filter(is_unconnected));
+            match unconnected.as_slice() {
                 [] => None,
                 [only] => Some(*only),
-                _ => usual
+                _ => likely_name
                     .and_then(|name| self.networks.get(name))
-                    .or_else(|| self.networks.get(&ask()?)),
+                    .or_else(|| self.networks.get(&query_name()?)),
             }
         });
-        found
-            .and_then(|one| one.aliases.as_deref())
+
+        endpoint
+            .and_then(|settings| settings.aliases.as_deref())
             .unwrap_or_default()
     }
 }
@@ -63,26 +75,28 @@ mod tests {
             "shop": { "NetworkID": "", "Aliases": ["b"] },
             "shop2": { "Aliases": ["c"] },
         });
-        let mut naming = NetworkAliases {
+        let mut aliases = NetworkAliases {
             networks: serde_json::from_value(networks).unwrap(),
         };
+
         assert_eq!(
-            naming.aliases_in_network("1f", Some("shop"), || None),
+            aliases.aliases_in_network("1f", Some("shop"), || None),
             ["a"]
         );
         assert_eq!(
-            naming.aliases_in_network("2f", Some("shop"), || None),
+            aliases.aliases_in_network("2f", Some("shop"), || None),
             ["b"]
         );
         assert_eq!(
-            naming.aliases_in_network("3f", None, || Some("shop2".into())),
+            aliases.aliases_in_network("3f", None, || Some("shop2".into())),
             ["c"]
         );
-        naming.networks.remove("shop");
-        assert_eq!(naming.aliases_in_network("3f", None, || None), ["c"]);
-        naming.networks.remove("shop2");
+
+        aliases.networks.remove("shop");
+        assert_eq!(aliases.aliases_in_network("3f", None, || None), ["c"]);
+        aliases.networks.remove("shop2");
         assert!(
-            naming
+            aliases
                 .aliases_in_network("4f", Some("old"), || None)
                 .is_empty()
         );

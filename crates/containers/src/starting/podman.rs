@@ -1,4 +1,4 @@
-//! Podman's description of its containers: lists that all of them are in, and a directory each.
+//! Reads Podman's container files: shared lists of all containers, and one directory per container.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +18,8 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::escape_and_truncate;
 use netpipe_spec::labels::{is_netpipe_label, strip_image_labels};
 
-/// The lists: of containers that stay, and of those that go with the boot.
+/// Podman's container lists: one for persistent containers, and one for containers that do not
+/// survive a reboot.
 const CONTAINER_LIST_FILES: [&str; 2] = ["containers.json", "volatile-containers.json"];
 
 #[derive(Deserialize)]
@@ -30,7 +31,7 @@ struct ContainerStorageEntry {
     image: String,
 }
 
-/// An image, as far as it matters here.
+/// The part of an image's manifest that netpipe needs.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ImageManifest {
@@ -41,19 +42,20 @@ pub(super) fn read_starting_container(
     state: &OciState,
     bundle: &OciConfig,
 ) -> Result<StartingContainer> {
-    // DIRECTORY/overlay-containers/ID/userdata
+    // The bundle's path is DIRECTORY/overlay-containers/ID/userdata.
     let storage = state.bundle.ancestors().nth(2);
     let storage = storage.unwrap_or(&state.bundle).to_owned();
-    let Some(listed) = find_container_storage_entry(&storage, &state.id)? else {
+    let Some(entry) = find_container_storage_entry(&storage, &state.id)? else {
         let id = escape_and_truncate(&state.id);
         return Err(
             Error::not_found(format!("no engine describes the container `{id}`"))
                 .with_hint("netpipe's hook works with Docker and Podman"),
         );
     };
-    let mut labels = state.annotations.clone();
-    let asks = labels.keys().any(|name| is_netpipe_label(name));
-    if !asks
+
+    let mut annotations = state.annotations.clone();
+    let has_netpipe_annotations = annotations.keys().any(|name| is_netpipe_label(name));
+    if !has_netpipe_annotations
         && bundle
             .hooks
             .create_runtime
@@ -62,38 +64,48 @@ pub(super) fn read_starting_container(
     {
         return Err(Error::usage(format!(
             "`{}` has netpipe's device `label`, but no annotation says what to connect",
-            escape_and_truncate(container_name(&listed))
+            escape_and_truncate(container_name(&entry))
         ))
         .with_hint(
             "Podman keeps its labels to itself: write `--annotation netpipe.attach=…` instead of \
              `--label netpipe.attach=…`",
         ));
     }
-    // A container of `--rootfs` has no image.
-    if asks && !listed.image.is_empty() {
-        // The builder of an image does not decide which links its containers get on this host.
-        let of_image = read_image_annotations(&storage, bundle, &listed.image)?;
-        strip_image_labels(&mut labels, |name, value| {
-            of_image.get(name).is_some_and(|it| it == value)
+
+    // A `--rootfs` container has no image.
+    if has_netpipe_annotations && !entry.image.is_empty() {
+        // Remove the image's annotations: an image's author must not decide which links its
+        // containers get on this host.
+        let image_annotations = read_image_annotations(&storage, bundle, &entry.image)?;
+        strip_image_labels(&mut annotations, |name, value| {
+            image_annotations
+                .get(name)
+                .is_some_and(|image_value| image_value == value)
         });
     }
-    // Podman gives a hook no labels, and a list or a service among them must not be lost.
+
+    // Podman passes no labels to a hook, so read them from its database. Otherwise access lists and
+    // services would be lost.
     let roots = storage
         .parent()
         .into_iter()
         .chain(bundle.root.path.ancestors().nth(3));
     let mut roots = Vec::from_iter(roots.map(Path::to_owned));
     roots.dedup();
-    let found = podman_database::read_container_labels_and_dns(roots, &listed.id, &|_| ())?;
+    let from_database = podman_database::read_container_labels_and_dns(roots, &entry.id, &|_| ())?;
+
     Ok(StartingContainer {
         container: Container {
-            labels: EngineLabels::from_container_labels(BTreeMap::clone(&found.labels), labels),
-            resolv_conf: find_resolv_conf(&listed.id, bundle),
-            labels_unknown: found.labels_unknown,
-            check: found.check,
+            labels: EngineLabels::from_container_labels(
+                BTreeMap::clone(&from_database.labels),
+                annotations,
+            ),
+            resolv_conf: find_resolv_conf(&entry.id, bundle),
+            labels_unknown: from_database.labels_unknown,
+            check: from_database.check,
             hostname: bundle.hostname.clone(),
             networks: count_interfaces_excluding(state.pid, &[]),
-            ..Container::new(listed.id.clone(), container_name(&listed), state.pid.into())
+            ..Container::new(entry.id.clone(), container_name(&entry), state.pid.into())
         },
         devices: Vec::new(),
         is_new: false,
@@ -104,26 +116,29 @@ pub(super) fn read_starting_container(
     })
 }
 
-/// Whether a hook is that of the device for containers that say what they want. The one that
-/// `netpipe-runc` adds has the same words, and an environment.
+/// Returns whether `hook` comes from netpipe's `label` CDI device, for containers that specify
+/// their links in labels. The hook that `netpipe-runc` adds has the same arguments, but also sets
+/// an environment.
 fn is_hook_of_label_cdi_device(hook: &OciHook) -> bool {
-    let own = hook.args.first().is_some_and(|name| name == "netpipe");
-    own && hook.env.is_empty() && network_in_hook_args(hook).is_none()
+    let is_netpipe = hook.args.first().is_some_and(|name| name == "netpipe");
+    is_netpipe && hook.env.is_empty() && network_in_hook_args(hook).is_none()
 }
 
-/// How many interfaces a process has beside its loopback and the `known` ones: those of Podman's networks are
-/// there before the hooks run.
-pub(super) fn count_interfaces_excluding(pid: u32, known: &[&str]) -> u32 {
+/// Counts a process's network interfaces, except the loopback and the `excluded` names. Podman
+/// creates its networks' interfaces before it runs hooks.
+pub(super) fn count_interfaces_excluding(pid: u32, excluded: &[&str]) -> u32 {
     let text = netpipe_sys::procfile::read(format!("/proc/{pid}/net/dev")).unwrap_or_default();
-    let names = text
+    let count = text
         .lines()
-        .filter_map(|line| Some(line.split_once(':')?.0.trim()));
-    let others = names.filter(|name| *name != "lo" && !known.contains(name));
-    u32::try_from(others.count()).unwrap_or(u32::MAX)
+        .filter_map(|line| Some(line.split_once(':')?.0.trim()))
+        .filter(|name| *name != "lo" && !excluded.contains(name))
+        .count();
+    u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// The annotations that an image brings, which Podman adds to those of its containers. With
-/// `--transient-store`, the images are beside the root file systems, and not beside the lists.
+/// Reads an image's annotations, which Podman adds to its containers' annotations. With
+/// `--transient-store`, images are stored next to the root file systems rather than next to the
+/// container lists.
 fn read_image_annotations(
     storage: &Path,
     bundle: &OciConfig,
@@ -134,30 +149,32 @@ fn read_image_annotations(
     let file = Path::new(&images.unwrap_or_default())
         .join(image)
         .join("manifest");
+
     let stores = storage
         .parent()
         .into_iter()
         .chain(bundle.mount_source_ancestors());
-    let found = stores
+    let manifest_path = stores
         .map(|store| store.join(&file))
         .find(|file| file.exists());
-    let found = found.ok_or_else(|| {
+    let manifest_path = manifest_path.ok_or_else(|| {
         Error::not_found("its image is not in Podman's own store, so the image's annotations are not known")
             .with_hint("pull the image into that store, or pass `--device netpipe/net=NETWORK` without annotations")
     })?;
-    Ok(read_json::<ImageManifest>(&found)?.annotations)
+
+    Ok(read_json::<ImageManifest>(&manifest_path)?.annotations)
 }
 
-/// The resolv.conf of a container, if it is the one that Podman has made for it.
+/// Returns the container's resolv.conf, if it is the file that Podman generated.
 pub(super) fn find_resolv_conf(id: &str, bundle: &OciConfig) -> Option<PathBuf> {
-    let own = Path::new(id).join("userdata/resolv.conf");
+    let generated_path = Path::new(id).join("userdata/resolv.conf");
     let mounted = bundle
         .resolv_conf_source()
-        .filter(|path| path.ends_with(own));
+        .filter(|path| path.ends_with(generated_path));
     mounted.map(Path::to_owned)
 }
 
-/// One that has never run has none yet.
+/// Reads a container's OCI configuration. The file does not exist until the container has run once.
 pub(super) fn read_oci_config(storage: &Path, id: &str) -> Result<OciConfig> {
     read_json(&storage.join(id).join("userdata/config.json"))
 }
@@ -168,50 +185,54 @@ pub(super) fn is_storage_dir(directory: &Path) -> bool {
         .any(|list| directory.join(list).exists())
 }
 
-/// The container of that name or id; none if Podman has none.
-pub(super) fn find_container_in_storage(storage: &Path, wanted: &str) -> Result<Option<Container>> {
-    let Some(found) = find_container_storage_entry(storage, wanted)? else {
+/// Finds a Podman container by name or id. Returns `None` if there is no such container.
+pub(super) fn find_container_in_storage(
+    storage: &Path,
+    name_or_id: &str,
+) -> Result<Option<Container>> {
+    let Some(entry) = find_container_storage_entry(storage, name_or_id)? else {
         return Ok(None);
     };
-    let pid = read_oci_config(storage, &found.id)
-        .map_or(0, |bundle| read_container_pid(&found.id, &bundle));
+    let pid = read_oci_config(storage, &entry.id)
+        .map_or(0, |bundle| read_container_pid(&entry.id, &bundle));
     Ok(Some(Container::new(
-        found.id.clone(),
-        container_name(&found),
+        entry.id.clone(),
+        container_name(&entry),
         pid,
     )))
 }
 
 fn find_container_storage_entry(
     storage: &Path,
-    wanted: &str,
+    name_or_id: &str,
 ) -> Result<Option<ContainerStorageEntry>> {
     for list in CONTAINER_LIST_FILES {
         let path = storage.join(list);
         if !path.exists() {
             continue;
         }
-        let all: Vec<ContainerStorageEntry> = read_json(&path)?;
-        let is_it = |one: &ContainerStorageEntry| {
-            one.id == wanted || one.names.iter().any(|own| own == wanted)
+
+        let entries: Vec<ContainerStorageEntry> = read_json(&path)?;
+        let is_match = |entry: &ContainerStorageEntry| {
+            entry.id == name_or_id || entry.names.iter().any(|name| name == name_or_id)
         };
-        if let Some(one) = all.into_iter().find(is_it) {
-            return Ok(Some(one));
+        if let Some(entry) = entries.into_iter().find(is_match) {
+            return Ok(Some(entry));
         }
     }
     Ok(None)
 }
 
-fn container_name(listed: &ContainerStorageEntry) -> &str {
-    listed.names.first().unwrap_or(&listed.id)
+fn container_name(entry: &ContainerStorageEntry) -> &str {
+    entry.names.first().unwrap_or(&entry.id)
 }
 
-/// The process of a container, if it runs: its id is beside the files that Podman mounts into the
-/// container, such as /etc/hostname.
+/// Returns a container's PID, or 0 if it is unknown. The PID file is next to the files that Podman
+/// mounts into the container, such as /etc/hostname.
 fn read_container_pid(id: &str, bundle: &OciConfig) -> i64 {
     let mut sources = bundle.mounts.iter().map(|mount| mount.source.as_path());
-    let own = Path::new(id).join("userdata/hostname");
-    let hostname = sources.find(|path| path.ends_with(&own));
+    let hostname_suffix = Path::new(id).join("userdata/hostname");
+    let hostname = sources.find(|path| path.ends_with(&hostname_suffix));
     let file = hostname.map(|path| path.with_file_name("pidfile"));
     let text = file.and_then(|file| fs::read_to_string(file).ok());
     text.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
