@@ -1,5 +1,7 @@
-//! Installs and upgrades netpipe on other hosts over SSH, and removes it from this one. It must not know the command
-//! line's options or output.
+//! Installs and upgrades netpipe on other hosts over SSH, and uninstalls it from this host. This
+//! crate must not know the command line's options or output.
+//!
+//! Start reading at `deploy::FabricAddCommand::run`.
 
 #[cfg(feature = "cluster")]
 pub mod deploy;

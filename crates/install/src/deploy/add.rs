@@ -23,10 +23,11 @@ use netpipe_spec::{FabricTransport, escape_and_truncate, join_with_commas};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::wait_notice::print;
 
-/// The lifetime of a token in seconds. It includes the installation of the programs.
+/// The lifetime of a join token, in seconds. It must cover installing the binaries.
 const JOIN_TOKEN_LIFETIME_SECS: u64 = 600;
 
-/// How long to wait for packets to reach a new host, or for the store after a change of its voters.
+/// How long to wait for packets to reach a new host, or for the store to respond after its voters
+/// have changed.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(45);
 
 const ADMIN_ACTION_LABEL: &str = "add a host";
@@ -40,10 +41,10 @@ pub struct FabricAddCommand<'a> {
     pub interrupt: &'a Interrupt,
 }
 
-/// The changes that remain, also after a failure.
+/// The changes that `fabric add` made and kept, even if it failed later.
 #[derive(Debug, Default, Serialize)]
 pub struct FabricAddReport {
-    /// Whether the fabric was created.
+    /// Whether this command created the fabric.
     pub created: bool,
     pub hosts: Vec<AddedHost>,
 }
@@ -57,7 +58,8 @@ pub struct AddedHost {
     pub action: HostDeployOutcome,
 }
 
-/// A host that has passed the checks. It has no method if it is in the fabric already.
+/// A session to a host that has passed the checks, and how to install netpipe there. The method is
+/// `None` if the host is already in the fabric.
 type CheckedHost = (InstallerSession, Option<InstallMethod>);
 
 fn cannot_add_error_prefixer(destination: &SshDestination) -> impl Fn(Error) -> Error {
@@ -78,10 +80,12 @@ impl FabricAddCommand<'_> {
     }
 
     pub fn run(&self, report: &mut FabricAddReport) -> Result<()> {
-        let checked = self.connect_and_check_hosts();
-        let (hosts, requirements) = checked.map_err(|it| it.with_hint("no host was changed"))?;
+        let (hosts, requirements) = self
+            .connect_and_check_hosts()
+            .map_err(|error| error.with_hint("no host was changed"))?;
+
         let mut baseline = None;
-        let done = self
+        let result = self
             .ensure_fabric(&requirements, &mut baseline)
             .and_then(|()| {
                 for (destination, (session, method)) in self.destinations.iter().zip(hosts) {
@@ -92,63 +96,72 @@ impl FabricAddCommand<'_> {
                 }
                 Ok(())
             });
-        let Err(mut error) = done else {
+
+        let Err(mut error) = result else {
             report.created = baseline.is_some();
             if report
                 .hosts
                 .iter()
-                .any(|it| it.action == HostDeployOutcome::Added)
+                .any(|host| host.action == HostDeployOutcome::Added)
             {
                 self.warn_of_faults();
             }
             return Ok(());
         };
+
         if report.hosts.is_empty() {
             return Err(match baseline {
                 Some(baseline) => self.roll_back_new_fabric(&baseline, error),
                 None => error,
             });
         }
+
         report.created = baseline.is_some();
-        let added = report
-            .hosts
-            .iter()
-            .filter(|it| it.action == HostDeployOutcome::Added);
-        let added = join_with_commas(added.map(|it| escape_and_truncate(&it.host)));
+        let added = join_with_commas(
+            report
+                .hosts
+                .iter()
+                .filter(|host| host.action == HostDeployOutcome::Added)
+                .map(|host| escape_and_truncate(&host.host)),
+        );
         if !added.is_empty() {
             error = error.with_hint(format!("added: {added}"));
         }
-        let rest = join_with_commas(&self.destinations[report.hosts.len()..]);
+        let remaining = join_with_commas(&self.destinations[report.hosts.len()..]);
         Err(error.with_hint(format!(
-            "not added: {rest}; run the same command again to continue"
+            "not added: {remaining}; run the same command again to continue"
         )))
     }
 
-    /// Checks this host and all others. Nothing changes but their temporary directories.
+    /// Connects to all new hosts, and checks them and this host. Changes nothing except the hosts'
+    /// temporary directories.
     fn connect_and_check_hosts(&self) -> Result<(Vec<CheckedHost>, FabricPreflightConfig)> {
         let ctx = self.fabric_monitor().open_context()?;
         let existing = match &ctx.membership {
-            Some(own) => Some(
+            Some(membership) => Some(
                 FabricAdminClient::open_for_command(&ctx, ADMIN_ACTION_LABEL)
-                    .map(|_| FabricPreflightConfig::from_membership(own))?,
+                    .map(|_| FabricPreflightConfig::from_membership(membership))?,
             ),
             None => None,
         };
-        if let Some(has) = existing.as_ref().map(FabricPreflightConfig::transport)
-            && self.transport.is_some_and(|asked| asked != has)
+
+        if let Some(current) = existing.as_ref().map(FabricPreflightConfig::transport)
+            && self.transport.is_some_and(|requested| requested != current)
         {
-            let why = format!("the fabric uses {has}, and its transport cannot be changed");
-            return Err(Error::conflict(why).with_hint("leave --transport out"));
+            let message = format!("the fabric uses {current}, and its transport cannot be changed");
+            return Err(Error::conflict(message).with_hint("leave --transport out"));
         }
+
         let will_have_agent = existing.is_none() && systemd::is_init_system();
         if !will_have_agent && agent::running_pid(&ctx.state_dir).is_none() {
             return Err(Error::failed("no agent runs on this host, so no packets would reach a new host")
                 .with_hint("run `systemctl start netpipe-agent`; without systemd, keep `netpipe agent` running"));
         }
-        let known = self.fabric_monitor().read_known_hosts()?;
+
+        let known_hosts = self.fabric_monitor().read_known_hosts()?;
         let mut hosts = Vec::<CheckedHost>::new();
         for destination in self.destinations {
-            let check = || {
+            let connect_and_check = || {
                 let label = destination.to_string();
                 let session = InstallerSession::open(
                     &label,
@@ -156,44 +169,62 @@ impl FabricAddCommand<'_> {
                     self.releases,
                     self.interrupt,
                 )?;
-                let earlier = Vec::from_iter(hosts.iter().map(|(it, _)| (&*it.label, &it.facts)));
-                let must_join = known.check_host_needs_join(&session.facts, &earlier)?;
-                let method = must_join
-                    .then(|| checks::choose_install_method(&session.facts, session.is_package));
-                let method = method.transpose()?;
+                let earlier = Vec::from_iter(
+                    hosts
+                        .iter()
+                        .map(|(session, _)| (&*session.label, &session.facts)),
+                );
+                let must_join = known_hosts.check_host_needs_join(&session.facts, &earlier)?;
+                let method = if must_join {
+                    Some(checks::choose_install_method(
+                        &session.facts,
+                        session.is_package,
+                    )?)
+                } else {
+                    None
+                };
                 Ok((session, method))
             };
-            let host = check().map_err(cannot_add_error_prefixer(destination))?;
+            let host = connect_and_check().map_err(cannot_add_error_prefixer(destination))?;
             hosts.push(host);
         }
+
         let (mut requirements, _listener) = match existing {
             Some(requirements) => (requirements, None),
             None => {
-                let first = self
+                let manager_address = self
                     .advertise
-                    .or(hosts.first().and_then(|(it, _)| it.server));
-                let planned =
-                    FabricPreflightConfig::plan_fabric_and_listen(&ctx, first, self.transport);
+                    .or(hosts.first().and_then(|(session, _)| session.server));
+                let planned = FabricPreflightConfig::plan_fabric_and_listen(
+                    &ctx,
+                    manager_address,
+                    self.transport,
+                );
                 print_local_warnings(&ctx);
-                let explain = |it: Error| it.with_prefix("cannot create a fabric on this host");
+                let explain =
+                    |error: Error| error.with_prefix("cannot create a fabric on this host");
                 let (requirements, listener) = planned.map_err(explain)?;
                 (requirements, Some(listener))
             }
         };
-        // A removed host has passed these checks before, and still holds the fabric's ports.
-        let new = hosts.iter_mut().filter_map(|(it, method)| {
-            (method.is_some() && it.facts.fabric.is_none()).then_some(it)
+
+        // Skip hosts that were removed from the fabric: they have passed these checks before, and
+        // still occupy the fabric's ports.
+        let new_hosts = hosts.iter_mut().filter_map(|(session, method)| {
+            (method.is_some() && session.facts.fabric.is_none()).then_some(session)
         });
         connectivity::check_new_hosts_can_reach_fabric(
             &ctx,
             &mut requirements,
-            new.collect(),
+            new_hosts.collect(),
             self.advertise,
         )?;
+
         Ok((hosts, requirements))
     }
 
-    /// Creates a fabric if this host is in none. `baseline` then gets the host's earlier state.
+    /// Creates a fabric unless this host is already in one. If it does, stores the host's previous
+    /// state in `baseline`.
     fn ensure_fabric(
         &self,
         requirements: &FabricPreflightConfig,
@@ -202,12 +233,13 @@ impl FabricAddCommand<'_> {
         if self.fabric_monitor().open_context()?.membership.is_some() {
             return Ok(());
         }
+
         print("creating a fabric on this host");
         *baseline = Some(PreInstallSnapshot::capture(self.options)?);
-        let entered = requirements.create_fabric(self.options, self.interrupt)?;
-        // Another command may have been faster.
-        baseline.take_if(|_| !entered.is_new);
-        print_local_warnings(&entered.ctx);
+        let created = requirements.create_fabric(self.options, self.interrupt)?;
+        // If a concurrent command created the fabric first, this command must not roll it back.
+        baseline.take_if(|_| !created.is_new);
+        print_local_warnings(&created.ctx);
         Ok(())
     }
 
@@ -219,6 +251,7 @@ impl FabricAddCommand<'_> {
     ) -> Result<AddedHost> {
         self.interrupt.fail_if_interrupted()?;
         let name = session.facts.name.clone();
+
         let (address, version, action) = match method {
             Some(method) => (
                 self.install_and_join(&mut session, method)?,
@@ -229,11 +262,15 @@ impl FabricAddCommand<'_> {
                 let address =
                     self.fabric_monitor()
                         .poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
-                            let found = FabricHosts::read(ctx.records.kv()?)?.0.remove(&name);
-                            let gone = || Error::failed("it has just left the fabric");
-                            found.map(|(_, vtep)| vtep.address).ok_or_else(gone)
+                            let host = FabricHosts::read(ctx.records.kv()?)?.0.remove(&name);
+                            let left_error = || Error::failed("it has just left the fabric");
+                            host.map(|(_, vtep)| vtep.address).ok_or_else(left_error)
                         })?;
-                let version = session.facts.installed.take().map(|it| it.version);
+                let version = session
+                    .facts
+                    .installed
+                    .take()
+                    .map(|program| program.version);
                 (
                     address,
                     version.unwrap_or_default(),
@@ -241,12 +278,18 @@ impl FabricAddCommand<'_> {
                 )
             }
         };
-        let save = |it: HostGlobalOptions| {
-            ssh_destination::save(&it.state_dir_or_default(), &name, destination)
+
+        let save_destination = |options: HostGlobalOptions| {
+            ssh_destination::save(&options.state_dir_or_default(), &name, destination)
         };
-        if let Err(error) = self.options.with_settings_file_defaults().and_then(save) {
+        if let Err(error) = self
+            .options
+            .with_settings_file_defaults()
+            .and_then(save_destination)
+        {
             print(&format!("warning: {error}"));
         }
+
         Ok(AddedHost {
             host: name,
             destination: destination.to_string(),
@@ -256,7 +299,8 @@ impl FabricAddCommand<'_> {
         })
     }
 
-    /// Returns the host's address in the fabric.
+    /// Installs netpipe on the host and joins it to the fabric, rolling back on failure. Returns
+    /// the host's address in the fabric.
     fn install_and_join(
         &self,
         session: &mut InstallerSession,
@@ -264,12 +308,14 @@ impl FabricAddCommand<'_> {
     ) -> Result<IpAddr> {
         let monitor = self.fabric_monitor();
         let name = session.facts.name.clone();
-        // The previous host's join may still be changing the voters.
+
+        // Wait, because the previous host's join may still be changing the voters.
         let _ = monitor.wait_until_voters_settle();
         let token = monitor.poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
             FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?
                 .create_token(JOIN_TOKEN_LIFETIME_SECS, Some(1))
         })?;
+
         let request = InstallerRequest::Install {
             method,
             token: Some(token.to_string()),
@@ -280,22 +326,25 @@ impl FabricAddCommand<'_> {
             print(&format!("{}: checking that packets pass", session.label));
             monitor.wait_until_joined(&name, JOIN_TIMEOUT)
         });
+
         let error = match joined {
             Ok(address) => return session.commit().map(|()| address),
             Err(error) => error,
         };
-        let undone = format!("`{}` was left as it was", session.label);
-        let error = session.undo(error, &undone);
+
+        let rollback_hint = format!("`{}` was left as it was", session.label);
+        let error = session.undo(error, &rollback_hint);
         Err(match self.revoke_token_or_expel_host(&token, &name) {
             Ok(()) => error,
-            Err(why) => error.with_hint(format!(
-                "the fabric may still list the host ({why}); to remove it: netpipe host del {} --force",
+            Err(cleanup_error) => error.with_hint(format!(
+                "the fabric may still list the host ({cleanup_error}); to remove it: netpipe host del {} --force",
                 escape_and_truncate(&name)
             )),
         })
     }
 
-    /// Revokes a token, and removes the host that has used it, unless that host has left.
+    /// Revokes the join token if it is unused. Otherwise removes the host that used it, unless that
+    /// host has already left.
     fn revoke_token_or_expel_host(&self, token: &JoinToken, name: &str) -> Result<()> {
         let options = self.options;
         let interrupt = &Interrupt::default();
@@ -308,6 +357,7 @@ impl FabricAddCommand<'_> {
             {
                 return admin.revoke_token(token.id());
             }
+
             if unix_now_secs() <= token.expires
                 && FabricHosts::read(ctx.records.kv()?)?.0.contains_key(name)
             {
@@ -317,21 +367,24 @@ impl FabricAddCommand<'_> {
         })
     }
 
-    /// Removes the fabric that this command has created, unless it has another host by now.
+    /// Removes the fabric that this command created, unless another host has joined it meanwhile.
     fn roll_back_new_fabric(&self, baseline: &PreInstallSnapshot, error: Error) -> Error {
         self.interrupt.clear_received_signal();
         if !self
             .fabric_monitor()
             .read_known_hosts()
-            .is_ok_and(|it| it.hosts.len() <= 1)
+            .is_ok_and(|fabric| fabric.hosts.len() <= 1)
         {
             return error
                 .with_hint("this host stays in the new fabric; see `netpipe fabric status`");
         }
+
         print("removing the new fabric from this host");
         error.with_hint(match baseline.restore(|| Ok(())) {
             Ok(()) => "this host was left as it was, in no fabric".into(),
-            Err(why) => format!("not all changes on this host were undone: {why}"),
+            Err(restore_error) => {
+                format!("not all changes on this host were undone: {restore_error}")
+            }
         })
     }
 

@@ -1,4 +1,5 @@
-//! Puts the staged programs in their place, and keeps the earlier ones until the change is confirmed.
+//! Installs the staged binaries, and keeps backups of the previous binaries until the change is
+//! confirmed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,18 +12,18 @@ use netpipe_base::file::{self, AtomicFile, Durability, FileMode};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_host::setup::runc_wrapper;
 
-/// How a host gets its programs.
+/// How netpipe's binaries are installed on a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InstallMethod {
-    /// The program at this path stays.
+    /// Keep the existing executable at this path.
     Keep(PathBuf),
-    /// The program is copied to this path.
+    /// Copy the staged executable to this path.
     Copy(PathBuf),
     Package,
 }
 
 impl InstallMethod {
-    /// The path of the program after the installation.
+    /// Returns the path of the `netpipe` executable after installation.
     pub fn program_path(&self) -> &Path {
         match self {
             Self::Keep(path) | Self::Copy(path) => path,
@@ -31,12 +32,12 @@ impl InstallMethod {
     }
 }
 
-/// The changes so far.
+/// A record of the changes made by installing the binaries, so that they can be rolled back.
 #[derive(Default)]
 pub struct BinaryInstallUndoLog {
-    /// Each file that was written, and the other name of the file that it has replaced.
+    /// Each file that was written, and the backup of the file that it replaced, if any.
     files: Vec<(PathBuf, Option<PathBuf>)>,
-    /// The directories that were created, the deepest first.
+    /// The directories that were created, deepest first.
     directories: Vec<PathBuf>,
     package: Option<deb_package::PackageBackup>,
 }
@@ -54,53 +55,69 @@ impl BinaryInstallUndoLog {
                     ),
                     (staged, path.clone()),
                 ];
-                files.iter().try_for_each(|(from, to)| {
-                    let copied = self.copy_with_backup(from, to);
-                    copied.or_file_error("write", to)
-                })
+                for (source, destination) in &files {
+                    self.copy_with_backup(source, destination)
+                        .or_file_error("write", destination)?;
+                }
+                Ok(())
             }
             InstallMethod::Package => {
-                let earlier = self
+                let backup = self
                     .package
                     .insert(deb_package::PackageBackup::save(&staged)?);
-                earlier.install_new_package(&staged)
+                backup.install_new_package(&staged)
             }
         }
     }
 
-    /// Engines may run the program at any moment, so the path always has a whole one. The new file is created in
-    /// its directory, from which it gets its SELinux label.
-    fn copy_with_backup(&mut self, from: &Path, to: &Path) -> std::io::Result<()> {
-        let missing = to.ancestors().skip(1).take_while(|it| !it.exists());
+    /// Replaces `destination` atomically, because a container engine may run it at any moment. The
+    /// new file is created in the destination's directory, so that it gets the right SELinux label.
+    fn copy_with_backup(&mut self, source: &Path, destination: &Path) -> std::io::Result<()> {
+        let missing = destination
+            .ancestors()
+            .skip(1)
+            .take_while(|directory| !directory.exists());
         self.directories.extend(missing.map(Path::to_owned));
-        to.parent().map_or(Ok(()), fs::create_dir_all)?;
-        let name = to.file_name().unwrap_or_default().display();
-        let earlier = to.with_file_name(format!(".{name}.earlier"));
-        let had_file = to.exists();
-        let _ = fs::remove_file(&earlier);
-        let mut new = AtomicFile::create(to, FileMode::Exact(0o755))?;
-        std::io::copy(&mut fs::File::open(from)?, &mut new.file)?;
-        if had_file && fs::hard_link(to, &earlier).is_err() {
-            fs::copy(to, &earlier).inspect_err(|_| drop(fs::remove_file(&earlier)))?;
+        destination.parent().map_or(Ok(()), fs::create_dir_all)?;
+
+        let name = destination.file_name().unwrap_or_default().display();
+        let backup = destination.with_file_name(format!(".{name}.earlier"));
+        let had_file = destination.exists();
+        let _ = fs::remove_file(&backup);
+
+        let mut new_file = AtomicFile::create(destination, FileMode::Exact(0o755))?;
+        std::io::copy(&mut fs::File::open(source)?, &mut new_file.file)?;
+        if had_file && fs::hard_link(destination, &backup).is_err() {
+            fs::copy(destination, &backup).inspect_err(|_| drop(fs::remove_file(&backup)))?;
         }
-        // The commit can fail before or after its rename, and `undo` handles both.
-        self.files.push((to.into(), had_file.then_some(earlier)));
-        new.commit(Durability::Synced)
+
+        // Record the file before committing: the commit can fail before or after its rename, and
+        // `undo` handles both.
+        self.files
+            .push((destination.into(), had_file.then_some(backup)));
+        new_file.commit(Durability::Synced)
     }
 
     pub fn commit(self) {
-        let earlier = self.files.into_iter().filter_map(|(_, earlier)| earlier);
-        earlier.for_each(|path| drop(fs::remove_file(path)));
+        for backup in self.files.into_iter().filter_map(|(_, backup)| backup) {
+            let _ = fs::remove_file(backup);
+        }
     }
 
     pub fn undo(self, may_purge: bool) -> Result<()> {
-        let mut outcome = self.package.map_or(Ok(()), |it| it.restore(may_purge));
-        for (path, earlier) in self.files.iter().rev() {
-            let restored = earlier.as_ref().map_or(Ok(()), |it| fs::rename(it, path));
-            // A rename between two links to one file leaves both.
-            let remove = |()| file::remove_if_exists(earlier.as_ref().unwrap_or(path));
+        let mut outcome = self
+            .package
+            .map_or(Ok(()), |package| package.restore(may_purge));
+        for (path, backup) in self.files.iter().rev() {
+            let restored = backup
+                .as_ref()
+                .map_or(Ok(()), |backup| fs::rename(backup, path));
+            // Remove the backup explicitly: renaming one hard link onto another link to the same
+            // file leaves both in place.
+            let remove = |()| file::remove_if_exists(backup.as_ref().unwrap_or(path));
             outcome = outcome.and(restored.or_file_error("restore", path).and_then(remove));
         }
+
         for directory in &self.directories {
             let _ = fs::remove_dir(directory);
         }
@@ -115,22 +132,23 @@ mod tests {
     #[test]
     fn an_undo_restores_the_earlier_files_and_a_commit_removes_them() {
         let directory = tempfile::tempdir().unwrap();
-        let [new, old, added] = ["new", "old", "a/b/added"].map(|it| directory.path().join(it));
+        let [new, old, added] = ["new", "old", "a/b/added"].map(|name| directory.path().join(name));
         fs::write(&new, "new").unwrap();
         fs::write(&old, "old").unwrap();
         let state = || {
             let count = fs::read_dir(&directory).unwrap().count();
             (fs::read_to_string(&old).unwrap(), count)
         };
-        let mut programs = BinaryInstallUndoLog::default();
-        programs.copy_with_backup(&new, &old).unwrap();
-        programs.copy_with_backup(&new, &added).unwrap();
-        programs.undo(false).unwrap();
+
+        let mut undo_log = BinaryInstallUndoLog::default();
+        undo_log.copy_with_backup(&new, &old).unwrap();
+        undo_log.copy_with_backup(&new, &added).unwrap();
+        undo_log.undo(false).unwrap();
         assert_eq!(state(), ("old".into(), 2));
 
-        let mut programs = BinaryInstallUndoLog::default();
-        programs.copy_with_backup(&new, &old).unwrap();
-        programs.commit();
+        let mut undo_log = BinaryInstallUndoLog::default();
+        undo_log.copy_with_backup(&new, &old).unwrap();
+        undo_log.commit();
         assert_eq!(state(), ("new".into(), 2));
     }
 }

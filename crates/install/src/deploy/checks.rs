@@ -1,4 +1,4 @@
-//! The decisions about a host, from its facts. No I/O.
+//! Decides from a host's facts whether and how to install netpipe there. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -8,63 +8,78 @@ use super::release::VERSION;
 use netpipe_base::{Error, Result};
 use netpipe_spec::{HexBytes32, escape_and_truncate};
 
-/// The fabric as this host knows it.
+/// The fabric and its hosts, as seen from this host.
 #[derive(Default)]
 pub struct KnownFabricHosts {
-    /// None if the fabric is yet to be created.
+    /// The fabric's id; `None` if the fabric has not been created yet.
     pub id: Option<HexBytes32>,
     /// This host's [`DeployHostFacts::machine`].
     pub machine: String,
     /// This host's name.
     pub name: String,
-    /// The number of each host, by name.
+    /// Each fabric host's number, by host name.
     pub hosts: BTreeMap<String, u16>,
 }
 
 impl KnownFabricHosts {
     fn contains_host(&self, facts: &DeployHostFacts) -> bool {
-        let place = self.id.zip(self.hosts.get(&facts.name).copied());
-        place.is_some() && place == facts.fabric
+        let fabric_and_number = self.id.zip(self.hosts.get(&facts.name).copied());
+        fabric_and_number.is_some() && fabric_and_number == facts.fabric
     }
 
-    /// Whether a host has to join; false if it is in the fabric already. `earlier` has the hosts that come before
-    /// it on the command line, with their labels.
+    /// Checks that a host can be added, and returns whether it must join; false means that it is
+    /// already in the fabric. `earlier_hosts` are the labels and facts of the hosts that precede it
+    /// on the command line.
     pub fn check_host_needs_join(
         &self,
         facts: &DeployHostFacts,
-        earlier: &[(&str, &DeployHostFacts)],
+        earlier_hosts: &[(&str, &DeployHostFacts)],
     ) -> Result<bool> {
         let name = escape_and_truncate(&facts.name);
-        let rename = "rename one of the two, for example with `hostnamectl set-hostname NAME`";
+        let rename_hint = "rename one of the two, for example with `hostnamectl set-hostname NAME`";
+
         if facts.machine == self.machine {
             return Err(Error::usage("it is this host").with_hint("list only the other hosts"));
         }
-        if let Some((other, _)) = earlier.iter().find(|(_, it)| it.machine == facts.machine) {
-            let why = format!("it is the same machine as `{other}`");
-            return Err(Error::usage(why).with_hint("list each host once"));
+        if let Some((label, _)) = earlier_hosts
+            .iter()
+            .find(|(_, earlier_facts)| earlier_facts.machine == facts.machine)
+        {
+            let message = format!("it is the same machine as `{label}`");
+            return Err(Error::usage(message).with_hint("list each host once"));
         }
+
         match facts.fabric {
             Some(_) if self.contains_host(facts) => return Ok(false),
             Some((id, _)) if Some(id) != self.id => {
                 return Err(Error::conflict("it is in another fabric")
                     .with_hint("run `netpipe fabric leave` there first"));
             }
-            // The installer leaves this fabric first: a power cut during a join has left the host in it, for example.
+            // A host may still believe that it is in this fabric, for example after a power cut
+            // during a join. The installer then leaves the fabric first.
             _ => {}
         }
+
         if facts.name == self.name {
-            let why = format!("it has the same host name as this host, `{name}`");
-            return Err(Error::conflict(why).with_hint(rename));
+            let message = format!("it has the same host name as this host, `{name}`");
+            return Err(Error::conflict(message).with_hint(rename_hint));
         }
         if self.hosts.contains_key(&facts.name) {
-            let why = format!("the fabric already has a host named `{name}`");
-            let remove = format!("if this machine replaces that host: netpipe host del {name}");
-            return Err(Error::conflict(why).with_hint(rename).with_hint(remove));
+            let message = format!("the fabric already has a host named `{name}`");
+            let remove_hint =
+                format!("if this machine replaces that host: netpipe host del {name}");
+            return Err(Error::conflict(message)
+                .with_hint(rename_hint)
+                .with_hint(remove_hint));
         }
-        if let Some((other, _)) = earlier.iter().find(|(_, it)| it.name == facts.name) {
-            let why = format!("the list already has a host named `{name}`, which is `{other}`");
-            return Err(Error::conflict(why).with_hint(rename));
+        if let Some((label, _)) = earlier_hosts
+            .iter()
+            .find(|(_, earlier_facts)| earlier_facts.name == facts.name)
+        {
+            let message = format!("the list already has a host named `{name}`, which is `{label}`");
+            return Err(Error::conflict(message).with_hint(rename_hint));
         }
+
         if !facts.has_engine {
             return Err(Error::failed("it has neither Docker nor Podman")
                 .with_hint("install one of them there, for example with `apt install docker.io`"));
@@ -72,40 +87,43 @@ impl KnownFabricHosts {
         Ok(true)
     }
 
-    /// Refuses a machine that is not the fabric's host of this name.
+    /// Fails unless `facts` describe the fabric's host called `name`.
     pub fn require_expected_host(&self, name: &str, facts: &DeployHostFacts) -> Result<()> {
         if facts.name == name && self.contains_host(facts) {
             return Ok(());
         }
+
         let name = escape_and_truncate(name);
-        let found = escape_and_truncate(&facts.name);
+        let actual_name = escape_and_truncate(&facts.name);
         Err(Error::conflict(format!(
-            "the destination is another machine, named `{found}`"
+            "the destination is another machine, named `{actual_name}`"
         ))
         .with_hint(format!("specify the right one: --ssh {name}=USER@HOST")))
     }
 }
 
-/// Refuses to replace a later release.
+/// Fails if the installed `version` is newer than this release.
 pub fn reject_downgrade(version: &str) -> Result<()> {
-    let numbers = |text: &str| {
+    let version_numbers = |text: &str| {
         let parts = text.split(['.', '-', '+']).take(3);
         Vec::from_iter(parts.map(|part| part.parse::<u64>().unwrap_or(0)))
     };
-    if numbers(version) <= numbers(VERSION) {
+    if version_numbers(version) <= version_numbers(VERSION) {
         return Ok(());
     }
+
     let version = escape_and_truncate(version);
-    let why = format!("it has netpipe {version}, which is newer than {VERSION}");
-    Err(Error::conflict(why).with_hint(format!("install netpipe {version} on this host first")))
+    let message = format!("it has netpipe {version}, which is newer than {VERSION}");
+    Err(Error::conflict(message).with_hint(format!("install netpipe {version} on this host first")))
 }
 
-/// How a host gets the programs. `is_package` tells that they were taken from a Debian package.
+/// Chooses how to install the binaries on a host. `is_package` means that they were extracted from
+/// a Debian package.
 pub fn choose_install_method(facts: &DeployHostFacts, is_package: bool) -> Result<InstallMethod> {
     match preferred_install_method(facts, is_package)? {
         InstallMethod::Copy(path) if facts.is_read_only => {
-            let why = format!("`{}` is on a read-only file system", path.display());
-            Err(Error::failed(why).with_hint("make it writable, or install the programs in another directory there and run `netpipe setup`"))
+            let message = format!("`{}` is on a read-only file system", path.display());
+            Err(Error::failed(message).with_hint("make it writable, or install the programs in another directory there and run `netpipe setup`"))
         }
         method => Ok(method),
     }
@@ -116,6 +134,7 @@ fn preferred_install_method(facts: &DeployHostFacts, is_package: bool) -> Result
         return Err(Error::failed("it does not run systemd")
             .with_hint("install netpipe there by hand, and keep `netpipe agent` running; `netpipe fabric join` adds the host"));
     }
+
     let Some(installed) = &facts.installed else {
         return Ok(if is_package && facts.accepts_package {
             InstallMethod::Package
@@ -123,6 +142,7 @@ fn preferred_install_method(facts: &DeployHostFacts, is_package: bool) -> Result
             InstallMethod::Copy(DEFAULT_PROGRAM_PATH.into())
         });
     };
+
     reject_downgrade(&installed.version)?;
     let path = installed.path.clone();
     if installed.is_same {
@@ -184,9 +204,10 @@ mod tests {
         assert!(decide(&sample_host_facts("h4", "m4", None)).unwrap());
         assert!(decide(&sample_host_facts("h4", "m4", Some((FABRIC_ID, 7)))).unwrap());
         assert!(!decide(&sample_host_facts("h2", "m2", Some((FABRIC_ID, 2)))).unwrap());
+
         let mut without_engine = sample_host_facts("h4", "m4", None);
         without_engine.has_engine = false;
-        for (facts, why) in [
+        for (facts, expected_message) in [
             (
                 sample_host_facts("h1", "m1", Some((FABRIC_ID, 1))),
                 "is this host",
@@ -215,7 +236,7 @@ mod tests {
             (without_engine, "neither Docker nor Podman"),
         ] {
             let error = decide(&facts).unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected_message), "{error}");
         }
     }
 
@@ -246,6 +267,7 @@ mod tests {
             choose_install_method(&facts, true).unwrap(),
             InstallMethod::Package
         );
+
         let keep = InstallMethod::Keep("/p".into());
         let copy = InstallMethod::Copy("/p".into());
         for (version, is_packaged, is_same, has_package, expected) in [

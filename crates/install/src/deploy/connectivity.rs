@@ -1,4 +1,5 @@
-//! Checks the paths between the hosts before any of them is changed: their ports, firewalls and addresses.
+//! Checks connectivity between the hosts before any of them is changed: their ports, firewalls and
+//! addresses.
 
 use std::net::IpAddr;
 
@@ -20,145 +21,175 @@ fn send_installer_request(
     reply.map_err(|error| error.with_prefix(&format!("cannot add `{}`", host.label)))
 }
 
-/// The addresses from which the host at `own` gets the packets of the other hosts.
-fn predict_peer_source_ips_after_nat(own: IpAddr, hosts: &[IpAddr]) -> Vec<IpAddr> {
-    // A private address is translated on its way to a public one, and the result is not known here.
-    let seen = |&ip: &IpAddr| {
-        if is_public_ip(own) && !is_public_ip(ip) {
-            sample_external_address(own.is_ipv6())
+/// Predicts the source addresses that the host at `receiver` will see on packets from the other
+/// `hosts`.
+fn predict_peer_source_ips_after_nat(receiver: IpAddr, hosts: &[IpAddr]) -> Vec<IpAddr> {
+    // NAT translates a private address on its way to a public one. The result is unknown here, so
+    // use a sample address.
+    let source_as_seen = |&ip: &IpAddr| {
+        if is_public_ip(receiver) && !is_public_ip(ip) {
+            sample_external_address(receiver.is_ipv6())
         } else {
             ip
         }
     };
-    hosts.iter().filter(|ip| **ip != own).map(seen).collect()
+    hosts
+        .iter()
+        .filter(|ip| **ip != receiver)
+        .map(source_as_seen)
+        .collect()
 }
 
-/// Plans a new fabric at the address that SSH has reported, if a host cannot reach this one's own.
+/// Switches a new fabric's manager address to the client address that SSH reports, if `host` cannot
+/// reach this host's own address.
 fn plan_manager_at_nat_ip_if_unreachable(
-    needs: &mut FabricPreflightConfig,
+    requirements: &mut FabricPreflightConfig,
     host: &mut InstallerSession,
 ) {
-    let own = needs.managers()[0];
-    let differs = |ip: &IpAddr| *ip != own && ip.is_ipv6() == own.is_ipv6();
-    if let Some(seen) = host.client.filter(differs)
+    let local_address = requirements.managers()[0];
+    let is_alternative =
+        |ip: &IpAddr| *ip != local_address && ip.is_ipv6() == local_address.is_ipv6();
+    if let Some(nat_address) = host.client.filter(is_alternative)
         && host
-            .send_and_expect_done(&InstallerRequest::Connect(needs.clone()))
+            .send_and_expect_done(&InstallerRequest::Connect(requirements.clone()))
             .is_err()
     {
-        needs.set_manager_address(seen);
-        // If a firewall stops both, its rules have to name the public address.
-        let is_likely = is_public_ip(seen) && !is_public_ip(own);
-        if !is_likely
+        requirements.set_manager_address(nat_address);
+        // If neither address works, keep the public one when NAT is likely, because the suggested
+        // firewall rules must name it.
+        let is_nat_likely = is_public_ip(nat_address) && !is_public_ip(local_address);
+        if !is_nat_likely
             && host
-                .send_and_expect_done(&InstallerRequest::Connect(needs.clone()))
+                .send_and_expect_done(&InstallerRequest::Connect(requirements.clone()))
                 .is_err()
         {
-            needs.set_manager_address(own);
+            requirements.set_manager_address(local_address);
         }
     }
 }
 
-/// The hint for a host that reaches no manager. Another address would cut this host off from any others.
-/// `is_guessed` tells that [`plan_manager_at_nat_ip_if_unreachable`] has chosen the address.
+/// Returns the hint for a host that cannot reach any manager. A different manager address is
+/// suggested only if the fabric has no other hosts, which it would cut off. `is_guessed` means that
+/// [`plan_manager_at_nat_ip_if_unreachable`] chose the address.
 fn unreachable_manager_hint(
-    needs: &FabricPreflightConfig,
-    seen: Option<IpAddr>,
-    has_others: bool,
+    requirements: &FabricPreflightConfig,
+    ssh_client_address: Option<IpAddr>,
+    has_other_hosts: bool,
     is_guessed: bool,
 ) -> String {
-    if has_others {
+    if has_other_hosts {
         return "it needs a route to the addresses that the fabric uses, such as a VPN".into();
     }
-    if let Some(seen) = seen.filter(|ip| is_guessed && needs.managers().contains(ip)) {
+    if let Some(ssh_client_address) =
+        ssh_client_address.filter(|ip| is_guessed && requirements.managers().contains(ip))
+    {
         return format!(
-            "SSH reports {seen} as this host's address; if it belongs to a shared router or a jump host, \
+            "SSH reports {ssh_client_address} as this host's address; if it belongs to a shared router or a jump host, \
              run `netpipe fabric init --transport wireguard` on a host that all others reach, and join from here with its token"
         );
     }
-    let seen = seen.filter(|ip| !needs.managers().contains(ip));
-    let address = seen.map_or("ADDRESS".into(), |ip| ip.to_string());
+
+    let ssh_client_address = ssh_client_address.filter(|ip| !requirements.managers().contains(ip));
+    let address = ssh_client_address.map_or("ADDRESS".into(), |ip| ip.to_string());
     format!(
         "if other hosts reach this one only at {address}, first run: netpipe fabric init --advertise {address} --transport {}",
-        needs.transport()
+        requirements.transport()
     )
 }
 
-/// Fails if a new host certainly could not join, with the rules that all hosts' firewalls lack.
+/// Fails if a new host certainly could not join. The error's hints list the firewall rules that
+/// each host lacks.
 pub fn check_new_hosts_can_reach_fabric(
     ctx: &Context,
-    needs: &mut FabricPreflightConfig,
-    mut new: Vec<&mut InstallerSession>,
+    requirements: &mut FabricPreflightConfig,
+    mut new_hosts: Vec<&mut InstallerSession>,
     advertise: Option<IpAddr>,
 ) -> Result<()> {
-    let planned = needs.managers().to_vec();
-    let mut all = if ctx.membership.is_some() {
+    let planned = requirements.managers().to_vec();
+    let mut addresses = if ctx.membership.is_some() {
         let hosts = FabricHosts::read(ctx.records.kv()?)?.0;
-        hosts.values().map(|(_, it)| it.address).collect()
+        hosts.values().map(|(_, vtep)| vtep.address).collect()
     } else {
-        new.iter_mut()
-            .for_each(|host| plan_manager_at_nat_ip_if_unreachable(needs, host));
-        needs.managers().to_vec()
+        for host in &mut new_hosts {
+            plan_manager_at_nat_ip_if_unreachable(requirements, host);
+        }
+        requirements.managers().to_vec()
     };
-    let known = all.len();
-    let is_guessed = needs.managers() != planned;
-    for host in &mut new {
+    let existing_count = addresses.len();
+    let is_guessed = requirements.managers() != planned;
+
+    for host in &mut new_hosts {
         let InstallerReply::Address(address) =
-            send_installer_request(host, &InstallerRequest::Check(needs.clone()))?
+            send_installer_request(host, &InstallerRequest::Check(requirements.clone()))?
         else {
             return Err(unexpected_reply_error());
         };
-        all.push(advertise.unwrap_or(address));
+        addresses.push(advertise.unwrap_or(address));
     }
-    let own = ctx.membership.as_ref().map_or(all[0], |own| own.address);
-    let here = needs.check_firewall(ctx, &predict_peer_source_ips_after_nat(own, &all[known..]));
-    // Only the path to this host decides whether a host joins.
-    let mut is_fatal = here.blocked.iter().any(|ip| all.contains(ip));
-    let mut closed = vec![("this host".to_owned(), here)];
+
+    let local_address = ctx
+        .membership
+        .as_ref()
+        .map_or(addresses[0], |membership| membership.address);
+    let local_rules = requirements.check_firewall(
+        ctx,
+        &predict_peer_source_ips_after_nat(local_address, &addresses[existing_count..]),
+    );
+    // A blocked path is fatal only if it leads to or from this host.
+    let mut is_fatal = local_rules.blocked.iter().any(|ip| addresses.contains(ip));
+    let mut missing_rules = vec![("this host".to_owned(), local_rules)];
     let mut failure = None;
-    for (host, address) in new.iter_mut().zip(&all[known..]) {
+
+    for (host, address) in new_hosts.iter_mut().zip(&addresses[existing_count..]) {
         let request = InstallerRequest::Firewall(
-            needs.clone(),
-            predict_peer_source_ips_after_nat(*address, &all),
+            requirements.clone(),
+            predict_peer_source_ips_after_nat(*address, &addresses),
         );
-        if let InstallerReply::Closed(found) = send_installer_request(host, &request)? {
-            is_fatal |= found.blocked.contains(&own);
-            closed.push((format!("`{}`", host.label), found));
+        if let InstallerReply::Closed(host_rules) = send_installer_request(host, &request)? {
+            is_fatal |= host_rules.blocked.contains(&local_address);
+            missing_rules.push((format!("`{}`", host.label), host_rules));
         }
+
         failure = failure.or_else(|| {
             let error =
-                send_installer_request(host, &InstallerRequest::Connect(needs.clone())).err()?;
+                send_installer_request(host, &InstallerRequest::Connect(requirements.clone()))
+                    .err()?;
             Some(error.with_hint(unreachable_manager_hint(
-                needs,
+                requirements,
                 host.client,
-                known > 1,
+                existing_count > 1,
                 is_guessed,
             )))
         });
     }
-    closed.retain(|(_, it)| !it.rules.is_empty());
-    let rules = closed.iter().map(|(host, it)| {
+
+    missing_rules.retain(|(_, missing)| !missing.rules.is_empty());
+    let rules = missing_rules.iter().map(|(host, missing)| {
         format!(
             "the firewall of {host} is closed; to open it for the other hosts, run there:\n  {}",
-            it.rules.join("\n  ")
+            missing.rules.join("\n  ")
         )
     });
     let mut rules = Vec::from_iter(rules);
-    if known > 1 && !rules.is_empty() {
+    if existing_count > 1 && !rules.is_empty() {
         rules.push("the fabric's other hosts need such rules for the new addresses too; `netpipe status` prints them afterwards".into());
     }
-    let dropped = is_fatal.then(|| Error::failed("a firewall drops the tunnel's packets"));
-    match failure.or(dropped) {
+
+    let firewall_error = is_fatal.then(|| Error::failed("a firewall drops the tunnel's packets"));
+    match failure.or(firewall_error) {
         Some(error) if rules.is_empty() => return Err(error),
         Some(error) => return Err(error.with_hint(rules.join("\n"))),
         None => {}
     }
-    let exposed = needs
+
+    let encryption_warning = requirements
         .transport()
-        .unencrypted_traffic_warning(&all)
-        .filter(|_| !new.is_empty());
-    let exposed = exposed
-        .map(|it| format!("{it}; to encrypt it, create the fabric with --transport wireguard"));
-    for text in rules.into_iter().chain(exposed) {
+        .unencrypted_traffic_warning(&addresses)
+        .filter(|_| !new_hosts.is_empty());
+    let encryption_warning = encryption_warning.map(|warning| {
+        format!("{warning}; to encrypt it, create the fabric with --transport wireguard")
+    });
+    for text in rules.into_iter().chain(encryption_warning) {
         print(&format!("warning: {text}"));
     }
     Ok(())

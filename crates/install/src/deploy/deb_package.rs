@@ -1,4 +1,4 @@
-//! Installs the Debian package, and brings the earlier one back.
+//! Installs netpipe's Debian package, and restores the previous package on rollback.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,88 +7,97 @@ use std::process::{Command, Stdio};
 use super::release::uname_to_release_arch;
 use netpipe_base::{Error, Result, ResultExt as _};
 
-/// The path of the packaged program.
+/// The path at which the Debian package installs `netpipe`.
 pub const PROGRAM_PATH: &str = "/usr/bin/netpipe";
 
 const PACKAGE_NAME: &str = "netpipe";
 
-/// The package that was sent with a staged program.
+/// Returns the path of the Debian package that was uploaded next to the `staged` executable.
 pub fn staged_package_path(staged: &Path) -> PathBuf {
     staged.with_file_name("netpipe.deb")
 }
 
-/// Runs a program of dpkg, and returns its output.
+/// Runs a dpkg command, and returns its standard output.
 fn run_dpkg_command(command: &mut Command) -> Result<String> {
     let name = command.get_program().display().to_string();
-    let ended = command.stdin(Stdio::null()).output();
-    let ended = ended.or_fail_with(|| format!("cannot run {name}"))?;
-    if !ended.status.success() {
-        let errors = String::from_utf8_lossy(&ended.stderr);
-        let words = Vec::from_iter(errors.split_whitespace().take(60));
+    let output = command.stdin(Stdio::null()).output();
+    let output = output.or_fail_with(|| format!("cannot run {name}"))?;
+
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let words = Vec::from_iter(stderr.split_whitespace().take(60));
         return Err(Error::failed(format!(
             "{name} has failed: {}",
             words.join(" ")
         )));
     }
-    Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
+
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn run_dpkg_query(words: &[&str]) -> Result<String> {
-    run_dpkg_command(Command::new("dpkg-query").args(words).arg(PACKAGE_NAME))
+fn run_dpkg_query(args: &[&str]) -> Result<String> {
+    run_dpkg_command(Command::new("dpkg-query").args(args).arg(PACKAGE_NAME))
 }
 
 pub fn is_owned_by_dpkg(path: &Path) -> bool {
     run_dpkg_command(Command::new("dpkg-query").arg("--search").arg(path)).is_ok()
 }
 
-/// Whether a first installation may use the package. 32-bit Raspberry Pi OS runs the programs for arm64, but its dpkg
-/// refuses them. The package would also remove that of pipework, which no undo could bring back.
+/// Returns whether a first installation may use the Debian package. 32-bit Raspberry Pi OS can run
+/// arm64 binaries, but its dpkg rejects arm64 packages. Installing would also remove the `pipework`
+/// package, which a rollback could not restore.
 pub fn is_installable() -> bool {
-    let own = run_dpkg_command(Command::new("dpkg").arg("--print-architecture"));
+    let architecture = run_dpkg_command(Command::new("dpkg").arg("--print-architecture"));
     let pipework = run_dpkg_command(Command::new("dpkg-query").args(["--status", "pipework"]));
-    own.is_ok_and(|own| own.trim() == uname_to_release_arch(std::env::consts::ARCH))
-        && pipework.is_err()
+    architecture.is_ok_and(|architecture| {
+        architecture.trim() == uname_to_release_arch(std::env::consts::ARCH)
+    }) && pipework.is_err()
 }
 
-/// Builds a package from the installed files, because dpkg keeps no copy of the package itself.
+/// Rebuilds a package from the installed files, because dpkg does not keep the original package.
 fn repack_installed_package(directory: &Path) -> Result<PathBuf> {
     let root = directory.join("earlier");
     let package = directory.join("earlier.deb");
     let files = run_dpkg_query(&["--listfiles"])?;
     let status = run_dpkg_query(&["--status"])?;
     let scripts = run_dpkg_query(&["--control-path"])?;
-    let copy = || {
+
+    let copy_files = || {
         let control = root.join("DEBIAN");
         fs::create_dir_all(&control)?;
         for line in files.lines().filter(|line| line.starts_with('/')) {
-            let from = Path::new(line);
-            let to = root.join(line.trim_start_matches('/'));
-            // Some hosts exclude documentation from their packages, so a listed file may be missing.
-            if from.is_dir() {
-                fs::create_dir_all(to)?;
-            } else if let Ok(target) = fs::read_link(from) {
-                std::os::unix::fs::symlink(target, to)?;
-            } else if from.exists() {
-                fs::copy(from, to)?;
+            let source = Path::new(line);
+            let destination = root.join(line.trim_start_matches('/'));
+            // A listed file may be missing, because some hosts exclude documentation when
+            // installing packages.
+            if source.is_dir() {
+                fs::create_dir_all(destination)?;
+            } else if let Ok(target) = fs::read_link(source) {
+                std::os::unix::fs::symlink(target, destination)?;
+            } else if source.exists() {
+                fs::copy(source, destination)?;
             }
         }
+
         for script in scripts.lines().map(Path::new) {
             fs::copy(script, control.join(script.extension().unwrap_or_default()))?;
         }
-        let is_state =
+
+        let is_state_field =
             |line: &str| line.starts_with("Status:") || line.starts_with("Config-Version:");
-        let fields = Vec::from_iter(status.lines().filter(|line| !is_state(line)));
+        let fields = Vec::from_iter(status.lines().filter(|line| !is_state_field(line)));
         fs::write(control.join("control"), fields.join("\n") + "\n")
     };
-    copy().or_fail_with(|| "cannot save the installed package".into())?;
+
+    copy_files().or_fail_with(|| "cannot save the installed package".into())?;
     let mut build = Command::new("dpkg-deb");
     run_dpkg_command(build.args(["-Znone", "--build"]).arg(&root).arg(&package))?;
     Ok(package)
 }
 
-/// The package's state before an installation.
+/// The state of netpipe's Debian package before an installation, for rolling it back.
 pub struct PackageBackup {
-    /// The output of `dpkg-query --status`; none if dpkg does not know the package.
+    /// The output of `dpkg-query --status`; `None` if dpkg does not know the package.
     status: Option<String>,
     package: Option<PathBuf>,
     is_replaced: bool,
@@ -107,17 +116,20 @@ impl PackageBackup {
     }
 
     pub fn install_new_package(&mut self, staged: &Path) -> Result<()> {
-        let done = run_dpkg_command(
+        let result = run_dpkg_command(
             Command::new("dpkg")
                 .arg("--install")
                 .arg(staged_package_path(staged)),
         );
-        // dpkg changes nothing if it is locked, for example.
-        self.is_replaced = done.is_ok() || run_dpkg_query(&["--status"]).ok() != self.status;
-        done.map(drop)
+
+        // A failed dpkg run may have changed nothing, for example if its database was locked, so
+        // compare the status.
+        self.is_replaced = result.is_ok() || run_dpkg_query(&["--status"]).ok() != self.status;
+        result.map(drop)
     }
 
-    /// A purge deletes netpipe's records and settings, so it is only for a host that had none.
+    /// Restores the previous package, or removes the new one. A purge deletes netpipe's records and
+    /// settings, so `may_purge` is only for a host that had none.
     pub fn restore(&self, may_purge: bool) -> Result<()> {
         let mut dpkg = Command::new("dpkg");
         match &self.package {

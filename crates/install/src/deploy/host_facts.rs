@@ -1,4 +1,4 @@
-//! The facts that the installer reports about its host. Reading them changes nothing.
+//! The facts that the installer reports about its host. Collecting them changes nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,38 +18,41 @@ use netpipe_observe::finding::{Finding, FindingId};
 use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_spec::HexBytes32;
 
-/// The path of the program on a host that has none yet.
+/// Where `netpipe` is installed on a host that does not have it yet.
 pub const DEFAULT_PROGRAM_PATH: &str = "/usr/local/bin/netpipe";
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct DeployHostFacts {
-    /// The host's name in a fabric.
+    /// The name that the host has, or would have, in a fabric.
     pub name: String,
-    /// Identifies the running system. Cloned machines may have the same machine-id.
+    /// An id for the running system. The machine-id is not enough, because cloned machines may
+    /// share it.
     pub machine: String,
-    /// The id of its fabric, and its number there.
+    /// The id of the host's fabric, and the host's number in it; `None` if it is in no fabric.
     pub fabric: Option<(HexBytes32, u16)>,
     pub has_systemd: bool,
     pub has_engine: bool,
     pub accepts_package: bool,
-    /// Whether a Debian package was sent with the programs.
+    /// Whether a Debian package was uploaded along with the binaries.
     pub has_package: bool,
     pub installed: Option<InstalledProgram>,
-    /// Whether the directory of the program, or the one in which it would be installed, is read-only.
+    /// Whether the directory in which `netpipe` is, or would be, installed is read-only.
     pub is_read_only: bool,
-    /// Its problems in a fabric. The new release finds them, so that a new check does not blame the upgrade.
+    /// The host's existing fabric problems. The new release collects them, so that a problem found
+    /// by a new check is not blamed on the upgrade.
     pub problems: Vec<FindingId>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct InstalledProgram {
     pub path: PathBuf,
-    /// Empty if the program does not run.
+    /// The installed version; empty if the executable fails to run.
     pub version: String,
     pub is_packaged: bool,
-    /// Whether both programs equal the ones that were sent.
+    /// Whether the installed `netpipe` and `netpipe-member` are identical to the uploaded binaries.
     pub is_same: bool,
-    /// Whether the agent and the controller run this file, and not one that it has replaced.
+    /// Whether the agent and the controller are running this file, rather than an older file that
+    /// it replaced.
     pub is_running: bool,
 }
 
@@ -62,38 +65,44 @@ fn is_in_path(name: &str) -> bool {
     std::env::split_paths(&path).any(|directory| directory.join(name).is_file())
 }
 
-/// Whether a process runs another file than the one that is at `program` now.
+/// Returns whether the process is running a different file than the one now at `program`.
 pub fn is_running_old_binary(pid: u32, program: &Path) -> bool {
     fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|running| running != program)
 }
 
-fn are_files_equal(one: &Path, other: &Path) -> std::io::Result<bool> {
-    let one = fs::File::open(one)?;
-    let other = fs::File::open(other)?;
-    let part = |file| file::read_stream_truncated(file, 1 << 20);
+fn are_files_equal(a: &Path, b: &Path) -> std::io::Result<bool> {
+    let a = fs::File::open(a)?;
+    let b = fs::File::open(b)?;
+    let read_chunk = |file| file::read_stream_truncated(file, 1 << 20);
     loop {
-        match (part(&one)?, part(&other)?) {
-            (one, other) if one != other => return Ok(false),
-            (one, _) if one.is_empty() => return Ok(true),
+        match (read_chunk(&a)?, read_chunk(&b)?) {
+            (a, b) if a != b => return Ok(false),
+            (a, _) if a.is_empty() => return Ok(true),
             _ => {}
         }
     }
 }
 
 impl InstalledProgram {
-    /// The program that the agent's unit starts, or else the package's, or else the one in the usual place.
+    /// Finds the installed `netpipe`: the executable that the agent's unit starts, or else the
+    /// package's, or else the one at the default path.
     fn find(ctx: &Context, staged: &Path) -> Option<Self> {
         let unit = SetupPaths::for_this_host().effective_unit_file(units::AGENT_UNIT);
         let in_unit = read_program_path_from_hook_or_unit(&unit).ok().flatten();
-        let usual = [deb_package::PROGRAM_PATH, DEFAULT_PROGRAM_PATH].map(PathBuf::from);
-        let mut places = in_unit.into_iter().chain(usual);
-        let path = places.find_map(|path| path.canonicalize().ok())?;
-        let mut command = Command::new(&path);
-        let printed = command.arg("--version").stdin(Stdio::null()).output();
-        let printed = printed.map(|it| it.stdout).unwrap_or_default();
-        let printed = String::from_utf8_lossy(&printed);
-        let version = printed.trim().strip_prefix("netpipe ");
-        let is_equal = |one: &Path, other: &Path| are_files_equal(one, other).unwrap_or(false);
+        let default_paths = [deb_package::PROGRAM_PATH, DEFAULT_PROGRAM_PATH].map(PathBuf::from);
+        let mut candidates = in_unit.into_iter().chain(default_paths);
+        let path = candidates.find_map(|path| path.canonicalize().ok())?;
+
+        let stdout = Command::new(&path)
+            .arg("--version")
+            .stdin(Stdio::null())
+            .output()
+            .map(|output| output.stdout)
+            .unwrap_or_default();
+        let stdout = String::from_utf8_lossy(&stdout);
+        let version = stdout.trim().strip_prefix("netpipe ");
+
+        let is_equal = |a: &Path, b: &Path| are_files_equal(a, b).unwrap_or(false);
         let is_current = |pid| !is_running_old_binary(pid, &path);
         Some(Self {
             version: version.unwrap_or_default().into(),
@@ -118,25 +127,35 @@ impl DeployHostFacts {
         let installed = InstalledProgram::find(ctx, &staged);
         let path = installed
             .as_ref()
-            .map_or(DEFAULT_PROGRAM_PATH.as_ref(), |it| it.path.as_path());
-        let directory = path.ancestors().skip(1).find(|it| it.exists());
-        let judge = |_| {
+            .map_or(DEFAULT_PROGRAM_PATH.as_ref(), |program| {
+                program.path.as_path()
+            });
+        let directory = path.ancestors().skip(1).find(|ancestor| ancestor.exists());
+
+        let collect_findings = |_| {
             HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::OwnView)
                 .findings
         };
-        let problems = ctx.membership.iter().flat_map(judge);
+        let problems = ctx.membership.iter().flat_map(collect_findings);
+
         Ok(Self {
-            problems: Vec::from_iter(problems.filter(Finding::is_problem).map(|it| it.id())),
-            is_read_only: directory.is_some_and(|it| access(it, AccessFlags::W_OK).is_err()),
+            problems: Vec::from_iter(
+                problems
+                    .filter(Finding::is_problem)
+                    .map(|finding| finding.id()),
+            ),
+            is_read_only: directory
+                .is_some_and(|directory| access(directory, AccessFlags::W_OK).is_err()),
             name: ctx.host.clone(),
             machine: running_system_id(ctx)?,
-            fabric: (ctx.membership.as_ref()).map(|own| (own.fabric.id, own.number)),
+            fabric: (ctx.membership.as_ref())
+                .map(|membership| (membership.fabric.id, membership.number)),
             has_systemd: systemd::is_init_system(),
-            // Podman works without its socket.
+            // Also search PATH, because Podman works without its socket.
             has_engine: ctx.connect_engine().is_ok()
                 || ["dockerd", "podman"].into_iter().any(is_in_path),
             accepts_package: deb_package::is_installable(),
-            has_package: package.is_ok_and(|about| about.len() > 0),
+            has_package: package.is_ok_and(|metadata| metadata.len() > 0),
             installed,
         })
     }

@@ -1,4 +1,5 @@
-//! `netpipe fabric installer`: the staged program, which inspects and changes its host on a session's requests.
+//! `netpipe fabric installer`: the uploaded executable, which inspects and changes its host as a
+//! session requests.
 
 use std::fs;
 use std::io::Write as _;
@@ -20,7 +21,8 @@ use netpipe_context::{HostGlobalOptions, StoreAccessMode, agent};
 use netpipe_host::setup::{systemd, units};
 use netpipe_sys::signal::Interrupt;
 
-/// The state directory may not exist yet, so the lock is elsewhere.
+/// The lock file that prevents concurrent installations. It is in /run because the state directory
+/// may not exist yet.
 const LOCK_FILE: &str = "/run/netpipe-install.lock";
 
 struct InstallLock {
@@ -36,11 +38,12 @@ impl InstallLock {
             .mode(0o600)
             .open(LOCK_FILE);
         let file = file.or_fail_with(|| format!("cannot create `{LOCK_FILE}`"))?;
-        let held = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| {
+
+        let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| {
             Error::conflict("another `fabric add` or `fabric upgrade` is changing it")
                 .with_hint("run the command again when that one has finished; after a lost connection, it stops within a few minutes")
         });
-        held.map(|_held| Self { _held })
+        lock.map(|flock| Self { _held: flock })
     }
 }
 
@@ -50,7 +53,7 @@ impl Drop for InstallLock {
     }
 }
 
-/// A change that the session has not confirmed yet.
+/// An installation that the session has not confirmed yet, with the state needed to roll it back.
 struct UncommittedInstall {
     baseline: PreInstallSnapshot,
     programs: BinaryInstallUndoLog,
@@ -63,62 +66,70 @@ struct Installer<'a> {
     pending: Option<UncommittedInstall>,
 }
 
-/// Answers the requests on stdin. If stdin ends or a signal arrives, a change that is not confirmed is undone.
+/// Serves a session's requests on stdin. If stdin closes or a signal arrives, any unconfirmed
+/// installation is rolled back.
 pub fn serve_stdin_requests(options: &HostGlobalOptions, write: &dyn Fn(&str)) -> Result<()> {
     let interrupt = Interrupt::install_handlers()?;
     let input = std::io::stdin().as_fd().try_clone_to_owned();
     let mut input = InterruptibleLineReader::new(fs::File::from(
         input.or_fail_with(|| "cannot read stdin".into())?,
     ));
+
     let mut installer = Installer {
         options,
         write,
         pending: None,
     };
-    // An installer that has lost its connection may still undo its changes, so the facts would not last.
+
+    // Check the lock first: an earlier installer that lost its connection may still be rolling
+    // back, which would make the facts stale.
     let ctx = InstallLock::acquire()
         .and_then(|_| options.build_context(StoreAccessMode::Report, interrupt.clone()));
     installer.send_reply(&match ctx.and_then(|ctx| DeployHostFacts::read(&ctx)) {
         Ok(facts) => InstallerReply::Facts(facts.into()),
         Err(error) => InstallerReply::Failed(error.into()),
     });
-    let mut limit = None;
-    while let Ok(Some(line)) = input.read_line(&interrupt, limit.take())
+
+    let mut read_timeout = None;
+    while let Ok(Some(line)) = input.read_line(&interrupt, read_timeout.take())
         && let Ok(request) = serde_json::from_str(&line)
     {
         let ctx = || options.build_context(StoreAccessMode::Report, Interrupt::default());
         let reply = match request {
-            InstallerRequest::Check(needs) => ctx()
-                .and_then(|ctx| needs.check_kernel_and_ports(&ctx))
+            InstallerRequest::Check(requirements) => ctx()
+                .and_then(|ctx| requirements.check_kernel_and_ports(&ctx))
                 .map(InstallerReply::Address),
-            InstallerRequest::Firewall(needs, peers) => {
-                ctx().map(|ctx| InstallerReply::Closed(needs.check_firewall(&ctx, &peers)))
+            InstallerRequest::Firewall(requirements, peers) => {
+                ctx().map(|ctx| InstallerReply::Closed(requirements.check_firewall(&ctx, &peers)))
             }
-            InstallerRequest::Connect(needs) => needs
+            InstallerRequest::Connect(requirements) => requirements
                 .check_manager_reachable()
                 .map(|()| InstallerReply::Done),
             InstallerRequest::Install {
                 method,
                 token,
                 advertise,
-                patience,
+                patience: commit_timeout,
             } => {
-                limit = Some(patience);
+                read_timeout = Some(commit_timeout);
                 installer
                     .install(&method, token.as_deref(), advertise)
                     .map(|()| InstallerReply::Done)
             }
             InstallerRequest::Commit => {
-                let pending = installer.pending.take();
-                pending.into_iter().for_each(|it| it.programs.commit());
+                if let Some(install) = installer.pending.take() {
+                    install.programs.commit();
+                }
                 Ok(InstallerReply::Done)
             }
             InstallerRequest::Undo => Ok(InstallerReply::Undone(
                 installer.undo().err().map(Into::into),
             )),
         };
+
         installer.send_reply(&reply.unwrap_or_else(|error| InstallerReply::Failed(error.into())));
     }
+
     installer.undo()
 }
 
@@ -144,10 +155,12 @@ impl Installer<'_> {
             .options
             .with_settings_file_defaults()?
             .state_dir_or_default();
+
         if token.is_some() && FabricFileName::Membership.path(&state_dir).exists() {
             self.send_progress("leaving the fabric, which has removed it");
             rollback_snapshot::leave_fabric_without_drain(self.options, false)?;
         }
+
         let baseline = PreInstallSnapshot::capture(self.options)?;
         let programs = BinaryInstallUndoLog::default();
         if !matches!(method, InstallMethod::Keep(_)) {
@@ -159,52 +172,61 @@ impl Installer<'_> {
             _lock,
         });
         pending.programs.install(method)?;
+
         let program = method.program_path();
         if let Some(pid) = agent::running_pid(&state_dir) {
             self.send_progress("restarting the services");
-            // The package has done its own setup, which leaves disabled services alone.
+            // Skip `setup` for a package: its own scripts have run it, leaving disabled services
+            // alone.
             if *method != InstallMethod::Package {
                 self.run_installed_program(program, &["setup"], "")?;
             }
             if is_running_old_binary(pid, program) {
                 systemd::restart(units::AGENT_UNIT)?;
             }
-            // The agent starts the controller again, and the controller its member.
+            // Stopping the controller is enough: the agent restarts it, and the controller restarts
+            // its Raft member.
             if netpipe_fabric::controller_process::running_pid(&state_dir)
                 .is_some_and(|pid| is_running_old_binary(pid, program))
             {
                 netpipe_fabric::controller_process::stop(&state_dir)?;
             }
         }
+
         let Some(token) = token else {
             return Ok(());
         };
+
         self.send_progress("joining the fabric");
         let advertise = advertise.map(|address| format!("--advertise={address}"));
-        let words = ["fabric", "join", "-"]
+        let args = ["fabric", "join", "-"]
             .into_iter()
             .chain(advertise.as_deref());
-        self.run_installed_program(program, &Vec::from_iter(words), token)
+        self.run_installed_program(program, &Vec::from_iter(args), token)
     }
 
-    /// Runs the installed program, because the units and hooks that a program writes contain its own path.
-    fn run_installed_program(&self, program: &Path, words: &[&str], input: &str) -> Result<()> {
+    /// Runs a command with the installed executable rather than this staged one, because the units
+    /// and hooks that it writes contain its own path.
+    fn run_installed_program(&self, program: &Path, args: &[&str], input: &str) -> Result<()> {
         let mut command = Command::new(program);
-        command.args(words).stdin(Stdio::piped());
-        let started = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
-        let mut child = started.or_file_error("run", program)?;
+        command.args(args).stdin(Stdio::piped());
+        let spawned = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+        let mut child = spawned.or_file_error("run", program)?;
+
         let _ = (child.stdin.take()).map(|mut pipe| pipe.write_all(input.as_bytes()));
-        let ended = child.wait_with_output().or_file_error("run", program)?;
-        let printed = String::from_utf8_lossy(&ended.stderr);
-        for text in printed
+        let output = child.wait_with_output().or_file_error("run", program)?;
+
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        for text in stderr
             .lines()
-            .filter_map(|it| it.strip_prefix("warning: "))
+            .filter_map(|line| line.strip_prefix("warning: "))
         {
             self.send_reply(&InstallerReply::Warning(text.into()));
         }
-        match ended.status.code() {
+
+        match output.status.code() {
             Some(0) => Ok(()),
-            code => Err(parse_error_from_stderr(&printed, code)),
+            code => Err(parse_error_from_stderr(&stderr, code)),
         }
     }
 
@@ -221,15 +243,16 @@ impl Installer<'_> {
     }
 }
 
-/// The error that a failed netpipe has printed. Its hints that nothing has changed are left out, because the session
-/// reports that for the whole installation.
-fn parse_error_from_stderr(printed: &str, code: Option<i32>) -> Error {
-    let message = printed.split_once("error: ").map(|(_, rest)| rest);
+/// Reconstructs the error that a failed netpipe printed. Drops its "nothing has changed" hints,
+/// because the session reports that for the installation as a whole.
+fn parse_error_from_stderr(stderr: &str, code: Option<i32>) -> Error {
+    let message = stderr.split_once("error: ").map(|(_, rest)| rest);
     let mut parts = message
         .unwrap_or("netpipe has crashed")
         .trim_end()
         .split("\nhint: ");
     let message = parts.next().unwrap_or_default();
+
     let error = match code {
         Some(3) => Error::conflict(message),
         _ => Error::failed(message),
@@ -244,9 +267,9 @@ mod tests {
 
     #[test]
     fn the_error_of_the_installed_program_keeps_its_lines_hints_and_status() {
-        let printed =
+        let stderr =
             "warning: w\nerror: two\n  conflicts\nhint: rename\nhint: nothing has changed\n";
-        let error = parse_error_from_stderr(printed, Some(3));
+        let error = parse_error_from_stderr(stderr, Some(3));
         assert_eq!(error.to_string(), "two\n  conflicts");
         assert_eq!(error.hints(), ["rename"]);
         assert_eq!(error.exit_code(), 3);

@@ -1,8 +1,8 @@
 //! `netpipe fabric add` and `netpipe fabric upgrade`: install netpipe on other hosts through SSH.
 //!
-//! A `session` copies the new programs to a temporary directory of a host and starts them there as the `installer`,
-//! which makes all changes. The installer undoes its changes unless this host confirms them. See
-//! docs/design/fabric.md.
+//! A `session` copies the new binaries to a temporary directory on a host, and runs them there as
+//! the `installer`, which makes all changes. The installer rolls its changes back unless this host
+//! confirms them. See docs/design/fabric.md.
 
 mod add;
 mod binaries;
@@ -25,7 +25,7 @@ pub use release::{AvailableReleases, VERSION};
 pub use ssh_destination::SshDestination;
 pub use upgrade::{FabricUpgradeCommand, UpgradedHost};
 
-/// The result for one host.
+/// The result of adding or upgrading one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HostDeployOutcome {

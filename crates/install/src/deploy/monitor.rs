@@ -1,4 +1,4 @@
-//! This host's view of the fabric, before and after another host is changed.
+//! Observes the fabric from this host, before and after another host is changed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,18 +20,20 @@ use netpipe_registry::host;
 use netpipe_sys::capability;
 use netpipe_sys::signal::Interrupt;
 
-/// How long a fabric must stay healthy, so that an agent that crashes after its start is noticed.
+/// How long the fabric must stay healthy, so that an agent that crashes soon after starting is
+/// noticed.
 pub const MIN_HEALTHY_DURATION: Duration = Duration::from_secs(3);
 
-/// How long new managers may take to vote, and the agents to restart afterwards.
+/// How long new managers may take to become voters, including the agent restarts that follow.
 const VOTER_PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The time that an installer waits for the outcome, beyond the time limit of the health check.
+/// How long an installer waits for a commit or rollback, in addition to the health check's timeout.
 pub const COMMIT_TIMEOUT_MARGIN: Duration = Duration::from_secs(120);
 
-/// Opens a new context for each look, because the store's addresses change with its voters.
+/// Polls the fabric's state. It opens a new context for each check, because the store's addresses
+/// change when its voters do.
 pub struct FabricMonitor<'a> {
     pub options: &'a HostGlobalOptions,
     pub interrupt: &'a Interrupt,
@@ -52,125 +54,157 @@ impl FabricMonitor<'_> {
         let ctx = self.open_context()?;
         let hosts = match ctx.membership {
             Some(_) => {
-                let all = FabricHosts::read(ctx.records.kv()?)?.0.into_iter();
-                all.map(|(name, (node, _))| (name, node.number)).collect()
+                let hosts = FabricHosts::read(ctx.records.kv()?)?.0.into_iter();
+                hosts.map(|(name, (node, _))| (name, node.number)).collect()
             }
             None => BTreeMap::new(),
         };
         Ok(KnownFabricHosts {
-            id: ctx.membership.as_ref().map(|own| own.fabric.id),
+            id: ctx
+                .membership
+                .as_ref()
+                .map(|membership| membership.fabric.id),
             machine: host_facts::running_system_id(&ctx)?,
             name: ctx.host.clone(),
             hosts,
         })
     }
 
-    /// The state of the fabric, after a change of its voters has finished.
+    /// Waits until any change to the store's voters has finished, and returns the fabric's status.
     pub fn wait_until_voters_settle(&self) -> Result<FabricStatus> {
         let ctx = self.open_context()?;
-        let own = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
-        wait_for_settled_status(&ctx, own, || self.open_context())
+        let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
+        wait_for_settled_status(&ctx, membership, || self.open_context())
     }
 
-    /// The state of the fabric once it has all its voters and no fault for the time `steady`, or else after a timeout.
-    /// A third host causes two promotions, which start after its join and restart every agent.
-    pub fn wait_until_stable(&self, steady: Duration) -> Result<FabricStatus> {
-        let calm = self.poll_until_ok(VOTER_PROMOTION_TIMEOUT, steady, |ctx| {
-            let found = collect_fabric_status(ctx)?;
-            let hosts = &found.hosts;
+    /// Waits until the fabric has had all its voters and no faults for `stable_for`, or until a
+    /// timeout, and returns its status. Adding a third host triggers two promotions, which start
+    /// after the join and restart every agent.
+    pub fn wait_until_stable(&self, stable_for: Duration) -> Result<FabricStatus> {
+        let stable_status = self.poll_until_ok(VOTER_PROMOTION_TIMEOUT, stable_for, |ctx| {
+            let status = collect_fabric_status(ctx)?;
+            let hosts = &status.hosts;
             let voters = hosts
                 .iter()
-                .filter(|it| it.role == FabricHostRole::Voter)
+                .filter(|host| host.role == FabricHostRole::Voter)
                 .count();
-            let candidates = hosts.iter().filter(|it| !it.behind_nat).count();
-            let has_members = matches!(&ctx.membership, Some(own) if own.etcd.is_none());
-            if !found.faults.is_empty() || has_members && candidates >= 3 && voters < 3 {
+            let candidates = hosts.iter().filter(|host| !host.behind_nat).count();
+            let runs_embedded_store =
+                matches!(&ctx.membership, Some(membership) if membership.etcd.is_none());
+
+            if !status.faults.is_empty() || runs_embedded_store && candidates >= 3 && voters < 3 {
                 return Err(Error::failed("the fabric is still changing"));
             }
-            Ok(found)
+            Ok(status)
         });
-        calm.or_else(|_| {
+        stable_status.or_else(|_| {
             self.interrupt
                 .fail_if_interrupted()
                 .and_then(|()| self.wait_until_voters_settle())
         })
     }
 
-    /// Repeats `look` until it has succeeded for the time `steady`. Returns its last error after the timeout.
+    /// Repeats `check` until it has succeeded continuously for `stable_for`. Returns its last error
+    /// after `timeout`.
     pub fn poll_until_ok<T>(
         &self,
         timeout: Duration,
-        steady: Duration,
-        mut look: impl FnMut(&Context) -> Result<T>,
+        stable_for: Duration,
+        mut check: impl FnMut(&Context) -> Result<T>,
     ) -> Result<T> {
-        let deadline = self.interrupt.retry_timer(timeout, POLL_INTERVAL);
-        let mut since = None;
+        let timer = self.interrupt.retry_timer(timeout, POLL_INTERVAL);
+        let mut ok_since = None;
         loop {
-            match self.open_context().and_then(|ctx| look(&ctx)) {
-                Ok(found) if since.get_or_insert_with(Instant::now).elapsed() >= steady => {
-                    return Ok(found);
+            match self.open_context().and_then(|ctx| check(&ctx)) {
+                Ok(value) if ok_since.get_or_insert_with(Instant::now).elapsed() >= stable_for => {
+                    return Ok(value);
                 }
                 Ok(_) => self.interrupt.sleep_for(POLL_INTERVAL)?,
-                Err(error) if !deadline.sleep_before_retry()? => return Err(error),
-                Err(_) => since = None,
+                Err(error) if !timer.sleep_before_retry()? => return Err(error),
+                Err(_) => ok_since = None,
             }
         }
     }
 
-    /// Waits until a new host's agent runs and packets reach the host. Returns its address.
+    /// Waits until a new host's agent is running and packets reach the host. Returns the host's
+    /// address.
     pub fn wait_until_joined(&self, name: &str, timeout: Duration) -> Result<std::net::IpAddr> {
         self.poll_until_ok(timeout, Duration::ZERO, |ctx| {
-            let found = collect_fabric_status(ctx)?;
-            let host = found.hosts.iter().find(|host| host.name == name);
-            let host =
-                host.filter(|it| it.agent == Some(true) && it.probe.is_some_and(|it| it.small));
-            let is_its = |it: &&Finding| it.host.as_deref() == Some(name);
-            let fault = found.faults.iter().find(is_its).or(found.faults.first());
-            let unknown = || Error::failed("it does not appear in `netpipe fabric status`");
-            let error = fault.map_or_else(unknown, finding_to_error);
+            let status = collect_fabric_status(ctx)?;
+            let host = status
+                .hosts
+                .iter()
+                .find(|host| host.name == name)
+                .filter(|host| {
+                    host.agent == Some(true) && host.probe.is_some_and(|probe| probe.small)
+                });
+
+            let concerns_host = |finding: &&Finding| finding.host.as_deref() == Some(name);
+            let fault = status
+                .faults
+                .iter()
+                .find(concerns_host)
+                .or(status.faults.first());
+            let not_listed_error =
+                || Error::failed("it does not appear in `netpipe fabric status`");
+            let error = fault.map_or_else(not_listed_error, finding_to_error);
             host.map(|host| host.address).ok_or(error)
         })
     }
 
-    /// Waits until a host's agent has this version, the fabric has no fault, and neither that host nor a service has
-    /// a problem other than the `known` ones. Discovery lacks each starting container briefly, which does not count.
+    /// Waits until the host's agent runs this version, the fabric has no faults, and neither the
+    /// host nor any service has a problem beyond `known_problems`. A starting container that is
+    /// briefly missing from discovery does not count.
     pub fn wait_until_upgraded(
         &self,
         name: &str,
-        known: &[FindingId],
+        known_problems: &[FindingId],
         timeout: Duration,
     ) -> Result<()> {
-        let mut watch = None;
-        let healthy = self.poll_until_ok(timeout, MIN_HEALTHY_DURATION, |ctx| {
-            // A problem that counts starts the watch anew, because it may have hidden an unlisted container.
-            let (began, mut ages) = watch
+        let mut observation = None;
+        let result = self.poll_until_ok(timeout, MIN_HEALTHY_DURATION, |ctx| {
+            // Take the observation, so that a real problem restarts it: that problem may have
+            // hidden a container that is missing from discovery.
+            let (started, mut debouncer) = observation
                 .take()
                 .unwrap_or((Instant::now(), ProblemDebouncer::default()));
+
             let health =
                 HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::Full);
-            let mut new = health.findings;
-            let mut known = known.to_vec();
-            new.retain(|it| it.host.as_ref().is_none_or(|host| host == name) || it.subject == name);
-            // Several problems may share an id, and each known one excuses only one.
-            new.retain(|one| {
-                let nth = known.iter().position(|it| *it == one.id());
-                one.is_problem() && nth.map(|it| known.remove(it)).is_none()
+            let mut findings = health.findings;
+            let mut known_problems = known_problems.to_vec();
+            findings.retain(|finding| {
+                finding.host.as_ref().is_none_or(|host| host == name) || finding.subject == name
             });
+            // Several problems may share an id, so each known problem excuses only one finding.
+            findings.retain(|finding| {
+                let index = known_problems.iter().position(|id| *id == finding.id());
+                finding.is_problem() && index.map(|index| known_problems.remove(index)).is_none()
+            });
+
             let faults = health.fabric.ok_or_else(not_in_fabric_error)??.faults;
-            let other = (new.iter()).find(|it| it.code != Some(FindingCode::DiscoveryIncomplete));
-            let refuse =
+            let other_problem = (findings.iter())
+                .find(|finding| finding.code != Some(FindingCode::DiscoveryIncomplete));
+            let fail_on =
                 |problem: Option<&Finding>| problem.map(finding_to_error).map_or(Ok(()), Err);
-            refuse(faults.first().or(other))?;
-            let is_undecided = ages.record_check_round(&mut new, began.elapsed()).is_some();
-            let problem = new.iter().find(|it| it.is_problem());
-            watch = (is_undecided || problem.is_none()).then_some((began, ages));
-            refuse(problem)?;
+            fail_on(faults.first().or(other_problem))?;
+
+            let is_undecided = debouncer
+                .record_check_round(&mut findings, started.elapsed())
+                .is_some();
+            let problem = findings.iter().find(|finding| finding.is_problem());
+            observation = (is_undecided || problem.is_none()).then_some((started, debouncer));
+            fail_on(problem)?;
+
             let agent = host::list_running_agents(ctx.records.kv()?)?.remove(name);
-            let missing = Error::failed(format!("no agent of version {VERSION} runs there"));
-            agent.filter(|it| it.release == VERSION).ok_or(missing)
+            let no_agent_error = Error::failed(format!("no agent of version {VERSION} runs there"));
+            agent
+                .filter(|agent| agent.release == VERSION)
+                .ok_or(no_agent_error)
         });
+
         let seconds = timeout.as_secs();
-        healthy.map(drop).map_err(|error| match error.kind() {
+        result.map(drop).map_err(|error| match error.kind() {
             ErrorKind::Interrupted(_) => error,
             _ => error.with_prefix(&format!("it is not healthy after {seconds} seconds")),
         })
@@ -178,6 +212,6 @@ impl FabricMonitor<'_> {
 }
 
 fn collect_fabric_status(ctx: &Context) -> Result<FabricStatus> {
-    let own = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
-    probe_hosts_and_collect_status(ctx, own, None, Duration::ZERO)
+    let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
+    probe_hosts_and_collect_status(ctx, membership, None, Duration::ZERO)
 }

@@ -1,4 +1,4 @@
-//! The messages between a session and its installer: one line of JSON each.
+//! The messages between a session and its installer, each sent as one line of JSON.
 
 use std::io::Read;
 use std::net::IpAddr;
@@ -13,26 +13,29 @@ use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
 use netpipe_fabric::{FabricPreflightConfig, MissingFirewallRules};
 use netpipe_sys::signal::Interrupt;
 
-/// Precedes each message from a host, whose login shell and sudo print other text too.
+/// The prefix of each message from a host. It is needed because the host's login shell and sudo
+/// print other text too.
 pub const MESSAGE_PREFIX: &str = "@netpipe ";
 
 const MAX_LINE_BYTES: usize = 1 << 16;
 
-/// It has no `Debug`, because it may contain a token.
+/// A request from a session to the installer. It does not implement `Debug`, because it may contain
+/// a join token.
 #[derive(Serialize, Deserialize)]
 pub enum InstallerRequest {
-    /// Checks the host's kernel and ports, and asks for its address. Like the next two, it changes nothing.
+    /// Checks the host's kernel and ports, and asks for the host's address. Like `Firewall` and
+    /// `Connect`, it changes nothing.
     Check(FabricPreflightConfig),
-    /// Asks for the rules that its firewall lacks for the hosts at these addresses.
+    /// Asks which rules the host's firewall lacks for the peers at these addresses.
     Firewall(FabricPreflightConfig, Vec<IpAddr>),
-    /// Checks that it reaches a manager.
+    /// Checks that the host can reach a manager.
     Connect(FabricPreflightConfig),
-    /// Installs the programs, and joins the fabric if there is a token.
+    /// Installs the binaries, and joins the fabric if a token is given.
     Install {
         method: InstallMethod,
         token: Option<String>,
         advertise: Option<IpAddr>,
-        /// How long to wait for `Commit` afterwards.
+        /// How long the installer waits for `Commit` before rolling back.
         patience: Duration,
     },
     Commit,
@@ -41,7 +44,7 @@ pub enum InstallerRequest {
 
 #[derive(Serialize, Deserialize)]
 pub enum InstallerReply {
-    /// The installer's first message.
+    /// The facts about the host; always the installer's first message.
     Facts(Box<DeployHostFacts>),
     Progress(String),
     Warning(String),
@@ -49,7 +52,7 @@ pub enum InstallerReply {
     Address(IpAddr),
     Closed(MissingFirewallRules),
     Failed(InstallerError),
-    /// The answer to `Undo`, with the reason if it is incomplete.
+    /// The reply to `Undo`, with the error if the rollback was incomplete.
     Undone(Option<InstallerError>),
 }
 
@@ -81,7 +84,7 @@ impl From<InstallerError> for Error {
     }
 }
 
-/// Reads lines of a bounded length, and stops at a signal.
+/// Reads lines of bounded length, and stops waiting when a signal arrives.
 pub struct InterruptibleLineReader<R> {
     input: R,
     buffer: Vec<u8>,
@@ -93,11 +96,12 @@ impl<R: Read + AsFd> InterruptibleLineReader<R> {
         Self { input, buffer }
     }
 
-    /// The next line; none at the end of the input, or after a silence of `patience`.
+    /// Reads the next line. Returns `None` at the end of the input, or if no data arrives for
+    /// `timeout`.
     pub fn read_line(
         &mut self,
         interrupt: &Interrupt,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<Option<String>> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
@@ -108,18 +112,20 @@ impl<R: Read + AsFd> InterruptibleLineReader<R> {
             if self.buffer.len() > MAX_LINE_BYTES {
                 return Err(Error::failed("received a line that is too long"));
             }
+
             while !interrupt
-                .wait_readable(&self.input, patience.unwrap_or(Duration::from_hours(1)))?
+                .wait_readable(&self.input, timeout.unwrap_or(Duration::from_hours(1)))?
             {
-                if patience.is_some() {
+                if timeout.is_some() {
                     return Ok(None);
                 }
             }
-            let mut part = [0; 4096];
-            let read = self.input.read(&mut part);
-            match read.or_fail_with(|| "cannot read the input".into())? {
+
+            let mut chunk = [0; 4096];
+            let read_result = self.input.read(&mut chunk);
+            match read_result.or_fail_with(|| "cannot read the input".into())? {
                 0 => return Ok(None),
-                length => self.buffer.extend(&part[..length]),
+                length => self.buffer.extend(&chunk[..length]),
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The programs that are sent to a host: this host's own, or those of a release archive or a Debian package.
+//! The binaries that are uploaded to a host: this host's own, or binaries from a release archive or
+//! a Debian package.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,23 +13,24 @@ use netpipe_spec::escape_and_truncate;
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(super) struct ReleaseBinaries {
-    /// Describes the source in messages.
+    /// A description of where the binaries came from, for messages.
     pub source: String,
     pub netpipe: Vec<u8>,
     pub member: Vec<u8>,
-    /// A Debian package for the same architecture; empty if there is none.
+    /// The contents of a Debian package for the same architecture; empty if there is none.
     pub package: Vec<u8>,
-    /// Whether the programs were taken from that package.
+    /// Whether the binaries were extracted from the Debian package.
     pub is_package: bool,
 }
 
-/// This host's programs, and those of `--from` by architecture.
+/// The binaries available for upload: this host's own, and those passed with `--from`, by
+/// architecture.
 pub struct AvailableReleases {
     own: ReleaseBinaries,
     given: BTreeMap<&'static str, ReleaseBinaries>,
 }
 
-/// The name that release files have for a machine of uname(1).
+/// Converts a `uname -m` machine name to the architecture name used in release file names.
 pub(super) fn uname_to_release_arch(machine: &str) -> &str {
     match machine {
         "x86_64" => "amd64",
@@ -37,7 +39,7 @@ pub(super) fn uname_to_release_arch(machine: &str) -> &str {
     }
 }
 
-/// The architecture of a program, from `e_machine` in its header (elf(5)).
+/// Returns an executable's architecture, from the `e_machine` field of its ELF header (elf(5)).
 fn parse_elf_arch(program: &[u8]) -> Option<&'static str> {
     match program.strip_prefix(b"\x7fELF")?.get(14..16)? {
         [62, 0] => Some("amd64"),
@@ -46,14 +48,14 @@ fn parse_elf_arch(program: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// The path of the `netpipe-member` that belongs to a `netpipe`.
+/// Returns the path of the `netpipe-member` executable that belongs to the `netpipe` at `program`.
 pub(super) fn find_raft_member_binary(program: &Path) -> PathBuf {
-    let places = ["netpipe-member", "../lib/netpipe/netpipe-member"];
-    let [beside, apart] = places.map(|place| program.with_file_name(place));
-    if !beside.exists() && apart.exists() {
-        apart
+    let candidates = ["netpipe-member", "../lib/netpipe/netpipe-member"];
+    let [sibling, in_lib_dir] = candidates.map(|candidate| program.with_file_name(candidate));
+    if !sibling.exists() && in_lib_dir.exists() {
+        in_lib_dir
     } else {
-        beside
+        sibling
     }
 }
 
@@ -61,7 +63,8 @@ fn read_file(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).or_file_error("read", path)
 }
 
-/// One file of an archive or a package; none if it is missing or the archive is damaged.
+/// Extracts one file from a release archive or Debian package. Returns `None` if the file is
+/// missing or the archive is damaged.
 fn read_file_from_archive(path: &Path, is_package: bool, name: &str) -> Result<Option<Vec<u8>>> {
     let file = fs::File::open(path).or_file_error("read", path)?;
     let mut tar = Command::new("tar");
@@ -69,18 +72,20 @@ fn read_file_from_archive(path: &Path, is_package: bool, name: &str) -> Result<O
     if is_package {
         let mut command = Command::new("dpkg-deb");
         command.args(["--fsys-tarfile", "/dev/stdin"]).stdin(file);
-        let started = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-        let child = unpacker.insert(started.or_fail_with(|| "cannot run dpkg-deb".into())?);
+        let spawned = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
+        let child = unpacker.insert(spawned.or_fail_with(|| "cannot run dpkg-deb".into())?);
         tar.stdin(child.stdout.take().map_or_else(Stdio::null, Stdio::from));
     } else {
         tar.arg("-z").stdin(file);
     }
-    let ended = tar.args(["-xOf", "-", name]).output();
-    // The command holds the pipe, on which dpkg-deb would otherwise wait.
+
+    let output = tar.args(["-xOf", "-", name]).output();
+    // Drop the command to close its copy of the pipe, on which dpkg-deb could otherwise block.
     drop(tar);
     let _ = unpacker.map(|mut child| child.wait());
-    let ended = ended.or_fail_with(|| "cannot run tar".into())?;
-    Ok(ended.status.success().then_some(ended.stdout))
+
+    let output = output.or_fail_with(|| "cannot run tar".into())?;
+    Ok(output.status.success().then_some(output.stdout))
 }
 
 impl ReleaseBinaries {
@@ -96,6 +101,7 @@ impl ReleaseBinaries {
                 ["./bin/netpipe", "./bin/netpipe-member"],
             ]
         };
+
         for [netpipe, member] in layouts {
             if let Some(netpipe) = read_file_from_archive(path, is_package, netpipe)?
                 && let Some(member) = read_file_from_archive(path, is_package, member)?
@@ -112,33 +118,36 @@ impl ReleaseBinaries {
                 return Ok((architecture, release));
             }
         }
-        let why = format!("{source} is not a release archive or a Debian package of netpipe");
-        Err(Error::usage(why).with_hint(format!(
+
+        let message = format!("{source} is not a release archive or a Debian package of netpipe");
+        Err(Error::usage(message).with_hint(format!(
             "pass a file such as netpipe-{VERSION}-linux-arm64.tar.gz, and compare it with SHA256SUMS"
         )))
     }
 
-    /// Combines an archive and a package of one architecture. None for two files of one kind or of two releases.
+    /// Combines an archive and a package for the same architecture. Returns `None` if both files
+    /// are of the same kind, or from different releases.
     fn merge_archive_and_package(self, other: Self) -> Option<Self> {
         if self.netpipe != other.netpipe {
             return None;
         }
+
         let (archive, package) = match (self.is_package, other.is_package) {
             (false, true) => (self, other.package),
             (true, false) => (other, self.package),
             _ => return None,
         };
-        let is_first = archive.package.is_empty();
-        is_first.then_some(Self { package, ..archive })
+        let has_no_package = archive.package.is_empty();
+        has_no_package.then_some(Self { package, ..archive })
     }
 }
 
 impl AvailableReleases {
     pub fn read(files: &[PathBuf]) -> Result<Self> {
-        let mut given = BTreeMap::<_, ReleaseBinaries>::new();
+        let mut from_files = BTreeMap::<_, ReleaseBinaries>::new();
         for file in files {
             let (architecture, mut release) = ReleaseBinaries::from_file(file)?;
-            if let Some(earlier) = given.remove(architecture) {
+            if let Some(earlier) = from_files.remove(architecture) {
                 release = earlier.merge_archive_and_package(release).ok_or_else(|| {
                     Error::usage(format!(
                         "--from has conflicting files for {architecture}"
@@ -146,34 +155,38 @@ impl AvailableReleases {
                     .with_hint("pass at most one archive and one package for each architecture, both of one release")
                 })?;
             }
-            given.insert(architecture, release);
+            from_files.insert(architecture, release);
         }
+
         let program = runc_wrapper::current_exe_path()?;
-        let own = ReleaseBinaries {
+        let local = ReleaseBinaries {
             source: "this host".into(),
             netpipe: read_file(&program)?,
             member: read_file(&find_raft_member_binary(&program))?,
             package: Vec::new(),
             is_package: false,
         };
-        Ok(Self { own, given })
+        Ok(Self {
+            own: local,
+            given: from_files,
+        })
     }
 
-    /// The programs for a host with this `uname -m`.
+    /// Returns the binaries for a host whose `uname -m` is `machine`.
     pub(super) fn for_architecture(&self, machine: &str) -> Result<&ReleaseBinaries> {
-        let wanted = uname_to_release_arch(machine);
-        let own = uname_to_release_arch(std::env::consts::ARCH);
-        let found = self.given.get(wanted);
-        found.or((wanted == own).then_some(&self.own)).ok_or_else(|| {
-            let wanted = escape_and_truncate(wanted);
-            let hint = match &*wanted {
+        let architecture = uname_to_release_arch(machine);
+        let local_architecture = uname_to_release_arch(std::env::consts::ARCH);
+        let from_file = self.given.get(architecture);
+        from_file.or((architecture == local_architecture).then_some(&self.own)).ok_or_else(|| {
+            let architecture = escape_and_truncate(architecture);
+            let hint = match &*architecture {
                 "amd64" | "arm64" => format!(
-                    "pass the release file for it: --from netpipe-{VERSION}-linux-{wanted}.tar.gz"
+                    "pass the release file for it: --from netpipe-{VERSION}-linux-{architecture}.tar.gz"
                 ),
                 _ => "release files exist only for amd64 and arm64, with a 64-bit kernel".into(),
             };
-            let why = format!("its architecture is {wanted}, and this host's programs are for {own}");
-            Error::failed(why).with_hint(hint)
+            let message = format!("its architecture is {architecture}, and this host's programs are for {local_architecture}");
+            Error::failed(message).with_hint(hint)
         })
     }
 }
@@ -203,34 +216,40 @@ mod tests {
 
     #[test]
     fn a_given_file_comes_before_the_own_programs() {
-        let own = sample_release("own", false);
-        let given = BTreeMap::new();
-        let mut all = AvailableReleases { own, given };
+        let local = sample_release("own", false);
+        let from_files = BTreeMap::new();
+        let mut releases = AvailableReleases {
+            own: local,
+            given: from_files,
+        };
         let machine = std::env::consts::ARCH;
-        assert_eq!(all.for_architecture(machine).unwrap().source, "own");
-        assert!(all.for_architecture("armv7l").is_err());
-        all.given.insert(
+        assert_eq!(releases.for_architecture(machine).unwrap().source, "own");
+        assert!(releases.for_architecture("armv7l").is_err());
+
+        releases.given.insert(
             uname_to_release_arch(machine),
             sample_release("file", false),
         );
-        assert_eq!(all.for_architecture(machine).unwrap().source, "file");
+        assert_eq!(releases.for_architecture(machine).unwrap().source, "file");
     }
 
     #[test]
     fn an_architecture_has_at_most_one_archive_and_one_package() {
-        let both = sample_release("a", true)
+        let merged = sample_release("a", true)
             .merge_archive_and_package(sample_release("b", false))
             .unwrap();
-        assert!(both.source == "b" && !both.package.is_empty());
+        assert!(merged.source == "b" && !merged.package.is_empty());
         assert!(
-            both.merge_archive_and_package(sample_release("c", true))
+            merged
+                .merge_archive_and_package(sample_release("c", true))
                 .is_none()
         );
-        let mut later = sample_release("c", true);
-        later.netpipe.push(1);
+
+        let mut other_release = sample_release("c", true);
+        other_release.netpipe.push(1);
         assert!(
             sample_release("a", false)
-                .merge_archive_and_package(later)
+                .merge_archive_and_package(other_release)
                 .is_none()
         );
         assert!(

@@ -1,4 +1,5 @@
-//! The state of a host before it is set up or enters a fabric, and the way back to that state.
+//! Captures a host's state before it is set up or joins a fabric, and restores that state on
+//! rollback.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,7 +21,7 @@ pub struct PreInstallSnapshot {
     was_in_fabric: bool,
     had_agent: bool,
     backups: BTreeSet<PathBuf>,
-    /// Whether the host had neither records nor settings.
+    /// Whether the host had neither netpipe records nor settings.
     pub was_unused: bool,
 }
 
@@ -29,15 +30,20 @@ fn is_running_deleted_binary(pid: u32) -> bool {
     program.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
 }
 
-/// The directory of backups and its entries, if it exists.
+/// Returns the store's backup directory and its entries; empty if the directory does not exist.
 fn list_existing_store_backups(options: &HostGlobalOptions) -> BTreeSet<PathBuf> {
     let directory = membership::backup_dir_path(&options.state_dir_or_default());
-    let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
-    let paths = entries.map(|entry| entry.path()).chain([directory]);
-    paths.filter(|path| path.exists()).collect()
+    fs::read_dir(&directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+        .chain([directory])
+        .filter(|path| path.exists())
+        .collect()
 }
 
-/// Leaves the fabric without waiting for connections to end.
+/// Leaves the fabric without waiting for open connections to finish.
 pub fn leave_fabric_without_drain(options: &HostGlobalOptions, force: bool) -> Result<()> {
     let timeout = Duration::ZERO;
     let progress = &|_: &str| ();
@@ -61,11 +67,16 @@ impl PreInstallSnapshot {
         })
     }
 
-    /// A host that has been a voter keeps a copy of the store when it leaves.
+    /// Deletes the store backups created since the snapshot. A host that has been a voter keeps a
+    /// backup of the store when it leaves.
     fn remove_new_backups(&self) -> Result<()> {
-        let now = list_existing_store_backups(&self.options);
-        // A directory is sorted before its entries.
-        for path in now.iter().rev().filter(|it| !self.backups.contains(*it)) {
+        let current_backups = list_existing_store_backups(&self.options);
+        // Iterate in reverse, because a directory sorts before its entries.
+        for path in current_backups
+            .iter()
+            .rev()
+            .filter(|path| !self.backups.contains(*path))
+        {
             let removed = if path.is_dir() {
                 fs::remove_dir_all(path)
             } else {
@@ -76,12 +87,14 @@ impl PreInstallSnapshot {
         Ok(())
     }
 
-    /// Runs every step even if one fails. `restore_programs` is called when netpipe's new services have stopped.
+    /// Restores the host's previous state, running every step even if one fails. `restore_programs`
+    /// is called after netpipe's new services have stopped.
     pub fn restore(&self, restore_programs: impl FnOnce() -> Result<()>) -> Result<()> {
         let options = &self.options;
         let interrupt = Interrupt::default();
         let mut outcome = Ok(());
         let mut _suspended = None;
+
         if !self.was_in_fabric
             && membership::fabric_dir_path(&options.state_dir_or_default()).exists()
         {
@@ -89,23 +102,29 @@ impl PreInstallSnapshot {
             outcome = match leave(false) {
                 Ok(()) => self.remove_new_backups(),
                 Err(_) if self.was_unused => leave(true).and_then(|()| self.remove_new_backups()),
-                // The copy that is set aside may have records that this host had before.
+                // Keep the backup that a forced leave makes: it may contain records that this host
+                // had before.
                 Err(_) => leave(true),
             };
         }
+
         if self.was_unused && options.state_dir_or_default().exists() {
             let removed = Uninstaller::new(options, SetupPaths::for_this_host())
-                .and_then(|it| it.run(&interrupt, &|_| ()));
+                .and_then(|uninstaller| uninstaller.run(&interrupt, &|_| ()));
             outcome = outcome.and(removed.map(drop));
         } else if !self.had_agent && agent::running_pid(&options.state_dir_or_default()).is_some() {
-            // Docker can remove the networks that the agent has created only while the agent runs.
+            // Remove the agent's Docker networks now, because Docker can remove them only while the
+            // agent is running.
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt);
             _suspended = ctx
                 .and_then(|ctx| mirrored_network::suspend_and_remove_unused(&ctx))
                 .ok();
         }
+
         outcome = outcome.and(self.snapshot.restore(restore_programs));
-        // An agent that has crashed leaves its controller running, and the next agent would adopt it.
+
+        // Stop a leftover controller: a crashed agent leaves it running, and the next agent would
+        // adopt it.
         let state_dir = options.state_dir_or_default();
         if netpipe_fabric::controller_process::running_pid(&state_dir)
             .is_some_and(is_running_deleted_binary)

@@ -1,7 +1,9 @@
-//! One connection to a host: logs in, becomes root, copies the programs, and talks to them.
+//! One SSH connection to a host: logs in, becomes root, uploads the binaries, and talks to the
+//! installer.
 //!
-//! The remote command is `sh`, which every login shell can start. Both scripts are constants. Each waits for its
-//! input only after it has printed a mark, so that no shell reads ahead.
+//! The remote command is `sh`, which every login shell can start. Both scripts are constants. Each
+//! prints a marker line before it waits for input, and that input is sent only after the marker, so
+//! that no shell reads ahead.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -24,8 +26,9 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::sudo_user;
 use netpipe_sys::wait_notice::print;
 
-/// Replaces the shell by one of root's. sudo's prompt is a mark too, so no script handles the password. A sudo
-/// that refuses quotes the command, which therefore has its mark in two parts.
+/// The script that replaces the shell with a root shell. sudo's prompt is itself a marker, so no
+/// script handles the password. The root marker is written in two parts, because sudo quotes the
+/// command when it refuses.
 const BECOME_ROOT_SCRIPT: &str = r#"{
 echo "@netpipe connected $SSH_CONNECTION"
 root='echo "@netpipe"" root $(uname -s) $(uname -m)"; exec sh'
@@ -36,7 +39,8 @@ exec sudo -S -p '@netpipe password
 }
 "#;
 
-/// Receives the files into a directory that has room and allows programs to run, starts the installer, and cleans up.
+/// The script that receives the binaries into a directory with enough space and execute permission,
+/// runs the installer, and cleans up.
 const STAGE_BINARIES_SCRIPT: &str = r#"{
 PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin stage=
 umask 022; cd /
@@ -62,8 +66,9 @@ exit
 }
 "#;
 
-/// These options only keep the user's settings from adding a terminal, a command or ports, and detect a lost
-/// connection. Authentication and host keys remain as the user has set them.
+/// SSH options that keep the user's settings from adding a terminal, a command or port forwardings,
+/// and that detect a lost connection. Authentication and host key checking follow the user's
+/// settings.
 const SSH_OPTIONS: [&str; 4] = [
     "-T",
     "-oRemoteCommand=none",
@@ -76,23 +81,25 @@ const SSH_LOGIN_HINT: &str = "check that `ssh` alone can log in there from this 
 /// How long the host may take to remove its temporary directory.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a host may be silent or refuse input. The slowest step is an installation with dpkg on a memory card.
+/// How long a host may send nothing, or accept no input. The slowest step is a dpkg installation on
+/// a memory card.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// The same for a commit, which only deletes two files.
+/// How long a host may take to commit, which only deletes two files.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The interval of progress lines during a slow copy.
+/// How often progress is printed during a slow upload.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The pipes to a shell on the host.
+/// A shell on the remote host, and the pipes to it.
 struct RemoteShell {
     child: Child,
     input: Option<ChildStdin>,
     output: InterruptibleLineReader<ChildStdout>,
-    /// The last line without a mark, which explains a failure.
+    /// The last output line without a marker, which is used to explain a failure.
     last_line: String,
-    /// The longest silence; none until the login is done, because ssh may be asking the user.
+    /// How long to wait for output. `None` until login completes, because ssh may be prompting the
+    /// user.
     patience: Option<Duration>,
     interrupt: Interrupt,
 }
@@ -100,10 +107,14 @@ struct RemoteShell {
 impl RemoteShell {
     fn start(mut command: Command, interrupt: &Interrupt) -> Result<Self> {
         let program = command.get_program().display().to_string();
-        let cannot = || format!("cannot run {program}");
-        let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut child = started.or_fail_with(cannot)?;
-        let output = child.stdout.take().ok_or_else(|| Error::failed(cannot()))?;
+        let error_context = || format!("cannot run {program}");
+        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut child = spawned.or_fail_with(error_context)?;
+        let output = child
+            .stdout
+            .take()
+            .ok_or_else(|| Error::failed(error_context()))?;
+
         Ok(Self {
             input: child.stdin.take(),
             output: InterruptibleLineReader::new(output),
@@ -114,13 +125,14 @@ impl RemoteShell {
         })
     }
 
-    /// A failed write is no error, because the next read reports the signal, or why the shell has ended.
+    /// Writes `bytes` to the shell. Write failures are ignored, because the next read reports the
+    /// signal or why the shell exited.
     fn send(&mut self, bytes: &[u8]) {
-        // A pipe that has room accepts this much without blocking (pipe(7)).
-        for part in bytes.chunks(libc::PIPE_BUF) {
+        // A writable pipe accepts `PIPE_BUF` bytes without blocking (pipe(7)).
+        for chunk in bytes.chunks(libc::PIPE_BUF) {
             let Some(input) = &mut self.input else { return };
             match self.interrupt.wait_writable(input, IDLE_TIMEOUT) {
-                Ok(true) if input.write_all(part).is_ok() => {}
+                Ok(true) if input.write_all(chunk).is_ok() => {}
                 Ok(true) => self.input = None,
                 Ok(false) => self.close_input(),
                 Err(_) => return,
@@ -128,13 +140,14 @@ impl RemoteShell {
         }
     }
 
-    /// Closes the input, which has the host undo its changes, and waits for no further answer.
+    /// Closes the shell's input, which makes the host roll back its changes, and stops waiting for
+    /// replies.
     fn close_input(&mut self) {
         self.input = None;
         self.patience = self.patience.and(Some(Duration::ZERO));
     }
 
-    /// The text after the next mark.
+    /// Reads output up to the next marker line, and returns the text after the marker.
     fn receive_message(&mut self) -> Result<String> {
         while let Some(line) = self.output.read_line(&self.interrupt, self.patience)? {
             match line.split_once(MESSAGE_PREFIX) {
@@ -143,6 +156,7 @@ impl RemoteShell {
                 None => self.last_line = line.trim().chars().take(300).collect(),
             }
         }
+
         self.close_input();
         Err(match (self.patience.is_some(), self.last_line.as_str()) {
             (false, "") => Error::unreachable("ssh has failed").with_hint(SSH_LOGIN_HINT),
@@ -157,21 +171,24 @@ impl RemoteShell {
         })
     }
 
-    fn expect_message(&mut self, word: &str) -> Result<String> {
+    fn expect_message(&mut self, keyword: &str) -> Result<String> {
         let message = self.receive_message()?;
         let rest = message
-            .strip_prefix(word)
+            .strip_prefix(keyword)
             .ok_or_else(unexpected_reply_error)?;
         Ok(rest.trim().into())
     }
 
-    /// Returns the host's machine type, and the addresses of the client and the server as its SSH server sees them.
+    /// Becomes root on the host. Returns its machine type, and the client and server addresses as
+    /// its SSH server sees them.
     fn become_root(&mut self, label: &str) -> Result<(String, [Option<IpAddr>; 2])> {
         self.send(BECOME_ROOT_SCRIPT.as_bytes());
         let connection = self.expect_message("connected")?;
-        let ends = [0, 2].map(|nth| connection.split(' ').nth(nth)?.parse().ok());
+        let addresses = [0, 2].map(|field| connection.split(' ').nth(field)?.parse().ok());
+
         self.patience = Some(IDLE_TIMEOUT);
         self.last_line.clear();
+
         let mut prompt = format!("Password for sudo on {label}: ");
         loop {
             let message = self.receive_message().map_err(|error| match error.kind() {
@@ -182,17 +199,17 @@ impl RemoteShell {
                 _ => error,
             })?;
             match Vec::from_iter(message.split(' '))[..] {
-                ["root", "Linux", machine] => return Ok((machine.into(), ends)),
+                ["root", "Linux", machine] => return Ok((machine.into(), addresses)),
                 ["root", ..] => return Err(Error::failed("it does not run Linux")),
                 ["password"] => {
-                    let typed = sudo_password::prompt_on_terminal(&prompt, &self.interrupt)?;
-                    self.send(format!("{typed}\n").as_bytes());
+                    let password = sudo_password::prompt_on_terminal(&prompt, &self.interrupt)?;
+                    self.send(format!("{password}\n").as_bytes());
                     prompt = format!("Try again. Password for sudo on {label}: ");
                 }
                 ["no-sudo"] => {
-                    let why = "the user there is not root, and sudo is not installed";
+                    let message = "the user there is not root, and sudo is not installed";
                     return Err(
-                        Error::failed(why).with_hint("log in as root, or install sudo there")
+                        Error::failed(message).with_hint("log in as root, or install sudo there")
                     );
                 }
                 _ => return Err(unexpected_reply_error()),
@@ -200,42 +217,46 @@ impl RemoteShell {
         }
     }
 
-    /// Copies the programs and starts the installer.
+    /// Uploads the binaries and starts the installer.
     fn upload_and_start_installer(&mut self, label: &str, release: &ReleaseBinaries) -> Result<()> {
         self.last_line.clear();
         self.send(STAGE_BINARIES_SCRIPT.as_bytes());
+
         let files = [&release.netpipe, &release.member, &release.package];
         let total: usize = files.iter().map(|file| file.len()).sum();
         let size = format!("{} MiB", total.div_ceil(1 << 20));
         print(&format!("{label}: copying the programs ({size})"));
         self.expect_message("total")?;
         self.send(format!("{}\n", total.div_ceil(1 << 10)).as_bytes());
+
         let mut sent = 0;
-        let mut told = Instant::now();
+        let mut last_progress = Instant::now();
         for file in files {
             if self.receive_message()? == "no-room" {
-                let why = format!(
+                let message = format!(
                     "it has no room for {size} of programs in /var/tmp, /usr/local/lib or /run"
                 );
-                return Err(Error::failed(why)
+                return Err(Error::failed(message)
                     .with_hint("free some space in one of these that is not mounted `noexec`"));
             }
             self.send(format!("{}\n", file.len()).as_bytes());
             self.expect_message("data")?;
-            for part in file.chunks(1 << 16) {
+            for chunk in file.chunks(1 << 16) {
                 self.interrupt.fail_if_interrupted()?;
-                self.send(part);
-                sent += part.len();
-                if told.elapsed() > PROGRESS_INTERVAL {
+                self.send(chunk);
+                sent += chunk.len();
+                if last_progress.elapsed() > PROGRESS_INTERVAL {
                     print(&format!("{label}: copied {} %", sent * 100 / total));
-                    told = Instant::now();
+                    last_progress = Instant::now();
                 }
             }
         }
+
         let source = &release.source;
         let message = self.receive_message()?;
         let hint = format!("pass a release archive of netpipe {VERSION} with --from");
-        let why = match message.strip_prefix("version netpipe ") {
+
+        let message = match message.strip_prefix("version netpipe ") {
             Some(VERSION) => {
                 self.send(b"\n");
                 return Ok(());
@@ -249,7 +270,7 @@ impl RemoteShell {
                 self.last_line
             ),
         };
-        Err(Error::failed(why).with_hint(hint))
+        Err(Error::failed(message).with_hint(hint))
     }
 
     fn receive_reply(&mut self) -> Result<InstallerReply> {
@@ -260,10 +281,11 @@ impl RemoteShell {
 impl Drop for RemoteShell {
     fn drop(&mut self) {
         self.input = None;
-        let deadline = Interrupt::default().retry_timer(CLEANUP_TIMEOUT, Duration::from_millis(10));
+        let timer = Interrupt::default().retry_timer(CLEANUP_TIMEOUT, Duration::from_millis(10));
         while matches!(self.child.try_wait(), Ok(None)) {
-            if self.patience.is_none() || !deadline.sleep_before_retry().unwrap_or(false) {
-                // Unlike SIGKILL, this lets ssh restore the terminal after a prompt.
+            if self.patience.is_none() || !timer.sleep_before_retry().unwrap_or(false) {
+                // Use SIGTERM rather than SIGKILL, so that ssh can restore the terminal after a
+                // prompt.
                 let _ = kill(
                     Pid::from_raw(self.child.id().cast_signed()),
                     Signal::SIGTERM,
@@ -282,19 +304,19 @@ pub struct InstallerSession {
     /// The host's name in messages.
     pub label: String,
     pub facts: DeployHostFacts,
-    /// The address at which the host's SSH server was reached.
+    /// The address at which this host reached the remote SSH server.
     pub server: Option<IpAddr>,
-    /// The address from which it was reached: that of this host, of a NAT, or of a jump host.
+    /// The client address that the remote SSH server saw: this host's, a NAT's, or a jump host's.
     pub client: Option<IpAddr>,
-    /// Whether the programs were taken from a Debian package.
+    /// Whether the binaries were extracted from a Debian package.
     pub is_package: bool,
-    /// The warnings that were shown.
+    /// The warnings already shown, so that each is printed only once.
     warnings: BTreeSet<String>,
     shell: RemoteShell,
 }
 
 impl InstallerSession {
-    /// Connects to a destination, or without one to this host.
+    /// Connects to `destination`, or to this host if it is `None`, and starts the installer there.
     pub fn open(
         label: &str,
         destination: Option<&SshDestination>,
@@ -302,7 +324,8 @@ impl InstallerSession {
         interrupt: &Interrupt,
     ) -> Result<Self> {
         print(&format!("{label}: connecting"));
-        // Ctrl-C must not end the connection, which is needed to undo the changes.
+
+        // Shield the shell from Ctrl-C, because the connection is needed to roll back the changes.
         let mut command = Command::new(destination.map_or("sh", |_| "ssh"));
         if let Some(destination) = destination {
             command.args(SSH_OPTIONS);
@@ -311,16 +334,19 @@ impl InstallerSession {
         } else {
             command.process_group(0);
         }
+
         let mut shell = RemoteShell::start(command, interrupt)?;
         let (machine, [client, server]) = shell.become_root(label)?;
         let release = releases.for_architecture(&machine)?;
         shell.upload_and_start_installer(label, release)?;
+
         print(&format!("{label}: checking the host"));
         let facts = match shell.receive_reply()? {
             InstallerReply::Facts(facts) => *facts,
             InstallerReply::Failed(failure) => return Err(failure.into()),
             _ => return Err(unexpected_reply_error()),
         };
+
         Ok(Self {
             label: label.into(),
             facts,
@@ -339,7 +365,7 @@ impl InstallerSession {
         Ok(())
     }
 
-    /// The next reply, after showing the progress and the warnings before it.
+    /// Receives the next reply, printing any progress messages and warnings that precede it.
     fn receive_final_reply(&mut self) -> Result<InstallerReply> {
         loop {
             match self.shell.receive_reply()? {
@@ -369,35 +395,40 @@ impl InstallerSession {
         }
     }
 
-    /// Makes the changes permanent. A signal does not stop this, because the outcome would be unknown.
+    /// Makes the installation permanent. Signals are ignored meanwhile, because interrupting would
+    /// leave the outcome unknown.
     pub fn commit(&mut self) -> Result<()> {
         let interrupt = std::mem::take(&mut self.shell.interrupt);
         self.shell.patience = Some(COMMIT_TIMEOUT);
-        let done = self.send_and_expect_done(&InstallerRequest::Commit);
+        let result = self.send_and_expect_done(&InstallerRequest::Commit);
         self.shell.interrupt = interrupt;
+
         let hint = "the host may have kept or undone the changes; see `netpipe fabric status`";
-        done.map_err(|error| error.with_hint(hint))
+        result.map_err(|error| error.with_hint(hint))
     }
 
-    /// Undoes the changes after `error`, and adds the outcome to its hints. `undone` is the hint for success.
-    pub fn undo(&mut self, error: Error, undone: &str) -> Error {
+    /// Rolls back the installation after `error`, and returns `error` with a hint about the
+    /// outcome. `success_hint` is used if the rollback succeeds.
+    pub fn undo(&mut self, error: Error, success_hint: &str) -> Error {
         print(&format!("{}: undoing the changes", self.label));
-        // A second signal ends the wait.
+        // Clear the first signal, so that only a second one aborts the rollback.
         self.shell.interrupt.clear_received_signal();
-        let mut outcome = || {
+
+        let mut request_undo = || {
             self.send_request(&InstallerRequest::Undo)?;
             loop {
-                // The answer to an interrupted request comes first.
+                // Skip the reply to an interrupted request, which arrives first.
                 if let InstallerReply::Undone(failure) = self.receive_final_reply()? {
                     return Ok::<_, Error>(failure.map(Error::from));
                 }
             }
         };
-        let outcome = outcome();
+        let outcome = request_undo();
+
         let label = &self.label;
         error.with_hint(match outcome {
-            Ok(None) => undone.into(),
-            Ok(Some(why)) => format!("not all changes on `{label}` were undone: {why}"),
+            Ok(None) => success_hint.into(),
+            Ok(Some(undo_error)) => format!("not all changes on `{label}` were undone: {undo_error}"),
             Err(_) => format!(
                 "`{label}` has not confirmed the undo: it undoes the changes when the connection ends, but after a power cut \
                  it keeps them; run the same command again in a minute"

@@ -1,4 +1,4 @@
-//! The `[USER@]HOST` of an SSH connection, and the destinations that `fabric add` has used.
+//! The `[USER@]HOST` of an SSH connection, and the saved destinations that `fabric add` has used.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,8 +10,8 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::records::membership::FabricFileName;
 use netpipe_spec::invalid_value_error;
 
-/// `ssh` may put both parts into the shell command of a `ProxyCommand`, so they contain no character that is special
-/// to a shell, and never start like an option.
+/// A validated `[USER@]HOST`. `ssh` may substitute both parts into a `ProxyCommand` shell command,
+/// so they contain no shell metacharacters, and never start like an option.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SshDestination {
     user: Option<String>,
@@ -19,11 +19,12 @@ pub struct SshDestination {
 }
 
 fn is_shell_safe_name(text: &str, extra: &str) -> bool {
-    let fits = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || extra.contains(c);
-    (1..=253).contains(&text.len()) && !text.starts_with('-') && text.chars().all(fits)
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || extra.contains(c);
+    (1..=253).contains(&text.len()) && !text.starts_with('-') && text.chars().all(is_allowed)
 }
 
-/// Directory services have user names such as `ann@example.org`.
+/// Returns whether `text` is a valid user name. `@` is allowed because directory services use names
+/// such as `ann@example.org`.
 fn is_valid_user_name(text: &str) -> bool {
     is_shell_safe_name(text, "@")
 }
@@ -36,12 +37,17 @@ impl FromStr for SshDestination {
             Some((user, host)) => (Some(user), host),
             None => (None, text),
         };
-        let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
-        let ipv6 = Some(bare.unwrap_or(host)).filter(|it| it.parse::<Ipv6Addr>().is_ok());
+
+        let unbracketed = host
+            .strip_prefix('[')
+            .and_then(|text| text.strip_suffix(']'));
+        let ipv6 =
+            Some(unbracketed.unwrap_or(host)).filter(|text| text.parse::<Ipv6Addr>().is_ok());
         if !user.is_none_or(is_valid_user_name) || ipv6.is_none() && !is_shell_safe_name(host, "") {
             let hint = "write HOST or USER@HOST; set a port, a key or a jump host in ~/.ssh/config";
             return Err(invalid_value_error(text, "a valid SSH destination", hint));
         }
+
         Ok(Self {
             user: user.map(Into::into),
             host: ipv6.unwrap_or(host).into(),
@@ -80,22 +86,29 @@ impl SshDestination {
     }
 }
 
-/// The destinations that `fabric add` has used on this host, by host name.
+/// Loads the destinations that `fabric add` has used on this host, by host name.
 pub(super) fn load_saved(state_dir: &Path) -> BTreeMap<String, SshDestination> {
     let text = FabricFileName::Destinations
         .read(state_dir)
         .unwrap_or_default();
-    let all: BTreeMap<String, String> = serde_json::from_str(&text).unwrap_or_default();
-    let parse = |(name, text): (String, String)| Some((name, text.parse().ok()?));
-    all.into_iter().filter_map(parse).collect()
+    let destinations: BTreeMap<String, String> = serde_json::from_str(&text).unwrap_or_default();
+    destinations
+        .into_iter()
+        .filter_map(|(name, text)| Some((name, text.parse().ok()?)))
+        .collect()
 }
 
 pub(super) fn save(state_dir: &Path, name: &str, destination: &SshDestination) -> Result<()> {
-    let mut all = load_saved(state_dir);
-    all.insert(name.into(), destination.clone());
-    let all = BTreeMap::from_iter(all.iter().map(|(name, it)| (name, it.to_string())));
-    let text =
-        serde_json::to_vec(&all).or_fail_with(|| "cannot save the SSH destination".into())?;
+    let mut destinations = load_saved(state_dir);
+    destinations.insert(name.into(), destination.clone());
+
+    let destinations = BTreeMap::from_iter(
+        destinations
+            .iter()
+            .map(|(name, destination)| (name, destination.to_string())),
+    );
+    let text = serde_json::to_vec(&destinations)
+        .or_fail_with(|| "cannot save the SSH destination".into())?;
     FabricFileName::Destinations.write(state_dir, text)
 }
 
@@ -105,14 +118,17 @@ mod tests {
 
     #[test]
     fn names_aliases_and_addresses_are_accepted() {
-        for (text, passed) in [
+        for (text, expected) in [
             ("h2", "h2"),
             ("pi@my_pi.example.org", "pi@my_pi.example.org"),
             ("ann@example.org@192.0.2.1", "ann@example.org@192.0.2.1"),
             ("root@[2001:db8::1]", "root@2001:db8::1"),
             ("2001:db8::1", "2001:db8::1"),
         ] {
-            assert_eq!(text.parse::<SshDestination>().unwrap().to_string(), passed);
+            assert_eq!(
+                text.parse::<SshDestination>().unwrap().to_string(),
+                expected
+            );
         }
     }
 
@@ -122,6 +138,7 @@ mod tests {
         for text in texts.split('|') {
             assert!(text.parse::<SshDestination>().is_err(), "{text}");
         }
+
         let host: SshDestination = "h2".parse().unwrap();
         assert!(host.with_user("-oX").is_err());
     }
