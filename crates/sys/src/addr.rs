@@ -1,4 +1,4 @@
-//! Addresses of interfaces (rtnetlink(7), ip-address(8)).
+//! Lists, adds and deletes the IP addresses of interfaces (rtnetlink(7), ip-address(8)).
 
 use std::net::IpAddr;
 
@@ -16,37 +16,38 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 pub struct InterfaceAddress {
     pub link: u32,
     pub ip: IpNetwork,
-    /// Whether duplicate address detection still runs (IFA_F_TENTATIVE).
+    /// Whether duplicate address detection is still running (IFA_F_TENTATIVE).
     pub tentative: bool,
-    /// Whether another host was found to have it (IFA_F_DADFAILED).
+    /// Whether duplicate address detection found the address on another host (IFA_F_DADFAILED).
     pub duplicate: bool,
-    /// Whether the kernel makes a route to its subnet (no IFA_F_NOPREFIXROUTE).
+    /// Whether the kernel adds a route to the address's subnet (no IFA_F_NOPREFIXROUTE).
     pub prefix_route: bool,
-    /// Whether it is of link scope, such as fe80::.
+    /// Whether the address has link scope, as fe80:: addresses do.
     pub link_scope: bool,
-    /// Whether it ends by itself unless somebody renews it (no IFA_F_PERMANENT), as those do
-    /// that routers and DHCP servers give.
+    /// Whether the address expires unless it is renewed (no IFA_F_PERMANENT), as SLAAC and DHCP
+    /// addresses do.
     pub temporary: bool,
-    /// How many seconds it is valid and preferred; `u32::MAX` for one that does not end.
+    /// The address's remaining valid and preferred lifetimes, in seconds. `u32::MAX` means forever.
     pub left: (u32, u32),
 }
 
 impl InterfaceAddress {
-    /// Whether the kernel gives every interface such an address by itself: fe80::/10.
+    /// Returns whether the address is in fe80::/10. The kernel automatically assigns such an
+    /// address to every interface.
     pub fn is_ipv6_link_local(&self) -> bool {
         matches!(self.ip.ip(), IpAddr::V6(v6) if v6.is_unicast_link_local())
     }
 }
 
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<InterfaceAddress>> {
-    let answers = netlink.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
-    Ok(answers
+    let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
+    Ok(replies
         .into_iter()
         .filter_map(parse_address_message)
         .collect())
 }
 
-/// Those of one family.
+/// Lists all IPv6 addresses if `ipv6` is set, otherwise all IPv4 addresses.
 pub fn list_by_family(
     netlink: &mut NetlinkSocket,
     ipv6: bool,
@@ -57,46 +58,56 @@ pub fn list_by_family(
     } else {
         AddressFamily::Inet
     };
-    let answers = netlink.dump(&RouteNetlinkMessage::GetAddress(message))?;
-    // A kernel that lacks the family tells of all others.
-    let all = answers.into_iter().filter_map(parse_address_message);
-    Ok(all.filter(|one| one.ip.is_ipv6() == ipv6).collect())
+    let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(message))?;
+
+    // A kernel without support for the requested family returns the addresses of all other
+    // families.
+    Ok(replies
+        .into_iter()
+        .filter_map(parse_address_message)
+        .filter(|address| address.ip.is_ipv6() == ipv6)
+        .collect())
 }
 
-/// Those of one link.
+/// Lists the addresses of the link with index `link`.
 pub fn list_on_link(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<InterfaceAddress>> {
     let mut message = AddressMessage::default();
     message.header.index = link;
+
     netlink.set_strict_check(true);
-    let answers = netlink.dump(&RouteNetlinkMessage::GetAddress(message));
+    let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(message));
     netlink.set_strict_check(false);
-    let mut own: Vec<_> = answers?
+
+    let mut addresses: Vec<_> = replies?
         .into_iter()
         .filter_map(parse_address_message)
         .collect();
-    // Kernels before 4.20 tell of all.
-    own.retain(|address| address.link == link);
-    Ok(own)
+    // Kernels before 4.20 ignore the filter, and return the addresses of all links.
+    addresses.retain(|address| address.link == link);
+    Ok(addresses)
 }
 
-fn parse_address_message(answer: RouteNetlinkMessage) -> Option<InterfaceAddress> {
-    let RouteNetlinkMessage::NewAddress(message) = answer else {
+fn parse_address_message(reply: RouteNetlinkMessage) -> Option<InterfaceAddress> {
+    let RouteNetlinkMessage::NewAddress(message) = reply else {
         return None;
     };
+
     let mut local = None;
     let mut address = None;
     let mut flags = AddressFlags::empty();
-    let mut left = (u32::MAX, u32::MAX);
+    let mut lifetimes = (u32::MAX, u32::MAX);
     for attribute in message.attributes {
         match attribute {
             AddressAttribute::Local(ip) => local = Some(ip),
             AddressAttribute::Address(ip) => address = Some(ip),
             AddressAttribute::Flags(bits) => flags = bits,
-            AddressAttribute::CacheInfo(info) => left = (info.ifa_valid, info.ifa_preferred),
+            AddressAttribute::CacheInfo(info) => lifetimes = (info.ifa_valid, info.ifa_preferred),
             _ => {}
         }
     }
-    // IFA_ADDRESS is the far end on a point-to-point link; IFA_LOCAL is always ours.
+
+    // On a point-to-point link, IFA_ADDRESS is the peer's address. IFA_LOCAL is always the local
+    // address.
     let ip = IpNetwork::new(local.or(address)?, message.header.prefix_len).ok()?;
     Some(InterfaceAddress {
         link: message.header.index,
@@ -106,7 +117,7 @@ fn parse_address_message(answer: RouteNetlinkMessage) -> Option<InterfaceAddress
         prefix_route: !flags.contains(AddressFlags::Noprefixroute),
         link_scope: message.header.scope == AddressScope::Link,
         temporary: !flags.contains(AddressFlags::Permanent),
-        left,
+        left: lifetimes,
     })
 }
 
@@ -121,8 +132,9 @@ fn build_address_message(link: u32, ip: IpNetwork) -> AddressMessage {
                 .index(link)
                 .address(v6, ip.prefix())
                 .build();
-            // The registry is the authority on who has the address, so detection of
-            // duplicates would only delay its use by a second (RFC 4862 section 5.4).
+            // Skip duplicate address detection (RFC 4862 section 5.4): the registry already
+            // guarantees that the address is unique, so detection would only delay its use by a
+            // second.
             message
                 .attributes
                 .push(AddressAttribute::Flags(AddressFlags::Nodad));
@@ -148,14 +160,15 @@ pub fn add_with_lifetimes(
 ) -> KernelResult<()> {
     let mut message = build_address_message(link, ip);
     message.attributes.push(encode_lifetimes(valid, preferred));
-    let manner = if replace { NLM_F_REPLACE } else { NLM_F_EXCL };
+    let create_mode = if replace { NLM_F_REPLACE } else { NLM_F_EXCL };
     netlink.send_change(
         &RouteNetlinkMessage::NewAddress(message),
-        NLM_F_CREATE | manner,
+        NLM_F_CREATE | create_mode,
     )
 }
 
-/// Adds or renews a single address that expires, and has no route in the main table.
+/// Adds or renews a host address that expires after `seconds`, without adding a route to the main
+/// table.
 pub fn add_expiring_noprefixroute(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -166,9 +179,9 @@ pub fn add_expiring_noprefixroute(
     flags.set(AddressFlags::Nodad, ip.is_ipv6());
 
     let mut message = build_address_message(link, ip.into());
-    message.attributes.retain(|it| {
+    message.attributes.retain(|attribute| {
         matches!(
-            it,
+            attribute,
             AddressAttribute::Address(_) | AddressAttribute::Local(_)
         )
     });
@@ -176,6 +189,7 @@ pub fn add_expiring_noprefixroute(
         AddressAttribute::Flags(flags),
         encode_lifetimes(seconds, seconds),
     ]);
+
     netlink.send_change(
         &RouteNetlinkMessage::NewAddress(message),
         NLM_F_CREATE | NLM_F_REPLACE,

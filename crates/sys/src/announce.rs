@@ -1,4 +1,4 @@
-//! Telling neighbours who has an address: gratuitous ARP (RFC 5227 section 3) and
+//! Announces an address's owner to its neighbours, with gratuitous ARP (RFC 5227 section 3) and
 //! unsolicited neighbour advertisements (RFC 4861 section 7.2.6).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,21 +17,22 @@ const ANNOUNCEMENT_COUNT: usize = 3;
 /// The Ethernet address of ff02::1, all nodes (RFC 2464 section 7).
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 
-/// A packet socket that has sent its frames. Closing one waits some 15 ms for an RCU
-/// grace period (`packet_release` in net/packet/af_packet.c), so whoever holds it
-/// decides when to pay that.
+/// A packet socket that is no longer needed. Closing a packet socket blocks for about 15 ms, an RCU
+/// grace period (`packet_release` in net/packet/af_packet.c), so the caller chooses when to drop
+/// it.
 pub type DeferredCloseSocket = OwnedFd;
 
-/// Sends three announcements of each address out of the interface with that index in
-/// the calling thread's namespace, and gives the socket to be closed later.
+/// Sends three announcements of each address from the interface with index `link`, in the calling
+/// thread's namespace. Returns the socket, so that the caller can close it later.
 pub fn send_garp_and_na(
     link: u32,
     mac: Mac,
     addresses: &[IpAddr],
 ) -> KernelResult<DeferredCloseSocket> {
-    // With protocol 0, it receives no frames.
+    // A packet socket with protocol 0 receives no frames.
     let flags = SockFlag::SOCK_CLOEXEC;
     let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
+
     for _ in 0..ANNOUNCEMENT_COUNT {
         for address in addresses {
             let frame = match address {
@@ -41,6 +42,7 @@ pub fn send_garp_and_na(
             send_raw_ethernet_frame(&socket, link, &frame)?;
         }
     }
+
     Ok(socket)
 }
 
@@ -48,8 +50,8 @@ fn build_gratuitous_arp(mac: Mac, ip: Ipv4Addr) -> Vec<u8> {
     build_arp_request(mac, ip, ip)
 }
 
-/// An advertisement to all nodes with the override flag and the target's link-layer
-/// address (option 2).
+/// Builds a neighbour advertisement to all nodes, with the override flag and the target link-layer
+/// address option (type 2).
 fn build_unsolicited_na(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
     let header = NeighborAdvertisementHeader {
         router: false,
@@ -60,9 +62,10 @@ fn build_unsolicited_na(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
     body.extend(ip.octets());
     body.extend([2, 1]);
     body.extend(mac.0);
+
     let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let mut frame = Vec::with_capacity(86);
-    // The hop limit of 255 proves to receivers that no router forwarded it.
+    // A hop limit of 255 proves to receivers that no router forwarded the packet.
     let _ = PacketBuilder::ethernet2(mac.0, ALL_NODES_MAC)
         .ipv6(ip.octets(), all_nodes.octets(), 255)
         .icmpv6(Icmpv6Type::NeighborAdvertisement(header))
@@ -80,6 +83,7 @@ mod tests {
     #[test]
     fn the_arp_frame_is_the_one_arping_sends() {
         let frame = build_gratuitous_arp(MAC, "10.0.0.5".parse().unwrap());
+
         let mut expected = vec![0xff; 6];
         expected.extend(MAC.0);
         expected.extend([8, 6, 0, 1, 8, 0, 6, 4, 0, 1]);
@@ -95,7 +99,8 @@ mod tests {
         assert_eq!(frame.len(), 14 + 40 + 32);
         assert_eq!(&frame[54..56], &[136, 0]);
         assert_eq!(&frame[58..62], &[0x20, 0, 0, 0]);
-        // One's-complement sum over pseudo header and message must be all ones.
+
+        // The one's-complement sum of the pseudo header and the message must be all ones.
         let mut sum: u32 = 32 + 58;
         for pair in frame[22..].chunks(2) {
             sum += u32::from(u16::from_be_bytes([pair[0], pair[1]]));

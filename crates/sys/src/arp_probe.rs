@@ -1,6 +1,6 @@
-//! Asking neighbours whether they are there: ARP requests (RFC 826) and neighbour
-//! solicitations (RFC 4861 section 7.2) of netpipe's own, so that the kernel's neighbour
-//! table, which others use, stays as it is.
+//! Probes neighbours with ARP requests (RFC 826) and neighbour solicitations (RFC 4861 section
+//! 7.2). netpipe builds the frames itself, so the kernel's neighbour table, which other programs
+//! use, is not changed.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -16,32 +16,34 @@ use crate::socket::{attach_bpf_filter, bpf_instruction};
 use netpipe_base::{Result, ResultExt};
 use netpipe_spec::{Mac, default_route_prefix};
 
-/// How long an answer is waited for before the question is asked again: half of what the
-/// kernel waits (`RETRANS_TIMER` in RFC 4861 section 10).
+/// How long to wait for a reply before sending a query again: half of the kernel's interval
+/// (`RETRANS_TIMER` in RFC 4861 section 10).
 const QUERY_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The same for a probe, whose asker waits for it. Three go out within [`PROBE_TIMEOUT`].
+/// The retransmit interval for address-in-use probes. It is short because the caller is waiting:
+/// three probes are sent within [`PROBE_TIMEOUT`].
 const PROBE_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a probe waits for an answer. RFC 5227 section 1.1 takes up to 7 s, for hosts that come
-/// up on a network which does too; one that is up answers within milliseconds.
+/// How long a probe waits for a reply. RFC 5227 section 1.1 allows up to 7 s, because the network
+/// may be starting along with the host. A running host replies within milliseconds.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How many frames are read before the time and the signals are looked at again: others may
-/// send faster than they are read.
+/// How many frames to read before checking the deadline and signals again. Without a limit, frames
+/// could arrive faster than they are read.
 const MAX_FRAMES_PER_READ: u32 = 256;
 
-/// The address to ask for, and the sender's address.
+/// An ARP request or neighbour solicitation to send: the address to resolve, and the source
+/// address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NeighbourQuery {
     pub neighbour: IpAddr,
-    /// The address of this host that it answers to.
+    /// The local address to which the neighbour replies.
     pub source: IpAddr,
 }
 
 impl NeighbourQuery {
-    /// Whether anybody has an address: an ARP probe (RFC 5227 section 2.1.1), or the solicitation
-    /// of duplicate address detection (RFC 4862 section 5.4.2).
+    /// Creates a query that checks whether an address is in use: an ARP probe (RFC 5227 section
+    /// 2.1.1), or a solicitation for duplicate address detection (RFC 4862 section 5.4.2).
     fn new_dad_probe(neighbour: IpAddr) -> Self {
         let source = default_route_prefix(neighbour).ip();
         Self { neighbour, source }
@@ -50,15 +52,16 @@ impl NeighbourQuery {
 
 #[derive(Debug, Default)]
 pub struct NeighbourReplies {
+    /// The addresses of the neighbours that replied.
     pub from: Vec<IpAddr>,
-    /// The MAC of each, in the same order.
+    /// The MAC of each neighbour in `responders`, in the same order.
     pub macs: Vec<Mac>,
-    /// The sockets that were used. To close one takes an RCU grace period, some 15 ms
-    /// (`packet_release` in net/packet/af_packet.c), so whoever gets them decides when.
+    /// The packet sockets used for the probe. Closing each takes about 15 ms, an RCU grace period
+    /// (`packet_release` in net/packet/af_packet.c), so the caller chooses when to drop them.
     pub spent: Vec<OwnedFd>,
 }
 
-/// The interface by which questions are sent, and their source MAC.
+/// The interface from which queries are sent, and their source MAC.
 #[derive(Debug, Clone, Copy)]
 pub struct ProbeSourceInterface {
     index: u32,
@@ -71,59 +74,79 @@ impl ProbeSourceInterface {
     }
 }
 
-/// Asks until all have answered or the time has come.
-/// Nothing of the system is changed.
+/// Sends the queries until all neighbours have replied or `deadline` passes. Changes nothing on the
+/// system.
 pub fn probe_neighbours_by_arp_or_ndp(
-    by: ProbeSourceInterface,
-    questions: &[NeighbourQuery],
-    end: Instant,
+    interface: ProbeSourceInterface,
+    queries: &[NeighbourQuery],
+    deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<NeighbourReplies> {
-    query_with_retransmits(by, questions, QUERY_RETRANSMIT_INTERVAL, end, interrupt)
+    query_with_retransmits(
+        interface,
+        queries,
+        QUERY_RETRANSMIT_INTERVAL,
+        deadline,
+        interrupt,
+    )
 }
 
-/// Asks who has these addresses. Where nobody has one, it takes
-/// as long as `PROBE_TIMEOUT` says.
+/// Checks which of `ips` are in use on the link. Takes the full `PROBE_TIMEOUT` if any address is
+/// unused.
 pub fn probe_addresses_in_use(
-    by: ProbeSourceInterface,
+    interface: ProbeSourceInterface,
     ips: &[IpAddr],
     interrupt: &Interrupt,
 ) -> Result<NeighbourReplies> {
-    let questions: Vec<_> = ips
+    let queries: Vec<_> = ips
         .iter()
         .copied()
         .map(NeighbourQuery::new_dad_probe)
         .collect();
-    let end = Instant::now() + PROBE_TIMEOUT;
-    query_with_retransmits(by, &questions, PROBE_RETRANSMIT_INTERVAL, end, interrupt)
+    let deadline = Instant::now() + PROBE_TIMEOUT;
+    query_with_retransmits(
+        interface,
+        &queries,
+        PROBE_RETRANSMIT_INTERVAL,
+        deadline,
+        interrupt,
+    )
 }
 
-/// The MACs of all who have an address, each once: there should be one. It takes as long as `PROBE_TIMEOUT` says.
+/// Returns the distinct MACs that reply for `ip`; more than one means an address conflict. Always
+/// takes the full `PROBE_TIMEOUT`.
 pub fn probe_macs_using_ip(
     ip: IpAddr,
-    by: ProbeSourceInterface,
+    interface: ProbeSourceInterface,
     interrupt: &Interrupt,
 ) -> Result<Vec<Mac>> {
-    let cannot = || "cannot ask the neighbours".to_owned();
-    let question = NeighbourQuery::new_dad_probe(ip);
-    let sockets = open_reply_sockets(by.index, &[question]).or_fail_with(cannot)?;
-    let end = Instant::now() + PROBE_TIMEOUT;
+    let error_context = || "cannot ask the neighbours".to_owned();
+    let query = NeighbourQuery::new_dad_probe(ip);
+    let sockets = open_reply_sockets(interface.index, &[query]).or_fail_with(error_context)?;
+
+    let deadline = Instant::now() + PROBE_TIMEOUT;
     let mut macs = Vec::new();
     for socket in &sockets {
-        send_frame_ignoring_transient_errors(socket, by.index, &question.build_frame(by.mac))
-            .or_fail_with(cannot)?;
-        while Instant::now() < end {
+        send_frame_ignoring_transient_errors(
+            socket,
+            interface.index,
+            &query.build_frame(interface.mac),
+        )
+        .or_fail_with(error_context)?;
+        while Instant::now() < deadline {
             interrupt
-                .wait_any_readable(&[socket.as_fd()], Some(end))
-                .or_fail_with(cannot)?;
+                .wait_any_readable(&[socket.as_fd()], Some(deadline))
+                .or_fail_with(error_context)?;
             interrupt.fail_if_interrupted()?;
-            read_macs_from_queued_replies(socket, ip, &mut macs).or_fail_with(cannot)?;
+            read_macs_from_queued_replies(socket, ip, &mut macs).or_fail_with(error_context)?;
         }
     }
+
     Ok(macs)
 }
 
-/// Reads a bounded number of frames, so that a flood cannot keep the caller from its deadline or a signal.
+/// Appends the MACs of queued replies from `ip` to `macs`. Reads a bounded number of frames, so
+/// that a flood cannot make the caller miss its deadline or a signal.
 fn read_macs_from_queued_replies(
     socket: &OwnedFd,
     ip: IpAddr,
@@ -140,73 +163,79 @@ fn read_macs_from_queued_replies(
 }
 
 fn query_with_retransmits(
-    by: ProbeSourceInterface,
-    questions: &[NeighbourQuery],
-    pace: Duration,
-    end: Instant,
+    interface: ProbeSourceInterface,
+    queries: &[NeighbourQuery],
+    retransmit_interval: Duration,
+    deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<NeighbourReplies> {
-    let cannot = || "cannot ask the neighbours".to_owned();
-    let mut answers = NeighbourReplies {
-        spent: open_reply_sockets(by.index, questions).or_fail_with(cannot)?,
+    let error_context = || "cannot ask the neighbours".to_owned();
+    let mut replies = NeighbourReplies {
+        spent: open_reply_sockets(interface.index, queries).or_fail_with(error_context)?,
         ..NeighbourReplies::default()
     };
-    let mut again = Instant::now();
-    while let Some(left) = unanswered_queries(questions, &answers.from) {
+
+    let mut next_send = Instant::now();
+    while let Some(unanswered) = unanswered_queries(queries, &replies.from) {
         interrupt.fail_if_interrupted()?;
         let now = Instant::now();
-        if now >= end {
+        if now >= deadline {
             break;
         }
-        if now >= again {
-            for question in left {
-                let frame = question.build_frame(by.mac);
+
+        if now >= next_send {
+            for query in unanswered {
+                let frame = query.build_frame(interface.mac);
                 // Any of the sockets can send any frame.
-                send_frame_ignoring_transient_errors(&answers.spent[0], by.index, &frame)
-                    .or_fail_with(cannot)?;
+                send_frame_ignoring_transient_errors(&replies.spent[0], interface.index, &frame)
+                    .or_fail_with(error_context)?;
             }
-            again = now + pace;
+            next_send = now + retransmit_interval;
         }
-        let sockets: Vec<_> = answers.spent.iter().map(AsFd::as_fd).collect();
-        let slept = interrupt.wait_any_readable(&sockets, Some(again.min(end)));
-        slept.or_fail_with(cannot)?;
+
+        let sockets: Vec<_> = replies.spent.iter().map(AsFd::as_fd).collect();
+        interrupt
+            .wait_any_readable(&sockets, Some(next_send.min(deadline)))
+            .or_fail_with(error_context)?;
         interrupt.fail_if_interrupted()?;
-        for socket in &answers.spent {
-            collect_pending_replies(socket, questions, &mut answers.from, &mut answers.macs)
-                .or_fail_with(cannot)?;
+
+        for socket in &replies.spent {
+            collect_pending_replies(socket, queries, &mut replies.from, &mut replies.macs)
+                .or_fail_with(error_context)?;
         }
     }
-    Ok(answers)
+
+    Ok(replies)
 }
 
-/// One for each family that is asked for.
-fn open_reply_sockets(link: u32, questions: &[NeighbourQuery]) -> KernelResult<Vec<OwnedFd>> {
-    let mut opened = Vec::new();
-    if questions.iter().any(|q| q.neighbour.is_ipv4()) {
-        opened.push(open_packet_socket(link, libc::ETH_P_ARP, None)?);
+/// Opens one packet socket for each address family in `queries`.
+fn open_reply_sockets(link: u32, queries: &[NeighbourQuery]) -> KernelResult<Vec<OwnedFd>> {
+    let mut sockets = Vec::new();
+    if queries.iter().any(|query| query.neighbour.is_ipv4()) {
+        sockets.push(open_packet_socket(link, libc::ETH_P_ARP, None)?);
     }
-    if questions.iter().any(|q| q.neighbour.is_ipv6()) {
+    if queries.iter().any(|query| query.neighbour.is_ipv6()) {
         let filter = &mut neighbour_advert_bpf_filter();
-        opened.push(open_packet_socket(link, libc::ETH_P_IPV6, Some(filter))?);
+        sockets.push(open_packet_socket(link, libc::ETH_P_IPV6, Some(filter))?);
     }
-    Ok(opened)
+    Ok(sockets)
 }
 
-/// Takes the answers that are there.
+/// Reads the queued replies without blocking, and appends each new responder's address and MAC.
 fn collect_pending_replies(
     socket: &OwnedFd,
-    questions: &[NeighbourQuery],
-    from: &mut Vec<IpAddr>,
+    queries: &[NeighbourQuery],
+    responders: &mut Vec<IpAddr>,
     macs: &mut Vec<Mac>,
 ) -> KernelResult<()> {
     for _ in 0..MAX_FRAMES_PER_READ {
-        let Some(heard) = read_reply_nonblocking(socket)? else {
+        let Some(reply) = read_reply_nonblocking(socket)? else {
             break;
         };
-        let Some((ip, mac)) = heard else { continue };
-        // Many an answer may come to one question.
-        if questions.iter().any(|q| q.neighbour == ip) && !from.contains(&ip) {
-            from.push(ip);
+        let Some((ip, mac)) = reply else { continue };
+        // One query may get several replies; keep the first.
+        if queries.iter().any(|query| query.neighbour == ip) && !responders.contains(&ip) {
+            responders.push(ip);
             macs.push(mac);
         }
     }
@@ -214,16 +243,19 @@ fn collect_pending_replies(
 }
 
 fn unanswered_queries(
-    questions: &[NeighbourQuery],
+    queries: &[NeighbourQuery],
     answered: &[IpAddr],
 ) -> Option<Vec<NeighbourQuery>> {
-    let waits = |q: &&NeighbourQuery| !answered.contains(&q.neighbour);
-    let left: Vec<_> = questions.iter().filter(waits).copied().collect();
-    (!left.is_empty()).then_some(left)
+    let unanswered: Vec<_> = queries
+        .iter()
+        .filter(|query| !answered.contains(&query.neighbour))
+        .copied()
+        .collect();
+    (!unanswered.is_empty()).then_some(unanswered)
 }
 
-/// A socket that gets the frames of that protocol which pass the interface, of them those that
-/// the filter lets through: a busy link would fill it with others.
+/// Opens a packet socket that receives the interface's frames of `protocol`. The optional BPF
+/// `filter` keeps unrelated frames on a busy link from filling the socket's buffer.
 pub(super) fn open_packet_socket(
     link: u32,
     protocol: i32,
@@ -231,9 +263,10 @@ pub(super) fn open_packet_socket(
 ) -> KernelResult<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
-    if let Some(steps) = filter {
-        attach_bpf_filter(&socket, steps)?;
+    if let Some(instructions) = filter {
+        attach_bpf_filter(&socket, instructions)?;
     }
+
     let address = build_sockaddr_ll(link, protocol);
     // SAFETY: the address is live for the call, with its true length.
     #[allow(unsafe_code)]
@@ -257,7 +290,8 @@ fn build_sockaddr_ll(link: u32, protocol: i32) -> libc::sockaddr_ll {
     }
 }
 
-/// A filter of the kernel's (linux/filter.h): next header ICMPv6, type 136.
+/// Returns a classic BPF filter (linux/filter.h) that accepts only ICMPv6 packets of type 136,
+/// neighbour advertisements.
 fn neighbour_advert_bpf_filter() -> [libc::sock_filter; 6] {
     use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET};
     [
@@ -276,9 +310,9 @@ fn send_frame_ignoring_transient_errors(
     frame: &[u8],
 ) -> KernelResult<()> {
     match send_raw_ethernet_frame(socket, link, frame) {
-        // A link that is down or full now may not be when the question is asked again.
+        // The link is down or its queue is full. A later retransmission may succeed.
         Err(Errno::ENETDOWN | Errno::ENOBUFS | Errno::EAGAIN) => Ok(()),
-        sent => Ok(sent?),
+        result => Ok(result?),
     }
 }
 
@@ -303,6 +337,8 @@ pub(super) fn send_raw_ethernet_frame(
     Errno::result(sent).map(drop)
 }
 
+/// Reads one frame. Returns `None` if no frame is queued, and `Some(None)` if the frame is not a
+/// reply.
 fn read_reply_nonblocking(socket: &OwnedFd) -> KernelResult<Option<Option<(IpAddr, Mac)>>> {
     let mut frame = [0; 128];
     match nix::unistd::read(socket, &mut frame) {
@@ -320,19 +356,20 @@ const ICMPV6_TYPE_OFFSET: usize = 54;
 const ND_NEIGHBOR_ADVERT: u8 = 136;
 
 pub(super) fn parse_reply_sender(frame: &[u8]) -> Option<(IpAddr, Mac)> {
-    let bytes = |at: usize, length: usize| frame.get(at..at + length);
+    let bytes = |offset: usize, length: usize| frame.get(offset..offset + length);
     let mac = Mac(bytes(SOURCE_MAC_OFFSET, 6)?.try_into().ok()?);
     match bytes(ETHER_TYPE_OFFSET, 2)? {
         [8, 6] => {
             let ip: [u8; 4] = bytes(28, 4)?.try_into().ok()?;
-            // A reply, about IPv4, with addresses of six and four octets (RFC 826).
+            // Accept only an ARP reply for IPv4, with address lengths of six and four octets (RFC
+            // 826).
             (bytes(16, 6)? == [8, 0, 6, 4, 0, 2]).then(|| (ip.into(), mac))
         }
         [0x86, 0xdd] => {
             let ip: [u8; 16] = bytes(62, 16)?.try_into().ok()?;
-            let is = frame.get(NEXT_HEADER_OFFSET) == Some(&IPPROTO_ICMPV6)
+            let is_advertisement = frame.get(NEXT_HEADER_OFFSET) == Some(&IPPROTO_ICMPV6)
                 && frame.get(ICMPV6_TYPE_OFFSET) == Some(&ND_NEIGHBOR_ADVERT);
-            is.then(|| (ip.into(), mac))
+            is_advertisement.then(|| (ip.into(), mac))
         }
         _ => None,
     }
@@ -347,13 +384,13 @@ impl NeighbourQuery {
             (IpAddr::V6(neighbour), IpAddr::V6(source)) => {
                 build_neighbour_solicitation(mac, neighbour, source)
             }
-            // Nobody answers to another family's address.
+            // The two addresses are of different families, so no neighbour could reply.
             _ => Vec::new(),
         }
     }
 }
 
-/// An ARP request, to everybody.
+/// Builds a broadcast ARP request for `neighbour`.
 pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr) -> Vec<u8> {
     let body = ArpPacket::new(
         ArpHardwareId::ETHERNET,
@@ -364,6 +401,7 @@ pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr)
         &[0; 6],
         &neighbour.octets(),
     );
+
     let mut frame = Vec::with_capacity(60);
     if let Ok(body) = body {
         // Writing into a vector cannot fail.
@@ -375,19 +413,22 @@ pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr)
     frame
 }
 
-/// To the neighbour's solicited-node group (RFC 4291 section 2.7.1), with the sender's
-/// link-layer address (option 1) unless it has no address yet (RFC 4861 section 4.3).
+/// Builds a solicitation to the neighbour's solicited-node multicast group (RFC 4291 section
+/// 2.7.1). Includes the source link-layer address option (type 1), unless `source` is unspecified
+/// (RFC 4861 section 4.3).
 fn build_neighbour_solicitation(mac: Mac, neighbour: Ipv6Addr, source: Ipv6Addr) -> Vec<u8> {
     let [.., a, b, c] = neighbour.octets();
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c];
+
     let mut body = Vec::with_capacity(24);
     body.extend(neighbour.octets());
     if !source.is_unspecified() {
         body.extend([1, 1]);
         body.extend(mac.0);
     }
+
     let mut frame = Vec::with_capacity(86);
-    // The hop limit of 255 proves to receivers that no router forwarded it.
+    // A hop limit of 255 proves to receivers that no router forwarded the packet.
     let _ = PacketBuilder::ethernet2(mac.0, [0x33, 0x33, 0xff, a, b, c])
         .ipv6(source.octets(), group, 255)
         .icmpv6(Icmpv6Type::NeighborSolicitation)
@@ -408,6 +449,7 @@ mod tests {
         let mac = Mac([2, 0, 0, 0, 0, 1]);
         let v4 = NeighbourQuery::new_dad_probe("10.0.0.1".parse().unwrap()).build_frame(mac);
         assert_eq!(v4[28..32], [0; 4]);
+
         // A solicitation of 24 bytes has no option.
         let v6 = NeighbourQuery::new_dad_probe("fd00::1".parse().unwrap()).build_frame(mac);
         assert_eq!((v6.len(), &v6[22..38]), (14 + 40 + 24, &[0; 16][..]));
@@ -416,20 +458,21 @@ mod tests {
     #[test]
     fn a_question_is_no_answer_and_what_is_cut_off_none() {
         for (neighbour, source) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
-            let question = NeighbourQuery {
+            let query = NeighbourQuery {
                 neighbour: neighbour.parse().unwrap(),
                 source: source.parse().unwrap(),
             };
-            let mut frame = question.build_frame(Mac([2, 0, 0, 0, 0, 1]));
+            let mut frame = query.build_frame(Mac([2, 0, 0, 0, 0, 1]));
             assert!(frame.len() >= 60);
             assert_eq!(parse_reply_sender(&frame), None);
-            let kind = if question.source.is_ipv4() {
+
+            let reply_marker = if query.source.is_ipv4() {
                 (21, 2)
             } else {
                 (54, 136)
             };
-            frame[kind.0] = kind.1;
-            let who = if question.source.is_ipv4() {
+            frame[reply_marker.0] = reply_marker.1;
+            let sender = if query.source.is_ipv4() {
                 source
             } else {
                 neighbour
@@ -437,11 +480,13 @@ mod tests {
             let mac = Mac([2, 0, 0, 0, 0, 1]);
             assert_eq!(
                 parse_reply_sender(&frame),
-                Some((who.parse().unwrap(), mac))
+                Some((sender.parse().unwrap(), mac))
             );
             assert_eq!(parse_reply_sender(&frame[..frame.len() / 2]), None);
-            // Of another protocol, whose sender is elsewhere in the frame.
-            frame[if question.source.is_ipv4() { 19 } else { 20 }] = 16;
+
+            // Change the frame to another protocol, which has the sender's address at a different
+            // offset.
+            frame[if query.source.is_ipv4() { 19 } else { 20 }] = 16;
             assert_eq!(parse_reply_sender(&frame), None);
         }
     }

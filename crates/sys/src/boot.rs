@@ -1,4 +1,4 @@
-//! Which boot of the machine this is, and how far it has come.
+//! Identifies the machine and its current boot, and reports how far booting has progressed.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,15 +9,15 @@ use crate::procfile;
 use crate::raw_ip_config::to_hex;
 use netpipe_base::{Result, ResultExt};
 
-/// The kernel's random id of this boot (random(4)): what a record made under another
-/// one describes is gone from the kernel.
+/// Returns the kernel's random id for this boot (random(4)). If a record has a different boot id,
+/// the kernel objects that it describes no longer exist.
 pub fn read_boot_id() -> Result<String> {
     let text = procfile::read("/proc/sys/kernel/random/boot_id")
         .or_fail_with(|| "cannot read the boot id".into())?;
     Ok(text.trim().to_owned())
 }
 
-/// How far the service manager has come in this boot.
+/// The state of the service manager: still booting, running, or shutting down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BootPhase {
     Starting,
@@ -25,15 +25,20 @@ pub enum BootPhase {
     Stopping,
 }
 
-/// The phase by systemd; none on a host without it. Only D-Bus tells it, and no file.
+/// Returns systemd's boot phase, or `None` on a host without systemd. Runs `systemctl`, because the
+/// state is available only over D-Bus.
 pub fn query_systemd_phase() -> Option<BootPhase> {
     if !Path::new("/run/systemd/system").exists() {
         return None;
     }
-    let mut ask = Command::new("systemctl");
-    // It would report its exit status in the name of the caller's service.
-    ask.arg("is-system-running").env_remove("NOTIFY_SOCKET");
-    match ask.output().ok()?.stdout.trim_ascii() {
+
+    let mut systemctl = Command::new("systemctl");
+    // Remove `NOTIFY_SOCKET`, or systemctl would report its exit status as if it were the calling
+    // service.
+    systemctl
+        .arg("is-system-running")
+        .env_remove("NOTIFY_SOCKET");
+    match systemctl.output().ok()?.stdout.trim_ascii() {
         b"initializing" | b"starting" | b"maintenance" => Some(BootPhase::Starting),
         b"running" | b"degraded" => Some(BootPhase::Running),
         b"stopping" => Some(BootPhase::Stopping),
@@ -41,16 +46,17 @@ pub fn query_systemd_phase() -> Option<BootPhase> {
     }
 }
 
-/// The identity of this machine, which also differs between clones as far as the firmware does: a
-/// hash, because machine-id(5) asks not to show the id itself. None if there is nothing to identify
-/// it.
+/// Returns an id for this machine, or `None` if no source is readable. Prefers the firmware's UUID,
+/// which usually differs between cloned machines. The id is hashed because machine-id(5) says not
+/// to expose the raw value.
 pub fn hashed_machine_id() -> Option<String> {
     let sources = ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"];
     for path in sources {
         let id = match std::fs::read(path) {
-            // Another source would make another machine of this one than root's.
+            // Do not fall back to the next file: an unprivileged user would get a different machine
+            // id than root.
             Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => return None,
-            found => found.unwrap_or_default(),
+            result => result.unwrap_or_default(),
         };
         if !id.trim_ascii().is_empty() {
             let hash = Sha256::digest([b"netpipe ", id.trim_ascii()].concat());
@@ -60,33 +66,37 @@ pub fn hashed_machine_id() -> Option<String> {
     None
 }
 
-/// The kernel's name for a host without a name (`include/linux/uts.h`, `UTS_NODENAME`).
+/// The hostname that the kernel reports when none has been set (`include/linux/uts.h`,
+/// `UTS_NODENAME`).
 const UNSET_HOSTNAME: &str = "(none)";
 
-/// This host's name in the records (gethostname(2)); `localhost` if it has none.
+/// Returns the hostname as netpipe stores it in records (gethostname(2)), or `localhost` if none is
+/// set.
 pub fn read_hostname() -> Result<String> {
     let name = nix::unistd::gethostname().or_fail_with(|| "cannot read the host's name".into())?;
     let name = name.to_string_lossy();
     if name.is_empty() || name == UNSET_HOSTNAME {
         return Ok("localhost".into());
     }
-    let plain = |c: char| c.is_ascii_graphic() && c != '/';
+
+    let is_allowed = |c: char| c.is_ascii_graphic() && c != '/';
     Ok(name
         .chars()
-        .map(|c| if plain(c) { c } else { '_' })
+        .map(|c| if is_allowed(c) { c } else { '_' })
         .collect())
 }
 
-/// The release of the running kernel, as `uname -r` prints it; empty if it is not text.
+/// Returns the running kernel's release, as `uname -r` prints it, or an empty string if it is not
+/// UTF-8.
 pub fn kernel_release() -> String {
-    let told = nix::sys::utsname::uname();
-    let release = told
+    nix::sys::utsname::uname()
         .ok()
-        .and_then(|told| Some(told.release().to_str()?.to_owned()));
-    release.unwrap_or_default()
+        .and_then(|uname| Some(uname.release().to_str()?.to_owned()))
+        .unwrap_or_default()
 }
 
-/// Before 6.2 `dev_change_name` in net/core/dev.c refuses that, and a link loses its routes when it is down.
+/// Returns whether this kernel release can rename a link that is up. Before 6.2, `dev_change_name`
+/// in net/core/dev.c refuses, and setting the link down first would delete its routes.
 pub fn can_rename_up_links(release: &str) -> bool {
     let mut parts = release
         .split(['.', '-'])
@@ -102,15 +112,15 @@ mod tests {
     #[test]
     #[ignore = "needs root; scripts/test runs it"]
     fn a_host_without_a_name_is_localhost() {
-        // A name of this thread's own: it ends with the test.
+        // Give this thread a private UTS namespace, so that the hostname changes end with the test.
         unshare(CloneFlags::CLONE_NEWUTS).unwrap();
-        for (name, shown) in [
+        for (name, expected) in [
             ("(none)", "localhost"),
             ("a/b c", "a_b_c"),
             ("web-1", "web-1"),
         ] {
             sethostname(name).unwrap();
-            assert_eq!(super::read_hostname().unwrap(), shown);
+            assert_eq!(super::read_hostname().unwrap(), expected);
         }
     }
 }

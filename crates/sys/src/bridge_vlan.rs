@@ -15,7 +15,7 @@ use netpipe_spec::{IfName, PortVlans, VlanId, VlanProtocol, VlanSet};
 pub struct BridgePortWithVlans {
     pub index: u32,
     pub name: String,
-    /// The bridge's index, which is the port's own if this is the bridge itself.
+    /// The index of the port's bridge. Equals `index` if this entry is the bridge itself.
     pub bridge: u32,
     pub vlans: PortVlans,
 }
@@ -26,8 +26,8 @@ impl BridgePortWithVlans {
     }
 }
 
-/// The VLANs of all bridges and ports of the namespace. A kernel without VLAN filtering
-/// tells of none.
+/// Lists the VLANs of all bridges and bridge ports in the namespace. A kernel without VLAN
+/// filtering reports no VLANs.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<BridgePortWithVlans>> {
     let mask = LinkAttribute::ExtMask(vec![LinkExtentMask::BrvlanCompressed]);
     let mut message: LinkMessage = LinkMessageBuilder::<LinkUnspec>::new()
@@ -40,16 +40,15 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<BridgePortWithVlans
     )
 }
 
-/// The VLANs of the port or bridge with that index. The kernel tells them of all or none
-/// (`rtnl_bridge_getlink` in net/core/rtnetlink.c has no other question).
+/// Returns the VLANs of the port or bridge with this index. Dumps all ports, because the kernel
+/// cannot query a single one (`rtnl_bridge_getlink` in net/core/rtnetlink.c).
 pub fn get_port_vlans(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<PortVlans> {
-    let all = list(netlink)?;
-    let found = all.into_iter().find(|one| one.index == index);
-    Ok(found.map(|one| one.vlans).unwrap_or_default())
+    let port = list(netlink)?.into_iter().find(|port| port.index == index);
+    Ok(port.map(|port| port.vlans).unwrap_or_default())
 }
 
-/// Turns the telling apart of VLANs on or off, and reads it back, for a kernel without it
-/// takes the wish and does nothing (`br_changelink` in net/bridge/br_netlink.c).
+/// Turns a bridge's VLAN filtering on or off. Reads the option back, because a kernel without VLAN
+/// filtering accepts the request and ignores it (`br_changelink` in net/bridge/br_netlink.c).
 pub fn set_filtering(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
     let message = LinkBridge::new(bridge.as_str()).vlan_filtering(on).build();
     set_bridge_option_and_verify(netlink, bridge, message, |link| link.vlan_filtering == on)
@@ -58,10 +57,10 @@ pub fn set_filtering(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> 
 pub fn set_protocol(
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
-    to: VlanProtocol,
+    protocol: VlanProtocol,
 ) -> KernelResult<()> {
-    let builder = LinkBridge::new(bridge.as_str()).vlan_protocol(to.ethertype().into());
-    let is_set = |link: &link::Link| link.vlan_protocol == to;
+    let builder = LinkBridge::new(bridge.as_str()).vlan_protocol(protocol.ethertype().into());
+    let is_set = |link: &link::Link| link.vlan_protocol == protocol;
     set_bridge_option_and_verify(netlink, bridge, builder.build(), is_set)
 }
 
@@ -69,51 +68,56 @@ fn set_bridge_option_and_verify(
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
     message: LinkMessage,
-    is: impl Fn(&link::Link) -> bool,
+    is_applied: impl Fn(&link::Link) -> bool,
 ) -> KernelResult<()> {
     // RTM_SETLINK would ignore the attributes that only bridges have (`do_setlink` in net/core/rtnetlink.c).
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)?;
+
     let errno = match link::find(netlink, bridge.as_str())? {
-        Some(link) if is(&link) => return Ok(()),
+        Some(link) if is_applied(&link) => return Ok(()),
         Some(_) => libc::EOPNOTSUPP,
         None => libc::ENODEV,
     };
     Err(KernelError { errno, text: None })
 }
 
-/// A port of a bridge, or the bridge itself.
+/// The interface index of a bridge port, or of the bridge itself.
 #[derive(Debug, Clone, Copy)]
 pub struct PortOrBridgeIndex {
     pub index: u32,
     pub is_bridge: bool,
 }
 
-/// Puts the port or bridge into these VLANs, all alike: with or without
-/// tags, one of them for frames without a tag if `pvid`. VLANs that it is in already get
-/// these traits (`nbp_vlan_add` in net/bridge/br_vlan.c).
+/// Adds the port or bridge to the VLANs `ids`, all tagged or all `untagged`. `pvid` selects the
+/// VLAN among them that receives untagged frames. Existing memberships are updated to these flags
+/// (`nbp_vlan_add` in net/bridge/br_vlan.c).
 ///
 /// # Errors
-/// EOPNOTSUPP if it is no port, or the kernel cannot; or another refusal.
+/// EOPNOTSUPP if the link is not a bridge port or the kernel lacks VLAN filtering, or any other
+/// kernel error.
 pub fn add(
     netlink: &mut NetlinkSocket,
-    holder: PortOrBridgeIndex,
+    port: PortOrBridgeIndex,
     ids: &VlanSet,
     untagged: bool,
     pvid: Option<VlanId>,
 ) -> KernelResult<()> {
     let mut flags = Flags::empty();
     flags.set(Flags::Untagged, untagged);
-    // A range must not have a VLAN for untagged frames (`br_vlan_valid_range` in
+
+    // Send the PVID separately: a VLAN range must not have the PVID flag (`br_vlan_valid_range` in
     // net/bridge/br_private.h).
-    let alone = pvid.filter(|id| ids.contains(*id));
-    let mut others = ids.clone();
-    if let Some(id) = alone {
-        others.remove(id);
+    let native_vlan = pvid.filter(|id| ids.contains(*id));
+    let mut other_ids = ids.clone();
+    if let Some(id) = native_vlan {
+        other_ids.remove(id);
     }
-    let mut builder = vlan_message_builder(holder, &others, flags);
-    if let Some(id) = alone {
+
+    let mut builder = vlan_message_builder(port, &other_ids, flags);
+    if let Some(id) = native_vlan {
         builder = builder.vlan(id.get(), flags | Flags::Pvid);
     }
+
     if ids.is_empty() {
         Ok(())
     } else {
@@ -121,17 +125,17 @@ pub fn add(
     }
 }
 
-/// Takes the port or bridge out of these VLANs. Those that it is not in
-/// count as done.
+/// Removes the port or bridge from the VLANs `ids`. VLANs that it does not belong to are ignored.
 ///
 /// # Errors
-/// EOPNOTSUPP if it is no port, or the kernel cannot; or another refusal.
+/// EOPNOTSUPP if the link is not a bridge port or the kernel lacks VLAN filtering, or any other
+/// kernel error.
 pub fn delete(
     netlink: &mut NetlinkSocket,
-    holder: PortOrBridgeIndex,
+    port: PortOrBridgeIndex,
     ids: &VlanSet,
 ) -> KernelResult<()> {
-    let builder = vlan_message_builder(holder, ids, Flags::empty());
+    let builder = vlan_message_builder(port, ids, Flags::empty());
     if ids.is_empty() {
         Ok(())
     } else {
@@ -140,48 +144,51 @@ pub fn delete(
 }
 
 fn vlan_message_builder(
-    holder: PortOrBridgeIndex,
+    port: PortOrBridgeIndex,
     ids: &VlanSet,
     flags: Flags,
 ) -> LinkMessageBuilder<LinkBridgeVlan> {
-    let mut builder = LinkBridgeVlan::new(holder.index);
-    if holder.is_bridge {
+    let mut builder = LinkBridgeVlan::new(port.index);
+    if port.is_bridge {
         builder = builder.bridge_self();
     }
-    for (first, last) in ids.ranges() {
-        builder = if first == last {
-            builder.vlan(first.get(), flags)
+
+    for (range_start, range_end) in ids.ranges() {
+        builder = if range_start == range_end {
+            builder.vlan(range_start.get(), flags)
         } else {
             builder
-                .vlan_range_start(first.get(), flags)
-                .vlan_range_end(last.get(), flags)
+                .vlan_range_start(range_start.get(), flags)
+                .vlan_range_end(range_end.get(), flags)
         };
     }
     builder
 }
 
-/// Reads a message of the dump. A NIC that switches by itself has a second one, with the
-/// NIC's own flags, which is ignored.
+/// Parses one message of the bridge VLAN dump. A NIC with an embedded switch sends a second message
+/// with its own flags, for which this returns `None`.
 pub(super) fn parse_port_with_vlans(body: &[u8]) -> Option<BridgePortWithVlans> {
     const IFLA_BRIDGE_FLAGS: u16 = 0;
     const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
-    let mut found = BridgePortWithVlans {
+
+    let mut port = BridgePortWithVlans {
         index: parse_u32(body.get(4..8)?)?,
         name: String::new(),
         bridge: 0,
         vlans: PortVlans::default(),
     };
+
     for (kind, value) in AttributeReader(body.get(IFINFOMSG_BYTES..)?) {
         match kind {
-            libc::IFLA_IFNAME => found.name = parse_string_lossy(value),
-            libc::IFLA_MASTER => found.bridge = parse_u32(value)?,
+            libc::IFLA_IFNAME => port.name = parse_string_lossy(value),
+            libc::IFLA_MASTER => port.bridge = parse_u32(value)?,
             libc::IFLA_AF_SPEC => {
-                let mut first = 0;
+                let mut range_start = 0;
                 for (kind, value) in AttributeReader(value) {
                     match kind {
                         IFLA_BRIDGE_FLAGS => return None,
                         IFLA_BRIDGE_VLAN_INFO => {
-                            parse_vlan_info_into(&mut found.vlans, &mut first, value);
+                            parse_vlan_info_into(&mut port.vlans, &mut range_start, value);
                         }
                         _ => {}
                     }
@@ -190,26 +197,33 @@ pub(super) fn parse_port_with_vlans(body: &[u8]) -> Option<BridgePortWithVlans> 
             _ => {}
         }
     }
-    (found.bridge != 0).then_some(found)
+
+    (port.bridge != 0).then_some(port)
 }
 
-/// `struct bridge_vlan_info` (linux/if_bridge.h): a VLAN, or one end of a range of them.
-fn parse_vlan_info_into(vlans: &mut PortVlans, first: &mut u16, value: &[u8]) {
-    let number = |at: usize| Some(u16::from_ne_bytes(value.get(at..at + 2)?.try_into().ok()?));
-    let (Some(flags), Some(id)) = (number(0), number(2)) else {
+/// Parses a `struct bridge_vlan_info` (linux/if_bridge.h), which is one VLAN or one end of a VLAN
+/// range, and adds the VLANs to `vlans`.
+fn parse_vlan_info_into(vlans: &mut PortVlans, range_start: &mut u16, value: &[u8]) {
+    let read_u16 = |offset: usize| {
+        Some(u16::from_ne_bytes(
+            value.get(offset..offset + 2)?.try_into().ok()?,
+        ))
+    };
+    let (Some(flags), Some(id)) = (read_u16(0), read_u16(2)) else {
         return;
     };
     let flags = Flags::from_bits_retain(flags);
     if flags.contains(Flags::RangeBegin) {
-        *first = id;
+        *range_start = id;
         return;
     }
-    let from = if flags.contains(Flags::RangeEnd) {
-        *first
+
+    let first_id = if flags.contains(Flags::RangeEnd) {
+        *range_start
     } else {
         id
     };
-    let ids: VlanSet = (from..=id).filter_map(VlanId::new).collect();
+    let ids: VlanSet = (first_id..=id).filter_map(VlanId::new).collect();
     vlans.add(&ids, flags.contains(Flags::Untagged));
     if flags.contains(Flags::Pvid) {
         vlans.pvid = VlanId::new(id);
@@ -237,21 +251,22 @@ mod tests {
 
     #[test]
     fn ranges_and_flags_are_read() {
-        let read = parse_port_with_vlans(&build_port_message(&[
+        let port = parse_port_with_vlans(&build_port_message(&[
             encode_vlan_info(2 | 4, 1),
             encode_vlan_info(8, 10),
             encode_vlan_info(16, 20),
             encode_vlan_info(4, 30),
         ]))
         .unwrap();
+
         assert_eq!(
-            (read.index, read.bridge, read.is_bridge_itself()),
+            (port.index, port.bridge, port.is_bridge_itself()),
             (5, 9, false)
         );
-        assert_eq!(read.name, "port0");
-        assert_eq!(read.vlans.tagged.to_string(), "10-20");
-        assert_eq!(read.vlans.untagged.to_string(), "1,30");
-        assert_eq!(read.vlans.pvid, netpipe_spec::VlanId::new(1));
+        assert_eq!(port.name, "port0");
+        assert_eq!(port.vlans.tagged.to_string(), "10-20");
+        assert_eq!(port.vlans.untagged.to_string(), "1,30");
+        assert_eq!(port.vlans.pvid, netpipe_spec::VlanId::new(1));
     }
 
     #[test]
@@ -260,9 +275,10 @@ mod tests {
             parse_port_with_vlans(&build_port_message(&[encode_attribute(0, &[2, 0])])),
             None
         );
-        let whole = build_port_message(&[encode_vlan_info(8, 10), encode_vlan_info(16, 20)]);
-        for end in 0..whole.len() {
-            let _ = parse_port_with_vlans(&whole[..end]);
+
+        let message = build_port_message(&[encode_vlan_info(8, 10), encode_vlan_info(16, 20)]);
+        for end in 0..message.len() {
+            let _ = parse_port_with_vlans(&message[..end]);
         }
     }
 }

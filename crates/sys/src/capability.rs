@@ -18,7 +18,7 @@ impl Capability {
         Self::NetRaw,
     ];
 
-    /// Its name and number in linux/capability.h.
+    /// Returns the capability's name and number, as defined in linux/capability.h.
     fn name_and_number(self) -> (&'static str, u32) {
         match self {
             Self::NetAdmin => ("CAP_NET_ADMIN", 12),
@@ -44,12 +44,14 @@ pub fn read_effective_set() -> Result<Vec<Capability>> {
         .collect())
 }
 
-/// Whether a process and its children can never gain a capability.
+/// Returns whether the process's bounding set lacks the capability, so that neither the process nor
+/// its children can gain it. False if the process has exited.
 pub fn is_outside_bounding_set(pid: u32, capability: Capability) -> bool {
     read_bounding_set(pid).is_some_and(|bits| bits >> capability.name_and_number().1 & 1 == 0)
 }
 
-/// Whether a process or its children may gain a capability. False if the process has exited.
+/// Returns whether the process or its children may gain the capability. False if the process has
+/// exited.
 pub fn is_in_bounding_set(pid: u32, capability: Capability) -> bool {
     read_bounding_set(pid).is_some_and(|bits| bits >> capability.name_and_number().1 & 1 == 1)
 }
@@ -60,7 +62,7 @@ fn read_bounding_set(pid: u32) -> Option<u64> {
 }
 
 fn parse_capability_mask(status: &str, set: &str) -> Option<u64> {
-    let line = status.lines().find_map(|l| l.strip_prefix(set))?;
+    let line = status.lines().find_map(|line| line.strip_prefix(set))?;
     u64::from_str_radix(line.trim(), 16).ok()
 }
 

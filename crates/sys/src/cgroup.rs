@@ -1,4 +1,4 @@
-//! Control groups as their file systems show them (cgroups(7)).
+//! Reads control groups and their processes from the cgroup file systems (cgroups(7)).
 
 use std::fs::{self, DirEntry};
 use std::io;
@@ -10,50 +10,57 @@ use crate::{mounts, procfile};
 
 const MAX_CGROUPS_SCANNED: usize = 200_000;
 
-/// Where the hierarchies are mounted: version 2's, and of version 1 the one of `devices`,
-/// which every container has a group in.
+/// Returns the mount points of the cgroup v2 hierarchy and of the v1 `devices` hierarchy, in which
+/// every container has a group.
 pub fn v2_and_v1_devices_mount_points() -> io::Result<Vec<PathBuf>> {
-    let of_containers = |mount: &&mounts::MountInfo| match mount.kind.as_str() {
+    let has_container_groups = |mount: &&mounts::MountInfo| match mount.kind.as_str() {
         "cgroup2" => true,
         "cgroup" => mount.options.split(',').any(|option| option == "devices"),
         _ => false,
     };
-    let found = cached_cgroup_mounts()?.iter().filter(of_containers);
-    let mut roots: Vec<PathBuf> = found.map(|mount| mount.point.clone()).collect();
+
+    let mut roots: Vec<PathBuf> = cached_cgroup_mounts()?
+        .iter()
+        .filter(has_container_groups)
+        .map(|mount| mount.point.clone())
+        .collect();
     roots.sort_unstable();
     roots.dedup();
     Ok(roots)
 }
 
-/// The mounts of all hierarchies. They stay while a program runs, and a host may have thousands of others.
+/// Returns the mounts of all cgroup hierarchies. The list is cached: these mounts do not change
+/// while a program runs, and the mount table may have thousands of entries.
 pub fn cached_cgroup_mounts() -> io::Result<&'static [mounts::MountInfo]> {
     static CACHED_MOUNTS: OnceLock<Vec<mounts::MountInfo>> = OnceLock::new();
-    if let Some(found) = CACHED_MOUNTS.get() {
-        return Ok(found);
+    if let Some(cached) = CACHED_MOUNTS.get() {
+        return Ok(cached);
     }
-    let mut all = mounts::list()?;
-    all.retain(|mount| mount.kind.starts_with("cgroup"));
-    Ok(CACHED_MOUNTS.get_or_init(|| all))
+
+    let mut cgroup_mounts = mounts::list()?;
+    cgroup_mounts.retain(|mount| mount.kind.starts_with("cgroup"));
+    Ok(CACHED_MOUNTS.get_or_init(|| cgroup_mounts))
 }
 
-/// The topmost groups of a hierarchy whose path below its root is `wanted`. Groups come and
-/// go meanwhile: one that cannot be read is none.
-pub fn list_topmost_matching(root: &Path, wanted: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    let mut left = vec![root.to_owned()];
+/// Returns the topmost cgroups whose path relative to `root` satisfies `is_match`. Cgroups that
+/// cannot be read are skipped, because they may be deleted during the scan.
+pub fn list_topmost_matching(root: &Path, is_match: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
+    let mut matches = Vec::new();
+    let mut pending = vec![root.to_owned()];
     for _ in 0..MAX_CGROUPS_SCANNED {
-        let Some(group) = left.pop() else { break };
+        let Some(group) = pending.pop() else { break };
         for child in list_children(&group) {
-            if child.strip_prefix(root).is_ok_and(&wanted) {
-                found.push(child)
+            if child.strip_prefix(root).is_ok_and(&is_match) {
+                matches.push(child);
             } else {
-                left.push(child)
+                pending.push(child);
             }
         }
     }
-    // Paths are compared part by part, and there may be very many.
-    found.sort_unstable_by(|one, other| one.as_os_str().cmp(other.as_os_str()));
-    found
+
+    // Sort as strings: comparing paths component by component is slow when there are many.
+    matches.sort_unstable_by(|a, b| a.as_os_str().cmp(b.as_os_str()));
+    matches
 }
 
 pub fn list_children(group: &Path) -> Vec<PathBuf> {
@@ -62,7 +69,7 @@ pub fn list_children(group: &Path) -> Vec<PathBuf> {
     entries.filter(is_group).map(|entry| entry.path()).collect()
 }
 
-/// The processes of one group, not of those below it; none if it is gone.
+/// Returns the PIDs in a cgroup, excluding its descendants. Empty if the cgroup no longer exists.
 pub fn list_pids(group: &Path) -> Vec<u32> {
     let text = procfile::read(group.join(CGROUP_PROCS_FILE)).unwrap_or_default();
     parse_pids(&text).collect()
@@ -70,51 +77,61 @@ pub fn list_pids(group: &Path) -> Vec<u32> {
 
 const CGROUP_PROCS_FILE: &str = "cgroup.procs";
 
-/// Those that this process cannot see, for they are of another PID namespace, are told as 0 and left out.
+/// Parses the PIDs in `cgroup.procs`. Skips 0, which the kernel prints for processes that are not
+/// visible in the reader's PID namespace.
 fn parse_pids(text: &str) -> impl Iterator<Item = u32> {
-    let ids = text.lines().filter_map(|line| line.parse().ok());
-    ids.filter(|pid| *pid != 0)
+    text.lines()
+        .filter_map(|line| line.parse().ok())
+        .filter(|pid| *pid != 0)
 }
 
-/// Any process of a group or of those below it.
+/// Returns the PID of any process in the cgroup or its descendants.
 pub fn find_any_pid(files: &OpenFileCache, group: &Path) -> Option<u32> {
-    let first = |group: &Path| parse_pids(&files.read(group, CGROUP_PROCS_FILE)).next();
-    first(group).or_else(|| list_subtree(group).iter().find_map(|one| first(one)))
+    let first_pid = |group: &Path| parse_pids(&files.read(group, CGROUP_PROCS_FILE)).next();
+    first_pid(group).or_else(|| {
+        list_subtree(group)
+            .iter()
+            .find_map(|subgroup| first_pid(subgroup))
+    })
 }
 
-/// When the first process of a container's group started, in ticks since the boot. That is process 1
-/// of its PID namespace, or the oldest one where it shares another's.
+/// Returns when a container's first process started, in clock ticks since boot. The first process
+/// is PID 1 of the container's PID namespace, or the cgroup's oldest process if the container
+/// shares a PID namespace.
 pub fn read_container_start_ticks(files: &OpenFileCache, group: &Path) -> Option<u64> {
-    let of = |pid: u32, name: &str| procfile::read(format!("/proc/{pid}/{name}")).ok();
+    let read_proc_file = |pid: u32, name: &str| procfile::read(format!("/proc/{pid}/{name}")).ok();
     let is_init = |pid: &u32| {
-        let is_first = |line: &str| line.starts_with("NSpid:") && line.ends_with("\t1");
-        of(*pid, "status").is_some_and(|status| status.lines().any(is_first))
+        let is_pid_one = |line: &str| line.starts_with("NSpid:") && line.ends_with("\t1");
+        read_proc_file(*pid, "status").is_some_and(|status| status.lines().any(is_pid_one))
     };
-    // Field 22 of proc_pid_stat(5). The second one, the name, may have blanks and brackets.
-    let start = |pid: u32| -> Option<u64> {
-        let stat = of(pid, "stat")?;
+    // The start time is field 22 in proc_pid_stat(5). Count from the end of field 2, the command
+    // name, which may contain spaces and parentheses.
+    let start_ticks = |pid: u32| -> Option<u64> {
+        let stat = read_proc_file(pid, "stat")?;
         stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
     };
-    let own = files.read(group, CGROUP_PROCS_FILE);
-    if let Some(pid) = parse_pids(&own).find(is_init) {
-        return start(pid);
+
+    let procs = files.read(group, CGROUP_PROCS_FILE);
+    if let Some(pid) = parse_pids(&procs).find(is_init) {
+        return start_ticks(pid);
     }
-    let all = list_subtree(group);
-    all.iter()
-        .flat_map(|one| list_pids(one))
-        .filter_map(start)
+
+    list_subtree(group)
+        .iter()
+        .flat_map(|subgroup| list_pids(subgroup))
+        .filter_map(start_ticks)
         .min()
 }
 
-/// A group and all groups below it, each before those below it.
+/// Returns a cgroup and all its descendants, with parents before their children.
 pub fn list_subtree(group: &Path) -> Vec<PathBuf> {
-    let mut all = vec![group.to_owned()];
+    let mut groups = vec![group.to_owned()];
     let mut next = 0;
-    while let Some(group) = all.get(next).filter(|_| next < MAX_CGROUPS_SCANNED) {
-        let mut below = list_children(group);
-        below.sort_unstable();
-        all.append(&mut below);
+    while let Some(group) = groups.get(next).filter(|_| next < MAX_CGROUPS_SCANNED) {
+        let mut children = list_children(group);
+        children.sort_unstable();
+        groups.append(&mut children);
         next += 1;
     }
-    all
+    groups
 }

@@ -1,5 +1,5 @@
-//! What the processes of a control group use, as either version of cgroups tells it: cgroups(7), and
-//! Documentation/admin-guide/cgroup-v1 and cgroup-v2.rst of Linux.
+//! Reads the resource usage of a control group, from cgroup v1 or v2. See cgroups(7), and
+//! Documentation/admin-guide/cgroup-v1 and cgroup-v2.rst in Linux.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -15,46 +15,47 @@ pub struct CgroupUsage {
     pub cpu: Duration,
     pub memory: CgroupMemoryStats,
     pub disk: DiskIoBytes,
-    /// Processes and threads.
+    /// The number of processes and threads.
     pub tasks: u64,
 }
 
-/// Bytes, but for the faults.
+/// A cgroup's memory statistics. All values are in bytes, except the page fault counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CgroupMemoryStats {
     pub usage: u64,
-    /// What the kernel has cached of files and can drop at once.
+    /// Bytes of inactive page cache, which the kernel can reclaim immediately.
     pub inactive: u64,
     pub limit: Option<u64>,
     pub anonymous: u64,
     pub cache: u64,
     pub mapped: u64,
     pub swap: u64,
-    /// In version 1, without those of the groups below.
+    /// The number of page faults. In cgroup v1, this excludes descendant cgroups.
     pub faults: u64,
     pub major_faults: u64,
 }
 
 impl CgroupMemoryStats {
-    /// What is in use, without what can be dropped: the number by which a container runs out of it.
+    /// Returns the memory usage minus the reclaimable page cache. This is the figure that decides
+    /// whether a container runs out of memory.
     pub fn working_set(&self) -> u64 {
         self.usage.saturating_sub(self.inactive)
     }
 }
 
-/// What was read from and written to devices.
+/// The total bytes read from and written to block devices.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskIoBytes {
     pub read: u64,
     pub written: u64,
 }
 
-/// Where the controllers are mounted. In version 2 they share one hierarchy.
+/// The mount points of the cgroup controllers. In cgroup v2, all controllers share one hierarchy.
 #[derive(Debug, Clone)]
 pub enum CgroupControllerMounts {
     V1 {
         cpu: PathBuf,
-        /// Where the shares and limits of processor time are.
+        /// The mount point of the `cpu` controller, which has the CPU shares and quota.
         shares: PathBuf,
         memory: PathBuf,
         disk: PathBuf,
@@ -65,27 +66,29 @@ pub enum CgroupControllerMounts {
 
 impl CgroupControllerMounts {
     pub fn find() -> io::Result<Self> {
-        let mounted = cgroup::cached_cgroup_mounts()?;
-        let v1 = |name: &str| {
-            let mut all = mounted.iter().filter(|mount| mount.kind == "cgroup");
-            let found = all.find(|mount| mount.options.split(',').any(|option| option == name));
-            found.map(|mount| mount.point.clone())
+        let mounts = cgroup::cached_cgroup_mounts()?;
+        let v1_mount_point = |name: &str| {
+            let mut v1_mounts = mounts.iter().filter(|mount| mount.kind == "cgroup");
+            let controller_mount =
+                v1_mounts.find(|mount| mount.options.split(',').any(|option| option == name));
+            controller_mount.map(|mount| mount.point.clone())
         };
-        let unified = || mounted.iter().find(|mount| mount.kind == "cgroup2");
-        Ok(match (v1("cpuacct"), unified()) {
+        let unified = || mounts.iter().find(|mount| mount.kind == "cgroup2");
+
+        Ok(match (v1_mount_point("cpuacct"), unified()) {
             (None, Some(unified)) => Self::V2(unified.point.clone()),
             (cpu, _) => Self::V1 {
                 cpu: cpu.unwrap_or_default(),
-                shares: v1("cpu").unwrap_or_default(),
-                memory: v1("memory").unwrap_or_default(),
-                disk: v1("blkio").unwrap_or_default(),
-                tasks: v1("pids").unwrap_or_default(),
+                shares: v1_mount_point("cpu").unwrap_or_default(),
+                memory: v1_mount_point("memory").unwrap_or_default(),
+                disk: v1_mount_point("blkio").unwrap_or_default(),
+                tasks: v1_mount_point("pids").unwrap_or_default(),
             },
         })
     }
 
-    /// The usage of the group at this path below the root of each hierarchy. What a controller does
-    /// not tell is zero.
+    /// Reads the usage of the cgroup at path `group`, relative to the root of each hierarchy.
+    /// Values that a controller does not report are zero.
     pub fn read_usage(&self, files: &OpenFileCache, group: &Path) -> CgroupUsage {
         let tasks = match self {
             Self::V1 { tasks, .. } => tasks,
@@ -98,7 +101,7 @@ impl CgroupControllerMounts {
         }
     }
 
-    /// Processor time and memory alone.
+    /// Reads only the CPU time and memory statistics; the other fields are zero.
     pub fn read_cpu_and_memory(&self, files: &OpenFileCache, group: &Path) -> CgroupUsage {
         CgroupUsage {
             cpu: self.read_cpu_time(files, group),
@@ -120,21 +123,21 @@ impl CgroupControllerMounts {
         }
     }
 
-    /// The processor time alone, for the moment at which it is measured a second time.
+    /// Reads only the cgroup's CPU time, for callers that take a second sample to compute a rate.
     pub fn read_cpu_time(&self, files: &OpenFileCache, group: &Path) -> Duration {
         match self {
             Self::V1 { cpu, .. } => {
-                let used = read_u64_file(files, &cpu.join(group), "cpuacct.usage");
-                Duration::from_nanos(used.unwrap_or(0))
+                let nanoseconds = read_u64_file(files, &cpu.join(group), "cpuacct.usage");
+                Duration::from_nanos(nanoseconds.unwrap_or(0))
             }
             Self::V2(root) => {
-                let told = files.read(&root.join(group), "cpu.stat");
-                Duration::from_micros(find_stat_value(&told, "usage_usec"))
+                let cpu_stat = files.read(&root.join(group), "cpu.stat");
+                Duration::from_micros(find_stat_value(&cpu_stat, "usage_usec"))
             }
         }
     }
 
-    /// When a container last started, in seconds since the boot.
+    /// Returns when the cgroup's container last started, in seconds since boot.
     pub fn read_container_start_secs(&self, files: &OpenFileCache, group: &Path) -> Option<f64> {
         let (Self::V1 { memory: root, .. } | Self::V2(root)) = self;
         crate::cgroup::read_container_start_ticks(files, &root.join(group))
@@ -165,29 +168,32 @@ fn parse_u64(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }
 
-/// A file of one number; none if it says `max`, or is not there.
+/// Reads a cgroup file that contains one number. Returns `None` if the file contains `max` or does
+/// not exist.
 fn read_u64_file(files: &OpenFileCache, group: &Path, name: &'static str) -> Option<u64> {
     parse_u64(&files.read(group, name))
 }
 
-/// The same of a setting, which hardly ever changes.
+/// Reads a numeric cgroup setting through the cache, because settings rarely change. Returns `None`
+/// for `max` or a missing file.
 fn read_cached_u64_setting(files: &OpenFileCache, group: &Path, name: &'static str) -> Option<u64> {
     parse_u64(&files.read_cached_setting(group, name))
 }
 
-/// The keys and numbers of a file with one of each a line.
+/// Parses a cgroup stat file that has one `key value` pair per line.
 fn parse_key_value_pairs(text: &str) -> impl Iterator<Item = (&str, &str)> {
     let mut words = text.split_ascii_whitespace();
     std::iter::from_fn(move || words.next().zip(words.next()))
 }
 
-/// The number after a key.
+/// Returns the number after `key` in a stat file, or 0 if the key is missing.
 fn find_stat_value(text: &str, key: &str) -> u64 {
-    let found = parse_key_value_pairs(text).find(|(name, _)| *name == key);
-    found.and_then(|(_, value)| parse_u64(value)).unwrap_or(0)
+    let entry = parse_key_value_pairs(text).find(|(name, _)| *name == key);
+    entry.and_then(|(_, value)| parse_u64(value)).unwrap_or(0)
 }
 
-/// The limit of a group without one: the largest number of whole pages.
+/// The value that cgroup v1 reports when there is no memory limit: `i64::MAX`, rounded down to
+/// whole pages.
 const NO_MEMORY_LIMIT: u64 = i64::MAX as u64 & !0xffff;
 
 fn read_memory_limit_if_set(
@@ -203,11 +209,13 @@ fn read_memory_v1(files: &OpenFileCache, group: &Path) -> CgroupMemoryStats {
         usage: read_u64_file(files, group, "memory.usage_in_bytes").unwrap_or(0),
         ..CgroupMemoryStats::default()
     };
+
     for (name, value) in parse_key_value_pairs(&files.read(group, "memory.stat")) {
-        // Most of the many lines are nothing that is told here.
-        let place = match name {
+        // Match the key before parsing the value, because most lines of `memory.stat` are not
+        // needed.
+        let counter = match name {
             "hierarchical_memory_limit" => {
-                memory.limit = parse_u64(value).filter(|one| *one < NO_MEMORY_LIMIT);
+                memory.limit = parse_u64(value).filter(|limit| *limit < NO_MEMORY_LIMIT);
                 continue;
             }
             "total_inactive_file" => &mut memory.inactive,
@@ -219,7 +227,7 @@ fn read_memory_v1(files: &OpenFileCache, group: &Path) -> CgroupMemoryStats {
             "pgmajfault" => &mut memory.major_faults,
             _ => continue,
         };
-        *place = parse_u64(value).unwrap_or(0);
+        *counter = parse_u64(value).unwrap_or(0);
     }
     memory
 }
@@ -231,8 +239,9 @@ fn read_memory_v2(files: &OpenFileCache, group: &Path) -> CgroupMemoryStats {
         swap: read_u64_file(files, group, "memory.swap.current").unwrap_or(0),
         ..CgroupMemoryStats::default()
     };
+
     for (name, value) in parse_key_value_pairs(&files.read(group, "memory.stat")) {
-        let place = match name {
+        let counter = match name {
             "inactive_file" => &mut memory.inactive,
             "anon" => &mut memory.anonymous,
             "file" => &mut memory.cache,
@@ -241,12 +250,13 @@ fn read_memory_v2(files: &OpenFileCache, group: &Path) -> CgroupMemoryStats {
             "pgmajfault" => &mut memory.major_faults,
             _ => continue,
         };
-        *place = parse_u64(value).unwrap_or(0);
+        *counter = parse_u64(value).unwrap_or(0);
     }
     memory
 }
 
-/// Where a device is among those that are made of others, whose bytes are counted there too.
+/// A block device's position in a stack of devices, such as LVM on a disk. I/O on an upper device
+/// is also counted on the devices below it.
 #[derive(Clone, Copy)]
 enum BlockStackPosition {
     Lowest,
@@ -254,48 +264,52 @@ enum BlockStackPosition {
     Between,
 }
 
-/// The places of the devices seen so far, as `major:minor`.
+/// The stack position of each block device seen so far, keyed by `major:minor`.
 static BLOCK_STACK_POSITION_CACHE: LazyLock<RwLock<HashMap<String, BlockStackPosition>>> =
     LazyLock::new(RwLock::default);
 
 fn position_in_block_device_stack(device: &str) -> BlockStackPosition {
-    let known = BLOCK_STACK_POSITION_CACHE.read().ok();
-    if let Some(place) = known.and_then(|known| known.get(device).copied()) {
-        return place;
+    let cache = BLOCK_STACK_POSITION_CACHE.read().ok();
+    if let Some(position) = cache.and_then(|cache| cache.get(device).copied()) {
+        return position;
     }
-    let has = |others: &str| {
-        let others = fs::read_dir(format!("/sys/dev/block/{device}/{others}"));
-        others.is_ok_and(|mut others| others.next().is_some())
+
+    let has_entries = |directory: &str| {
+        let entries = fs::read_dir(format!("/sys/dev/block/{device}/{directory}"));
+        entries.is_ok_and(|mut entries| entries.next().is_some())
     };
-    let place = match (has("slaves"), has("holders")) {
+    let position = match (has_entries("slaves"), has_entries("holders")) {
         (false, _) => BlockStackPosition::Lowest,
         (true, false) => BlockStackPosition::Top,
         (true, true) => BlockStackPosition::Between,
     };
-    if let Ok(mut known) = BLOCK_STACK_POSITION_CACHE.write() {
-        known.insert(device.to_owned(), place);
+
+    if let Ok(mut cache) = BLOCK_STACK_POSITION_CACHE.write() {
+        cache.insert(device.to_owned(), position);
     }
-    place
+    position
 }
 
-/// The bytes of all lines, which begin with a device. Of those that pass several devices, each counts once:
-/// some are counted only by the upper one, for a worker of the kernel's writes them to the lower one.
-fn sum_device_io_bytes(text: &str, of_line: impl Fn(&str) -> Option<u64>) -> u64 {
+/// Sums the bytes of all lines that begin with a device number. To count I/O on stacked devices
+/// only once, returns the larger of the totals for the lowest and the top devices. Some I/O is
+/// counted only on the top device, because a kernel worker writes it to the lower device.
+fn sum_device_io_bytes(text: &str, bytes_in_line: impl Fn(&str) -> Option<u64>) -> u64 {
     let mut sums = [0; 3];
     for line in text.lines() {
         if let (Some((device, rest)), true) = (line.split_once(' '), line.contains(':')) {
-            sums[position_in_block_device_stack(device) as usize] += of_line(rest).unwrap_or(0);
+            sums[position_in_block_device_stack(device) as usize] +=
+                bytes_in_line(rest).unwrap_or(0);
         }
     }
     sums[BlockStackPosition::Lowest as usize].max(sums[BlockStackPosition::Top as usize])
 }
 
-/// Lines such as `8:0 Read 4096`.
+/// Parses cgroup v1 I/O statistics, which have lines such as `8:0 Read 4096`.
 fn parse_disk_io_v1(text: &str) -> DiskIoBytes {
-    let sum = |wanted: &str| {
+    let sum = |operation: &str| {
         sum_device_io_bytes(text, |line| {
-            let (word, value) = line.split_once(' ')?;
-            value.parse().ok().filter(|_| word == wanted)
+            let (line_operation, value) = line.split_once(' ')?;
+            value.parse().ok().filter(|_| line_operation == operation)
         })
     };
     DiskIoBytes {
@@ -304,7 +318,8 @@ fn parse_disk_io_v1(text: &str) -> DiskIoBytes {
     }
 }
 
-/// Lines such as `8:0 rbytes=4096 wbytes=0 rios=1 wios=0 dbytes=0 dios=0`.
+/// Parses cgroup v2's `io.stat`, which has lines such as `8:0 rbytes=4096 wbytes=0 rios=1 wios=0
+/// dbytes=0 dios=0`.
 fn parse_disk_io_v2(text: &str) -> DiskIoBytes {
     let sum = |key: &str| {
         sum_device_io_bytes(text, |line| {
@@ -320,18 +335,18 @@ fn parse_disk_io_v2(text: &str) -> DiskIoBytes {
 
 #[derive(Debug, Default)]
 pub struct CgroupDetailedStats {
-    /// The time on each processor; empty in version 2, which does not tell it.
+    /// The CPU time used on each processor. Empty in cgroup v2, which does not report it.
     pub by_processor: Vec<Duration>,
-    /// In seconds.
+    /// CPU time spent in user mode, in seconds, like `cpu_system`.
     pub cpu_user: f64,
     pub cpu_system: f64,
-    /// In microseconds, as are the quota of each period.
+    /// The length of a CPU scheduling period, in microseconds, like `cpu_quota`.
     pub cpu_period: Option<f64>,
     pub cpu_quota: Option<f64>,
     pub cpu_shares: Option<f64>,
-    /// None without a quota.
+    /// CPU throttling statistics; `None` if the cgroup has no CPU quota.
     pub throttling: Option<CpuThrottling>,
-    /// How often the memory was full.
+    /// How often the cgroup reached its memory limit.
     pub limit_hits: u64,
     pub most_memory: u64,
     pub reservation: u64,
@@ -340,7 +355,7 @@ pub struct CgroupDetailedStats {
     pub devices: Vec<BlockDeviceIo>,
 }
 
-/// How often and how long a group has waited because its quota of processor time was used up.
+/// How often and how long a cgroup was throttled because it had used up its CPU quota.
 #[derive(Debug, Clone, Copy)]
 pub struct CpuThrottling {
     pub periods: u64,
@@ -349,7 +364,8 @@ pub struct CpuThrottling {
 }
 
 impl CpuThrottling {
-    /// From `cpu.stat`, which has the time in nanoseconds in version 1 and in microseconds in version 2.
+    /// Parses `cpu.stat`, which reports the throttled time in nanoseconds in cgroup v1, and in
+    /// microseconds in v2.
     fn parse_cpu_stat(text: &str) -> Self {
         let nanoseconds = find_stat_value(text, "throttled_time")
             + 1000 * find_stat_value(text, "throttled_usec");
@@ -361,7 +377,7 @@ impl CpuThrottling {
     }
 }
 
-/// What was read from and written to one device.
+/// The bytes and operations that a cgroup has read from and written to one block device.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct BlockDeviceIo {
     pub number: (i32, i32),
@@ -371,7 +387,7 @@ pub struct BlockDeviceIo {
     pub writes: u64,
 }
 
-/// The ticks of a second in which the kernel tells times (USER_HZ).
+/// The number of clock ticks per second in times that the kernel reports (USER_HZ).
 const TICKS_PER_SECOND: f64 = 100.0;
 
 fn read_detailed_stats_v1(
@@ -381,20 +397,22 @@ fn read_detailed_stats_v1(
     memory: &Path,
 ) -> CgroupDetailedStats {
     let times = files.read(cpu, "cpuacct.stat");
-    let by_processor = files.read(cpu, "cpuacct.usage_percpu");
-    let by_processor = by_processor.split_ascii_whitespace();
-    let by_processor = by_processor.filter_map(|one| one.parse().ok());
-    let limit = |name| read_cached_u64_setting(files, limits, name).map(|one| one as f64);
-    let cpu_quota = limit("cpu.cfs_quota_us");
+    let usage_percpu = files.read(cpu, "cpuacct.usage_percpu");
+    let by_processor = usage_percpu
+        .split_ascii_whitespace()
+        .filter_map(|nanoseconds| nanoseconds.parse().ok());
+    let read_limit = |name| read_cached_u64_setting(files, limits, name).map(|value| value as f64);
+    let cpu_quota = read_limit("cpu.cfs_quota_us");
+
     CgroupDetailedStats {
         by_processor: by_processor.map(Duration::from_nanos).collect(),
         cpu_user: find_stat_value(&times, "user") as f64 / TICKS_PER_SECOND,
         cpu_system: find_stat_value(&times, "system") as f64 / TICKS_PER_SECOND,
-        cpu_period: limit("cpu.cfs_period_us"),
+        cpu_period: read_limit("cpu.cfs_period_us"),
         cpu_quota,
         throttling: cpu_quota
             .map(|_| CpuThrottling::parse_cpu_stat(&files.read(limits, "cpu.stat"))),
-        cpu_shares: limit("cpu.shares"),
+        cpu_shares: read_limit("cpu.shares"),
         limit_hits: read_u64_file(files, memory, "memory.failcnt").unwrap_or(0),
         most_memory: read_u64_file(files, memory, "memory.max_usage_in_bytes").unwrap_or(0),
         reservation: read_memory_limit_if_set(files, memory, "memory.soft_limit_in_bytes")
@@ -409,19 +427,22 @@ fn read_detailed_stats_v1(
 fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailedStats {
     let times = files.read(group, "cpu.stat");
     let seconds = |key| find_stat_value(&times, key) as f64 / 1e6;
-    let limit = files.read_cached_setting(group, "cpu.max");
-    let mut limit = limit.split_ascii_whitespace().map(|one| one.parse().ok());
-    // As runc turns shares into a weight, backwards.
-    let shares = |weight: u64| 2.0 + ((weight.max(1) - 1) * 262_142 / 9999) as f64;
-    let cpu_quota = limit.next().flatten();
+    let cpu_max = files.read_cached_setting(group, "cpu.max");
+    let mut cpu_max_fields = cpu_max
+        .split_ascii_whitespace()
+        .map(|field| field.parse().ok());
+    // This is the inverse of runc's conversion from CPU shares to a weight.
+    let weight_to_shares = |weight: u64| 2.0 + ((weight.max(1) - 1) * 262_142 / 9999) as f64;
+    let cpu_quota = cpu_max_fields.next().flatten();
+
     CgroupDetailedStats {
         by_processor: Vec::new(),
         cpu_user: seconds("user_usec"),
         cpu_system: seconds("system_usec"),
         cpu_quota,
         throttling: cpu_quota.map(|_| CpuThrottling::parse_cpu_stat(&times)),
-        cpu_period: limit.next().flatten(),
-        cpu_shares: read_cached_u64_setting(files, group, "cpu.weight").map(shares),
+        cpu_period: cpu_max_fields.next().flatten(),
+        cpu_shares: read_cached_u64_setting(files, group, "cpu.weight").map(weight_to_shares),
         limit_hits: find_stat_value(&files.read(group, "memory.events"), "max"),
         most_memory: read_u64_file(files, group, "memory.peak").unwrap_or(0),
         reservation: read_cached_u64_setting(files, group, "memory.low").unwrap_or(0),
@@ -437,54 +458,58 @@ fn parse_major_minor(text: &str) -> Option<(i32, i32)> {
 }
 
 fn read_per_device_io_v1(files: &OpenFileCache, group: &Path) -> Vec<BlockDeviceIo> {
-    let mut all: Vec<BlockDeviceIo> = Vec::new();
-    let bytes = "blkio.throttle.io_service_bytes_recursive";
-    for name in [bytes, "blkio.throttle.io_serviced_recursive"] {
+    let mut devices: Vec<BlockDeviceIo> = Vec::new();
+    let bytes_file = "blkio.throttle.io_service_bytes_recursive";
+    for name in [bytes_file, "blkio.throttle.io_serviced_recursive"] {
         for line in files.read(group, name).lines() {
-            let words: Vec<&str> = line.split(' ').collect();
-            let [number, way, value] = words[..] else {
+            let fields: Vec<&str> = line.split(' ').collect();
+            let [number, operation, value] = fields[..] else {
                 continue;
             };
             let (Some(number), Ok(value)) = (parse_major_minor(number), value.parse()) else {
                 continue;
             };
-            let at = all.iter().position(|one| one.number == number);
-            let at = at.unwrap_or_else(|| {
-                all.push(BlockDeviceIo {
+
+            let index = devices.iter().position(|device| device.number == number);
+            let index = index.unwrap_or_else(|| {
+                devices.push(BlockDeviceIo {
                     number,
                     ..BlockDeviceIo::default()
                 });
-                all.len() - 1
+                devices.len() - 1
             });
-            match (way, name == bytes) {
-                ("Read", true) => all[at].read = value,
-                ("Write", true) => all[at].written = value,
-                ("Read", false) => all[at].reads = value,
-                ("Write", false) => all[at].writes = value,
+
+            match (operation, name == bytes_file) {
+                ("Read", true) => devices[index].read = value,
+                ("Write", true) => devices[index].written = value,
+                ("Read", false) => devices[index].reads = value,
+                ("Write", false) => devices[index].writes = value,
                 _ => {}
             }
         }
     }
-    all
+    devices
 }
 
 fn parse_per_device_io_v2(text: &str) -> Vec<BlockDeviceIo> {
-    let all = text.lines().filter_map(|line| {
-        let (number, values) = line.split_once(' ')?;
-        let of = |key: &str| {
-            let mut words = values.split(' ');
-            let found = words.find_map(|word| word.strip_prefix(key)?.parse().ok());
-            found.unwrap_or(0)
-        };
-        Some(BlockDeviceIo {
-            number: parse_major_minor(number)?,
-            read: of("rbytes="),
-            written: of("wbytes="),
-            reads: of("rios="),
-            writes: of("wios="),
+    text.lines()
+        .filter_map(|line| {
+            let (number, values) = line.split_once(' ')?;
+            let value_of = |key: &str| {
+                values
+                    .split(' ')
+                    .find_map(|word| word.strip_prefix(key)?.parse().ok())
+                    .unwrap_or(0)
+            };
+            Some(BlockDeviceIo {
+                number: parse_major_minor(number)?,
+                read: value_of("rbytes="),
+                written: value_of("wbytes="),
+                reads: value_of("rios="),
+                writes: value_of("wios="),
+            })
         })
-    });
-    all.collect()
+        .collect()
 }
 
 #[cfg(test)]
@@ -524,12 +549,16 @@ mod tests {
             ),
             ("pids.current", "3\n"),
         ]);
-        let used = CgroupControllerMounts::V2(root.path().into())
+
+        let usage = CgroupControllerMounts::V2(root.path().into())
             .read_usage(&OpenFileCache::default(), Path::new("web"));
-        assert_eq!((used.cpu, used.tasks), (Duration::from_millis(1500), 3));
-        assert_eq!((used.memory.working_set(), used.memory.limit), (700, None));
+        assert_eq!((usage.cpu, usage.tasks), (Duration::from_millis(1500), 3));
         assert_eq!(
-            used.disk,
+            (usage.memory.working_set(), usage.memory.limit),
+            (700, None)
+        );
+        assert_eq!(
+            usage.disk,
             DiskIoBytes {
                 read: 15,
                 written: 1
@@ -551,29 +580,33 @@ mod tests {
                 "8:0 Read 4096\n8:0 Write 1\nTotal 4097\n",
             ),
         ]);
-        let at = || root.path().to_owned();
-        let all = CgroupControllerMounts::V1 {
-            cpu: at(),
-            shares: at(),
-            memory: at(),
-            disk: at(),
-            tasks: at(),
+        let root_path = || root.path().to_owned();
+        let mounts = CgroupControllerMounts::V1 {
+            cpu: root_path(),
+            shares: root_path(),
+            memory: root_path(),
+            disk: root_path(),
+            tasks: root_path(),
         };
-        let used = all.read_usage(&OpenFileCache::default(), Path::new("web"));
+
+        let usage = mounts.read_usage(&OpenFileCache::default(), Path::new("web"));
         assert_eq!(
-            used.cpu,
-            all.read_cpu_time(&OpenFileCache::default(), Path::new("web"))
+            usage.cpu,
+            mounts.read_cpu_time(&OpenFileCache::default(), Path::new("web"))
         );
-        assert_eq!((used.memory.working_set(), used.memory.limit), (700, None));
         assert_eq!(
-            used.disk,
+            (usage.memory.working_set(), usage.memory.limit),
+            (700, None)
+        );
+        assert_eq!(
+            usage.disk,
             DiskIoBytes {
                 read: 4096,
                 written: 1
             }
         );
         assert_eq!(
-            all.read_usage(&OpenFileCache::default(), Path::new("gone")),
+            mounts.read_usage(&OpenFileCache::default(), Path::new("gone")),
             super::CgroupUsage::default()
         );
     }
@@ -593,6 +626,7 @@ mod tests {
             read: 5,
             ..BlockDeviceIo::default()
         };
+
         assert_eq!(parse_per_device_io_v2(text), [first, second]);
     }
 }

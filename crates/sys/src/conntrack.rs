@@ -1,4 +1,4 @@
-//! Connection tracking: what it knows of a ping, and connections that it must forget.
+//! Queries and deletes entries in the kernel's connection tracking (conntrack) table.
 //!
 //! Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlink.c.
 
@@ -41,23 +41,24 @@ const IPS_SRC_NAT: u32 = 1 << 4;
 /// `TCP_CONNTRACK_SYN_RECV` and `TCP_CONNTRACK_ESTABLISHED` of linux/netfilter/nf_conntrack_tcp.h.
 const TCP_OPEN_STATES: [u8; 2] = [2, 3];
 
-/// The seconds after its last packet in which a flow of UDP counts as open.
+/// How many seconds after its last packet a UDP flow still counts as open.
 const UDP_OPEN_MAX_IDLE_SECS: u32 = 5;
 
-/// A server that runs has answered a connection of this age. The kernel gives whole seconds, so it is over 1 s old.
+/// A running server has answered a SYN within this many seconds. The kernel reports whole seconds,
+/// so a value of 2 ensures that the connection is more than 1 s old.
 const SYN_REPLY_TIMEOUT_SECS: u32 = 2;
 
-/// The body of a request for all connections.
+/// The request body that dumps all conntrack entries.
 const DUMP_ALL_FILTER: [u8; 4] = [0; 4];
 
-/// The setting for the size of the table. All network namespaces have the same.
+/// The sysctl for the size of the conntrack table. All network namespaces share its value.
 pub const MAX_ENTRIES_SYSCTL: &str = "net/netfilter/nf_conntrack_max";
 
-/// How full the table of a network namespace is.
+/// How full a network namespace's conntrack table is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConntrackUsage {
     pub entries: u32,
-    /// 0 for no limit.
+    /// The maximum number of entries; 0 means no limit.
     pub size: u32,
 }
 
@@ -72,7 +73,8 @@ fn read_sysctl_u32(key: &str) -> Option<u32> {
     sysctl::get(key)?.parse().ok()
 }
 
-/// That of this thread's namespace. None while the kernel tracks nothing.
+/// Reads the conntrack table usage of the calling thread's namespace. Returns `None` if connection
+/// tracking is not loaded.
 pub fn read_table_usage() -> Option<ConntrackUsage> {
     Some(ConntrackUsage {
         entries: read_sysctl_u32("net/netfilter/nf_conntrack_count")?,
@@ -80,10 +82,10 @@ pub fn read_table_usage() -> Option<ConntrackUsage> {
     })
 }
 
-/// The size of the table, if it has a limit. The kernel chooses it when it loads the module, which any request
-/// has it do.
+/// Returns the conntrack table's size, or `None` if it is unlimited or unknown. The kernel chooses
+/// the size when it loads the module, so this sends a request to trigger the load if necessary.
 pub fn load_module_and_read_max_entries() -> Option<u32> {
-    let loaded = || {
+    let load_module_and_read = || {
         let mut socket = NetlinkSocket::open_protocol(NETLINK_NETFILTER).ok()?;
         let _ = socket.send_request(
             NetlinkRequest::new(IPCTNL_MSG_CT_GET_STATS, NLM_F_ACK, &[0; 4]),
@@ -91,8 +93,9 @@ pub fn load_module_and_read_max_entries() -> Option<u32> {
         );
         read_sysctl_u32(MAX_ENTRIES_SYSCTL)
     };
+
     read_sysctl_u32(MAX_ENTRIES_SYSCTL)
-        .or_else(loaded)
+        .or_else(load_module_and_read)
         .filter(|size| *size > 0)
 }
 
@@ -100,68 +103,74 @@ pub fn load_module_and_read_max_entries() -> Option<u32> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConntrackFlow {
     pub transport: L4Protocol,
-    /// The ends of its first packet, before any translation.
+    /// The source of the connection's first packet, before any NAT. `destination` is from the same
+    /// packet.
     pub source: SocketAddr,
     pub destination: SocketAddr,
-    /// The source of the answers.
+    /// The source address of reply packets, which is the real server after DNAT.
     pub answerer: SocketAddr,
     pub is_source_translated: bool,
+    /// The request body that identifies this entry for deletion.
     name: Vec<u8>,
 }
 
 impl ConntrackFlow {
     fn parse(body: &[u8]) -> Option<Self> {
-        let all = AttributeReader(body.get(4..)?);
-        let first = all.find_nested(CTA_TUPLE_ORIG)?;
-        let reply = all.find_nested(CTA_TUPLE_REPLY)?;
-        let protocol = first.find_nested(CTA_TUPLE_PROTO)?.find(CTA_PROTO_NUM)?;
+        let attributes = AttributeReader(body.get(4..)?);
+        let original = attributes.find_nested(CTA_TUPLE_ORIG)?;
+        let reply = attributes.find_nested(CTA_TUPLE_REPLY)?;
+        let protocol = original.find_nested(CTA_TUPLE_PROTO)?.find(CTA_PROTO_NUM)?;
         let transport = L4Protocol::from_number(*protocol.first()?)?;
+
         Some(Self {
             transport,
-            source: tuple_socket_addr(first, 0)?,
-            destination: tuple_socket_addr(first, 1)?,
+            source: tuple_socket_addr(original, 0)?,
+            destination: tuple_socket_addr(original, 1)?,
             answerer: tuple_socket_addr(reply, 0)?,
-            is_source_translated: all.find_be32(CTA_STATUS)? & IPS_SRC_NAT != 0,
+            is_source_translated: attributes.find_be32(CTA_STATUS)? & IPS_SRC_NAT != 0,
             name: build_flow_key(body)?,
         })
     }
 }
 
-/// The body of a request that names this connection, and no later one between the same ends.
+/// Builds a request body that identifies this conntrack entry, and does not match a later
+/// connection between the same endpoints.
 fn build_flow_key(body: &[u8]) -> Option<Vec<u8>> {
-    let all = AttributeReader(body.get(4..)?);
-    let first = all.find_nested(CTA_TUPLE_ORIG)?;
-    let mut name = AttributeWriter::with_header(&[*body.first()?, 0, 0, 0]);
-    name.put_nested(CTA_TUPLE_ORIG, |tuple| tuple.0.extend(first.0));
-    for (kind, value) in all.filter(|(kind, _)| [CTA_ID, CTA_ZONE].contains(kind)) {
-        name.put(kind, value);
+    let attributes = AttributeReader(body.get(4..)?);
+    let original = attributes.find_nested(CTA_TUPLE_ORIG)?;
+
+    let mut key = AttributeWriter::with_header(&[*body.first()?, 0, 0, 0]);
+    key.put_nested(CTA_TUPLE_ORIG, |tuple| tuple.0.extend(original.0));
+    for (kind, value) in attributes.filter(|(kind, _)| [CTA_ID, CTA_ZONE].contains(kind)) {
+        key.put(kind, value);
     }
-    Some(name.0)
+    Some(key.0)
 }
 
-/// The source (0) or the destination (1) of a tuple. IPv4's two attributes come before IPv6's.
-fn parse_tuple_src_or_dst_ip(tuple: AttributeReader<'_>, nth: u16) -> Option<IpAddr> {
+/// Parses a tuple's source address (`endpoint` 0) or destination address (`endpoint` 1). The
+/// attribute types are 1 and 2 for IPv4, and 3 and 4 for IPv6.
+fn parse_tuple_src_or_dst_ip(tuple: AttributeReader<'_>, endpoint: u16) -> Option<IpAddr> {
     let addresses = tuple.find_nested(CTA_TUPLE_IP)?;
     attribute::parse_ip(
         addresses
-            .find(1 + nth)
-            .or_else(|| addresses.find(3 + nth))?,
+            .find(1 + endpoint)
+            .or_else(|| addresses.find(3 + endpoint))?,
     )
 }
 
-/// The same with its port.
-fn tuple_socket_addr(tuple: AttributeReader<'_>, nth: u16) -> Option<SocketAddr> {
+/// Parses the address and port of a tuple's source (`endpoint` 0) or destination (`endpoint` 1).
+fn tuple_socket_addr(tuple: AttributeReader<'_>, endpoint: u16) -> Option<SocketAddr> {
     let port = tuple
         .find_nested(CTA_TUPLE_PROTO)?
-        .find(CTA_PROTO_SRC_PORT + nth)?;
+        .find(CTA_PROTO_SRC_PORT + endpoint)?;
     Some(SocketAddr::new(
-        parse_tuple_src_or_dst_ip(tuple, nth)?,
+        parse_tuple_src_or_dst_ip(tuple, endpoint)?,
         u16::from_be_bytes(*port.first_chunk()?),
     ))
 }
 
-/// Deletes the stale ones among this network namespace's connections of TCP and UDP, so that their next
-/// packets meet today's translations. Returns how many there were.
+/// Deletes this namespace's TCP and UDP flows for which `is_stale` is true, so that the current NAT
+/// rules apply to their next packets. Returns the number of deleted flows.
 pub fn delete_matching_tcp_udp_flows(
     mut is_stale: impl FnMut(&ConntrackFlow) -> bool,
 ) -> KernelResult<usize> {
@@ -170,7 +179,7 @@ pub fn delete_matching_tcp_udp_flows(
     })
 }
 
-/// The start of a request for the connections of one family.
+/// Starts a dump request for the conntrack entries of one address family.
 fn build_family_filter(family: IpFamily) -> AttributeWriter {
     let family = match family {
         IpFamily::V4 => libc::AF_INET,
@@ -179,159 +188,180 @@ fn build_family_filter(family: IpFamily) -> AttributeWriter {
     AttributeWriter::with_header(&[family as u8, 0, 0, 0])
 }
 
-/// Like [`delete_matching_tcp_udp_flows`], for the UDP flows of one family. Since Linux 5.8 the kernel lists no others,
-/// so the many connections of TCP cost little.
+/// Like [`delete_matching_tcp_udp_flows`], but only for the UDP flows of one family. Since Linux
+/// 5.8 the kernel filters the dump, so a large number of TCP connections costs little.
 pub fn delete_matching_udp_flows(
     family: IpFamily,
     is_stale: impl Fn(&ConntrackFlow) -> bool,
 ) -> KernelResult<usize> {
     let mut filter = build_family_filter(family);
     filter.put_nested(CTA_TUPLE_ORIG, |tuple| {
-        tuple.put_nested(CTA_TUPLE_PROTO, |it| {
-            it.put(CTA_PROTO_NUM, &[L4Protocol::Udp as u8]);
+        tuple.put_nested(CTA_TUPLE_PROTO, |attributes| {
+            attributes.put(CTA_PROTO_NUM, &[L4Protocol::Udp as u8]);
         });
     });
-    filter.put_nested(CTA_FILTER, |it| {
-        it.put(
+    filter.put_nested(CTA_FILTER, |attributes| {
+        attributes.put(
             CTA_FILTER_ORIG_FLAGS,
             &CTA_FILTER_F_CTA_PROTO_NUM.to_ne_bytes(),
         );
     });
+
     delete_matching_flows(&filter.0, ConntrackFlow::parse, |flow| {
         (flow.transport == L4Protocol::Udp && is_stale(&flow)).then_some(flow.name)
     })
 }
 
-/// Like [`delete_matching_tcp_udp_flows`], for the unanswered TCP connections of servers that have an overdue one.
-/// Those of other servers stay, because their answers may be on the way. Since Linux 5.15 the kernel lists no answered
-/// connections.
+/// Like [`delete_matching_tcp_udp_flows`], but only for unanswered TCP connections to servers that
+/// have left a SYN unanswered for too long. Connections to other servers are kept, because their
+/// replies may still arrive. Since Linux 5.15 the kernel omits answered connections from the dump.
 pub fn delete_unreplied_tcp_flows(
     family: IpFamily,
     is_stale: impl Fn(&ConntrackFlow) -> bool,
 ) -> KernelResult<usize> {
-    let full = read_sysctl_u32("net/netfilter/nf_conntrack_tcp_timeout_syn_sent").unwrap_or(120);
+    let full_timeout =
+        read_sysctl_u32("net/netfilter/nf_conntrack_tcp_timeout_syn_sent").unwrap_or(120);
     let mut filter = build_family_filter(family);
     filter.put(CTA_STATUS, &0_u32.to_be_bytes());
     filter.put(CTA_STATUS_MASK, &IPS_SEEN_REPLY.to_be_bytes());
-    let silent = RefCell::new(BTreeSet::new());
-    let read = |body: &[u8]| {
+
+    let silent_servers = RefCell::new(BTreeSet::new());
+    let parse_entry = |body: &[u8]| {
         let flow = ConntrackFlow::parse(body)?;
-        let all = AttributeReader(body.get(4..)?);
-        let is_unanswered = all.find_be32(CTA_STATUS)? & IPS_SEEN_REPLY == 0;
-        let is_meant = flow.transport == L4Protocol::Tcp && is_unanswered && is_stale(&flow);
-        if is_meant && full.saturating_sub(all.find_be32(CTA_TIMEOUT)?) >= SYN_REPLY_TIMEOUT_SECS {
-            silent.borrow_mut().insert(flow.answerer.ip());
+        let attributes = AttributeReader(body.get(4..)?);
+        let is_unanswered = attributes.find_be32(CTA_STATUS)? & IPS_SEEN_REPLY == 0;
+        let is_candidate = flow.transport == L4Protocol::Tcp && is_unanswered && is_stale(&flow);
+        if is_candidate
+            && full_timeout.saturating_sub(attributes.find_be32(CTA_TIMEOUT)?)
+                >= SYN_REPLY_TIMEOUT_SECS
+        {
+            silent_servers.borrow_mut().insert(flow.answerer.ip());
         }
-        is_meant.then_some(flow)
+        is_candidate.then_some(flow)
     };
-    delete_matching_flows(&filter.0, read, |flow| {
-        let is_silent = silent.borrow().contains(&flow.answerer.ip());
+
+    delete_matching_flows(&filter.0, parse_entry, |flow| {
+        let is_silent = silent_servers.borrow().contains(&flow.answerer.ip());
         is_silent.then_some(flow.name)
     })
 }
 
-/// Deletes this network namespace's connections of all protocols whose client or server has one of these addresses.
-/// The kernel's own filter cannot be used: in many releases it inverts the comparison for IPv6.
-pub fn delete_flows_by_address(all: &BTreeSet<IpAddr>) -> KernelResult<usize> {
-    if all.is_empty() {
+/// Deletes this namespace's flows, of any protocol, whose client or server has one of `addresses`.
+/// Filters in user space, because the kernel's filter inverts the IPv6 comparison in many releases.
+pub fn delete_flows_by_address(addresses: &BTreeSet<IpAddr>) -> KernelResult<usize> {
+    if addresses.is_empty() {
         return Ok(0);
     }
-    let read = |body: &[u8]| {
+
+    let parse_entry = |body: &[u8]| {
         let entry = AttributeReader(body.get(4..)?);
-        let tuples = [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY].into_iter();
-        let mut ends =
-            tuples.filter_map(|kind| parse_tuple_src_or_dst_ip(entry.find_nested(kind)?, 0));
-        ends.any(|ip| all.contains(&ip))
+        let mut client_and_server = [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY]
+            .into_iter()
+            .filter_map(|kind| parse_tuple_src_or_dst_ip(entry.find_nested(kind)?, 0));
+        client_and_server
+            .any(|ip| addresses.contains(&ip))
             .then(|| build_flow_key(body))?
     };
-    delete_matching_flows(&DUMP_ALL_FILTER, read, Some)
+
+    delete_matching_flows(&DUMP_ALL_FILTER, parse_entry, Some)
 }
 
-/// Deletes the connections of all protocols from each of these addresses, except those whose source is translated to
-/// the second address, and those whose destination is translated.
+/// Deletes the flows, of any protocol, whose source address is a key of `sources`. Keeps flows
+/// whose source is translated to the address that the key maps to, and flows whose destination is
+/// translated.
 pub fn delete_flows_with_stale_snat(
     sources: &BTreeMap<IpAddr, Option<IpAddr>>,
 ) -> KernelResult<usize> {
-    let read = |body: &[u8]| {
+    let parse_entry = |body: &[u8]| {
         let entry = AttributeReader(body.get(4..)?);
-        let first = entry.find_nested(CTA_TUPLE_ORIG)?;
+        let original = entry.find_nested(CTA_TUPLE_ORIG)?;
         let reply = entry.find_nested(CTA_TUPLE_REPLY)?;
-        let kept = *sources.get(&parse_tuple_src_or_dst_ip(first, 0)?)?;
-        let is_stale = parse_tuple_src_or_dst_ip(first, 1) == parse_tuple_src_or_dst_ip(reply, 0)
-            && parse_tuple_src_or_dst_ip(reply, 1) != kept;
+        let expected_source = *sources.get(&parse_tuple_src_or_dst_ip(original, 0)?)?;
+        let is_stale = parse_tuple_src_or_dst_ip(original, 1)
+            == parse_tuple_src_or_dst_ip(reply, 0)
+            && parse_tuple_src_or_dst_ip(reply, 1) != expected_source;
         is_stale.then(|| build_flow_key(body))?
     };
-    delete_matching_flows(&DUMP_ALL_FILTER, read, Some)
+
+    delete_matching_flows(&DUMP_ALL_FILTER, parse_entry, Some)
 }
 
-/// Lists the connections that pass `filter` with `read`, and deletes those for which `pick` gives a name.
+/// Dumps the flows that match `filter`, parses them with `parse_entry`, and deletes each flow for
+/// which `key_to_delete` returns a key. Returns the number of deleted flows.
 fn delete_matching_flows<T>(
     filter: &[u8],
-    read: impl Fn(&[u8]) -> Option<T>,
-    pick: impl FnMut(T) -> Option<Vec<u8>>,
+    parse_entry: impl Fn(&[u8]) -> Option<T>,
+    key_to_delete: impl FnMut(T) -> Option<Vec<u8>>,
 ) -> KernelResult<usize> {
-    let listed = NetlinkSocket::open_protocol(NETLINK_NETFILTER).and_then(|mut socket| {
+    let dump_result = NetlinkSocket::open_protocol(NETLINK_NETFILTER).and_then(|mut socket| {
         let flows = socket.send_request(
             NetlinkRequest::new(IPCTNL_MSG_CT_GET, NLM_F_DUMP, filter),
-            read,
+            parse_entry,
         )?;
         Ok((socket, flows))
     });
-    let (mut socket, flows) = match listed {
-        // The answers of a kernel without connection tracking.
+    let (mut socket, flows) = match dump_result {
+        // A kernel without connection tracking returns one of these errors.
         Err(error) if matches!(error.errno, libc::EINVAL | libc::EPROTONOSUPPORT) => return Ok(0),
-        listed => listed?,
+        dump_result => dump_result?,
     };
+
     let mut count = 0;
-    for name in flows.into_iter().filter_map(pick) {
-        let deleted = socket.send_request(
-            NetlinkRequest::new(IPCTNL_MSG_CT_DELETE, NLM_F_ACK, &name),
+    for key in flows.into_iter().filter_map(key_to_delete) {
+        let result = socket.send_request(
+            NetlinkRequest::new(IPCTNL_MSG_CT_DELETE, NLM_F_ACK, &key),
             |_| None::<()>,
         );
-        count += usize::from(false_if_not_found(deleted.map(drop))?);
+        count += usize::from(false_if_not_found(result.map(drop))?);
     }
     Ok(count)
 }
 
-/// The number of open connections of each server's address in this network namespace: those of TCP that are not
-/// closing, and those of UDP with a recent packet.
+/// Counts the open connections in this namespace, by server address. A TCP connection is open until
+/// it starts closing; a UDP flow is open if it had a recent packet.
 pub fn count_open_flows_by_server() -> KernelResult<BTreeMap<IpAddr, usize>> {
-    // Each packet sets an entry's timeout to one of these, so the time that is left tells its age.
-    let short = read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout").unwrap_or(30);
-    let long = read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout_stream").unwrap_or(120);
-    let server = |body: &[u8]| {
+    // Each UDP packet resets its entry's timeout to one of these two sysctls, so the remaining time
+    // shows how long the flow has been idle.
+    let udp_timeout = read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout").unwrap_or(30);
+    let udp_stream_timeout =
+        read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout_stream").unwrap_or(120);
+
+    let server_if_open = |body: &[u8]| {
         let flow = ConntrackFlow::parse(body)?;
-        let all = AttributeReader(body.get(4..)?);
-        let status = all.find_be32(CTA_STATUS)?;
+        let attributes = AttributeReader(body.get(4..)?);
+        let status = attributes.find_be32(CTA_STATUS)?;
         let is_open = match flow.transport {
             L4Protocol::Tcp => {
-                let tcp = all
+                let tcp = attributes
                     .find_nested(CTA_PROTOINFO)?
                     .find_nested(CTA_PROTOINFO_TCP)?;
                 let state = tcp.find(CTA_PROTOINFO_TCP_STATE)?.first()?;
                 status & IPS_SEEN_REPLY != 0 && TCP_OPEN_STATES.contains(state)
             }
             L4Protocol::Udp => {
-                let full = if status & IPS_ASSURED == 0 {
-                    short
+                let full_timeout = if status & IPS_ASSURED == 0 {
+                    udp_timeout
                 } else {
-                    long
+                    udp_stream_timeout
                 };
-                full.saturating_sub(all.find_be32(CTA_TIMEOUT)?) <= UDP_OPEN_MAX_IDLE_SECS
+                full_timeout.saturating_sub(attributes.find_be32(CTA_TIMEOUT)?)
+                    <= UDP_OPEN_MAX_IDLE_SECS
             }
         };
         is_open.then(|| flow.answerer.ip())
     };
-    let listed = NetlinkSocket::open_protocol(NETLINK_NETFILTER).and_then(|mut socket| {
+
+    let dump_result = NetlinkSocket::open_protocol(NETLINK_NETFILTER).and_then(|mut socket| {
         socket.send_request(
             NetlinkRequest::new(IPCTNL_MSG_CT_GET, NLM_F_DUMP, &[0; 4]),
-            server,
+            server_if_open,
         )
     });
-    let servers = match listed {
+    let servers = match dump_result {
         Err(error) if matches!(error.errno, libc::EINVAL | libc::EPROTONOSUPPORT) => Vec::new(),
-        listed => listed?,
+        dump_result => dump_result?,
     };
+
     let mut counts = BTreeMap::new();
     for ip in servers {
         *counts.entry(ip).or_default() += 1;
@@ -339,32 +369,35 @@ pub fn count_open_flows_by_server() -> KernelResult<BTreeMap<IpAddr, usize>> {
     Ok(counts)
 }
 
-/// Whether this host has given the echo requests with that id another source address. An address is
-/// only translated for a connection that is tracked.
-pub fn is_ping_source_natted(source: IpAddr, to: IpAddr, id: u16) -> KernelResult<bool> {
-    // The first of the attributes for source and destination, and of those for id, type and code.
-    let (family, ip, icmp, protocol, echo) = match to {
+/// Returns whether this host applied SNAT to the echo requests with this ICMP `id`. Looks the ping
+/// up in conntrack, because only tracked connections are translated.
+pub fn is_ping_source_natted(source: IpAddr, destination: IpAddr, id: u16) -> KernelResult<bool> {
+    // `ip_attribute` is the attribute type of the source address; the destination's follows it.
+    // `icmp_attribute` is the attribute type of the ICMP id; the ICMP type's and code's follow it.
+    let (family, ip_attribute, icmp_attribute, protocol, echo_type) = match destination {
         IpAddr::V4(_) => (libc::AF_INET, 1, 4, 1, 8),
         IpAddr::V6(_) => (libc::AF_INET6, 3, 7, 58, 128),
     };
+
     let mut body = AttributeWriter::with_header(&[family as u8, 0, 0, 0]);
     body.put_nested(CTA_TUPLE_ORIG, |tuple| {
-        tuple.put_nested(CTA_TUPLE_IP, |ends| {
-            ends.put(ip, &ip_to_bytes(source));
-            ends.put(ip + 1, &ip_to_bytes(to));
+        tuple.put_nested(CTA_TUPLE_IP, |addresses| {
+            addresses.put(ip_attribute, &ip_to_bytes(source));
+            addresses.put(ip_attribute + 1, &ip_to_bytes(destination));
         });
         tuple.put_nested(CTA_TUPLE_PROTO, |ping| {
             ping.put(CTA_PROTO_NUM, &[protocol]);
-            ping.put(icmp, &id.to_be_bytes());
-            ping.put(icmp + 1, &[echo]);
-            ping.put(icmp + 2, &[0]);
+            ping.put(icmp_attribute, &id.to_be_bytes());
+            ping.put(icmp_attribute + 1, &[echo_type]);
+            ping.put(icmp_attribute + 2, &[0]);
         });
     });
-    let status = |body: &[u8]| AttributeReader(body.get(4..)?).find_be32(CTA_STATUS);
+
+    let parse_status = |body: &[u8]| AttributeReader(body.get(4..)?).find_be32(CTA_STATUS);
     let request = NetlinkRequest::new(IPCTNL_MSG_CT_GET, NLM_F_ACK, &body.0);
-    match NetlinkSocket::open_protocol(NETLINK_NETFILTER)?.send_request(request, status) {
-        // EINVAL is the answer of a kernel without connection tracking.
+    match NetlinkSocket::open_protocol(NETLINK_NETFILTER)?.send_request(request, parse_status) {
+        // A kernel without connection tracking returns EINVAL.
         Err(error) if error.is_not_found() || error.errno == libc::EINVAL => Ok(false),
-        found => Ok(found?.iter().any(|status| status & IPS_SRC_NAT != 0)),
+        result => Ok(result?.iter().any(|status| status & IPS_SRC_NAT != 0)),
     }
 }

@@ -20,20 +20,23 @@ pub struct InterfaceCounters {
     pub sent: OneWayTrafficCounters,
 }
 
-/// Those that a process sees in its namespace, given its directory in /proc; not the loopback's, nor
-/// those of the kernel's own tunnels while they are idle.
+/// Reads the interface counters of a process's network namespace, given the process's directory in
+/// /proc. Omits the loopback interface, and the kernel's fallback tunnel devices if they have had
+/// no traffic.
 pub fn read_proc_net_dev(process: &Path) -> io::Result<Vec<InterfaceCounters>> {
     let text = procfile::read(process.join("net/dev"))?;
-    let is_idle =
-        |one: &InterfaceCounters| [one.received, one.sent] == [OneWayTrafficCounters::default(); 2];
-    let all = text.lines().filter_map(parse_net_dev_line);
-    Ok(all
-        .filter(|one| !(is_idle(one) && tunnel::is_fallback_device(&one.name)))
+    let is_idle = |interface: &InterfaceCounters| {
+        [interface.received, interface.sent] == [OneWayTrafficCounters::default(); 2]
+    };
+    Ok(text
+        .lines()
+        .filter_map(parse_net_dev_line)
+        .filter(|interface| !(is_idle(interface) && tunnel::is_fallback_device(&interface.name)))
         .collect())
 }
 
-/// One of the namespace's extended IP counters: `TcpExt` of `net/netstat`, a line of names and one of
-/// numbers.
+/// Reads one `TcpExt` counter from the process's `net/netstat`, which has a line of names followed
+/// by a line of values. Returns 0 if the counter is missing.
 pub fn read_tcp_ext_counter(process: &Path, name: &str) -> u64 {
     let text = procfile::read(process.join("net/netstat")).unwrap_or_default();
     let mut lines = text
@@ -42,33 +45,37 @@ pub fn read_tcp_ext_counter(process: &Path, name: &str) -> u64 {
     let (Some(names), Some(numbers)) = (lines.next(), lines.next()) else {
         return 0;
     };
-    let mut all = names.split(' ').zip(numbers.split(' '));
-    let found = all.find(|(known, _)| *known == name);
-    found
+
+    names
+        .split(' ')
+        .zip(numbers.split(' '))
+        .find(|(counter_name, _)| *counter_name == name)
         .and_then(|(_, number)| number.parse().ok())
         .unwrap_or(0)
 }
 
-/// Reads `name: bytes packets errs drop fifo frame compressed multicast`, and the same eight of what
-/// was sent. The two lines of the head have no such numbers.
+/// Parses a line of /proc/net/dev: `name: bytes packets errs drop fifo frame compressed multicast`
+/// for received traffic, then eight numbers for sent traffic. Returns `None` for the two header
+/// lines and for `lo`.
 fn parse_net_dev_line(line: &str) -> Option<InterfaceCounters> {
     let (name, numbers) = line.rsplit_once(':')?;
     let numbers: Option<Vec<u64>> = numbers
         .split_ascii_whitespace()
-        .map(|one| one.parse().ok())
+        .map(|field| field.parse().ok())
         .collect();
     let numbers = numbers.filter(|numbers| numbers.len() >= 16)?;
-    let flow = |at: usize| OneWayTrafficCounters {
-        bytes: numbers[at],
-        packets: numbers[at + 1],
-        errors: numbers[at + 2],
-        dropped: numbers[at + 3],
+
+    let counters_at = |offset: usize| OneWayTrafficCounters {
+        bytes: numbers[offset],
+        packets: numbers[offset + 1],
+        errors: numbers[offset + 2],
+        dropped: numbers[offset + 3],
     };
     let name = name.trim_start();
     (name != "lo").then(|| InterfaceCounters {
         name: name.to_owned(),
-        received: flow(0),
-        sent: flow(8),
+        received: counters_at(0),
+        sent: counters_at(8),
     })
 }
 
@@ -79,16 +86,17 @@ mod tests {
     #[test]
     fn a_line_is_read() {
         let line = "  eth0: 1500 12 1 2 0 0 0 0 126 3 0 4 0 0 0 0";
-        let read = parse_net_dev_line(line).unwrap();
-        assert_eq!(read.name, "eth0");
+        let counters = parse_net_dev_line(line).unwrap();
+        assert_eq!(counters.name, "eth0");
         let received = OneWayTrafficCounters {
             bytes: 1500,
             packets: 12,
             errors: 1,
             dropped: 2,
         };
-        assert_eq!(read.received, received);
-        assert_eq!((read.sent.packets, read.sent.dropped), (3, 4));
+        assert_eq!(counters.received, received);
+        assert_eq!((counters.sent.packets, counters.sent.dropped), (3, 4));
+
         for line in [
             "Inter-|   Receive",
             " face |bytes    packets",

@@ -1,6 +1,6 @@
-//! DHCPv4 (RFC 2131): asking for an address, by the crate mozim, refusing it and giving it back.
-//! All of it happens in the calling thread's namespace. The answers of servers are passed on
-//! without a check.
+//! A DHCPv4 client (RFC 2131): requests an address using the mozim crate, and declines or releases
+//! it. Everything runs in the calling thread's namespace. Server replies are returned without
+//! validation.
 
 use std::future::pending;
 use std::hash::{BuildHasher, RandomState};
@@ -24,21 +24,21 @@ use crate::watch::{new_current_thread_runtime, register_async_fd};
 use netpipe_base::{Error, Result, ResultExt};
 use netpipe_spec::{DhcpClientId, IfName, Mac};
 
-/// How long a server that knows the address may take to confirm it before any other is
-/// asked for.
+/// How long to wait for a server to confirm the previous address, before requesting any address.
 const INIT_REBOOT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long a client with a valid lease waits for any sign of a server. After a third of it, it asks
-/// for any address: a server that has lost its leases may answer only that, after a ping of 3 s.
+/// How long a client with a valid lease waits for any reply from a server. After a third of this
+/// time, the client requests any address: a server that has lost its leases may answer only that
+/// request, and only after a 3 s ping check.
 pub const SERVER_SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
 
 const SELECTING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a client that was refused, or that could not send, waits before it asks again:
-/// as long as udhcpc does, so that nobody has it ask without end.
+/// How long a client waits before retrying after a NAK or a send failure. The delay matches
+/// udhcpc's, and keeps a server from forcing the client into a busy loop.
 pub const RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// How long the next hop to a server may take to answer to ARP.
+/// How long to wait for an ARP reply from the next hop towards the DHCP server.
 const NEXT_HOP_ARP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
@@ -60,7 +60,7 @@ impl Dhcp4ClientConfig {
 pub struct Dhcp4Binding {
     pub address: Ipv4Addr,
     pub server: Ipv4Addr,
-    /// Until it is to be renewed, rebound, and over.
+    /// The seconds remaining until renewal (T1), rebinding (T2) and expiry.
     pub left: (u32, u32, u32),
 }
 
@@ -95,9 +95,10 @@ impl From<&DhcpV4Lease> for Dhcp4Lease {
             renew: lease.t1_sec,
             rebind: lease.t2_sec,
             routers: lease.gateways.clone().unwrap_or_default(),
-            routes: routes.map(|all| {
-                let each = all.iter();
-                each.map(|one| (one.destination, one.prefix_length, one.router))
+            routes: routes.map(|routes| {
+                routes
+                    .iter()
+                    .map(|route| (route.destination, route.prefix_length, route.router))
                     .collect()
             }),
             mtu: lease.mtu,
@@ -109,16 +110,17 @@ impl From<&DhcpV4Lease> for Dhcp4Lease {
 }
 
 impl From<&Dhcp4Lease> for Dhcp4Binding {
-    fn from(given: &Dhcp4Lease) -> Self {
+    fn from(lease: &Dhcp4Lease) -> Self {
         Self {
-            address: given.address,
-            server: given.server,
-            left: (given.renew, given.rebind, given.seconds),
+            address: lease.address,
+            server: lease.server,
+            left: (lease.renew, lease.rebind, lease.seconds),
         }
     }
 }
 
-/// The library's form of a lease to confirm. Its times must be in order.
+/// Builds the mozim lease for confirming a previous address (INIT-REBOOT). The times are
+/// placeholders, but must be in ascending order.
 fn build_init_reboot_lease(address: Ipv4Addr) -> DhcpV4Lease {
     let mut lease = DhcpV4Lease::default();
     lease.yiaddr = address;
@@ -154,29 +156,32 @@ pub(super) async fn wait_for_interrupt(interrupt: &Interrupt) -> Error {
     let Some(stream) = interrupt.wakeup_socket() else {
         return pending().await;
     };
-    let Ok(watched) = register_async_fd(stream.as_fd()) else {
+    let Ok(async_fd) = register_async_fd(stream.as_fd()) else {
         return pending().await;
     };
+
     loop {
         if let Err(error) = interrupt.fail_if_interrupted() {
             return error;
         }
-        let Ok(mut ready) = watched.readable().await else {
+        let Ok(mut ready) = async_fd.readable().await else {
             return pending().await;
         };
-        // The byte of a cleared signal is still there.
+        // The wakeup socket stays readable after a signal has been cleared, so reset the readiness
+        // to avoid a busy loop.
         if interrupt.fail_if_interrupted().is_ok() {
             ready.clear_ready();
         }
     }
 }
 
-/// Asks for a lease. Gives none only if `is_brief`, when no server has sent anything in [`SERVER_SILENCE_TIMEOUT`].
+/// Requests a DHCPv4 lease. Returns `None` only if `stop_on_silence` is set and no server has sent
+/// anything within [`SERVER_SILENCE_TIMEOUT`].
 pub fn request_lease(
     client_config: &Dhcp4ClientConfig,
-    before: Option<Ipv4Addr>,
+    previous_address: Option<Ipv4Addr>,
     timeout: Duration,
-    is_brief: bool,
+    stop_on_silence: bool,
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp4Lease>> {
     interrupt.fail_if_interrupted()?;
@@ -184,57 +189,63 @@ pub fn request_lease(
         tokio::select! {
             biased;
             error = wait_for_interrupt(interrupt) => Err(error),
-            given = request_lease_async(client_config, before, timeout, is_brief, 0) => given,
+            result = request_lease_async(client_config, previous_address, timeout, stop_on_silence, 0) => result,
         }
     })
 }
 
-/// Asks until there is an answer. From the second time on that servers refuse, with pauses;
-/// `refusals` counts those of before.
+/// Requests a lease until a server grants one or `timeout` passes. Pauses before each retry from
+/// the second NAK on; `refusals` is the number of NAKs already received.
 pub(super) async fn request_lease_async(
     client_config: &Dhcp4ClientConfig,
-    before: Option<Ipv4Addr>,
+    previous_address: Option<Ipv4Addr>,
     timeout: Duration,
-    is_brief: bool,
+    stop_on_silence: bool,
     mut refusals: u32,
 ) -> Result<Option<Dhcp4Lease>> {
-    let end = Instant::now() + timeout;
-    let brief_end = end.min(Instant::now() + SERVER_SILENCE_TIMEOUT);
-    let tap = OwnDhcpReplySniffer::open(client_config.link);
-    let mut tap = tap.or_fail_with(|| format!("cannot watch `{}`", client_config.dev))?;
-    let known = before.map(build_init_reboot_lease);
-    let confirm = if is_brief {
+    let deadline = Instant::now() + timeout;
+    let silence_deadline = deadline.min(Instant::now() + SERVER_SILENCE_TIMEOUT);
+    let mut sniffer = OwnDhcpReplySniffer::open(client_config.link)
+        .or_fail_with(|| format!("cannot watch `{}`", client_config.dev))?;
+
+    let previous_lease = previous_address.map(build_init_reboot_lease);
+    let confirm_timeout = if stop_on_silence {
         SERVER_SILENCE_TIMEOUT / 3
     } else {
         INIT_REBOOT_TIMEOUT
     };
-    let mut phase = known.is_some().then(|| Instant::now() + confirm);
-    let mut client = DhcpV4Client::init(build_mozim_config(client_config)?, known).await;
+    let mut phase_deadline = previous_lease
+        .is_some()
+        .then(|| Instant::now() + confirm_timeout);
+    let mut client = DhcpV4Client::init(build_mozim_config(client_config)?, previous_lease).await;
+
     loop {
-        let mut running = client.map_err(dhcp_client_error)?;
+        let mut active_client = client.map_err(dhcp_client_error)?;
         let state = tokio::select! {
             biased;
-            () = sleep_until(brief_end), if is_brief && tap.flaw.is_none() => match tap.flaw {
+            () = sleep_until(silence_deadline), if stop_on_silence && sniffer.flaw.is_none() => match sniffer.flaw {
                 None => return Ok(None),
                 Some(_) => None,
             },
-            () = sleep_until(end) => return Err(no_lease_error(client_config, &tap, timeout)),
-            () = tap.wait_for_nak() => {
+            () = sleep_until(deadline) => return Err(no_lease_error(client_config, &sniffer, timeout)),
+            () = sniffer.wait_for_nak() => {
                 refusals += 1;
                 None
             }
-            () = sleep_until(phase.unwrap_or(end)) => None,
-            state = running.run() => Some(state.map_err(dhcp_client_error)?),
+            () = sleep_until(phase_deadline.unwrap_or(deadline)) => None,
+            state = active_client.run() => Some(state.map_err(dhcp_client_error)?),
         };
-        let selects = matches!(state, Some(DhcpV4State::Selecting));
-        phase = selects.then(|| Instant::now() + SELECTING_TIMEOUT);
+
+        let is_selecting = matches!(state, Some(DhcpV4State::Selecting));
+        phase_deadline = is_selecting.then(|| Instant::now() + SELECTING_TIMEOUT);
         match state {
             Some(DhcpV4State::Done(lease)) => return Ok(Some(Dhcp4Lease::from(&*lease))),
-            Some(_) => client = Ok(running),
-            // Refused, or forgotten: any address will do.
+            Some(_) => client = Ok(active_client),
+            // The server sent a NAK or did not reply in time, so start again and request any
+            // address.
             None => {
                 if refusals > 1 {
-                    sleep_until(end.min(Instant::now() + RETRY_DELAY)).await;
+                    sleep_until(deadline.min(Instant::now() + RETRY_DELAY)).await;
                 }
                 client = DhcpV4Client::init(build_mozim_config(client_config)?, None).await;
             }
@@ -244,12 +255,12 @@ pub(super) async fn request_lease_async(
 
 fn no_lease_error(
     client_config: &Dhcp4ClientConfig,
-    tap: &OwnDhcpReplySniffer,
+    sniffer: &OwnDhcpReplySniffer,
     timeout: Duration,
 ) -> Error {
     let dev = &client_config.dev;
     let seconds = timeout.as_secs_f64().round();
-    match &tap.flaw {
+    match &sniffer.flaw {
         Some(flaw) => Error::failed(format!(
             "no DHCP server gave `{dev}` a usable address in {seconds} s: {flaw}"
         ))
@@ -263,54 +274,67 @@ fn no_lease_error(
     }
 }
 
-/// Gives an address back: one message, that nobody confirms (RFC 2131 section 4.4.6). It is sent
-/// to the server by way of `next`, the server itself or a router: only frames to that one are
-/// forwarded. They are netpipe's own, so the address need not be on the link, and who sends them
-/// knows that they have left.
+/// Sends a single DHCPRELEASE, which servers do not acknowledge (RFC 2131 section 4.4.6). The frame
+/// is addressed to `next_hop`, the server itself or a router, because a router forwards only frames
+/// sent to its MAC. Sending a raw frame works even if the address is no longer on the link, and
+/// ensures that the message has left when this returns.
 pub fn send_release(
     client_config: &Dhcp4ClientConfig,
-    held: &Dhcp4Binding,
-    next: Ipv4Addr,
+    binding: &Dhcp4Binding,
+    next_hop: Ipv4Addr,
 ) -> Result<()> {
-    let question = arp_probe::NeighbourQuery {
-        neighbour: next.into(),
-        source: held.address.into(),
+    let query = arp_probe::NeighbourQuery {
+        neighbour: next_hop.into(),
+        source: binding.address.into(),
     };
-    // Also while what a signal stopped is taken back.
+    // Ignore signals: the release must also be sent while rolling back an interrupted command.
     let uninterrupted = Interrupt::default();
-    let end = Instant::now().into_std() + NEXT_HOP_ARP_TIMEOUT;
-    let answers = arp_probe::probe_neighbours_by_arp_or_ndp(
+    let deadline = Instant::now().into_std() + NEXT_HOP_ARP_TIMEOUT;
+    let replies = arp_probe::probe_neighbours_by_arp_or_ndp(
         client_config.probe_source_interface(),
-        &[question],
-        end,
+        &[query],
+        deadline,
         &uninterrupted,
     )?;
-    close_sockets_in_background(answers.spent);
-    let next = answers.macs.first().copied().unwrap_or(BROADCAST_MAC);
-    let options = [(OPTION_SERVER_ID, held.server)];
+    close_sockets_in_background(replies.spent);
+    let next_hop_mac = replies.macs.first().copied().unwrap_or(BROADCAST_MAC);
+
+    let options = [(OPTION_SERVER_ID, binding.server)];
     let message = build_client_message(
         client_config,
         DHCPRELEASE,
         random_xid(),
-        held.address,
+        binding.address,
         &options,
     );
-    send_message_as_raw_frame(client_config, next, held.address, held.server, &message)
+    send_message_as_raw_frame(
+        client_config,
+        next_hop_mac,
+        binding.address,
+        binding.server,
+        &message,
+    )
 }
 
-/// Tells a server that somebody else has the address that it gave (RFC 2131 section 4.4.4), so
-/// that it gives another.
-pub fn send_decline(client_config: &Dhcp4ClientConfig, given: &Dhcp4Lease) -> Result<()> {
-    let nobody = Ipv4Addr::UNSPECIFIED;
+/// Sends a DHCPDECLINE, which reports that the leased address is already in use (RFC 2131 section
+/// 4.4.4), so that the server offers a different address.
+pub fn send_decline(client_config: &Dhcp4ClientConfig, lease: &Dhcp4Lease) -> Result<()> {
+    let unspecified = Ipv4Addr::UNSPECIFIED;
     let options = [
-        (OPTION_REQUESTED_IP, given.address),
-        (OPTION_SERVER_ID, given.server),
+        (OPTION_REQUESTED_IP, lease.address),
+        (OPTION_SERVER_ID, lease.server),
     ];
-    let message = build_client_message(client_config, DHCPDECLINE, random_xid(), nobody, &options);
+    let message = build_client_message(
+        client_config,
+        DHCPDECLINE,
+        random_xid(),
+        unspecified,
+        &options,
+    );
     send_message_as_raw_frame(
         client_config,
         BROADCAST_MAC,
-        nobody,
+        unspecified,
         Ipv4Addr::BROADCAST,
         &message,
     )
@@ -318,24 +342,25 @@ pub fn send_decline(client_config: &Dhcp4ClientConfig, given: &Dhcp4Lease) -> Re
 
 const BROADCAST_MAC: Mac = Mac([0xff; 6]);
 
-/// A number for a question, by which its answer is known. Keys of hashes are random bytes.
+/// Returns a random DHCP transaction id, which matches a reply to its request. `RandomState`'s keys
+/// are the source of randomness.
 pub(super) fn random_xid() -> u32 {
     RandomState::new().hash_one(()) as u32
 }
 
 fn send_message_as_raw_frame(
     client_config: &Dhcp4ClientConfig,
-    next: Mac,
-    from: Ipv4Addr,
-    to: Ipv4Addr,
+    next_hop: Mac,
+    source: Ipv4Addr,
+    destination: Ipv4Addr,
     message: &[u8],
 ) -> Result<()> {
-    let frame = build_ethernet_frame(client_config.mac, next, from, to, message);
-    // With protocol 0, the socket receives no frames.
-    let sent = open_packet_socket(client_config.link, 0, None).and_then(|socket| {
+    let frame = build_ethernet_frame(client_config.mac, next_hop, source, destination, message);
+    // A packet socket with protocol 0 receives no frames.
+    let result = open_packet_socket(client_config.link, 0, None).and_then(|socket| {
         send_raw_ethernet_frame(&socket, client_config.link, &frame)?;
         close_sockets_in_background(vec![socket]);
         Ok(())
     });
-    sent.or_fail_with(|| format!("cannot send to a DHCP server by `{}`", client_config.dev))
+    result.or_fail_with(|| format!("cannot send to a DHCP server by `{}`", client_config.dev))
 }

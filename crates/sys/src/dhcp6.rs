@@ -1,4 +1,4 @@
-//! DHCPv6 (RFC 8415), by the crate mozim: one address that is not temporary.
+//! A DHCPv6 client (RFC 8415) based on the mozim crate. It requests one non-temporary address.
 
 use std::net::Ipv6Addr;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub struct Dhcp6ClientConfig<'a> {
     pub dev: &'a IfName,
     pub link: u32,
     pub source: Ipv6Addr,
-    /// The client's identity for servers: a DUID of type 4, an UUID (RFC 6355).
+    /// The id by which servers identify the client: a DUID of type 4, a UUID (RFC 6355).
     pub duid: u128,
     pub iaid: u32,
 }
@@ -32,7 +32,7 @@ pub struct Dhcp6ClientConfig<'a> {
 pub struct Dhcp6Binding {
     pub address: Ipv6Addr,
     pub server: Vec<u8>,
-    /// Until it is to be renewed, rebound, and over.
+    /// The seconds remaining until renewal (T1), rebinding (T2) and expiry.
     pub left: (u32, u32, u32),
 }
 
@@ -50,12 +50,12 @@ pub struct Dhcp6Lease {
 
 impl From<&DhcpV6Lease> for Dhcp6Lease {
     fn from(lease: &DhcpV6Lease) -> Self {
-        let server = lease.get_option_raw(OPTION_SERVERID).unwrap_or_default();
-        // The library gives the option's code and length along with it.
-        let server = server.into_iter().next().unwrap_or_default();
+        let server_options = lease.get_option_raw(OPTION_SERVERID).unwrap_or_default();
+        // mozim returns the raw option, whose first four bytes are its code and length.
+        let server_option = server_options.into_iter().next().unwrap_or_default();
         Self {
             address: lease.address,
-            server: server.get(4..).unwrap_or_default().to_vec(),
+            server: server_option.get(4..).unwrap_or_default().to_vec(),
             seconds: lease.valid_time_sec,
             preferred: lease.preferred_time_sec,
             renew: lease.t1_sec,
@@ -66,65 +66,68 @@ impl From<&DhcpV6Lease> for Dhcp6Lease {
     }
 }
 
-async fn init_mozim_client(asking: &Dhcp6ClientConfig<'_>) -> Result<DhcpV6Client> {
+async fn init_mozim_client(client_config: &Dhcp6ClientConfig<'_>) -> Result<DhcpV6Client> {
     let mode = DhcpV6Mode::NonTemporaryAddresses;
-    let mut config = DhcpV6Config::new(asking.dev.as_str(), mode);
-    config.set_iface_index(asking.link);
-    config.set_link_local_ip(asking.source);
-    config.set_duid(configured_uuid_to_duid(asking));
-    config.set_iaid(asking.iaid);
+    let mut config = DhcpV6Config::new(client_config.dev.as_str(), mode);
+    config.set_iface_index(client_config.link);
+    config.set_link_local_ip(client_config.source);
+    config.set_duid(configured_uuid_to_duid(client_config));
+    config.set_iaid(client_config.iaid);
     DhcpV6Client::init(config, None)
         .await
         .map_err(dhcp_client_error)
 }
 
-fn configured_uuid_to_duid(asking: &Dhcp6ClientConfig<'_>) -> DhcpV6Duid {
-    DhcpV6Duid::UUID(mozim::DhcpV6DuidUuid::new(asking.duid))
+fn configured_uuid_to_duid(client_config: &Dhcp6ClientConfig<'_>) -> DhcpV6Duid {
+    DhcpV6Duid::UUID(mozim::DhcpV6DuidUuid::new(client_config.duid))
 }
 
-fn build_mozim_lease(asking: &Dhcp6ClientConfig<'_>, held: &Dhcp6Binding) -> DhcpV6Lease {
-    let (renew, rebind, over) = held.left;
+fn build_mozim_lease(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Binding) -> DhcpV6Lease {
+    let (renew, rebind, expiry) = binding.left;
     let renew = renew.max(1);
     let rebind = rebind.max(renew);
+
     let mut lease = DhcpV6Lease::default();
-    lease.address = held.address;
-    lease.iaid = asking.iaid;
+    lease.address = binding.address;
+    lease.iaid = client_config.iaid;
     lease.ia_type = Some(DhcpV6IaType::NonTemporaryAddresses);
-    lease.cli_duid = configured_uuid_to_duid(asking);
-    lease.srv_duid = DhcpV6Duid::Raw(held.server.clone());
+    lease.cli_duid = configured_uuid_to_duid(client_config);
+    lease.srv_duid = DhcpV6Duid::Raw(binding.server.clone());
     lease.t1_sec = renew;
     lease.t2_sec = rebind;
-    lease.valid_time_sec = over.max(rebind);
+    lease.valid_time_sec = expiry.max(rebind);
     lease.preferred_time_sec = lease.valid_time_sec;
     lease
 }
 
-/// Asks for a lease. Gives none only if `is_brief`, when no server has given one in [`SERVER_SILENCE_TIMEOUT`].
+/// Requests a DHCPv6 lease. Returns `None` only if `stop_on_silence` is set and no server has
+/// granted a lease within [`SERVER_SILENCE_TIMEOUT`].
 pub fn request_lease(
-    asking: &Dhcp6ClientConfig<'_>,
+    client_config: &Dhcp6ClientConfig<'_>,
     timeout: Duration,
-    is_brief: bool,
+    stop_on_silence: bool,
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp6Lease>> {
     interrupt.fail_if_interrupted()?;
+
     new_current_thread_runtime()?.block_on(async {
         tokio::select! {
             biased;
             error = wait_for_interrupt(interrupt) => Err(error),
-            () = tokio::time::sleep(timeout.min(SERVER_SILENCE_TIMEOUT)), if is_brief => Ok(None),
+            () = tokio::time::sleep(timeout.min(SERVER_SILENCE_TIMEOUT)), if stop_on_silence => Ok(None),
             () = tokio::time::sleep(timeout) => Err(Error::failed(format!(
                 "no DHCPv6 server gave `{}` an address in {} s",
-                asking.dev,
+                client_config.dev,
                 timeout.as_secs()
             ))
             .with_hint("check that a server serves that link, or pass --dhcp-timeout to wait longer")),
-            given = request_lease_async(asking) => given.map(Some),
+            result = request_lease_async(client_config) => result.map(Some),
         }
     })
 }
 
-async fn request_lease_async(asking: &Dhcp6ClientConfig<'_>) -> Result<Dhcp6Lease> {
-    let mut client = init_mozim_client(asking).await?;
+async fn request_lease_async(client_config: &Dhcp6ClientConfig<'_>) -> Result<Dhcp6Lease> {
+    let mut client = init_mozim_client(client_config).await?;
     loop {
         if let DhcpV6State::Done(lease) = client.run().await.map_err(dhcp_client_error)? {
             return Ok(Dhcp6Lease::from(&*lease));
@@ -132,10 +135,10 @@ async fn request_lease_async(asking: &Dhcp6ClientConfig<'_>) -> Result<Dhcp6Leas
     }
 }
 
-pub fn send_release(asking: &Dhcp6ClientConfig<'_>, held: &Dhcp6Binding) -> Result<()> {
+pub fn send_release(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Binding) -> Result<()> {
     new_current_thread_runtime()?.block_on(async {
-        let mut client = init_mozim_client(asking).await?;
-        let lease = build_mozim_lease(asking, held);
+        let mut client = init_mozim_client(client_config).await?;
+        let lease = build_mozim_lease(client_config, binding);
         client.release(&lease).await.map_err(dhcp_client_error)
     })
 }
@@ -148,18 +151,19 @@ pub(super) struct Dhcp6RenewalClient {
 
 impl Dhcp6RenewalClient {
     pub(super) async fn start(
-        asking: &Dhcp6ClientConfig<'_>,
-        held: Option<&Dhcp6Binding>,
+        client_config: &Dhcp6ClientConfig<'_>,
+        binding: Option<&Dhcp6Binding>,
     ) -> Result<Self> {
-        let mut client = init_mozim_client(asking).await?;
-        if let Some(held) = held {
+        let mut client = init_mozim_client(client_config).await?;
+        if let Some(binding) = binding {
             client
-                .done(build_mozim_lease(asking, held))
+                .done(build_mozim_lease(client_config, binding))
                 .map_err(dhcp_client_error)?;
         }
+
         Ok(Self {
             client,
-            holds: held.is_some(),
+            holds: binding.is_some(),
             not_before: Instant::now(),
         })
     }
@@ -176,7 +180,7 @@ impl Dhcp6RenewalClient {
                     return DhcpClientEvent::Lost6;
                 }
                 Ok(_) => {}
-                // A link that is down, or an address that somebody took off it.
+                // The link is down, or an address was removed from it. Retry after a delay.
                 Err(_) => {
                     self.client.clean_up();
                     self.not_before = Instant::now() + RETRY_DELAY;

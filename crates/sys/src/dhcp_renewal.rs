@@ -1,4 +1,5 @@
-//! Keeping leases: each is renewed in time, and asked for anew when it is lost.
+//! Keeps DHCP leases alive: renews each lease before it expires, and requests a new lease when one
+//! is lost.
 
 use std::future::pending;
 use std::io::ErrorKind;
@@ -28,23 +29,26 @@ use crate::signal::Interrupt;
 use crate::watch::{new_current_thread_runtime, register_async_fd};
 use netpipe_base::{Error, Result, ResultExt};
 
-/// The least time between two requests to renew a lease (RFC 2131 section 4.4.5).
+/// The minimum time between two renewal requests (RFC 2131 section 4.4.5).
 const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// As long as a server may be away.
+/// How long to keep requesting a new lease after losing one: in effect forever, because a server
+/// may be down for any length of time.
 const REACQUIRE_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
 
 #[derive(Debug)]
 pub enum DhcpClientEvent {
     Given4(Dhcp4Lease),
     Given6(Dhcp6Lease),
-    /// The DHCPv4 address must not be used any more: refused, or over. Another is asked for.
+    /// The DHCPv4 lease was refused or has expired, so the address must no longer be used. The
+    /// client goes on to request a new lease.
     Lost4,
     Lost6,
+    /// One of the watched file descriptors became readable.
     Woken,
 }
 
-/// Keeps addresses for as long as servers renew them.
+/// A DHCP client that keeps renewing an interface's DHCPv4 and DHCPv6 leases.
 pub struct DhcpRenewalClient {
     runtime: Runtime,
     v4: Option<Dhcp4RenewalClient>,
@@ -58,11 +62,12 @@ impl DhcpRenewalClient {
     ) -> Result<Self> {
         let runtime = new_current_thread_runtime()?;
         let (v4, v6) = runtime.block_on(async {
-            let v4 = v4.map(|(asking, held)| Dhcp4RenewalClient::start(asking, held));
-            let v4 = v4.transpose()?;
+            let v4 = v4
+                .map(|(client_config, binding)| Dhcp4RenewalClient::start(client_config, binding))
+                .transpose()?;
             let v6 = match v6 {
-                Some((asking, held)) => {
-                    Some(Dhcp6RenewalClient::start(&asking, held.as_ref()).await?)
+                Some((client_config, binding)) => {
+                    Some(Dhcp6RenewalClient::start(&client_config, binding.as_ref()).await?)
                 }
                 None => None,
             };
@@ -71,11 +76,12 @@ impl DhcpRenewalClient {
         Ok(Self { runtime, v4, v6 })
     }
 
-    /// Keeps this DHCPv4 lease from now on, or asks for one after a pause.
-    pub fn set_v4_binding(&mut self, held: Option<Dhcp4Binding>) -> Result<()> {
-        if let Some(kept) = &mut self.v4 {
-            kept.state = match held {
-                Some(held) => Dhcp4ClientState::Held(RenewalSchedule::from_binding(&held)?),
+    /// Replaces the DHCPv4 lease to renew. With `None`, the client requests a new lease after a
+    /// delay.
+    pub fn set_v4_binding(&mut self, binding: Option<Dhcp4Binding>) -> Result<()> {
+        if let Some(client) = &mut self.v4 {
+            client.state = match binding {
+                Some(binding) => Dhcp4ClientState::Held(RenewalSchedule::from_binding(&binding)?),
                 None => Dhcp4ClientState::Lost(Instant::now() + RETRY_DELAY),
             };
         }
@@ -102,23 +108,27 @@ impl DhcpRenewalClient {
 }
 
 async fn await_any_fd_readable(watched: &[BorrowedFd<'_>]) {
-    let each = watched.iter().map(|fd| {
-        Box::pin(async move {
-            match register_async_fd(*fd) {
-                Ok(fd) => drop(fd.readable().await),
-                Err(_) => pending().await,
-            }
+    let waits: Vec<_> = watched
+        .iter()
+        .map(|fd| {
+            Box::pin(async move {
+                match register_async_fd(*fd) {
+                    Ok(fd) => drop(fd.readable().await),
+                    Err(_) => pending().await,
+                }
+            })
         })
-    });
-    let each: Vec<_> = each.collect();
-    if each.is_empty() {
-        pending().await
+        .collect();
+
+    if waits.is_empty() {
+        pending::<()>().await;
     } else {
-        drop(futures_util::future::select_all(each).await)
+        drop(futures_util::future::select_all(waits).await);
     }
 }
 
-/// A client whose request under way continues when something else wakes the holder.
+/// Renews one DHCPv4 lease. A pending request is kept in `state`, so that it continues after
+/// another event has woken the caller.
 struct Dhcp4RenewalClient {
     asking: Dhcp4ClientConfig,
     tap: OwnDhcpReplySniffer,
@@ -128,25 +138,27 @@ struct Dhcp4RenewalClient {
 enum Dhcp4ClientState {
     Held(RenewalSchedule),
     Asked(Pin<Box<dyn Future<Output = Result<Option<Dhcp4Lease>>> + Send>>),
-    /// Until another is asked for.
+    /// The client has no lease, and requests a new one at this instant.
     Lost(Instant),
 }
 
 impl Dhcp4RenewalClient {
-    fn start(client_config: Dhcp4ClientConfig, held: Option<Dhcp4Binding>) -> Result<Self> {
-        let cannot = || format!("cannot watch `{}`", client_config.dev);
-        // Found out while somebody hears of it: renewals come from that port.
+    fn start(client_config: Dhcp4ClientConfig, binding: Option<Dhcp4Binding>) -> Result<Self> {
+        let error_context = || format!("cannot watch `{}`", client_config.dev);
+        // Check now that port 68, the source port of renewals, can be bound, while the error can
+        // still be reported to the user.
         if let Err(error) = open_client_socket(&client_config, Ipv4Addr::UNSPECIFIED)
             && error.kind() == ErrorKind::PermissionDenied
         {
-            let cannot = Error::failed("cannot send from port 68").with_cause(error);
-            return Err(cannot.with_hint("give this process the capability CAP_NET_BIND_SERVICE"));
+            let error = Error::failed("cannot send from port 68").with_cause(error);
+            return Err(error.with_hint("give this process the capability CAP_NET_BIND_SERVICE"));
         }
+
         Ok(Self {
-            tap: OwnDhcpReplySniffer::open(client_config.link).or_fail_with(cannot)?,
+            tap: OwnDhcpReplySniffer::open(client_config.link).or_fail_with(error_context)?,
             asking: client_config,
-            state: match held {
-                Some(held) => Dhcp4ClientState::Held(RenewalSchedule::from_binding(&held)?),
+            state: match binding {
+                Some(binding) => Dhcp4ClientState::Held(RenewalSchedule::from_binding(&binding)?),
                 None => Dhcp4ClientState::Lost(Instant::now()),
             },
         })
@@ -156,140 +168,150 @@ impl Dhcp4RenewalClient {
         loop {
             match &mut self.state {
                 Dhcp4ClientState::Held(renewal) => {
-                    let Some(given) = renewal.renew_when_due(&self.asking, &mut self.tap).await?
+                    let Some(lease) = renewal.renew_when_due(&self.asking, &mut self.tap).await?
                     else {
                         self.state = Dhcp4ClientState::Lost(Instant::now());
                         return Ok(DhcpClientEvent::Lost4);
                     };
-                    return self.accept_lease(given);
+                    return self.accept_lease(lease);
                 }
-                Dhcp4ClientState::Asked(answer) => match answer.await {
-                    Ok(Some(given)) => return self.accept_lease(given),
+                Dhcp4ClientState::Asked(request) => match request.await {
+                    Ok(Some(lease)) => return self.accept_lease(lease),
                     Ok(None) | Err(_) => {
                         self.state = Dhcp4ClientState::Lost(Instant::now() + RETRY_DELAY);
                     }
                 },
                 Dhcp4ClientState::Lost(until) => {
                     sleep_until(*until).await;
-                    let asking = self.asking.clone();
-                    let answer = async move {
-                        request_lease_async(&asking, None, REACQUIRE_TIMEOUT, false, 1).await
+                    let client_config = self.asking.clone();
+                    let request = async move {
+                        request_lease_async(&client_config, None, REACQUIRE_TIMEOUT, false, 1).await
                     };
-                    self.state = Dhcp4ClientState::Asked(Box::pin(answer));
+                    self.state = Dhcp4ClientState::Asked(Box::pin(request));
                 }
             }
         }
     }
 
-    fn accept_lease(&mut self, given: Dhcp4Lease) -> Result<DhcpClientEvent> {
+    fn accept_lease(&mut self, lease: Dhcp4Lease) -> Result<DhcpClientEvent> {
         self.state =
-            Dhcp4ClientState::Held(RenewalSchedule::from_binding(&Dhcp4Binding::from(&given))?);
-        Ok(DhcpClientEvent::Given4(given))
+            Dhcp4ClientState::Held(RenewalSchedule::from_binding(&Dhcp4Binding::from(&lease))?);
+        Ok(DhcpClientEvent::Given4(lease))
     }
 }
 
-/// Asks for more time for a lease now: its server first, then any. None if it is refused, or if
-/// there is no answer as long as a server that knows the address may take.
+/// Renews a lease immediately: first by unicast to its server, then by broadcast. Returns `None` on
+/// a NAK, or if no server replies within 4 s.
 pub fn renew_lease_now(
     client_config: &Dhcp4ClientConfig,
-    held: &Dhcp4Binding,
+    binding: &Dhcp4Binding,
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp4Lease>> {
     interrupt.fail_if_interrupted()?;
-    let held = Dhcp4Binding {
+    let binding = Dhcp4Binding {
         left: (0, 2, 4),
-        ..*held
+        ..*binding
     };
+
     new_current_thread_runtime()?.block_on(async {
-        let cannot = || format!("cannot watch `{}`", client_config.dev);
-        let mut tap = OwnDhcpReplySniffer::open(client_config.link).or_fail_with(cannot)?;
-        let mut renewal = RenewalSchedule::from_binding(&held)?;
+        let error_context = || format!("cannot watch `{}`", client_config.dev);
+        let mut sniffer =
+            OwnDhcpReplySniffer::open(client_config.link).or_fail_with(error_context)?;
+        let mut renewal = RenewalSchedule::from_binding(&binding)?;
         tokio::select! {
             biased;
             error = wait_for_interrupt(interrupt) => Err(error),
-            given = renewal.renew_when_due(client_config, &mut tap) => given,
+            result = renewal.renew_when_due(client_config, &mut sniffer) => result,
         }
     })
 }
 
-/// A lease on its way to being renewed. Times are those of the clock that goes on while the
-/// machine sleeps, as the server's does.
+/// The renewal timers of a DHCPv4 lease. Times are on `CLOCK_BOOTTIME`, which keeps running during
+/// suspend, as the server's clock does.
 struct RenewalSchedule {
     held: Dhcp4Binding,
-    /// When it is to be renewed at its server, at any, and over.
+    /// When to renew (unicast to the server), when to rebind (broadcast), and when the lease
+    /// expires.
     times: (Duration, Duration, Duration),
-    /// The question that is open: its number, and when it is asked again.
+    /// The transaction id of the unanswered renewal request, and when to retransmit it.
     open: Option<(u32, Duration)>,
-    /// The pause after the next request for a lease that was overdue from the start. It doubles up to
-    /// [`MIN_RETRANSMIT_INTERVAL`], since a server that has lost its leases should hear of this one soon after its
-    /// return.
+    /// The next retransmit delay for a lease that was already due for rebinding at the start;
+    /// otherwise `None`. The delay starts short and doubles up to [`MIN_RETRANSMIT_INTERVAL`], so
+    /// that a server that has lost its leases learns of this lease soon after it is back.
     overdue: Option<Duration>,
-    /// Open until there is an answer, or the kernel would tell the server that nobody listens.
+    /// The UDP socket on port 68. It stays open until the reply arrives; otherwise the kernel would
+    /// answer the server with ICMP port unreachable.
     socket: Option<UdpSocket>,
 }
 
 impl RenewalSchedule {
-    fn from_binding(held: &Dhcp4Binding) -> Result<Self> {
+    fn from_binding(binding: &Dhcp4Binding) -> Result<Self> {
         let now = read_boottime_clock()?;
         let after = |seconds: u32| now + Duration::from_secs(seconds.into());
-        let (renew, rebind, over) = held.left;
+        let (renew, rebind, expiry) = binding.left;
         Ok(Self {
-            held: *held,
-            times: (after(renew), after(rebind), after(over)),
+            held: *binding,
+            times: (after(renew), after(rebind), after(expiry)),
             open: None,
             overdue: (rebind == 0).then_some(RETRY_DELAY),
             socket: None,
         })
     }
 
-    /// The lease as it is renewed; none if it is lost.
+    /// Waits until renewal is due, and renews the lease. Returns `None` if the lease was refused or
+    /// expired, or its address was removed.
     async fn renew_when_due(
         &mut self,
         client_config: &Dhcp4ClientConfig,
-        tap: &mut OwnDhcpReplySniffer,
+        sniffer: &mut OwnDhcpReplySniffer,
     ) -> Result<Option<Dhcp4Lease>> {
         loop {
             let now = read_boottime_clock()?;
-            let (renew, rebind, over) = self.times;
-            if now >= over {
+            let (renew, rebind, expiry) = self.times;
+            if now >= expiry {
                 return Ok(None);
             }
-            let is_due = self.open.is_none_or(|(_, again)| now >= again);
+
+            let is_due = self
+                .open
+                .is_none_or(|(_, retransmit_at)| now >= retransmit_at);
             if now >= renew && is_due {
-                let (server, end) = if now < rebind {
+                let (server, phase_end) = if now < rebind {
                     (Some(self.held.server), rebind)
                 } else {
-                    (None, over)
+                    (None, expiry)
                 };
                 let xid = random_xid();
                 match self.send_renew_request(client_config, server, xid) {
-                    // Somebody took the address off the link.
+                    // The address was removed from the link.
                     Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => {
                         return Ok(None);
                     }
-                    // A link that is down may be up again.
+                    // Retry after other errors: a link that is down may come up again.
                     Ok(()) | Err(_) => {}
                 }
-                let again = now
+
+                let retransmit_at = now
                     + self
                         .overdue
-                        .unwrap_or(((end - now) / 2).max(MIN_RETRANSMIT_INTERVAL));
+                        .unwrap_or(((phase_end - now) / 2).max(MIN_RETRANSMIT_INTERVAL));
                 self.overdue = self
                     .overdue
                     .map(|pause| MIN_RETRANSMIT_INTERVAL.min(pause * 2));
-                self.open = Some((xid, again.min(end)));
+                self.open = Some((xid, retransmit_at.min(phase_end)));
             }
+
             let (xid, until) = self.open.unzip();
             tokio::select! {
                 biased;
-                given = tap.wait_for_reply(xid) => return Ok(given),
-                done = sleep_until_boottime(until.unwrap_or(renew)) => done?,
+                result = sniffer.wait_for_reply(xid) => return Ok(result),
+                result = sleep_until_boottime(until.unwrap_or(renew)) => result?,
             }
         }
     }
 
-    /// Asks for more time: its server, or all there are. Neither the server nor the address is
-    /// named in an option (RFC 2131 section 4.3.2).
+    /// Sends a renewal DHCPREQUEST to `server`, or by broadcast if it is `None`. The request has no
+    /// server id or requested address option (RFC 2131 section 4.3.2).
     fn send_renew_request(
         &mut self,
         client_config: &Dhcp4ClientConfig,
@@ -300,18 +322,19 @@ impl RenewalSchedule {
             Some(socket) => socket,
             None => open_client_socket(client_config, self.held.address)?,
         };
+
         let message = build_client_message(client_config, DHCPREQUEST, xid, self.held.address, &[]);
-        let to = server.unwrap_or(Ipv4Addr::BROADCAST);
-        let sent = socket.send_to(&message, (to, 67));
+        let destination = server.unwrap_or(Ipv4Addr::BROADCAST);
+        let result = socket.send_to(&message, (destination, 67));
         self.socket = Some(socket);
-        sent.map(drop)
+        result.map(drop)
     }
 }
 
-/// A socket that sends from an address by a link.
+/// Opens a UDP socket that is bound to the client's interface, and to port 68 of `source`.
 fn open_client_socket(
     client_config: &Dhcp4ClientConfig,
-    from: Ipv4Addr,
+    source: Ipv4Addr,
 ) -> std::io::Result<UdpSocket> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Inet, SockType::Datagram, flags, None)?;
@@ -319,8 +342,9 @@ fn open_client_socket(
     setsockopt(&socket, sockopt::Broadcast, &true)?;
     let dev = client_config.dev.as_str().into();
     setsockopt(&socket, sockopt::BindToDevice, &dev)?;
-    let own = SockaddrIn::from(SocketAddrV4::new(from, 68));
-    bind(socket.as_raw_fd(), &own)?;
+
+    let local_address = SockaddrIn::from(SocketAddrV4::new(source, 68));
+    bind(socket.as_raw_fd(), &local_address)?;
     Ok(socket.into())
 }
 
@@ -330,16 +354,17 @@ fn read_boottime_clock() -> Result<Duration> {
         .or_fail_with(|| "cannot read the clock".into())
 }
 
-/// Sleeps until that clock says so.
+/// Sleeps until `CLOCK_BOOTTIME` reaches `time`.
 async fn sleep_until_boottime(time: Duration) -> Result<()> {
-    let cannot = || "cannot wait for the time of a lease".to_owned();
-    let kind = timerfd::ClockId::CLOCK_BOOTTIME;
+    let error_context = || "cannot wait for the time of a lease".to_owned();
+    let clock = timerfd::ClockId::CLOCK_BOOTTIME;
     let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
-    let timer = TimerFd::new(kind, flags).or_fail_with(cannot)?;
-    let at = Expiration::OneShot(TimeSpec::from_duration(time));
+    let timer = TimerFd::new(clock, flags).or_fail_with(error_context)?;
+    let expiration = Expiration::OneShot(TimeSpec::from_duration(time));
     timer
-        .set(at, TimerSetTimeFlags::TFD_TIMER_ABSTIME)
-        .or_fail_with(cannot)?;
-    let timer = register_async_fd(OwnedFd::from(timer)).or_fail_with(cannot)?;
-    timer.readable().await.map(drop).or_fail_with(cannot)
+        .set(expiration, TimerSetTimeFlags::TFD_TIMER_ABSTIME)
+        .or_fail_with(error_context)?;
+
+    let timer = register_async_fd(OwnedFd::from(timer)).or_fail_with(error_context)?;
+    timer.readable().await.map(drop).or_fail_with(error_context)
 }

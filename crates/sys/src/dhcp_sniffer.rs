@@ -1,5 +1,5 @@
-//! Watching a link's DHCPv4 messages. The client library takes no refusal (DHCPNAK) but to
-//! its first request, and says nothing of answers that it cannot use; both are seen here.
+//! Sniffs a link's DHCPv4 messages. The mozim client ignores a DHCPNAK except in reply to its first
+//! request, and silently drops replies that it cannot use. This module detects both cases.
 
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -14,16 +14,17 @@ use crate::dhcp_message::{DHCPACK, DHCPNAK, parse_concatenated_options, parse_le
 use crate::netlink::KernelResult;
 use crate::socket::bpf_instruction;
 
-/// The parts of a message that matter here (RFC 2131 section 2).
+/// The fields of a DHCP message that the sniffer needs (RFC 2131 section 2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct SniffedMessage {
     is_reply: bool,
     xid: u32,
-    /// Option 53: 2 offer, 3 request, 5 ack, 6 nak.
+    /// The DHCP message type (option 53): 2 offer, 3 request, 5 ack, 6 nak.
     kind: u8,
     yiaddr: Ipv4Addr,
     server: Option<Ipv4Addr>,
     lease: Option<u32>,
+    /// The renewal (T1) and rebinding (T2) times in seconds, if the message has them.
     times: (Option<u32>, Option<u32>),
 }
 
@@ -31,8 +32,9 @@ const DHCPOFFER: u8 = 2;
 
 pub struct OwnDhcpReplySniffer {
     socket: AsyncFd<OwnedFd>,
+    /// The transaction ids of the most recent requests seen on the link.
     own: Vec<u32>,
-    /// Why the last answer was of no use.
+    /// Why the most recent server reply was unusable; `None` if no reply has arrived.
     pub flaw: Option<String>,
 }
 
@@ -46,7 +48,8 @@ impl OwnDhcpReplySniffer {
         })
     }
 
-    /// Waits until a server refuses what this client asked for. The client is whoever sends by this link.
+    /// Waits until a server sends a DHCPNAK for a request from this client. Any request sent on
+    /// this link counts as this client's.
     pub async fn wait_for_nak(&mut self) {
         loop {
             let frame = self.receive_frame().await;
@@ -57,44 +60,46 @@ impl OwnDhcpReplySniffer {
         }
     }
 
-    /// Waits for the answer to a request of this number: what a server gives, or none if it
-    /// refuses. Where there is no number yet, what comes is read all the same, for the socket
-    /// would be full of it by the time that matters.
+    /// Waits for the reply to the request with transaction id `xid`. Returns the lease, or `None`
+    /// on a DHCPNAK. If `xid` is `None`, keeps discarding frames, so that the socket's buffer is
+    /// not full when a request is sent.
     pub(super) async fn wait_for_reply(&mut self, xid: Option<u32>) -> Option<Dhcp4Lease> {
         loop {
             let frame = self.receive_frame().await;
             let Some(body) = udp_payload(&frame) else {
                 continue;
             };
-            let Some(message) =
-                parse_dhcp_message(body).filter(|one| one.is_reply && Some(one.xid) == xid)
+            let Some(message) = parse_dhcp_message(body)
+                .filter(|message| message.is_reply && Some(message.xid) == xid)
             else {
                 continue;
             };
+
             match message.kind {
                 DHCPNAK => return None,
                 DHCPACK => match parse_lease(body) {
                     None => continue,
-                    given => return given,
+                    lease => return lease,
                 },
                 _ => {}
             }
         }
     }
 
-    /// The next frame that passes the link.
+    /// Waits for the next DHCP frame on the link, in either direction.
     async fn receive_frame(&mut self) -> Vec<u8> {
         loop {
             let Ok(mut ready) = self.socket.readable().await else {
                 return std::future::pending().await;
             };
+
             let mut frame = [0; 1600];
-            let read = ready.try_io(|socket| {
+            let read_result = ready.try_io(|socket| {
                 nix::unistd::read(socket.get_ref(), &mut frame).map_err(std::io::Error::from)
             });
-            match read {
+            match read_result {
                 Ok(Ok(length)) => return frame[..length].to_vec(),
-                // A link that is down may be up again.
+                // Keep reading after ENETDOWN, because the link may come up again.
                 Ok(Err(error)) if error.raw_os_error() != Some(Errno::ENETDOWN as i32) => {
                     return std::future::pending().await;
                 }
@@ -103,10 +108,13 @@ impl OwnDhcpReplySniffer {
         }
     }
 
-    /// Also notes the ids of this client's requests, and the flaw of each answer to them.
+    /// Returns whether `message` is a DHCPNAK for one of this client's requests. Also records the
+    /// transaction id of each request, and why each reply was unusable.
     fn track_and_detect_nak(&mut self, message: &SniffedMessage) -> bool {
-        /// A client has two or three of these at a time; others' are bounded.
+        /// A client has only two or three transactions in progress; the limit bounds the ids
+        /// recorded from other senders.
         const MAX_TRACKED_XIDS: usize = 16;
+
         if !message.is_reply {
             if !self.own.contains(&message.xid) {
                 self.own.push(message.xid);
@@ -115,9 +123,11 @@ impl OwnDhcpReplySniffer {
             }
             return false;
         }
+
         if !self.own.contains(&message.xid) {
             return false;
         }
+
         if message.kind == DHCPNAK {
             self.flaw = Some("it refused the address".into());
             return true;
@@ -130,33 +140,37 @@ impl OwnDhcpReplySniffer {
 impl SniffedMessage {
     fn describe_why_unusable(&self) -> String {
         let (renew, rebind) = self.times;
-        let who = match self.server {
+        let sender = match self.server {
             Some(server) => format!("server {server}"),
             None => "a server without an identifier".into(),
         };
         let verb = match self.kind {
             DHCPOFFER => "offered",
             DHCPACK => "gave",
-            _ => return format!("{who} sent a message of type {}", self.kind),
+            _ => return format!("{sender} sent a message of type {}", self.kind),
         };
-        let what = format!("{who} {verb} {}", self.yiaddr);
+        let summary = format!("{sender} {verb} {}", self.yiaddr);
+
         let Some(lease) = self.lease else {
-            return format!("{what} without a lease time");
+            return format!("{summary} without a lease time");
         };
+
         let t1 = renew.unwrap_or(lease / 2);
         let t2 = rebind.unwrap_or(lease / 8 * 7);
         match self.kind {
-            _ if lease < 4 => format!("{what} for {lease} s, which is too short to renew"),
+            _ if lease < 4 => format!("{summary} for {lease} s, which is too short to renew"),
             _ if t1 >= t2 || t2 >= lease => {
-                format!("{what} for {lease} s, to be renewed after {t1} s and rebound after {t2} s")
+                format!(
+                    "{summary} for {lease} s, to be renewed after {t1} s and rebound after {t2} s"
+                )
             }
-            DHCPOFFER => format!("{what}, and did not confirm it"),
-            _ => what,
+            DHCPOFFER => format!("{summary}, and did not confirm it"),
+            _ => summary,
         }
     }
 }
 
-/// The payload of a UDP frame.
+/// Returns the UDP payload of an Ethernet frame, or `None` if the frame is not UDP.
 fn udp_payload(frame: &[u8]) -> Option<&[u8]> {
     match SlicedPacket::from_ethernet(frame).ok()?.transport {
         Some(TransportSlice::Udp(udp)) => Some(udp.payload()),
@@ -166,21 +180,24 @@ fn udp_payload(frame: &[u8]) -> Option<&[u8]> {
 
 fn parse_dhcp_message(body: &[u8]) -> Option<SniffedMessage> {
     let options = parse_concatenated_options(body)?;
-    let four = |at: usize| -> Option<[u8; 4]> { body.get(at..at + 4)?.try_into().ok() };
+    let four_bytes_at =
+        |offset: usize| -> Option<[u8; 4]> { body.get(offset..offset + 4)?.try_into().ok() };
     let value = |code: u8| options.get(&code).map_or(&[][..], Vec::as_slice);
     let number = |code| value(code).try_into().ok().map(u32::from_be_bytes);
+
     Some(SniffedMessage {
         is_reply: body[0] == 2,
-        xid: u32::from_be_bytes(four(4)?),
+        xid: u32::from_be_bytes(four_bytes_at(4)?),
         kind: value(53).first().copied().unwrap_or(0),
-        yiaddr: four(16)?.into(),
+        yiaddr: four_bytes_at(16)?.into(),
         server: value(54).first_chunk::<4>().copied().map(Ipv4Addr::from),
         lease: number(51),
         times: (number(58), number(59)),
     })
 }
 
-/// A filter of the kernel's (linux/filter.h): IPv4, UDP, whole, to port 67 or 68.
+/// Returns a classic BPF filter (linux/filter.h) that accepts unfragmented IPv4 UDP packets to port
+/// 67 or 68.
 fn build_bpf_filter() -> [libc::sock_filter; 12] {
     use libc::{
         BPF_ABS, BPF_B, BPF_H, BPF_IND, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_LDX, BPF_MSH,

@@ -1,4 +1,4 @@
-//! Offloads of an interface (`SIOCETHTOOL`, netdevice(7), ethtool(8)).
+//! Reads and sets an interface's offload features (`SIOCETHTOOL`, netdevice(7), ethtool(8)).
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -7,7 +7,7 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
 use netpipe_spec::IfName;
 
-/// Reads whether transmit checksums are left to the device (linux/ethtool.h).
+/// The ethtool command that reads whether transmit checksum offload is on (linux/ethtool.h).
 const ETHTOOL_GTXCSUM: u32 = 0x16;
 const ETHTOOL_STXCSUM: u32 = 0x17;
 
@@ -22,7 +22,8 @@ pub fn get_tx_checksum(name: &IfName) -> io::Result<bool> {
     run_ethtool_ioctl(name, ETHTOOL_GTXCSUM, 0).map(|data| data != 0)
 }
 
-/// Leaves them to the device, or not; then segmentation, which needs that, is off as well.
+/// Turns transmit checksum offload on or off. Turning it off also disables segmentation offload,
+/// which depends on it.
 pub fn set_tx_checksum(name: &IfName, on: bool) -> io::Result<()> {
     run_ethtool_ioctl(name, ETHTOOL_STXCSUM, u32::from(on))?;
     if get_tx_checksum(name)? == on {
@@ -39,11 +40,12 @@ fn run_ethtool_ioctl(name: &IfName, command: u32, data: u32) -> io::Result<u32> 
         SockFlag::SOCK_CLOEXEC,
         None,
     )?;
+
     let mut argument = EthtoolValue { command, data };
     let mut ifr_name = [0; libc::IFNAMSIZ];
-    // An interface's name has at most 15 bytes, so a NUL stays behind it.
-    for (to, from) in ifr_name.iter_mut().zip(name.as_str().bytes()) {
-        *to = libc::c_char::from_ne_bytes([from]);
+    // An interface name has at most 15 bytes, so the copy stays NUL-terminated.
+    for (name_char, byte) in ifr_name.iter_mut().zip(name.as_str().bytes()) {
+        *name_char = libc::c_char::from_ne_bytes([byte]);
     }
     let mut request = libc::ifreq {
         ifr_name,
@@ -51,11 +53,12 @@ fn run_ethtool_ioctl(name: &IfName, command: u32, data: u32) -> io::Result<u32> 
             ifru_data: (&raw mut argument).cast(),
         },
     };
-    // SAFETY: both structures live until the call returns, and have the kernel's layout; it
-    // writes no more than the `ethtool_value` that `ifru_data` points to.
+
+    // SAFETY: both structures have the kernel's layout and outlive the call. The kernel writes only
+    // to the `ethtool_value` that `ifru_data` points to.
     #[allow(unsafe_code)]
-    let done = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &mut request) };
-    match done {
+    let status = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &mut request) };
+    match status {
         0 => Ok(argument.data),
         _ => Err(io::Error::last_os_error()),
     }

@@ -1,5 +1,6 @@
-//! Descriptors that outlive this process: the socket that systemd has opened for the service, and those that the
-//! process leaves to its successor (sd_listen_fds(3), sd_notify(3)). Requests wait in such a socket during a restart.
+//! File descriptors that outlive this process: the socket that systemd opened for the service, and
+//! descriptors that the process passes to its successor (sd_listen_fds(3), sd_notify(3)). During a
+//! restart, requests queue in these sockets.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -16,13 +17,16 @@ use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 
 use netpipe_base::{Error, lock_ignoring_poison};
 
-/// The start of the names in systemd's store. The service's own socket has any other name.
+/// The prefix of netpipe's names in systemd's descriptor store. A descriptor without the prefix is
+/// the service's activation socket.
 const FD_NAME_PREFIX: &str = "+";
 
-/// The numbers of the descriptors after [`reexec_with_stored_fds`], which has no way to make them consecutive.
+/// The environment variable that lists the descriptor numbers after [`reexec_with_stored_fds`],
+/// which cannot make the numbers consecutive as systemd does.
 const FD_NUMBERS_ENV_VAR: &str = "NETPIPE_FDS";
 
-/// The start of the names of sockets that are only bound. If systemd polled them, it would close them as hung up.
+/// The name prefix of stored sockets that are only bound, to reserve a port. systemd must not poll
+/// these sockets, or it would close them as hung up.
 pub const RESERVED_PORT_FD_PREFIX: &str = "port.";
 
 struct StoredFd {
@@ -30,7 +34,7 @@ struct StoredFd {
     is_claimed: bool,
 }
 
-/// Each descriptor by its name. That of the service's own socket is empty.
+/// The stored descriptors by name. The service's activation socket has the empty name.
 static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> = LazyLock::new(|| {
     let variable = |name| env::var(name).unwrap_or_default();
     let names = variable("LISTEN_FDNAMES");
@@ -40,7 +44,8 @@ static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> = LazyLock::new(|
         count if numbers.is_empty() => (3..).take(count).collect(),
         _ => numbers.split(':').flat_map(str::parse).collect(),
     };
-    let mut all = BTreeMap::new();
+
+    let mut stored_fds = BTreeMap::new();
     for (name, number) in names.split(':').zip(numbers) {
         let fd = crate::netns::raw_fd_to_owned(number);
         let is_claimed = false;
@@ -49,14 +54,18 @@ static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> = LazyLock::new(|
             .strip_prefix(FD_NAME_PREFIX)
             .unwrap_or_default()
             .to_owned();
-        all.entry(name).or_insert(StoredFd { fd, is_claimed });
+        stored_fds
+            .entry(name)
+            .or_insert(StoredFd { fd, is_claimed });
     }
-    Mutex::new(all)
+
+    Mutex::new(stored_fds)
 });
 
 static IS_SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
 
-/// The successor gets a descriptor unless this value is dropped.
+/// Keeps a descriptor in the store for the next process. Dropping the guard removes the descriptor,
+/// except during shutdown or a panic.
 #[derive(Debug)]
 pub struct StoredFdGuard(String);
 
@@ -71,23 +80,25 @@ impl Drop for StoredFdGuard {
 }
 
 fn send_fdstore_notification(action: &str, name: &str, fds: &[RawFd]) -> Option<usize> {
-    let to = UnixAddr::new(env::var_os("NOTIFY_SOCKET")?.as_os_str()).ok()?;
-    let polls = u8::from(!name.starts_with(RESERVED_PORT_FD_PREFIX));
-    let text = format!("{action}=1\nFDPOLL={polls}\nFDNAME={FD_NAME_PREFIX}{name}");
+    let notify_address = UnixAddr::new(env::var_os("NOTIFY_SOCKET")?.as_os_str()).ok()?;
+    let should_poll = u8::from(!name.starts_with(RESERVED_PORT_FD_PREFIX));
+    let text = format!("{action}=1\nFDPOLL={should_poll}\nFDNAME={FD_NAME_PREFIX}{name}");
     let text = [IoSlice::new(text.as_bytes())];
     let fds = [ControlMessage::ScmRights(fds)];
+
     let socket = UnixDatagram::unbound().ok()?;
     sendmsg(
         socket.as_raw_fd(),
         &text,
         &fds,
         MsgFlags::empty(),
-        Some(&to),
+        Some(&notify_address),
     )
     .ok()
 }
 
-/// Leaves a descriptor to the successor. All names together must stay below 128 KiB, and none has a colon.
+/// Stores a copy of `fd` for the next process. `name` must not contain a colon, and all names
+/// together must stay below 128 KiB.
 pub fn store_fd_for_next_process(name: &str, fd: BorrowedFd<'_>) -> StoredFdGuard {
     send_fdstore_notification("FDSTORE", name, &[fd.as_raw_fd()]);
     if let Ok(fd) = fd.try_clone_to_owned() {
@@ -102,43 +113,50 @@ pub fn store_fd_for_next_process(name: &str, fd: BorrowedFd<'_>) -> StoredFdGuar
     StoredFdGuard(name.into())
 }
 
-/// From now on, a dropped [`StoredFdGuard`] still leaves its descriptor to the successor.
+/// Makes every [`StoredFdGuard`] dropped from now on keep its descriptor in the store, for the next
+/// process.
 pub fn disable_fd_removal_on_drop() {
     IS_SHUTTING_DOWN.store(true, Ordering::SeqCst);
 }
 
-/// Claims a descriptor that the former process has left.
+/// Claims the descriptor that the previous process stored under `name`. Returns `None` if it is
+/// missing or already claimed.
 pub fn claim_inherited_fd(name: &str) -> Option<(OwnedFd, StoredFdGuard)> {
-    let mut all = lock_ignoring_poison(&STORED_FDS);
-    let found = all.get_mut(name).filter(|it| !it.is_claimed)?;
-    let fd = found.fd.try_clone().ok()?;
-    found.is_claimed = true;
+    let mut stored_fds = lock_ignoring_poison(&STORED_FDS);
+    let stored = stored_fds
+        .get_mut(name)
+        .filter(|stored| !stored.is_claimed)?;
+    let fd = stored.fd.try_clone().ok()?;
+    stored.is_claimed = true;
     Some((fd, StoredFdGuard(name.into())))
 }
 
-/// Claims a descriptor, or else makes and keeps a new one.
+/// Claims the inherited descriptor called `name`, or else creates a new descriptor and stores it.
 pub fn claim_or_create_fd<E>(
     name: &str,
-    make: impl FnOnce() -> Result<OwnedFd, E>,
+    create: impl FnOnce() -> Result<OwnedFd, E>,
 ) -> Result<(OwnedFd, StoredFdGuard), E> {
-    if let Some(found) = claim_inherited_fd(name) {
-        return Ok(found);
+    if let Some(claimed) = claim_inherited_fd(name) {
+        return Ok(claimed);
     }
-    let fd = make()?;
-    let kept = store_fd_for_next_process(name, fd.as_fd());
-    Ok((fd, kept))
+
+    let fd = create()?;
+    let guard = store_fd_for_next_process(name, fd.as_fd());
+    Ok((fd, guard))
 }
 
-/// The names with this start that nobody has claimed.
-pub fn list_unclaimed_names(start: &str) -> Vec<String> {
-    let all = lock_ignoring_poison(&STORED_FDS);
-    let left = all
+/// Returns the names of the unclaimed stored descriptors that start with `prefix`.
+pub fn list_unclaimed_names(prefix: &str) -> Vec<String> {
+    let stored_fds = lock_ignoring_poison(&STORED_FDS);
+    stored_fds
         .iter()
-        .filter(|(name, it)| !it.is_claimed && name.starts_with(start));
-    left.map(|(name, _)| name.clone()).collect()
+        .filter(|(name, stored)| !stored.is_claimed && name.starts_with(prefix))
+        .map(|(name, _)| name.clone())
+        .collect()
 }
 
-/// The socket that systemd has opened; none if the service was started otherwise.
+/// Returns the listening socket that systemd opened; `None` if the service was not
+/// socket-activated.
 pub fn socket_activated_listener() -> Option<UnixListener> {
     lock_ignoring_poison(&STORED_FDS)
         .get("")?
@@ -148,27 +166,35 @@ pub fn socket_activated_listener() -> Option<UnixListener> {
         .map(Into::into)
 }
 
-/// Runs this command line again in this process, with all these descriptors. Returns only if it cannot.
+/// Re-executes this process with the same arguments, passing on all stored descriptors. Returns
+/// only on failure.
 pub fn reexec_with_stored_fds() -> Error {
-    let own = env::current_exe().unwrap_or_default();
-    // After an upgrade, it is the new program.
-    let own = own.to_string_lossy();
-    let mut command = Command::new(own.trim_end_matches(" (deleted)"));
-    let mut words = env::args_os();
-    command.arg0(words.next().unwrap_or_default()).args(words);
-    let all = lock_ignoring_poison(&STORED_FDS);
+    let executable = env::current_exe().unwrap_or_default();
+    // After an upgrade, the path ends in " (deleted)". Without that suffix, it names the new
+    // executable.
+    let executable = executable.to_string_lossy();
+    let mut command = Command::new(executable.trim_end_matches(" (deleted)"));
+    let mut args = env::args_os();
+    command.arg0(args.next().unwrap_or_default()).args(args);
+
+    let stored_fds = lock_ignoring_poison(&STORED_FDS);
     let mut names = Vec::new();
     let mut numbers = Vec::new();
-    for (name, StoredFd { fd, .. }) in all.iter() {
+    for (name, StoredFd { fd, .. }) in stored_fds.iter() {
         if fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty())).is_ok() {
             names.push(format!("{FD_NAME_PREFIX}{name}"));
             numbers.push(fd.as_raw_fd().to_string());
         }
     }
+
     command.env("LISTEN_PID", std::process::id().to_string());
-    command.env("LISTEN_FDS", u8::from(all.contains_key("")).to_string());
+    command.env(
+        "LISTEN_FDS",
+        u8::from(stored_fds.contains_key("")).to_string(),
+    );
     command
         .env("LISTEN_FDNAMES", names.join(":"))
         .env(FD_NUMBERS_ENV_VAR, numbers.join(":"));
+
     Error::failed("cannot start again with the new settings").with_cause(command.exec())
 }

@@ -1,4 +1,4 @@
-//! Connections whose first request outlives this process, so that the next one answers it.
+//! Connections whose first request survives a restart, so that the next process can answer it.
 
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
@@ -12,15 +12,19 @@ use tokio::net::UnixStream;
 
 use crate::fd_store::{self, StoredFdGuard};
 
-/// A longer request is consumed, because its rest might not fit into the socket.
+/// The largest request that is left in the socket across a restart. A longer request is consumed,
+/// because the rest might not fit into the socket's buffer.
 const MAX_PRESERVED_REQUEST_BYTES: usize = 64 << 10;
 
-/// How many later processes get a request, which may be what ends them.
+/// How many restarts a request survives. The limit exists because the request itself may be what
+/// crashes the process.
 const MAX_RESTARTS_PER_REQUEST: i32 = 6;
 
-/// Until the answer begins, the request stays in the socket, and the socket in systemd's descriptor store.
+/// A connection that survives a restart. Until the response begins, the request is only peeked at,
+/// and the socket stays in systemd's descriptor store.
 pub struct ConnectionKeptAcrossRestart {
-    /// It may be a TCP socket, which is read and written in the same way.
+    /// The connection's socket. It may actually be a TCP socket, which is read and written with the
+    /// same system calls.
     pub socket: UnixStream,
     kept: Option<StoredFdGuard>,
     seen: usize,
@@ -36,65 +40,78 @@ impl ConnectionKeptAcrossRestart {
         )
     }
 
-    /// The connections that the former process has left with this prefix.
+    /// Claims the connections that the previous process stored under names with this prefix.
     pub fn claim_inherited(prefix: &str) -> impl Iterator<Item = Self> + use<> {
         fd_store::list_unclaimed_names(prefix)
             .into_iter()
             .filter_map(|name| {
-                let (socket, kept) = fd_store::claim_inherited_fd(&name)?;
-                // The count must outlive the process too, and the priority means nothing to a local socket.
-                let heirs = getsockopt(&socket, Priority).ok()? + 1;
-                setsockopt(&socket, Priority, &heirs).ok()?;
-                Self::from_stored_fd(kept, socket)
+                let (socket, guard) = fd_store::claim_inherited_fd(&name)?;
+
+                // Count restarts in SO_PRIORITY: the count must outlive the process, and the
+                // priority has no effect on a local socket.
+                let restarts = getsockopt(&socket, Priority).ok()? + 1;
+                setsockopt(&socket, Priority, &restarts).ok()?;
+
+                Self::from_stored_fd(guard, socket)
                     .ok()
-                    .filter(|_| heirs <= MAX_RESTARTS_PER_REQUEST)
+                    .filter(|_| restarts <= MAX_RESTARTS_PER_REQUEST)
             })
     }
 
-    fn from_stored_fd(kept: StoredFdGuard, socket: OwnedFd) -> io::Result<Self> {
+    fn from_stored_fd(guard: StoredFdGuard, socket: OwnedFd) -> io::Result<Self> {
         let socket = std::os::unix::net::UnixStream::from(socket);
         socket.set_nonblocking(true)?;
         let socket = UnixStream::from_std(socket)?;
-        let kept = Some(kept);
-        let seen = 0;
-        Ok(Self { socket, kept, seen })
+        let guard = Some(guard);
+        let peeked_bytes = 0;
+        Ok(Self {
+            socket,
+            kept: guard,
+            seen: peeked_bytes,
+        })
     }
 
     fn consume_peeked_request(&mut self) -> Option<StoredFdGuard> {
-        let kept = self.kept.take()?;
+        let guard = self.kept.take()?;
         let mut request = vec![0; self.seen];
         let _ = recv(self.socket.as_raw_fd(), &mut request, MsgFlags::empty());
-        Some(kept)
+        Some(guard)
     }
 }
 
 type IoPoll<T = ()> = Poll<io::Result<T>>;
 
 impl AsyncRead for ConnectionKeptAcrossRestart {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> IoPoll {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> IoPoll {
         while self.kept.is_some() && self.seen < MAX_PRESERVED_REQUEST_BYTES {
             ready!(self.socket.poll_read_ready(cx))?;
             let state = self.socket.ready(Interest::READABLE).now_or_never();
             let is_closed = state.transpose()?.is_some_and(Ready::is_read_closed);
-            let mut all = vec![0; self.seen + to.remaining()];
-            let peek = || match recv(self.socket.as_raw_fd(), &mut all, MsgFlags::MSG_PEEK) {
+
+            let mut peeked = vec![0; self.seen + buffer.remaining()];
+            let peek = || match recv(self.socket.as_raw_fd(), &mut peeked, MsgFlags::MSG_PEEK) {
                 Ok(count) if count > self.seen => Ok(count),
                 _ if is_closed => Ok(self.seen),
                 _ => Err(io::ErrorKind::WouldBlock.into()),
             };
             if let Ok(count) = self.socket.try_io(Interest::READABLE, peek) {
-                to.put_slice(&all[std::mem::replace(&mut self.seen, count)..count]);
+                buffer.put_slice(&peeked[std::mem::replace(&mut self.seen, count)..count]);
                 return Poll::Ready(Ok(()));
             }
         }
+
         self.consume_peeked_request();
-        Pin::new(&mut self.socket).poll_read(cx, to)
+        Pin::new(&mut self.socket).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for ConnectionKeptAcrossRestart {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> IoPoll<usize> {
-        let _kept = self.consume_peeked_request();
+        let _guard = self.consume_peeked_request();
         Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
 

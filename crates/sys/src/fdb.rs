@@ -1,5 +1,6 @@
-//! Forwarding entries (bridge(8), fdb): where a bridge has seen which MAC, and to which hosts a
-//! VXLAN link sends what is for everybody, by its entries of the address 00:00:00:00:00:00.
+//! Forwarding database (FDB) entries (bridge(8)): the port on which a bridge has seen each MAC, and
+//! the remote hosts to which a VXLAN link sends frames. Entries with MAC 00:00:00:00:00:00 list the
+//! hosts that receive flooded frames.
 
 use std::net::IpAddr;
 
@@ -22,10 +23,11 @@ use netpipe_spec::{Mac, VlanId};
 const NDMSG_BYTES: usize = 12;
 const NDA_MASTER: u16 = 9;
 const FLOOD_MAC: [u8; 6] = [0; 6];
-/// Where `struct nda_cacheinfo` has the age, in ticks of `USER_HZ` a second.
+/// The offset of the entry's age in `struct nda_cacheinfo`. The age is in ticks, `USER_HZ` per
+/// second.
 const CACHEINFO_UPDATED_OFFSET: usize = 8;
 const TICKS_PER_SECOND: u32 = 100;
-/// `NUD_PERMANENT` and `NUD_NOARP`: nothing was learnt.
+/// `NUD_PERMANENT` and `NUD_NOARP`: the states of static entries, as opposed to learned entries.
 const STATIC_NUD_STATES: u16 = 0x80 | 0x40;
 
 fn build_fdb_message(link: u32, entry: Option<(Mac, IpAddr)>) -> NeighbourMessage {
@@ -34,105 +36,111 @@ fn build_fdb_message(link: u32, entry: Option<(Mac, IpAddr)>) -> NeighbourMessag
     message.header.ifindex = link;
     message.header.state = NeighbourState::Permanent;
     message.header.flags = NeighbourFlags::Own;
-    if let Some((mac, host)) = entry {
+    if let Some((mac, remote)) = entry {
         message.attributes = vec![
             NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()),
-            NeighbourAttribute::Other(DefaultNla::new(NDA_DST, ip_to_bytes(host))),
+            NeighbourAttribute::Other(DefaultNla::new(NDA_DST, ip_to_bytes(remote))),
         ];
     }
     message
 }
 
-pub fn add_flood_entry(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<()> {
-    set_vxlan_remote_for_mac(netlink, link, Mac(FLOOD_MAC), host)
+pub fn add_flood_entry(netlink: &mut NetlinkSocket, link: u32, remote: IpAddr) -> KernelResult<()> {
+    set_vxlan_remote_for_mac(netlink, link, Mac(FLOOD_MAC), remote)
 }
 
 pub fn delete_flood_entry(
     netlink: &mut NetlinkSocket,
     link: u32,
-    host: IpAddr,
+    remote: IpAddr,
 ) -> KernelResult<bool> {
-    delete_vxlan_remote_for_mac(netlink, link, Mac(FLOOD_MAC), host)
+    delete_vxlan_remote_for_mac(netlink, link, Mac(FLOOD_MAC), remote)
 }
 
-/// A second flood entry for a host. The kernel tells entries apart by their UDP port, and takes port 0 for the link's
-/// own (`vxlan_xmit_one` in drivers/net/vxlan/vxlan_core.c).
-fn build_duplicate_flood_entry(link: u32, host: IpAddr) -> NeighbourMessage {
-    let mut entry = build_fdb_message(link, Some((Mac(FLOOD_MAC), host)));
+/// Builds a second flood entry for the same remote host, with UDP port 0. The kernel distinguishes
+/// entries by port, and treats port 0 as the link's default port (`vxlan_xmit_one` in
+/// drivers/net/vxlan/vxlan_core.c).
+fn build_duplicate_flood_entry(link: u32, remote: IpAddr) -> NeighbourMessage {
+    let mut entry = build_fdb_message(link, Some((Mac(FLOOD_MAC), remote)));
     let port = DefaultNla::new(NDA_PORT, vec![0; 2]);
     entry.attributes.push(NeighbourAttribute::Other(port));
     entry
 }
 
-/// Keeps flooded frames going to a host while its usual entry is missing. With both entries, it gets them twice.
+/// Adds a second flood entry for `remote`, so that flooding continues while its regular entry is
+/// missing. While both entries exist, the host receives flooded frames twice.
 pub fn add_duplicate_flood_entry(
     netlink: &mut NetlinkSocket,
     link: u32,
-    host: IpAddr,
+    remote: IpAddr,
 ) -> KernelResult<()> {
-    let message = RouteNetlinkMessage::NewNeighbour(build_duplicate_flood_entry(link, host));
+    let message = RouteNetlinkMessage::NewNeighbour(build_duplicate_flood_entry(link, remote));
     netlink.send_change(&message, NLM_F_CREATE | NLM_F_APPEND)
 }
 
 pub fn delete_duplicate_flood_entry(
     netlink: &mut NetlinkSocket,
     link: u32,
-    host: IpAddr,
+    remote: IpAddr,
 ) -> KernelResult<bool> {
     netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(
-        build_duplicate_flood_entry(link, host),
+        build_duplicate_flood_entry(link, remote),
     ))
 }
 
-/// Has a VXLAN link send the frames for a MAC to that host, and those for everybody to it too.
+/// Makes a VXLAN link send frames for `mac` to `remote`. For the all-zero MAC, adds `remote` to the
+/// flood list.
 pub fn set_vxlan_remote_for_mac(
     netlink: &mut NetlinkSocket,
     link: u32,
     mac: Mac,
-    host: IpAddr,
+    remote: IpAddr,
 ) -> KernelResult<()> {
-    let how = if mac.0 == FLOOD_MAC {
+    let mode = if mac.0 == FLOOD_MAC {
         NLM_F_APPEND
     } else {
         NLM_F_REPLACE
     };
-    let message = RouteNetlinkMessage::NewNeighbour(build_fdb_message(link, Some((mac, host))));
-    netlink.send_change(&message, NLM_F_CREATE | how)
+    let message = RouteNetlinkMessage::NewNeighbour(build_fdb_message(link, Some((mac, remote))));
+    netlink.send_change(&message, NLM_F_CREATE | mode)
 }
 
 pub fn delete_vxlan_remote_for_mac(
     netlink: &mut NetlinkSocket,
     link: u32,
     mac: Mac,
-    host: IpAddr,
+    remote: IpAddr,
 ) -> KernelResult<bool> {
-    let message = build_fdb_message(link, Some((mac, host)));
+    let message = build_fdb_message(link, Some((mac, remote)));
     netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(message))
 }
 
-/// Deletes the MACs that a VXLAN link has learnt from a host, which would get their frames for five more minutes.
+/// Deletes the FDB entries that a VXLAN link has learned from `remote`. Otherwise that host would
+/// keep receiving frames for those MACs for five minutes.
 pub fn delete_learned_from_remote(
     netlink: &mut NetlinkSocket,
     link: u32,
-    host: IpAddr,
+    remote: IpAddr,
 ) -> KernelResult<()> {
     let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
-    let learnt = netlink.dump_with_parser(&request, |body| {
+    let learned_macs = netlink.dump_with_parser(&request, |body| {
         let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
-        let all = body
+        let attributes = body
             .get(NDMSG_BYTES..)
             .filter(|_| state & STATIC_NUD_STATES == 0)?;
-        let mac = Mac(find_attribute(all, NDA_LLADDR)?.try_into().ok()?);
+        let mac = Mac(find_attribute(attributes, NDA_LLADDR)?.try_into().ok()?);
         (parse_u32(body.get(4..8)?)? == link
-            && parse_nonzero_ip(find_attribute(all, NDA_DST)?)? == host)
+            && parse_nonzero_ip(find_attribute(attributes, NDA_DST)?)? == remote)
             .then_some(mac)
     })?;
-    learnt
-        .into_iter()
-        .try_for_each(|mac| delete_vxlan_remote_for_mac(netlink, link, mac, host).map(drop))
+
+    for mac in learned_macs {
+        delete_vxlan_remote_for_mac(netlink, link, mac, remote)?;
+    }
+    Ok(())
 }
 
-/// Makes a bridge forget the MACs that it has learnt on a port.
+/// Flushes the MACs that a bridge has learned on a port.
 pub fn flush_macs_learned_on_port(netlink: &mut NetlinkSocket, port: u32) -> KernelResult<()> {
     let mut message = LinkMessage::default();
     message.header.index = port;
@@ -143,7 +151,7 @@ pub fn flush_macs_learned_on_port(netlink: &mut NetlinkSocket, port: u32) -> Ker
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
-/// The entries of all VXLAN links that were not learnt: link, MAC and host.
+/// Lists the permanent FDB entries of all VXLAN links, as link index, MAC and remote host.
 pub fn list_permanent_vxlan_entries(
     netlink: &mut NetlinkSocket,
 ) -> KernelResult<Vec<(u32, Mac, IpAddr)>> {
@@ -151,33 +159,34 @@ pub fn list_permanent_vxlan_entries(
     netlink.dump_with_parser(&request, parse_permanent_entry)
 }
 
-/// The link, the MAC and the address of a permanent entry or neighbour.
+/// Parses a permanent FDB or neighbour entry into its link index, MAC and IP address. Returns
+/// `None` for other entries.
 pub(super) fn parse_permanent_entry(body: &[u8]) -> Option<(u32, Mac, IpAddr)> {
     let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
-    let all = body
+    let attributes = body
         .get(NDMSG_BYTES..)
         .filter(|_| state & libc::NUD_PERMANENT != 0)?;
-    let mac = Mac(find_attribute(all, NDA_LLADDR)?.try_into().ok()?);
+    let mac = Mac(find_attribute(attributes, NDA_LLADDR)?.try_into().ok()?);
     Some((
         parse_u32(body.get(4..8)?)?,
         mac,
-        parse_nonzero_ip(find_attribute(all, NDA_DST)?)?,
+        parse_nonzero_ip(find_attribute(attributes, NDA_DST)?)?,
     ))
 }
 
-/// Where a bridge has seen a MAC.
+/// An entry in a bridge's forwarding table: the port on which a MAC was seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BridgeFdbEntry {
     pub mac: Mac,
-    /// The index of the port, or the bridge's own.
+    /// The interface index of the port, or of the bridge itself.
     pub port: u32,
-    /// The VLAN, if the bridge tells them apart.
+    /// The entry's VLAN; `None` if the bridge does not filter VLANs.
     pub vlan: Option<VlanId>,
-    /// How many seconds ago a frame of it came in; none if it was set by hand.
+    /// Seconds since a frame from this MAC was received; `None` for a static entry.
     pub ago: Option<u32>,
 }
 
-/// The entries in the forwarding table of a bridge: learnt, or set by hand.
+/// Lists the learned and static entries in a bridge's forwarding table.
 pub fn list_bridge_entries(
     netlink: &mut NetlinkSocket,
     bridge: u32,
@@ -185,23 +194,24 @@ pub fn list_bridge_entries(
     let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
     netlink.dump_with_parser(&request, |body| {
         let port = parse_u32(body.get(4..8)?)?;
-        let all = body.get(NDMSG_BYTES..)?;
-        let master = find_attribute(all, NDA_MASTER).and_then(parse_u32);
-        let vlan = find_attribute(all, NDA_VLAN).and_then(|id| id.try_into().ok());
+        let attributes = body.get(NDMSG_BYTES..)?;
+        let master = find_attribute(attributes, NDA_MASTER).and_then(parse_u32);
+        let vlan = find_attribute(attributes, NDA_VLAN).and_then(|id| id.try_into().ok());
         let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
-        let times = find_attribute(all, NDA_CACHEINFO);
-        let updated = times.and_then(|times| {
-            parse_u32(times.get(CACHEINFO_UPDATED_OFFSET..CACHEINFO_UPDATED_OFFSET + 4)?)
+        let cache_info = find_attribute(attributes, NDA_CACHEINFO);
+        let updated = cache_info.and_then(|cache_info| {
+            parse_u32(cache_info.get(CACHEINFO_UPDATED_OFFSET..CACHEINFO_UPDATED_OFFSET + 4)?)
         });
-        let seen = BridgeFdbEntry {
-            mac: Mac(find_attribute(all, NDA_LLADDR)?.try_into().ok()?),
+
+        let entry = BridgeFdbEntry {
+            mac: Mac(find_attribute(attributes, NDA_LLADDR)?.try_into().ok()?),
             port,
             vlan: vlan.map(u16::from_ne_bytes).and_then(VlanId::new),
             ago: updated
                 .map(|ticks| ticks / TICKS_PER_SECOND)
                 .filter(|_| state & STATIC_NUD_STATES == 0),
         };
-        (master == Some(bridge) || port == bridge).then_some(seen)
+        (master == Some(bridge) || port == bridge).then_some(entry)
     })
 }
 
@@ -209,10 +219,10 @@ pub fn list_flood_remotes(netlink: &mut NetlinkSocket, link: u32) -> KernelResul
     let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
     netlink.dump_with_parser(&request, |body| {
         let index = parse_u32(body.get(4..8)?)?;
-        let all = body.get(NDMSG_BYTES..)?;
-        let everybody = find_attribute(all, NDA_LLADDR)? == FLOOD_MAC.as_slice();
-        find_attribute(all, NDA_DST)
+        let attributes = body.get(NDMSG_BYTES..)?;
+        let is_flood_entry = find_attribute(attributes, NDA_LLADDR)? == FLOOD_MAC.as_slice();
+        find_attribute(attributes, NDA_DST)
             .and_then(parse_nonzero_ip)
-            .filter(|_| everybody && index == link)
+            .filter(|_| is_flood_entry && index == link)
     })
 }

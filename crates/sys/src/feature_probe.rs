@@ -1,5 +1,5 @@
-//! Tests the abilities of the kernel in a network namespace that nobody else sees and that is
-//! removed afterwards.
+//! Tests which features the kernel supports, in a private network namespace that is deleted
+//! afterwards.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
@@ -26,7 +26,7 @@ pub enum KernelLinkFeature {
     Macvlan,
     Ipvlan,
     Vlan,
-    /// Service VLANs, to put VLANs in (IEEE 802.1ad).
+    /// Service VLANs (IEEE 802.1ad, QinQ), which carry other VLANs.
     ServiceVlan,
     Dummy,
     Gre,
@@ -37,7 +37,7 @@ pub enum KernelLinkFeature {
 }
 
 impl KernelLinkFeature {
-    /// All of them. Those without which netpipe can do nothing come first.
+    /// All link features, starting with the ones that netpipe cannot work without.
     pub const ALL: [Self; 13] = [
         Self::Veth,
         Self::Bridge,
@@ -54,8 +54,8 @@ impl KernelLinkFeature {
         Self::Geneve,
     ];
 
-    /// Its name, the kind of link (IFLA_INFO_KIND), the module it is in, and the option that
-    /// kernels are built with.
+    /// Returns the feature's name, its link kind (IFLA_INFO_KIND), its kernel module, and its
+    /// kernel configuration option.
     fn name_kind_module_kconfig(self) -> [&'static str; 4] {
         match self {
             Self::Veth => ["veth", "veth", "veth", "CONFIG_VETH"],
@@ -90,8 +90,8 @@ impl KernelLinkFeature {
         (module, option)
     }
 
-    /// The link that shows whether it is there. Tunnels get an end: without one they
-    /// would be the kernel's own fallback tunnel, which exists.
+    /// Builds the request for a link that tests this feature. Tunnels get a remote address, because
+    /// without one they would collide with the kernel's existing fallback tunnel.
     fn build_test_link_message(self, parent: u32) -> LinkMessage {
         const DUMMY_TUNNEL_REMOTE: Ipv4Addr = Ipv4Addr::LOCALHOST;
         match self {
@@ -156,56 +156,60 @@ pub struct ScratchNetns {
 }
 
 impl ScratchNetns {
-    /// Enters a namespace from [`crate::netns::create_unnamed`].
+    /// Prepares a namespace from [`crate::netns::create_unnamed`] for feature tests: opens a
+    /// netlink socket in it, and creates a parent link.
     pub fn open(namespace: OwnedFd) -> Result<Self> {
         let namespace = Netns::from_fd(namespace, "the scratch namespace")?;
         let netlink = namespace.run_inside(NetlinkSocket::open)?;
         let mut netlink =
             netlink.or_fail_with(|| "cannot open netlink in a scratch namespace".into())?;
-        // Links on top of another link need one; if this fails, so will they.
-        let made = create_link(
+
+        // Macvlan, ipvlan and VLAN links need a parent link. If creating the parent fails, their
+        // tests will fail too.
+        let parent = create_link(
             &mut netlink,
             LinkVeth::new(PARENT_LINK_NAME, "parent1").build(),
-        );
-        let parent =
-            made.and_then(|()| link::require_index_by_name(&mut netlink, PARENT_LINK_NAME));
-        let parent = parent.unwrap_or_default();
+        )
+        .and_then(|()| link::require_index_by_name(&mut netlink, PARENT_LINK_NAME))
+        .unwrap_or_default();
         Ok(Self { netlink, parent })
     }
 
-    /// Makes such a link, looks at it, and deletes it.
+    /// Creates a link that needs `feature`, verifies it, and deletes it again.
     ///
     /// # Errors
-    /// The kernel's refusal: EOPNOTSUPP if it does not know the kind, or ignored what
-    /// was asked for.
+    /// The kernel's error. It is EOPNOTSUPP if the kernel does not know the link kind, or ignored
+    /// the requested option.
     pub fn try_create_test_link(&mut self, feature: KernelLinkFeature) -> KernelResult<()> {
         create_link(
             &mut self.netlink,
             feature.build_test_link_message(self.parent),
         )?;
-        let probe = || LinkUnspec::new_with_name(TEST_LINK_NAME).build();
-        let seen = match feature {
-            // A kernel without it takes the wish and does nothing (`br_changelink` in
-            // net/bridge/br_netlink.c).
+
+        let test_link_message = || LinkUnspec::new_with_name(TEST_LINK_NAME).build();
+        let verification = match feature {
+            // A kernel without VLAN filtering accepts the option and ignores it (`br_changelink` in
+            // net/bridge/br_netlink.c), so read the option back.
             KernelLinkFeature::VlanFiltering => link::find(&mut self.netlink, TEST_LINK_NAME)
-                .and_then(|made| {
-                    let filters = made.is_some_and(|made| made.vlan_filtering);
-                    filters
+                .and_then(|link| {
+                    let is_filtering = link.is_some_and(|link| link.vlan_filtering);
+                    is_filtering
                         .then_some(())
                         .ok_or_else(|| Errno::EOPNOTSUPP.into())
                 }),
             _ => Ok(()),
         };
+
         self.netlink
-            .send_change(&RouteNetlinkMessage::DelLink(probe()), 0)
-            .and(seen)
+            .send_change(&RouteNetlinkMessage::DelLink(test_link_message()), 0)
+            .and(verification)
     }
 
-    /// Gives a link such a discipline; it ends with the namespace.
+    /// Adds a queueing discipline of this kind to the parent link, and deletes it again.
     ///
     /// # Errors
-    /// The kernel's refusal: ENOENT if it does not know the kind (`qdisc_create` in
-    /// net/sched/sch_api.c).
+    /// The kernel's error. It is ENOENT if the kernel does not know the qdisc kind (`qdisc_create`
+    /// in net/sched/sch_api.c).
     pub fn try_add_test_qdisc(&mut self, discipline: QdiscKind) -> KernelResult<()> {
         match discipline {
             QdiscKind::Tbf => {

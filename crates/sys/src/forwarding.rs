@@ -2,10 +2,10 @@
 
 use crate::sysctl;
 
-/// The name under which new interfaces find their settings.
+/// The pseudo interface name whose sysctl values new interfaces inherit.
 pub const DEFAULT_CONF_INTERFACE: &str = "default";
 
-/// The switch for all interfaces.
+/// Returns the sysctl key that enables forwarding on all interfaces.
 pub fn global_sysctl_key(ipv6: bool) -> &'static str {
     if ipv6 {
         "net/ipv6/conf/all/forwarding"
@@ -14,7 +14,8 @@ pub fn global_sysctl_key(ipv6: bool) -> &'static str {
     }
 }
 
-/// The switch for the packets that arrive on one interface. IPv6 has it since Linux 6.17.
+/// Returns the sysctl key that enables forwarding of packets that arrive on `link`. For IPv6, the
+/// key exists since Linux 6.17.
 pub fn link_sysctl_key(ipv6: bool, link: &str) -> String {
     if ipv6 {
         format!("net/ipv6/conf/{link}/force_forwarding")
@@ -23,15 +24,19 @@ pub fn link_sysctl_key(ipv6: bool, link: &str) -> String {
     }
 }
 
-/// The sysctl to turn on, if the host does not forward the packets that arrive on `link`.
+/// Returns the sysctl that must be enabled for the host to forward packets that arrive on `link`,
+/// or `None` if it already does.
 pub fn find_disabled_sysctl(ipv6: bool, link: &str) -> Option<String> {
-    let is = |key: &str, off: bool| sysctl::get(key).is_some_and(|value| (value == "0") == off);
+    let is_off = |key: &str| sysctl::get(key).is_some_and(|value| value == "0");
+    let is_on = |key: &str| sysctl::get(key).is_some_and(|value| value != "0");
     let global = global_sysctl_key(ipv6);
-    let own = link_sysctl_key(ipv6, link);
-    if is(global, true) {
-        (!is(&own, false)).then(|| global.to_owned())
+    let per_link = link_sysctl_key(ipv6, link);
+
+    if is_off(global) {
+        (!is_on(&per_link)).then(|| global.to_owned())
     } else {
-        // IPv4 asks the interface alone; its global switch only sets those of all interfaces.
-        (!ipv6 && is(&own, true)).then_some(own)
+        // IPv4 checks only the per-interface sysctl; writing the global sysctl merely sets the
+        // value of every interface.
+        (!ipv6 && is_off(&per_link)).then_some(per_link)
     }
 }

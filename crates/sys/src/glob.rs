@@ -1,4 +1,4 @@
-//! Shell patterns (glob(7)), which network managers use for files and interface names.
+//! Matches shell patterns (glob(7)), which network managers use for file and interface names.
 
 use std::ffi::CString;
 
@@ -7,6 +7,6 @@ pub fn matches(pattern: &str, name: &str) -> bool {
     let (Ok(pattern), Ok(name)) = (CString::new(pattern), CString::new(name)) else {
         return false;
     };
-    // SAFETY: both pointers are to strings that end with a NUL and outlive the call.
+    // SAFETY: both pointers are to NUL-terminated strings that outlive the call.
     unsafe { libc::fnmatch(pattern.as_ptr(), name.as_ptr(), libc::FNM_PERIOD) == 0 }
 }

@@ -1,8 +1,8 @@
-//! The C library's allocator.
+//! Tunes the C library's memory allocator.
 
-/// Keeps the heap of a long-lived process small; call it before threads start. glibc gives each
-/// thread an arena that keeps its peak size, and stops unmapping large blocks after the first one is
-/// freed (mallopt(3)).
+/// Configures malloc to keep a long-lived process's heap small. Call this before starting threads.
+/// By default, glibc gives each thread an arena that stays at its peak size, and stops unmapping
+/// large blocks once the first has been freed (mallopt(3)).
 #[allow(unsafe_code)]
 pub fn tune_malloc_for_low_memory() {
     #[cfg(target_env = "gnu")]

@@ -1,4 +1,5 @@
-//! Gives a process the host's files in place of its container's. The container must share the host's processes.
+//! Moves a containerised process into the host's mount namespace, so that it sees the host's files.
+//! The container must share the host's PID namespace.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -13,7 +14,7 @@ use nix::sched::{CloneFlags, setns};
 
 use crate::mounts::{self, MountInfo, is_same_file};
 
-/// The mount namespace that this process has left.
+/// The container's file system view, saved when this process entered the host's mount namespace.
 static ORIGINAL_CONTAINER_FS: OnceLock<ContainerFilesystem> = OnceLock::new();
 
 struct ContainerFilesystem {
@@ -24,36 +25,37 @@ struct ContainerFilesystem {
 
 impl ContainerFilesystem {
     fn path_via_saved_root(&self, path: &Path) -> PathBuf {
-        let mut found = PathBuf::from(format!("/proc/self/fd/{}", self.root.as_raw_fd()));
-        found.extend(self.working_directory.join(path).components().skip(1));
-        found
+        let mut resolved = PathBuf::from(format!("/proc/self/fd/{}", self.root.as_raw_fd()));
+        resolved.extend(self.working_directory.join(path).components().skip(1));
+        resolved
     }
 }
 
-/// Moves this process, which must have one thread, into the mount namespace of the first process. Returns the host's
-/// path for each of `files` that the host has elsewhere.
+/// Moves this process, which must be single-threaded, into the mount namespace of PID 1. Returns
+/// the host path of each of `files` whose path is different on the host.
 ///
-/// Returns none, and stays, if `landmark` is not the same directory in both places. The first process is then not
-/// the host that the container is configured for.
+/// Returns `None`, and stays in the container's namespace, if `landmark` is not the same directory
+/// in both namespaces. In that case, PID 1 does not belong to the host that the container is
+/// configured for.
 pub fn enter_host_mount_namespace(
     landmark: &Path,
     files: Vec<PathBuf>,
 ) -> io::Result<Option<BTreeMap<PathBuf, PathBuf>>> {
-    let own_namespace = File::open("/proc/self/ns/mnt")?;
+    let container_namespace = File::open("/proc/self/ns/mnt")?;
     let container = ContainerFilesystem {
         root: File::open("/")?,
         working_directory: env::current_dir()?,
         mounts: mounts::list()?,
     };
-    let located = files
+    let mut host_paths: BTreeMap<_, _> = files
         .into_iter()
-        .filter_map(|file| mounts::path_on_host(&file).map(|path| (file, path)));
-    let mut moved = BTreeMap::from_iter(located);
+        .filter_map(|file| mounts::path_on_host(&file).map(|path| (file, path)))
+        .collect();
     let working_directory = mounts::path_on_host(&container.working_directory);
 
     setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?;
     if !is_same_file(landmark, &container.path_via_saved_root(landmark)) {
-        setns(own_namespace, CloneFlags::CLONE_NEWNS)?;
+        setns(container_namespace, CloneFlags::CLONE_NEWNS)?;
         env::set_current_dir(&container.working_directory)?;
         return Ok(None);
     }
@@ -62,12 +64,12 @@ pub fn enter_host_mount_namespace(
         env::set_current_dir(directory)?;
     }
     ORIGINAL_CONTAINER_FS.get_or_init(|| container);
-    moved.retain(|file, on_host| !is_same_file(file, on_host));
-    Ok(Some(moved))
+    host_paths.retain(|file, on_host| !is_same_file(file, on_host));
+    Ok(Some(host_paths))
 }
 
-/// Reads a variable that describes the container, and hides it from children, which start on the host. The process must
-/// have one thread.
+/// Reads an environment variable that describes the container, and unsets it so that child
+/// processes, which start on the host, do not inherit it. The process must be single-threaded.
 pub fn read_and_unset_env_var(name: &str) -> Option<OsString> {
     let value = env::var_os(name)?;
     // SAFETY: no other thread exists that could read the environment.
@@ -78,7 +80,8 @@ pub fn read_and_unset_env_var(name: &str) -> Option<OsString> {
     Some(value)
 }
 
-/// The path that leads to a file of the container, also after [`enter_host_mount_namespace`].
+/// Returns a path that reaches the container's file `path`, even after
+/// [`enter_host_mount_namespace`].
 pub fn path_into_own_container_root(path: &Path) -> PathBuf {
     ORIGINAL_CONTAINER_FS.get().map_or_else(
         || path.into(),
@@ -86,7 +89,7 @@ pub fn path_into_own_container_root(path: &Path) -> PathBuf {
     )
 }
 
-/// The container's mounts, also after [`enter_host_mount_namespace`].
+/// Lists the container's mounts, even after [`enter_host_mount_namespace`].
 pub fn list_own_container_mounts() -> io::Result<Vec<MountInfo>> {
     ORIGINAL_CONTAINER_FS
         .get()

@@ -1,39 +1,44 @@
-//! Kernel modules, read-only: which one would be loaded for a kind of link.
+//! Finds out which kernel module a link kind needs, and whether that module is loaded. Loads
+//! nothing.
 
 use std::fs;
 
-/// The module that the kernel would load to make a link of that kind, if it is there and
-/// not loaded yet (`rtnl_newlink` asks for `rtnl-link-KIND`; modules.alias of depmod(8)
-/// tells which that is). None where it is loaded or built in, or there is none.
+/// Returns the module that the kernel would load to create a link of this kind, or `None` if the
+/// module is already loaded, built in or not installed. The kernel requests the alias
+/// `rtnl-link-KIND` (`rtnl_newlink`), which depmod(8) lists in modules.alias.
 pub fn find_unloaded_for_link_kind(kind: &str) -> Option<String> {
     let module = find_module_for_link_kind(&read_depmod_index("alias")?, kind)?.to_owned();
     (!is_in_proc_modules(&read_proc_modules(), &module)).then_some(module)
 }
 
-/// The same by the module's own name, which is how the kernel asks for a queueing discipline
-/// (`sch_KIND`, and since 6.8 by the alias `net-sch-KIND`, which that has).
+/// Returns whether the module with this name is installed but not loaded. The kernel requests a
+/// queueing discipline by its module name `sch_KIND`, and since 6.8 by that module's alias
+/// `net-sch-KIND`.
 pub fn is_installed_but_unloaded(module: &str) -> bool {
-    read_depmod_index("dep").is_some_and(|all| is_in_modules_dep(&all, module))
+    read_depmod_index("dep").is_some_and(|modules_dep| is_in_modules_dep(&modules_dep, module))
         && !is_in_proc_modules(&read_proc_modules(), module)
 }
 
-/// A module, and those that it needs and that are not loaded yet.
+/// Returns the names of `module` and its dependencies, omitting modules that are already loaded.
 pub fn list_unloaded_with_deps(module: &str) -> Vec<String> {
-    let all = read_depmod_index("dep").unwrap_or_default();
+    let modules_dep = read_depmod_index("dep").unwrap_or_default();
     let loaded = read_proc_modules();
-    let line = all.lines().find(|line| is_in_modules_dep(line, module));
-    let paths = line.unwrap_or(module).split_ascii_whitespace();
-    let names = paths.filter_map(|path| path.rsplit('/').next()?.split('.').next());
-    let names = names.map(|name| name.replace('-', "_"));
-    names
+
+    let line = modules_dep
+        .lines()
+        .find(|line| is_in_modules_dep(line, module));
+    line.unwrap_or(module)
+        .split_ascii_whitespace()
+        .filter_map(|path| path.rsplit('/').next()?.split('.').next())
+        .map(|name| name.replace('-', "_"))
         .filter(|name| !is_in_proc_modules(&loaded, name))
         .collect()
 }
 
-/// One of the lists that depmod(8) made for this kernel.
-fn read_depmod_index(list: &str) -> Option<String> {
+/// Reads the running kernel's `modules.<suffix>` index, which depmod(8) generates.
+fn read_depmod_index(suffix: &str) -> Option<String> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;
-    let path = format!("/lib/modules/{}/modules.{list}", release.trim_end());
+    let path = format!("/lib/modules/{}/modules.{suffix}", release.trim_end());
     fs::read_to_string(path).ok()
 }
 
@@ -41,11 +46,14 @@ fn read_proc_modules() -> String {
     fs::read_to_string("/proc/modules").unwrap_or_default()
 }
 
-/// Whether a line of modules.dep is about that module: `kernel/net/sched/sch_tbf.ko.xz: …`.
-fn is_in_modules_dep(all: &str, module: &str) -> bool {
-    let paths = all.lines().filter_map(|line| line.split(':').next());
-    let mut files = paths.filter_map(|path| path.rsplit('/').next());
-    files.any(|file| file.split('.').next() == Some(module))
+/// Returns whether the modules.dep text has a line for `module`, such as
+/// `kernel/net/sched/sch_tbf.ko.xz: …`.
+fn is_in_modules_dep(modules_dep: &str, module: &str) -> bool {
+    modules_dep
+        .lines()
+        .filter_map(|line| line.split(':').next())
+        .filter_map(|path| path.rsplit('/').next())
+        .any(|file| file.split('.').next() == Some(module))
 }
 
 fn find_module_for_link_kind<'a>(aliases: &'a str, kind: &str) -> Option<&'a str> {
@@ -57,8 +65,9 @@ fn find_module_for_link_kind<'a>(aliases: &'a str, kind: &str) -> Option<&'a str
 }
 
 fn is_in_proc_modules(modules: &str, module: &str) -> bool {
-    let mut names = modules.lines().map(|line| line.split(' ').next());
-    names.any(|name| name == Some(module))
+    modules
+        .lines()
+        .any(|line| line.split(' ').next() == Some(module))
 }
 
 #[cfg(test)]
@@ -77,12 +86,15 @@ mod tests {
 
     #[test]
     fn a_module_is_there_by_its_files_whole_name() {
-        let all = "kernel/net/sched/sch_netem.ko.xz: kernel/lib/sch_red.ko.xz\n\
+        let modules_dep = "kernel/net/sched/sch_netem.ko.xz: kernel/lib/sch_red.ko.xz\n\
                    kernel/net/sched/sch_tbf.ko:\n";
-        assert!(is_in_modules_dep(all, "sch_netem") && is_in_modules_dep(all, "sch_tbf"));
         assert!(
-            !is_in_modules_dep(all, "sch_red")
-                && !is_in_modules_dep(all, "netem")
+            is_in_modules_dep(modules_dep, "sch_netem")
+                && is_in_modules_dep(modules_dep, "sch_tbf")
+        );
+        assert!(
+            !is_in_modules_dep(modules_dep, "sch_red")
+                && !is_in_modules_dep(modules_dep, "netem")
                 && !is_in_modules_dep("", "sch_tbf")
         );
     }

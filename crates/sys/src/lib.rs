@@ -1,6 +1,9 @@
-//! Adapters to the kernel: each function does one thing to one object, and reports the kernel's answer. It must not
-//! know records, or decide anything. Only `netpipe_exec` calls the functions that change the system, which clippy.toml
-//! lists.
+//! Thin wrappers around kernel interfaces: each function performs one operation on one object, and
+//! returns the kernel's result. This crate must not know about records, or make policy decisions.
+//! Only `netpipe_exec` calls the functions that change the system; clippy.toml lists those
+//! functions.
+//!
+//! Start reading at `netlink::NetlinkSocket`, then `link::find`.
 
 #![allow(clippy::disallowed_methods, reason = "they are defined here")]
 

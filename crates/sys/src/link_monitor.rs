@@ -1,5 +1,5 @@
-//! Sleeping until something happens to the namespace's links: rtnetlink's multicast
-//! group RTNLGRP_LINK (rtnetlink(7)), which needs no privilege.
+//! Waits for changes to the namespace's links, using the rtnetlink(7) multicast group RTNLGRP_LINK,
+//! which needs no privilege.
 
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
@@ -19,7 +19,8 @@ pub struct LinkMonitor {
 }
 
 impl LinkMonitor {
-    /// Subscribes: from here on, nothing that happens is missed. Look after this.
+    /// Subscribes to link changes. Read the links' state after subscribing, so that no change is
+    /// missed.
     pub fn subscribe() -> io::Result<Self> {
         Self::subscribe_to_groups(&[RTNLGRP_LINK])
     }
@@ -28,7 +29,7 @@ impl LinkMonitor {
         Self::subscribe_to_groups(&[RTNLGRP_LINK, RTNLGRP_IPV6_IFADDR])
     }
 
-    /// The same for addresses of both families.
+    /// Subscribes to changes of links, and of their IPv4 and IPv6 addresses.
     pub fn subscribe_with_addresses() -> io::Result<Self> {
         Self::subscribe_to_groups(&[RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR])
     }
@@ -37,10 +38,14 @@ impl LinkMonitor {
         open_subscribed_socket(NETLINK_ROUTE, groups).map(|socket| Self { socket })
     }
 
-    /// Sleeps until something happened, a signal arrived or the time has come; without an end, as
-    /// long as it takes. The caller finds out which of them it was.
-    pub fn wait_for_change(&self, interrupt: &Interrupt, end: Option<Instant>) -> io::Result<()> {
-        interrupt.wait_any_readable(&[self.socket.as_fd()], end)?;
+    /// Blocks until a notification or a signal arrives, or the optional `deadline` passes. The
+    /// caller must check which of these happened.
+    pub fn wait_for_change(
+        &self,
+        interrupt: &Interrupt,
+        deadline: Option<Instant>,
+    ) -> io::Result<()> {
+        interrupt.wait_any_readable(&[self.socket.as_fd()], deadline)?;
         self.discard_pending_events()
     }
 
@@ -48,15 +53,16 @@ impl LinkMonitor {
         self.socket.as_fd()
     }
 
-    /// Whether something has happened since the last time; it is forgotten.
+    /// Returns whether any notification has arrived since the last call, and discards the
+    /// notifications.
     pub fn poll_and_discard_events(&self) -> io::Result<bool> {
         let mut events = [PollFd::new(self.as_fd(), PollFlags::POLLIN)];
-        let has_any = poll(&mut events, PollTimeout::ZERO)? > 0;
-        self.discard_pending_events().map(|()| has_any)
+        let has_events = poll(&mut events, PollTimeout::ZERO)? > 0;
+        self.discard_pending_events().map(|()| has_events)
     }
 
-    /// Forgets what happened so far. The state is asked for afterwards anyway, so messages are
-    /// not read, and it does not matter if the kernel had to drop some (ENOBUFS).
+    /// Discards the queued notifications without parsing them. Callers query the current state
+    /// afterwards, so it does not matter if the kernel dropped notifications (ENOBUFS).
     pub fn discard_pending_events(&self) -> io::Result<()> {
         for _ in 0..MAX_DISCARDS_PER_CALL {
             match self.socket.recv(&mut &mut [0u8; 0][..], libc::MSG_DONTWAIT) {

@@ -1,7 +1,8 @@
-//! The sockets of the calling thread's network namespace that hold a port.
+//! Lists the sockets that occupy a port in the calling thread's network namespace, and reserves
+//! ports.
 //!
-//! Source: sock_diag(7), linux/inet_diag.h. /proc/net/tcp would list every connection, and not say
-//! whether a socket at `::` hears IPv4 too.
+//! Uses sock_diag(7) (linux/inet_diag.h) rather than /proc/net/tcp, which lists every connection
+//! and does not show whether a socket bound to `::` also accepts IPv4.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,53 +27,60 @@ const INET_DIAG_SKV6ONLY: u16 = 11;
 const INET_DIAG_REQ_BYTES: usize = 56;
 pub(crate) const INET_DIAG_MSG_BYTES: usize = 72;
 
-/// States of net/tcp_states.h. A UDP socket that is not connected counts as closed.
+/// Socket states from net/tcp_states.h. An unconnected UDP socket is in state `TCP_CLOSE`.
 const TCP_CLOSE: u32 = 7;
 const TCP_LISTEN: u32 = 10;
-/// Bound, and not listening yet. Kernels before 6.8 do not list these.
+/// The state of a TCP socket that is bound but not yet listening. Kernels before 6.8 do not list
+/// such sockets.
 const TCP_BOUND_INACTIVE: u32 = 13;
 
-/// The index of no link. A socket that is bound to it gets no packets, and is in the way of all sockets that are bound
-/// to no link (`inet_bind_conflict`). It marks the sockets of [`reserve_port_by_binding`], which are no holders.
+/// An interface index that no link has. A socket bound to this index receives no packets, but
+/// conflicts with every socket that is not bound to a link (`inet_bind_conflict`). The sockets of
+/// [`reserve_port_by_binding`] use it, and are omitted from the socket lists.
 const NONEXISTENT_IFINDEX: i32 = i32::MAX;
 
-/// Keeps other programs from binding a port while the socket is open. None if the port is in use.
-pub fn reserve_port_by_binding(transport: L4Protocol, at: SocketAddr) -> Option<OwnedFd> {
-    match open_bound_socket(transport, at, NONEXISTENT_IFINDEX, false) {
-        // A former server's connections may be in TIME_WAIT.
+/// Reserves a port: other programs cannot bind it while the returned socket is open. Returns `None`
+/// if the port is in use.
+pub fn reserve_port_by_binding(transport: L4Protocol, address: SocketAddr) -> Option<OwnedFd> {
+    match open_bound_socket(transport, address, NONEXISTENT_IFINDEX, false) {
+        // Retry with SO_REUSEADDR, because a previous server's connections may be in TIME_WAIT.
         Err(Errno::EADDRINUSE) if transport == L4Protocol::Tcp => {
-            open_bound_socket(transport, at, NONEXISTENT_IFINDEX, true).ok()
+            open_bound_socket(transport, address, NONEXISTENT_IFINDEX, true).ok()
         }
-        bound => bound.ok(),
+        result => result.ok(),
     }
 }
 
 fn open_bound_socket(
     transport: L4Protocol,
-    at: SocketAddr,
+    address: SocketAddr,
     link: i32,
-    reuses: bool,
+    reuse_address: bool,
 ) -> nix::Result<OwnedFd> {
-    let family = [AddressFamily::Inet, AddressFamily::Inet6][usize::from(at.is_ipv6())];
+    let family = [AddressFamily::Inet, AddressFamily::Inet6][usize::from(address.is_ipv6())];
     let kind = [SockType::Stream, SockType::Datagram][usize::from(transport == L4Protocol::Udp)];
     let fd = socket::socket(family, kind, SockFlag::SOCK_CLOEXEC, None)?;
-    if at.is_ipv6() {
+    if address.is_ipv6() {
         socket::setsockopt(&fd, sockopt::Ipv6V6Only, &true)?;
     }
+
     let set_link =
         |link| crate::socket::set_option(&fd, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, &link);
-    // For a single IPv6 address, `bind` needs a link that exists. [`ListeningSocket::parse_proc_net_udp_line`] could
-    // not recognise such a socket.
-    let is_late = transport == L4Protocol::Tcp && at.is_ipv6() && !at.ip().is_unspecified();
-    set_link(if is_late { 0 } else { link })?;
+    // Binding a specific IPv6 address fails if the socket's link does not exist, so set the link
+    // after `bind`. Do this only for TCP: [`ListeningSocket::parse_proc_net_udp_line`] could not
+    // recognise such a UDP socket as a reservation.
+    let set_link_after_bind =
+        transport == L4Protocol::Tcp && address.is_ipv6() && !address.ip().is_unspecified();
+    set_link(if set_link_after_bind { 0 } else { link })?;
+
     socket::setsockopt(&fd, sockopt::IpFreebind, &true)?;
-    socket::setsockopt(&fd, sockopt::ReuseAddr, &reuses)?;
-    socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(at))?;
+    socket::setsockopt(&fd, sockopt::ReuseAddr, &reuse_address)?;
+    socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(address))?;
     set_link(link)?;
     socket::setsockopt(&fd, sockopt::ReuseAddr, &false).map(|()| fd)
 }
 
-/// The request for the sockets in these states.
+/// Builds an inet_diag request for the sockets whose state is in the bitmask `states`.
 pub(crate) fn build_inet_diag_request(
     family: u8,
     transport: L4Protocol,
@@ -84,13 +92,13 @@ pub(crate) fn build_inet_diag_request(
     body
 }
 
-/// The address at an offset of an answer.
+/// Parses the IP address at `offset` in a `struct inet_diag_msg`.
 pub(crate) fn parse_inet_diag_address(
-    head: &[u8; INET_DIAG_MSG_BYTES],
-    at: usize,
+    header: &[u8; INET_DIAG_MSG_BYTES],
+    offset: usize,
 ) -> Option<IpAddr> {
-    let is_ipv4 = i32::from(head[0]) == libc::AF_INET;
-    Some(parse_ip(&head[at..at + if is_ipv4 { 4 } else { 16 }])?.to_canonical())
+    let is_ipv4 = i32::from(header[0]) == libc::AF_INET;
+    Some(parse_ip(&header[offset..offset + if is_ipv4 { 4 } else { 16 }])?.to_canonical())
 }
 
 struct ListeningSocket {
@@ -102,34 +110,38 @@ struct ListeningSocket {
 
 impl ListeningSocket {
     fn parse_inet_diag(body: &[u8]) -> Option<Self> {
-        let (head, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
-        let address = parse_inet_diag_address(head, 8)
-            .filter(|_| head[40..44] != NONEXISTENT_IFINDEX.to_ne_bytes())?;
+        let (header, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
+        let address = parse_inet_diag_address(header, 8)
+            .filter(|_| header[40..44] != NONEXISTENT_IFINDEX.to_ne_bytes())?;
         let is_ipv6_only =
             find_attribute(rest, INET_DIAG_SKV6ONLY).is_some_and(|value| value != [0]);
+
         Some(Self {
             address,
-            port: u16::from_be_bytes([head[4], head[5]]),
+            port: u16::from_be_bytes([header[4], header[5]]),
             is_dual_stack: address.is_ipv6() && address.is_unspecified() && !is_ipv6_only,
-            inode: u32::from_ne_bytes(*head.last_chunk()?),
+            inode: u32::from_ne_bytes(*header.last_chunk()?),
         })
     }
 
-    /// A line of /proc/net/udp or udp6. It lacks the link, so two attempts to bind tell whether that is
-    /// [`NONEXISTENT_IFINDEX`].
-    fn parse_proc_net_udp_line(line: &str, matters: &dyn Fn(u16) -> bool) -> Option<Self> {
+    /// Parses a line of /proc/net/udp or udp6, skipping port reservations. The line does not show
+    /// the socket's link, so two trial binds determine whether the link is [`NONEXISTENT_IFINDEX`].
+    fn parse_proc_net_udp_line(line: &str, is_relevant_port: &dyn Fn(u16) -> bool) -> Option<Self> {
         let fields = Vec::from_iter(line.split_whitespace());
         let inode = fields.get(9).filter(|_| fields[3] == "07")?.parse().ok()?;
-        let (words, port) = fields[1].split_once(':')?;
-        let word = |at: usize| u32::from_str_radix(words.get(at * 8..at * 8 + 8)?, 16).ok();
-        let bytes = Vec::from_iter((0..4).map_while(word).flat_map(u32::to_ne_bytes));
+        let (address_hex, port) = fields[1].split_once(':')?;
+        let address_word =
+            |index: usize| u32::from_str_radix(address_hex.get(index * 8..index * 8 + 8)?, 16).ok();
+        let bytes = Vec::from_iter((0..4).map_while(address_word).flat_map(u32::to_ne_bytes));
         let address = parse_ip(&bytes)?.to_canonical();
-        let port = u16::from_str_radix(port, 16);
-        let port = port.ok().filter(|port| matters(*port))?;
-        let is_free =
+        let port = u16::from_str_radix(port, 16)
+            .ok()
+            .filter(|port| is_relevant_port(*port))?;
+
+        let can_bind =
             |link| open_bound_socket(L4Protocol::Udp, (address, port).into(), link, false).is_ok();
-        let is_reserved = is_free(NONEXISTENT_IFINDEX - nix::unistd::gettid().as_raw())
-            && !is_free(NONEXISTENT_IFINDEX);
+        let is_reserved = can_bind(NONEXISTENT_IFINDEX - nix::unistd::gettid().as_raw())
+            && !can_bind(NONEXISTENT_IFINDEX);
         (!is_reserved).then_some(Self {
             address,
             port,
@@ -138,107 +150,131 @@ impl ListeningSocket {
         })
     }
 
-    fn conflicts_with_address(&self, wanted: IpAddr) -> bool {
-        let is_any = self.address.is_unspecified() || wanted.is_unspecified();
-        let is_of_family = self.address.is_ipv4() == wanted.is_ipv4();
-        self.is_dual_stack || self.address == wanted || (is_any && is_of_family)
+    fn conflicts_with_address(&self, address: IpAddr) -> bool {
+        let is_wildcard = self.address.is_unspecified() || address.is_unspecified();
+        let is_same_family = self.address.is_ipv4() == address.is_ipv4();
+        self.is_dual_stack || self.address == address || (is_wildcard && is_same_family)
     }
 }
 
-/// The lowest of these ports at which a socket waits for packets to `address`, and its holder in words.
+/// Returns the lowest port in `ports` on which a socket would receive packets for `address`, and a
+/// description of the process that owns the socket.
 ///
-/// No address stands for all of both families, `0.0.0.0` and `::` for all of one.
+/// An `address` of `None` means all addresses of both families; `0.0.0.0` or `::` means all
+/// addresses of one family.
 pub fn find_first_used_port_and_process(
     transport: L4Protocol,
     address: Option<IpAddr>,
     ports: RangeInclusive<u16>,
 ) -> Option<(u16, String)> {
-    let is_in_the_way =
-        |one: &ListeningSocket| address.is_none_or(|wanted| one.conflicts_with_address(wanted));
-    let found = list_bound_sockets(transport, &|port| ports.contains(&port)).into_iter();
-    let first = found.filter(is_in_the_way).min_by_key(|one| one.port)?;
-    let words =
+    let conflicts = |socket: &ListeningSocket| {
+        address.is_none_or(|address| socket.conflicts_with_address(address))
+    };
+    let first = list_bound_sockets(transport, &|port| ports.contains(&port))
+        .into_iter()
+        .filter(conflicts)
+        .min_by_key(|socket| socket.port)?;
+
+    let owner =
         describe_socket_process(first.inode).unwrap_or_else(|| "a socket of this host".to_owned());
-    Some((first.port, words))
+    Some((first.port, owner))
 }
 
-/// The ports at which any socket waits.
+/// Returns the ports to which any socket is bound.
 pub fn list_bound_ports(transport: L4Protocol) -> BTreeSet<u16> {
     list_bound_ports_matching(transport, &|_| true)
 }
 
 pub fn list_bound_ports_matching(
     transport: L4Protocol,
-    matters: &dyn Fn(u16) -> bool,
+    is_relevant_port: &dyn Fn(u16) -> bool,
 ) -> BTreeSet<u16> {
     BTreeSet::from_iter(
-        list_bound_sockets(transport, matters)
+        list_bound_sockets(transport, is_relevant_port)
             .iter()
-            .map(|one| one.port),
+            .map(|socket| socket.port),
     )
 }
 
-/// The ports of the sockets that are bound to exactly this address.
+/// Returns the ports of the sockets that are bound to exactly this address.
 pub fn list_ports_bound_to_address(transport: L4Protocol, address: IpAddr) -> BTreeSet<u16> {
-    let all = list_bound_sockets(transport, &|_| true)
+    list_bound_sockets(transport, &|_| true)
         .into_iter()
-        .filter(|one| one.address == address);
-    all.map(|one| one.port).collect()
+        .filter(|socket| socket.address == address)
+        .map(|socket| socket.port)
+        .collect()
 }
 
-/// The sockets that take connections. This is quicker, because the kernel skips its large table of bound sockets.
+/// Returns the addresses of listening sockets. This is faster than listing all bound sockets,
+/// because the kernel skips its large table of bound ports.
 pub fn list_listen_addresses(transport: L4Protocol) -> Vec<SocketAddr> {
-    let all = list_sockets_in_states(transport, 1 << TCP_LISTEN, &|_| true).into_iter();
-    all.map(|one| (one.address, one.port).into()).collect()
+    list_sockets_in_states(transport, 1 << TCP_LISTEN, &|_| true)
+        .into_iter()
+        .map(|socket| (socket.address, socket.port).into())
+        .collect()
 }
 
 fn list_bound_sockets(
     transport: L4Protocol,
-    matters: &dyn Fn(u16) -> bool,
+    is_relevant_port: &dyn Fn(u16) -> bool,
 ) -> Vec<ListeningSocket> {
     let states = 1 << TCP_LISTEN | 1 << TCP_BOUND_INACTIVE;
-    list_sockets_in_states(transport, states, matters)
+    list_sockets_in_states(transport, states, is_relevant_port)
 }
 
 fn list_sockets_in_states(
     transport: L4Protocol,
-    of_tcp: u32,
-    matters: &dyn Fn(u16) -> bool,
+    tcp_states: u32,
+    is_relevant_port: &dyn Fn(u16) -> bool,
 ) -> Vec<ListeningSocket> {
     let states: u32 = match transport {
-        L4Protocol::Tcp => of_tcp,
+        L4Protocol::Tcp => tcp_states,
         L4Protocol::Udp => 1 << TCP_CLOSE,
     };
-    let of_family = |(family, file): (i32, &str)| {
+
+    let list_family = |(family, file): (i32, &str)| {
         let body = build_inet_diag_request(family as u8, transport, states);
         let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
         let socket = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG);
-        let found =
-            socket.and_then(|mut it| it.send_request(request, ListeningSocket::parse_inet_diag));
-        if found.is_ok() || transport == L4Protocol::Tcp {
-            return found.unwrap_or_default();
+        let result = socket.and_then(|mut netlink| {
+            netlink.send_request(request, ListeningSocket::parse_inet_diag)
+        });
+        if result.is_ok() || transport == L4Protocol::Tcp {
+            return result.unwrap_or_default();
         }
-        // The kernel of a Raspberry Pi has no CONFIG_INET_UDP_DIAG.
+
+        // Fall back to /proc, because some kernels, such as the Raspberry Pi's, lack
+        // CONFIG_INET_UDP_DIAG.
         let text = fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
         Vec::from_iter(
-            text.lines()
-                .filter_map(|it| ListeningSocket::parse_proc_net_udp_line(it, matters)),
+            text.lines().filter_map(|line| {
+                ListeningSocket::parse_proc_net_udp_line(line, is_relevant_port)
+            }),
         )
     };
+
     let families = [(libc::AF_INET, "udp"), (libc::AF_INET6, "udp6")];
-    let all = families.into_iter().flat_map(of_family);
-    all.filter(|one| matters(one.port)).collect()
+    families
+        .into_iter()
+        .flat_map(list_family)
+        .filter(|socket| is_relevant_port(socket.port))
+        .collect()
 }
 
-/// The first process that has the socket open.
+/// Describes the first process found that has the socket with this inode open.
 fn describe_socket_process(inode: u32) -> Option<String> {
     let socket = format!("socket:[{inode}]");
-    let is_it =
-        |fd: fs::DirEntry| fs::read_link(fd.path()).is_ok_and(|to| to == Path::new(&socket));
+    let is_the_socket = |fd: fs::DirEntry| {
+        fs::read_link(fd.path()).is_ok_and(|link_target| link_target == Path::new(&socket))
+    };
+
     fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
         let pid: u32 = process.file_name().to_str()?.parse().ok()?;
-        let mut open = fs::read_dir(process.path().join("fd")).ok()?.flatten();
-        open.any(is_it).then_some(())?;
+        let mut fds = fs::read_dir(process.path().join("fd")).ok()?.flatten();
+        if !fds.any(is_the_socket) {
+            return None;
+        }
+
         let name = procfile::read(process.path().join("comm")).ok()?;
         Some(format!(
             "process `{}` (pid {pid})",
@@ -256,23 +292,30 @@ mod tests {
     #[test]
     #[ignore = "needs root; scripts/test runs it"]
     fn without_udp_diag_servers_are_found_and_reserved_ports_are_not() {
-        for at in ["127.0.0.1:0", "0.0.0.0:0"].map(|at| at.parse().unwrap()) {
-            let on_loopback = open_bound_socket(L4Protocol::Udp, at, 1, false).unwrap();
-            for (socket, is_holder) in [
-                (UdpSocket::bind(at).unwrap(), true),
+        for address in ["127.0.0.1:0", "0.0.0.0:0"].map(|address| address.parse().unwrap()) {
+            let on_loopback = open_bound_socket(L4Protocol::Udp, address, 1, false).unwrap();
+            for (socket, is_listed) in [
+                (UdpSocket::bind(address).unwrap(), true),
                 (on_loopback.into(), true),
                 (
-                    reserve_port_by_binding(L4Protocol::Udp, at).unwrap().into(),
+                    reserve_port_by_binding(L4Protocol::Udp, address)
+                        .unwrap()
+                        .into(),
                     false,
                 ),
             ] {
-                let own = socket.local_addr().unwrap();
+                let local_address = socket.local_addr().unwrap();
                 let text = fs::read_to_string("/proc/thread-self/net/udp").unwrap();
                 let parse = |line| {
-                    ListeningSocket::parse_proc_net_udp_line(line, &|port| port == own.port())
+                    ListeningSocket::parse_proc_net_udp_line(line, &|port| {
+                        port == local_address.port()
+                    })
                 };
-                let mut all = text.lines().filter_map(parse);
-                assert_eq!(all.any(|it| own == (it.address, it.port).into()), is_holder);
+                let mut sockets = text.lines().filter_map(parse);
+                assert_eq!(
+                    sockets.any(|listed| local_address == (listed.address, listed.port).into()),
+                    is_listed
+                );
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Locks between netpipe processes of one host: flock(2) on a file a host object.
+//! Locks between the netpipe processes on one host: flock(2) on a lock file for each host object.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -26,9 +26,13 @@ pub struct FileLock {
     _held: Flock<File>,
 }
 
-/// Takes the lock of one host object, `class` being `fabric`, `switch`, `hooks`, `objects`, `docker`, `compose`, `cni`, `ports`, `change`,
-/// `target`, `tunnel`, `bridge`, `routes`, `services`, `ca`, `membership` or `copy`. Names share 256 files a class, so that their number is bounded; a command takes them
-/// in this order, and several of a class by [`hash_name_to_lock_bucket`], so none can wait in a circle.
+/// Takes the exclusive lock of the host object `name`. `class` is one of `fabric`, `switch`,
+/// `hooks`, `objects`, `docker`, `compose`, `cni`, `ports`, `change`, `target`, `tunnel`, `bridge`,
+/// `routes`, `services`, `ca`, `membership` or `copy`.
+///
+/// Names are hashed into 256 files per class, which bounds the number of lock files. To avoid
+/// deadlock, take classes in the order above, and locks of one class in the order of
+/// [`hash_name_to_lock_bucket`].
 pub fn acquire_exclusive(
     state_dir: &Path,
     class: &str,
@@ -38,7 +42,7 @@ pub fn acquire_exclusive(
     acquire_shared_or_exclusive(state_dir, class, false, name, interrupt)
 }
 
-/// Takes a lock that others may have at the same time, but nobody who has called [`acquire_exclusive`].
+/// Takes a shared lock, which excludes only callers of [`acquire_exclusive`].
 pub fn acquire_shared(
     state_dir: &Path,
     class: &str,
@@ -55,20 +59,21 @@ fn acquire_shared_or_exclusive(
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<FileLock> {
-    let (at_once, waiting) = if is_shared {
+    let (nonblocking_mode, blocking_mode) = if is_shared {
         (FlockArg::LockSharedNonblock, FlockArg::LockShared)
     } else {
         (FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive)
     };
+
     let (file, path) = open_or_create_bucket_lock_file(state_dir, class, name)?;
-    let held = match Flock::lock(file, at_once) {
-        Ok(held) => held,
+    let lock = match Flock::lock(file, nonblocking_mode) {
+        Ok(lock) => lock,
         Err((file, Errno::EWOULDBLOCK)) => {
-            acquire_with_timeout(file, &path, waiting, name, interrupt)?
+            acquire_with_timeout(file, &path, blocking_mode, name, interrupt)?
         }
         Err((_, errno)) => return Err(lock_failed_error(&path, errno)),
     };
-    Ok(FileLock { _held: held })
+    Ok(FileLock { _held: lock })
 }
 
 pub fn try_acquire_exclusive(
@@ -78,13 +83,14 @@ pub fn try_acquire_exclusive(
 ) -> Result<Option<FileLock>> {
     let (file, path) = open_or_create_bucket_lock_file(state_dir, class, name)?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-        Ok(held) => Ok(Some(FileLock { _held: held })),
+        Ok(lock) => Ok(Some(FileLock { _held: lock })),
         Err((_, Errno::EWOULDBLOCK)) => Ok(None),
         Err((_, errno)) => Err(lock_failed_error(&path, errno)),
     }
 }
 
-/// A lock of one object alone, for as long as a process lives; its file says which process.
+/// An exclusive lock that a process keeps while it runs. The lock file belongs to a single object,
+/// and contains the owner's PID.
 #[derive(Debug)]
 pub struct PidFileLock {
     _held: Flock<File>,
@@ -93,7 +99,8 @@ pub struct PidFileLock {
 
 impl Drop for PidFileLock {
     fn drop(&mut self) {
-        // While it is held: whoever waits for nothing else finds the name free.
+        // Remove the file while the lock is still held, so that a process that waits for the lock
+        // finds the name free.
         let _ = std::fs::remove_file(&self.path);
     }
 }
@@ -103,7 +110,8 @@ pub fn pid_lock_path(state_dir: &Path, class: &str, name: &str) -> PathBuf {
     state_dir.join("locks").join(format!("{class}-{hex}"))
 }
 
-/// Takes such a lock only if it is free, and writes this process's id into it.
+/// Takes a PID lock without waiting, and writes this process's id into the lock file. Returns
+/// `None` if another process holds the lock.
 pub fn try_acquire_pid_lock(
     state_dir: &Path,
     class: &str,
@@ -113,19 +121,23 @@ pub fn try_acquire_pid_lock(
     loop {
         let file = open_or_create_lock_file(&path)?;
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(held) => {
-                // A removed lock file locks nothing.
-                let same = |one: &std::fs::Metadata| {
-                    held.metadata().is_ok_and(|own| own.ino() == one.ino())
+            Ok(lock) => {
+                // The previous owner may have removed the file since it was opened. A lock on a
+                // removed file excludes nobody, so retry.
+                let is_locked_file = |on_disk: &std::fs::Metadata| {
+                    lock.metadata()
+                        .is_ok_and(|locked| locked.ino() == on_disk.ino())
                 };
-                if !std::fs::metadata(&path).is_ok_and(|found| same(&found)) {
+                if !std::fs::metadata(&path).is_ok_and(|on_disk| is_locked_file(&on_disk)) {
                     continue;
                 }
-                held.set_len(0).or_file_error("write", &path)?;
-                write!(&*held, "{}", std::process::id()).or_file_error("write", &path)?;
-                return Ok(Some(PidFileLock { _held: held, path }));
+
+                lock.set_len(0).or_file_error("write", &path)?;
+                write!(&*lock, "{}", std::process::id()).or_file_error("write", &path)?;
+                return Ok(Some(PidFileLock { _held: lock, path }));
             }
-            // Whoever only asks for the holder has a shared lock, and that for a moment.
+            // A process that only reads the owner's PID holds a shared lock briefly. Retry in that
+            // case.
             Err((file, Errno::EWOULDBLOCK)) => {
                 match Flock::lock(file, FlockArg::LockSharedNonblock) {
                     Ok(_) => std::thread::yield_now(),
@@ -137,7 +149,7 @@ pub fn try_acquire_pid_lock(
     }
 }
 
-/// The text that the holder of such a lock wrote; none if nobody holds it.
+/// Returns the contents of a PID lock's file, or `None` if no process holds the lock.
 pub fn read_pid_lock_holder(state_dir: &Path, class: &str, name: &str) -> Option<String> {
     let path = pid_lock_path(state_dir, class, name);
     let file = File::open(&path).ok()?;
@@ -147,8 +159,8 @@ pub fn read_pid_lock_holder(state_dir: &Path, class: &str, name: &str) -> Option
     }
 }
 
-/// The file that a name shares with 1 in 256 others; who takes several locks of a class
-/// takes them in this order, and each file once.
+/// Returns which of a class's 256 lock files `name` uses. A caller that needs several locks of one
+/// class must take them in bucket order, and each bucket only once.
 pub fn hash_name_to_lock_bucket(name: &str) -> u8 {
     Md5::digest(name.as_bytes())[0]
 }
@@ -176,18 +188,19 @@ fn open_or_create_lock_file(path: &Path) -> Result<File> {
             .truncate(false)
             .open(path)
     };
-    let opened = match open() {
+
+    let result = match open() {
         Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
             create_private_dir(directory).or_file_error("create the directory", directory)?;
             open()
         }
-        opened => opened,
+        result => result,
     };
-    opened.or_file_error("open the lock", path)
+    result.or_file_error("open the lock", path)
 }
 
-/// Waits on a thread of its own, for flock(2) knows no time limit. A thread that
-/// waits in vain ends with the process.
+/// Waits for the lock on a separate thread, because flock(2) has no timeout. After a timeout, that
+/// thread stays blocked until it gets the lock or the process exits.
 fn acquire_with_timeout(
     file: File,
     path: &Path,
@@ -199,60 +212,72 @@ fn acquire_with_timeout(
         .metadata()
         .or_file_error("wait for the lock", path)?
         .ino();
-    let (done, announce) = UnixStream::pair().or_file_error("wait for the lock", path)?;
+
+    let (finished, finished_signal) =
+        UnixStream::pair().or_file_error("wait for the lock", path)?;
     let thread = std::thread::spawn(move || {
-        // Dropped when the thread ends, which makes the other end readable.
-        let _announce = announce;
+        // This socket closes when the thread ends, which makes `finished` readable.
+        let _finished_signal = finished_signal;
         let mut file = file;
         loop {
             match Flock::lock(file, mode) {
-                Err((again, Errno::EINTR)) => file = again,
+                Err((returned_file, Errno::EINTR)) => file = returned_file,
                 Err((_, errno)) => return Err(errno),
-                Ok(held) => return Ok(held),
+                Ok(lock) => return Ok(lock),
             }
         }
     });
-    if !interrupt.wait_readable(&done, wait_notice::NOTICE_DELAY)? {
-        print_holder_and_wait_for_lock(&done, inode, name, interrupt)?;
+
+    if !interrupt.wait_readable(&finished, wait_notice::NOTICE_DELAY)? {
+        print_holder_and_wait_for_lock(&finished, inode, name, interrupt)?;
     }
     match thread.join() {
-        Ok(held) => held.map_err(|errno| lock_failed_error(path, errno)),
+        Ok(result) => result.map_err(|errno| lock_failed_error(path, errno)),
         Err(panic) => std::panic::resume_unwind(panic),
     }
 }
 
-/// The processes that were waited for in vain: another of their locks is not worth as long.
+/// The PIDs of lock holders for which a wait has already timed out. Their other locks are not given
+/// the full timeout again.
 static TIMED_OUT_HOLDER_PIDS: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
-/// Says who has a lock, and waits until it is free.
+/// Prints which process holds the lock, and waits until the lock is acquired or the wait times out.
 fn print_holder_and_wait_for_lock(
-    done: &UnixStream,
+    finished: &UnixStream,
     inode: u64,
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<()> {
     let holder = netpipe_base::lock_holder::find_lock_holder_pid(inode);
-    let shown = holder.map_or_else(|| "another netpipe".into(), wait_notice::describe_process);
-    // Not kept while it waits: others of this process may have to wait for less.
-    let stuck = || lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS);
-    let is_stuck = holder.is_some_and(|pid| stuck().contains(&pid));
+    let holder_description =
+        holder.map_or_else(|| "another netpipe".into(), wait_notice::describe_process);
+
+    // Lock the set only briefly, and not during the wait, so that other threads with shorter waits
+    // are not blocked.
+    let timed_out_pids = || lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS);
+    let is_stuck = holder.is_some_and(|pid| timed_out_pids().contains(&pid));
     if !is_stuck {
-        // The agent often does the same work as a command, which is no news unless it takes long.
-        if shown.starts_with("`netpipe agent`")
-            && interrupt.wait_readable(done, 4 * wait_notice::NOTICE_DELAY)?
+        // The agent often does the same work as a command, so report waiting for the agent only if
+        // it takes long.
+        if holder_description.starts_with("`netpipe agent`")
+            && interrupt.wait_readable(finished, 4 * wait_notice::NOTICE_DELAY)?
         {
             return Ok(());
         }
+
         if holder != Some(std::process::id()) {
-            wait_notice::print(&format!("waiting for {shown}, which works on `{name}`"));
+            wait_notice::print(&format!(
+                "waiting for {holder_description}, which works on `{name}`"
+            ));
         }
-        if interrupt.wait_readable(done, LOCK_WAIT_TIMEOUT)? {
+        if interrupt.wait_readable(finished, LOCK_WAIT_TIMEOUT)? {
             return Ok(());
         }
     }
-    stuck().extend(holder.filter(|pid| *pid != std::process::id()));
+
+    timed_out_pids().extend(holder.filter(|pid| *pid != std::process::id()));
     Err(Error::unreachable(format!(
-        "{shown} has been working on `{name}` for {} seconds",
+        "{holder_description} has been working on `{name}` for {} seconds",
         LOCK_WAIT_TIMEOUT.as_secs()
     ))
     .with_hint("end that process, or repeat the command when it has ended"))
@@ -265,12 +290,13 @@ mod tests {
     #[test]
     fn a_second_holder_waits_for_the_first() {
         let dir = tempfile::tempdir().unwrap();
-        let none = Interrupt::default();
-        let first = super::acquire_exclusive(dir.path(), "target", "web", &none).unwrap();
+        let interrupt = Interrupt::default();
+        let first = super::acquire_exclusive(dir.path(), "target", "web", &interrupt).unwrap();
         let path = dir.path().to_owned();
         let second = std::thread::spawn(move || {
             super::acquire_exclusive(&path, "target", "web", &Interrupt::default()).map(drop)
         });
+
         assert!(!second.is_finished());
         drop(first);
         second.join().unwrap().unwrap();

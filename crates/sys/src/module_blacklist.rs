@@ -1,4 +1,5 @@
-//! Why the kernel would not load a module that it has, read-only (modprobe.d(5), kernel-parameters.txt).
+//! Finds out why the kernel would refuse to load an installed module (modprobe.d(5),
+//! kernel-parameters.txt). Changes nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,7 +7,8 @@ use std::path::PathBuf;
 
 use crate::{kernel_module, sysctl};
 
-/// In the order of precedence: a file hides those of its name in later directories.
+/// modprobe's configuration directories, in order of precedence: a file overrides files of the same
+/// name in later directories.
 const MODPROBE_CONFIG_DIRS: [&str; 5] = [
     "/etc/modprobe.d",
     "/run/modprobe.d",
@@ -15,8 +17,8 @@ const MODPROBE_CONFIG_DIRS: [&str; 5] = [
     "/lib/modprobe.d",
 ];
 
-/// The setting that keeps a module, or one that it needs, from being loaded on demand. `blacklist` counts only if
-/// the kernel asks for the module by an alias.
+/// Describes the setting that prevents the module, or one of its dependencies, from being loaded on
+/// demand. `blacklist` entries apply only if the kernel requests the module `by_alias`.
 pub fn find_blocking_sysctl_cmdline_or_conf(name: &str, by_alias: bool) -> Option<String> {
     if sysctl::get("kernel/modules_disabled").as_deref() == Some("1") {
         return Some("the sysctl kernel.modules_disabled".into());
@@ -24,46 +26,58 @@ pub fn find_blocking_sysctl_cmdline_or_conf(name: &str, by_alias: bool) -> Optio
     if sysctl::get("kernel/modprobe").is_some_and(|program| program.is_empty()) {
         return Some("the empty sysctl kernel.modprobe".into());
     }
-    let needed = kernel_module::list_unloaded_with_deps(name);
-    let asked = by_alias.then_some(name);
-    let line = fs::read_to_string("/proc/cmdline").unwrap_or_default();
-    if let Some(option) = find_blocking_boot_option(&line, &needed, asked) {
+
+    let needed_modules = kernel_module::list_unloaded_with_deps(name);
+    let aliased_module = by_alias.then_some(name);
+    let cmdline = fs::read_to_string("/proc/cmdline").unwrap_or_default();
+    if let Some(option) = find_blocking_boot_option(&cmdline, &needed_modules, aliased_module) {
         return Some(format!("`{option}` on the kernel's command line"));
     }
+
     list_modprobe_config_files().into_iter().find_map(|path| {
         let text = fs::read_to_string(&path).ok()?;
-        let command = find_blocking_modprobe_line(&text, &needed, asked)?;
+        let command = find_blocking_modprobe_line(&text, &needed_modules, aliased_module)?;
         Some(format!("`{command}` in {}", path.display()))
     })
 }
 
 fn list_modprobe_config_files() -> Vec<PathBuf> {
-    let entries = MODPROBE_CONFIG_DIRS
+    let files_by_name: BTreeMap<_, _> = MODPROBE_CONFIG_DIRS
         .iter()
         .rev()
         .flat_map(fs::read_dir)
-        .flatten();
-    let named = entries.flatten().map(|it| (it.file_name(), it.path()));
-    let all = BTreeMap::from_iter(named).into_values();
-    all.filter(|path| path.extension().is_some_and(|it| it == "conf"))
+        .flatten()
+        .flatten()
+        .map(|entry| (entry.file_name(), entry.path()))
+        .collect();
+
+    files_by_name
+        .into_values()
+        .filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "conf")
+        })
         .collect()
 }
 
-fn is_same_module_name(one: &str, other: &str) -> bool {
-    one.replace('-', "_") == other.replace('-', "_")
+fn is_same_module_name(a: &str, b: &str) -> bool {
+    a.replace('-', "_") == b.replace('-', "_")
 }
 
 fn find_blocking_boot_option<'t>(
-    line: &'t str,
-    needed: &[String],
-    asked: Option<&str>,
+    cmdline: &'t str,
+    needed_modules: &[String],
+    aliased_module: Option<&str>,
 ) -> Option<&'t str> {
-    line.split_whitespace().find_map(|word| {
+    cmdline.split_whitespace().find_map(|word| {
         let (option, list) = word.split_once('=')?;
-        let has = |name: &str| list.split(',').any(|it| is_same_module_name(it, name));
+        let is_listed = |name: &str| {
+            list.split(',')
+                .any(|listed| is_same_module_name(listed, name))
+        };
         let blocks = match option {
-            "module_blacklist" => needed.iter().any(|name| has(name)),
-            "modprobe.blacklist" => asked.is_some_and(has),
+            "module_blacklist" => needed_modules.iter().any(|name| is_listed(name)),
+            "modprobe.blacklist" => aliased_module.is_some_and(is_listed),
             _ => false,
         };
         blocks.then_some(option)
@@ -72,18 +86,22 @@ fn find_blocking_boot_option<'t>(
 
 fn find_blocking_modprobe_line(
     text: &str,
-    needed: &[String],
-    asked: Option<&str>,
+    needed_modules: &[String],
+    aliased_module: Option<&str>,
 ) -> Option<String> {
     text.replace("\\\n", " ").lines().find_map(|line| {
         let mut words = line.split_whitespace();
         let command = words.next()?;
         let name = words.next()?;
         let blocks = match command {
-            "blacklist" => asked.is_some_and(|asked| is_same_module_name(asked, name)),
-            // Its shell command runs in the place of the load, and may load the module itself.
+            "blacklist" => aliased_module
+                .is_some_and(|aliased_module| is_same_module_name(aliased_module, name)),
+            // An `install` command runs instead of loading the module, but may call modprobe or
+            // insmod itself.
             "install" => {
-                needed.iter().any(|it| is_same_module_name(it, name))
+                needed_modules
+                    .iter()
+                    .any(|module| is_same_module_name(module, name))
                     && !words.any(|word| word.ends_with("modprobe") || word.ends_with("insmod"))
             }
             _ => false,
@@ -98,13 +116,14 @@ mod tests {
 
     #[test]
     fn each_way_to_block_a_module_is_found() {
-        let needed = ["ip_gre".to_owned(), "gre".to_owned()];
-        let blocks = |text| find_blocking_modprobe_line(text, &needed, Some("ip_gre"));
+        let needed_modules = ["ip_gre".to_owned(), "gre".to_owned()];
+        let blocks = |text| find_blocking_modprobe_line(text, &needed_modules, Some("ip_gre"));
         assert_eq!(blocks("blacklist ip-gre").unwrap(), "blacklist ip-gre");
         assert_eq!(
             blocks("#\ninstall gre \\\n/bin/true").unwrap(),
             "install gre"
         );
+
         for harmless in [
             "# blacklist ip_gre",
             "blacklist gre",
@@ -114,10 +133,11 @@ mod tests {
             assert_eq!(blocks(harmless), None, "{harmless}");
         }
         assert_eq!(
-            find_blocking_modprobe_line("blacklist ip_gre", &needed, None),
+            find_blocking_modprobe_line("blacklist ip_gre", &needed_modules, None),
             None
         );
-        let blocks = |line| find_blocking_boot_option(line, &needed, Some("ip_gre"));
+
+        let blocks = |line| find_blocking_boot_option(line, &needed_modules, Some("ip_gre"));
         assert_eq!(
             blocks("ro module_blacklist=a,gre"),
             Some("module_blacklist")

@@ -1,4 +1,4 @@
-//! The mounts that the calling thread sees (proc_pid_mountinfo(5)).
+//! Lists the mounts that the calling thread sees (proc_pid_mountinfo(5)).
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -14,17 +14,18 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountInfo {
     pub id: u64,
-    /// The numbers of its device. Those that begin with 0 are none of a disk.
+    /// The device's major and minor number. Major number 0 means that the file system is not on a
+    /// disk.
     pub device: (u32, u32),
-    /// The directory or file of its file system that it shows.
+    /// The directory or file within the file system that is mounted at `point`.
     pub root: PathBuf,
     pub point: PathBuf,
-    /// The type of its file system, such as `sysfs`.
+    /// The file system type, such as `sysfs`.
     pub kind: String,
-    /// The device, or what else it is of.
+    /// The mount source: a device path, or a name that depends on the file system.
     pub source: String,
     pub options: String,
-    /// Whether mounts below it appear in its peers of other mount namespaces
+    /// Whether new mounts below this mount propagate to its peers in other mount namespaces
     /// (mount_namespaces(7), "Shared subtrees").
     pub shared: bool,
 }
@@ -41,51 +42,67 @@ fn read_mountinfo(file: &str) -> io::Result<Vec<MountInfo>> {
         .collect())
 }
 
-/// The path by which the first process sees a file, which is the host's in a container that shares the host's
-/// processes. It has no symbolic links. None if that process does not see the file.
+/// Returns the canonical path under which PID 1 sees the file, or `None` if PID 1 cannot see it. In
+/// a container that shares the host's PID namespace, this is the file's path on the host.
 pub fn path_on_host(path: &Path) -> Option<PathBuf> {
     let path = path.canonicalize().ok()?;
-    let is_it = |there: &PathBuf| {
-        let there = format!("/proc/1/root{}", there.display());
-        is_same_file(&path, there.as_ref())
+    let is_same_on_host = |host_path: &PathBuf| {
+        let host_path = format!("/proc/1/root{}", host_path.display());
+        is_same_file(&path, host_path.as_ref())
     };
-    if is_it(&path) {
+    if is_same_on_host(&path) {
         return Some(path);
     }
-    let own = list().ok()?;
-    let hosts = read_mountinfo("/proc/1/mountinfo").ok()?;
-    own.iter().find_map(|mount| {
-        let inner = mount.root.join(path.strip_prefix(&mount.point).ok()?);
-        let same = hosts.iter().filter(|it| it.device == mount.device);
-        same.filter_map(|it| Some(it.point.join(inner.strip_prefix(&it.root).ok()?)))
-            .find(is_it)
+
+    let own_mounts = list().ok()?;
+    let host_mounts = read_mountinfo("/proc/1/mountinfo").ok()?;
+    own_mounts.iter().find_map(|mount| {
+        let path_in_filesystem = mount.root.join(path.strip_prefix(&mount.point).ok()?);
+        host_mounts
+            .iter()
+            .filter(|host_mount| host_mount.device == mount.device)
+            .filter_map(|host_mount| {
+                let relative = path_in_filesystem.strip_prefix(&host_mount.root).ok()?;
+                Some(host_mount.point.join(relative))
+            })
+            .find(is_same_on_host)
     })
 }
 
-/// Calls `find` after each change of a process's mounts, until it finds something or the time is over.
+/// Calls `find` now and after each change to the process's mounts, until it returns a value or
+/// `timeout` passes.
 pub fn watch_mounts_until_found<T>(
     pid: i32,
     timeout: Duration,
     find: impl Fn() -> Option<T>,
 ) -> Option<T> {
     let mounts = File::open(format!("/proc/{pid}/mountinfo")).ok()?;
-    let end = Instant::now() + timeout;
+    let deadline = Instant::now() + timeout;
     loop {
-        if let Some(found) = find() {
-            return Some(found);
+        if let Some(value) = find() {
+            return Some(value);
         }
-        let left = PollTimeout::try_from(end.checked_duration_since(Instant::now())?).ok()?;
-        let _ = poll(&mut [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)], left);
+        let remaining =
+            PollTimeout::try_from(deadline.checked_duration_since(Instant::now())?).ok()?;
+        let _ = poll(
+            &mut [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)],
+            remaining,
+        );
     }
 }
 
-pub fn is_same_file(one: &Path, other: &Path) -> bool {
-    let inode = |path: &Path| path.metadata().map(|it| (it.dev(), it.ino())).ok();
-    inode(one).is_some_and(|one| Some(one) == inode(other))
+pub fn is_same_file(a: &Path, b: &Path) -> bool {
+    let inode = |path: &Path| {
+        path.metadata()
+            .map(|metadata| (metadata.dev(), metadata.ino()))
+            .ok()
+    };
+    inode(a).is_some_and(|inode_a| Some(inode_a) == inode(b))
 }
 
-/// The mount whose root one sees at `point`, or none if nothing is mounted there. The
-/// list alone cannot tell: it has mounts that others cover.
+/// Returns the mount that is visible at `point`, or `None` if `point` is not a mount point. Asks
+/// the kernel for the mount id, because `mounts` also contains mounts that are hidden under other
+/// mounts.
 pub fn find_mount_at<'a>(
     mounts: &'a [MountInfo],
     point: &Path,
@@ -94,6 +111,7 @@ pub fn find_mount_at<'a>(
         .read(true)
         .custom_flags(libc::O_PATH)
         .open(point)?;
+
     let info = format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd());
     let info = std::fs::read_to_string(info)?;
     let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:"));
@@ -103,30 +121,32 @@ pub fn find_mount_at<'a>(
         .find(|mount| Some(mount.id) == id && mount.point == point))
 }
 
-/// The mounts below a directory that are not below another one of them: moving or
-/// binding these with MS_REC takes the others along.
+/// Returns the mount points below `directory` that are not nested in one another. Moving these
+/// mounts, or binding them with MS_REC, includes all nested mounts.
 pub fn topmost_mount_points_below<'a>(mounts: &'a [MountInfo], directory: &Path) -> Vec<&'a Path> {
     let mut points: Vec<&Path> = mounts
         .iter()
         .map(|mount| mount.point.as_path())
         .filter(|point| point.starts_with(directory) && *point != directory)
         .collect();
+
     points.sort_unstable();
-    // Sorted by component, a directory comes right before all that is below it.
-    points.dedup_by(|point, kept| point.starts_with(&**kept));
+    // Paths sort by component, so each directory comes directly before its descendants.
+    points.dedup_by(|point, ancestor| point.starts_with(&**ancestor));
     points
 }
 
-/// Reads a line: id, parent, device, root, mount point, options, optional fields up to
-/// a lone `-`, type, source, options.
+/// Parses a mountinfo line: id, parent, device, root, mount point, options, optional fields up to a
+/// lone `-`, type, source, and superblock options.
 fn parse_mountinfo_line(line: &[u8]) -> Option<MountInfo> {
     let mut fields = line.split(|byte| *byte == b' ');
-    let mut number = |nth| std::str::from_utf8(fields.nth(nth)?).ok();
-    let id = number(0)?.parse().ok()?;
-    let (major, minor) = number(1)?.split_once(':')?;
+    let mut nth_field = |nth| std::str::from_utf8(fields.nth(nth)?).ok();
+    let id = nth_field(0)?.parse().ok()?;
+    let (major, minor) = nth_field(1)?.split_once(':')?;
     let device = (major.parse().ok()?, minor.parse().ok()?);
     let root = unescape_octal(fields.next()?);
     let point = unescape_octal(fields.next()?);
+
     let mut shared = false;
     for field in fields.by_ref().skip(1) {
         match field {
@@ -134,21 +154,23 @@ fn parse_mountinfo_line(line: &[u8]) -> Option<MountInfo> {
             field => shared |= field.starts_with(b"shared:"),
         }
     }
-    let mut word = || fields.next().map(unescape_octal);
-    let mut text = || word().map(|field| String::from_utf8_lossy(&field).into_owned());
+
+    let mut next_field = || fields.next().map(unescape_octal);
+    let mut next_text = || next_field().map(|field| String::from_utf8_lossy(&field).into_owned());
     Some(MountInfo {
         id,
         device,
         root: OsString::from_vec(root).into(),
         point: OsString::from_vec(point).into(),
-        kind: text()?,
-        source: text().unwrap_or_default(),
-        options: text().unwrap_or_default(),
+        kind: next_text()?,
+        source: next_text().unwrap_or_default(),
+        options: next_text().unwrap_or_default(),
         shared,
     })
 }
 
-/// Takes back the escapes of the kernel's `mangle`: blanks, `\` and `#` are `\ooo`.
+/// Decodes the escapes of the kernel's `mangle` function, which writes whitespace, `\` and `#` as
+/// octal `\ooo`.
 fn unescape_octal(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;
@@ -186,16 +208,17 @@ mod tests {
     #[test]
     fn reads_a_line_with_escapes_and_optional_fields() {
         let line = br"36 35 98:0 /mnt1 /mnt\0402 rw,noatime master:1 shared:7 - ext3 /dev/root rw";
-        let found = parse_mountinfo_line(line).unwrap();
-        assert_eq!(found.root, Path::new("/mnt1"));
-        assert_eq!(found.point, Path::new("/mnt 2"));
-        assert_eq!((found.id, found.kind.as_str()), (36, "ext3"));
-        assert_eq!(found.device, (98, 0));
-        assert!(found.shared);
+        let mount = parse_mountinfo_line(line).unwrap();
+        assert_eq!(mount.root, Path::new("/mnt1"));
+        assert_eq!(mount.point, Path::new("/mnt 2"));
+        assert_eq!((mount.id, mount.kind.as_str()), (36, "ext3"));
+        assert_eq!(mount.device, (98, 0));
+        assert!(mount.shared);
         assert_eq!(
-            (found.source.as_str(), found.options.as_str()),
+            (mount.source.as_str(), mount.options.as_str()),
             ("/dev/root", "rw")
         );
+
         let plain = parse_mountinfo_line(b"1 0 8:1 / / rw - ext4 /dev/sda1 rw").unwrap();
         assert!(!plain.shared);
         assert_eq!(parse_mountinfo_line(b""), None);
@@ -204,11 +227,14 @@ mod tests {
 
     #[test]
     fn a_mount_is_found_where_it_is() {
-        let all = list().unwrap();
-        let proc = find_mount_at(&all, Path::new("/proc")).unwrap().unwrap();
+        let mounts = list().unwrap();
+        let proc = find_mount_at(&mounts, Path::new("/proc")).unwrap().unwrap();
         assert_eq!(proc.kind, "proc");
-        assert_eq!(find_mount_at(&all, Path::new("/proc/self")).unwrap(), None);
-        assert!(find_mount_at(&all, Path::new("/proc/none")).is_err());
+        assert_eq!(
+            find_mount_at(&mounts, Path::new("/proc/self")).unwrap(),
+            None
+        );
+        assert!(find_mount_at(&mounts, Path::new("/proc/none")).is_err());
     }
 
     #[test]

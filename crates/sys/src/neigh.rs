@@ -1,4 +1,4 @@
-//! Neighbours that the kernel need not ask for (rtnetlink(7), ip-neighbour(8)).
+//! Manages entries in the kernel's ARP and NDP neighbour tables (rtnetlink(7), ip-neighbour(8)).
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -19,7 +19,7 @@ fn build_neighbour_message(link: u32, ip: IpAddr) -> NeighbourMessage {
     message
 }
 
-/// Tells the kernel the MAC of a neighbour, for good: `ip neigh replace … nud permanent`.
+/// Sets a permanent neighbour entry, like `ip neigh replace … nud permanent`.
 pub fn set_permanent(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -33,41 +33,44 @@ pub fn set_permanent(
     add_or_replace(netlink, message)
 }
 
-/// The MAC that frames for an address go to by a link, if the kernel remembers one.
+/// Returns the MAC that the neighbour table has for `ip` on this link, if any.
 pub fn find_mac(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> Option<Mac> {
-    let asked = netlink.get_object(&RouteNetlinkMessage::GetNeighbour(build_neighbour_message(
-        link, ip,
-    )));
-    let answers = asked.unwrap_or_default().into_iter();
-    let found = answers.filter_map(|answer| match answer {
-        RouteNetlinkMessage::NewNeighbour(message) => Some(message.attributes),
-        _ => None,
-    });
-    let mac = found.flatten().find_map(|attribute| match attribute {
-        NeighbourAttribute::LinkLayerAddress(mac) => mac.try_into().ok(),
-        _ => None,
-    });
-    mac.map(Mac)
+    let request = RouteNetlinkMessage::GetNeighbour(build_neighbour_message(link, ip));
+    let replies = netlink.get_object(&request).unwrap_or_default();
+
+    replies
+        .into_iter()
+        .filter_map(|reply| match reply {
+            RouteNetlinkMessage::NewNeighbour(message) => Some(message.attributes),
+            _ => None,
+        })
+        .flatten()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::LinkLayerAddress(mac) => mac.try_into().ok(),
+            _ => None,
+        })
+        .map(Mac)
 }
 
-/// The permanent neighbours of all links: link, address and MAC.
+/// Lists the permanent neighbour entries of all links, as link index, IP address and MAC.
 pub fn list_permanent(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, IpAddr, Mac)>> {
     let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-    let read = |body: &[u8]| {
+    let parse_entry = |body: &[u8]| {
         crate::fdb::parse_permanent_entry(body).map(|(link, mac, ip)| (link, ip, mac))
     };
-    netlink.dump_with_parser(&request, read)
+    netlink.dump_with_parser(&request, parse_entry)
 }
 
-/// Takes away what the kernel was told of a neighbour; whether it knew.
+/// Deletes a neighbour entry. Returns whether the entry existed.
 pub fn delete(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> KernelResult<bool> {
     netlink.delete_object(&RouteNetlinkMessage::DelNeighbour(build_neighbour_message(
         link, ip,
     )))
 }
 
-/// Has the kernel answer on that link for an address that is on another: `ip neigh add
-/// proxy` (`pndisc_is_router` in net/ipv6/ndisc.c). It goes with the link.
+/// Makes the kernel answer neighbour solicitations on `link` for an address that is on another
+/// link, like `ip neigh add proxy` (`pndisc_is_router` in net/ipv6/ndisc.c). The entry is deleted
+/// with the link.
 pub fn add_ndp_proxy(netlink: &mut NetlinkSocket, link: u32, ip: Ipv6Addr) -> KernelResult<()> {
     let mut message = build_neighbour_message(link, ip.into());
     message.header.flags = NeighbourFlags::Proxy;

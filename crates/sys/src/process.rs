@@ -1,4 +1,4 @@
-//! Processes that netpipe leaves behind or becomes.
+//! Spawns detached processes, replaces this process, and closes sockets in the background.
 
 use netpipe_base::lock_ignoring_poison;
 use std::ffi::{OsStr, OsString, c_int, c_void};
@@ -13,15 +13,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::sys::signal::{SigSet, SigmaskHow};
 
-/// Becomes another program (execvp(3)), with the signals as a program expects them: the
-/// runtime ignores SIGPIPE, and what is ignored would stay so. Returns only if it fails.
+/// Replaces this process with another program (execvp(3)). Resets SIGPIPE first, because the Rust
+/// runtime ignores it and the new program would inherit that. Returns only on failure.
 pub fn exec_program(program: &OsStr, arguments: &[OsString]) -> std::io::Error {
     Command::new(program).args(arguments).exec()
 }
 
-/// Starts this very program again with these arguments and this variable, in a session of its own,
-/// so out of reach of the terminal; what it writes can be read until this process ends. It holds
-/// nothing of the caller's: no directory, and no pipe whose reader would wait for its end.
+/// Spawns this executable in a new session, detached from the terminal, with these arguments and an
+/// optional environment variable. The child's stdout and stderr are pipes to this process. The
+/// child inherits neither the working directory nor any pipe whose reader would then wait for it to
+/// exit.
 pub fn spawn_self_detached(
     arguments: &[OsString],
     variable: Option<(&str, &str)>,
@@ -37,15 +38,20 @@ pub fn spawn_self_detached(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ParentDeathPolicy {
     None,
-    /// The child is killed when the thread that starts it ends. A frozen one would ignore another signal.
+    /// The child gets SIGKILL when the thread that spawned it ends. A stopped child would not react
+    /// to any other signal.
     Parent,
 }
 
-/// A command for this very program in a session of its own, with nothing of the caller's: no directory, no
-/// descriptor, and no word to systemd.
-pub fn set_cloexec_and_build_self_command(tie: ParentDeathPolicy) -> std::io::Result<Command> {
+/// Builds a command that runs this executable in a new session, without this process's working
+/// directory, file descriptors or systemd environment variables.
+pub fn set_cloexec_and_build_self_command(
+    death_policy: ParentDeathPolicy,
+) -> std::io::Result<Command> {
     set_cloexec_on_open_fds()?;
-    // By its name, as `ps` and `pgrep` show it, unless another program has that place by now.
+
+    // Prefer the executable's real path, so that `ps` and `pgrep` show its name, unless the file
+    // has been replaced since.
     let path = std::env::current_exe()
         .ok()
         .filter(|path| is_path_of_own_executable(path));
@@ -57,58 +63,68 @@ pub fn set_cloexec_and_build_self_command(tie: ParentDeathPolicy) -> std::io::Re
     for name in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "LISTEN_FDS"] {
         command.env_remove(name);
     }
-    let apart = move || {
+
+    let detach = move || {
         nix::unistd::setsid()?;
-        let signal =
-            (tie == ParentDeathPolicy::Parent).then_some(nix::sys::signal::Signal::SIGKILL);
+        let signal = (death_policy == ParentDeathPolicy::Parent)
+            .then_some(nix::sys::signal::Signal::SIGKILL);
         Ok(nix::sys::prctl::set_pdeathsig(signal)?)
     };
-    // SAFETY: between fork and exec it makes two system calls, which allocate nothing.
+    // SAFETY: between fork and exec, the closure only makes two system calls, and does not
+    // allocate.
     #[allow(unsafe_code)]
     unsafe {
-        command.pre_exec(apart);
+        command.pre_exec(detach);
     }
+
     Ok(command)
 }
 
-/// Whether a process listens at a Unix socket whose path ends so, which others may have open too; none
-/// if that cannot be told.
+/// Returns whether the process has a listening Unix socket open whose path ends with `path`; other
+/// processes may share the socket. Returns `None` if this cannot be determined.
 pub fn is_pid_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
-    // The list of sockets grows with the containers, so the descriptor that was found last is tried first.
+    // /proc/net/unix grows with the number of containers, so first try the descriptor that matched
+    // last time.
     static LAST_FOUND_LISTENER_FD: Mutex<Option<(u32, String, PathBuf, PathBuf)>> =
         Mutex::new(None);
-    let last = lock_ignoring_poison(&LAST_FOUND_LISTENER_FD).clone();
-    if let Some((its, at, fd, socket)) = last
-        && (its, &*at) == (pid, path)
+    let last_found = lock_ignoring_poison(&LAST_FOUND_LISTENER_FD).clone();
+    if let Some((last_pid, last_path, fd, socket)) = last_found
+        && (last_pid, &*last_path) == (pid, path)
         && std::fs::read_link(fd).ok() == Some(socket)
     {
         return Some(true);
     }
-    // `Num RefCount Protocol Flags Type St Inode Path` (proc_net(5)); the flag is __SO_ACCEPTCON.
-    let all = crate::procfile::read("/proc/net/unix").ok()?;
-    let sockets = all.lines().filter_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [_, _, _, "00010000", _, _, inode, at] = words[..] else {
-            return None;
-        };
-        at.ends_with(path)
-            .then(|| format!("socket:[{inode}]").into())
-    });
-    let sockets: Vec<PathBuf> = sockets.collect();
-    let is_it = |fd: &Path| {
-        let socket = std::fs::read_link(fd)
+
+    // The columns are `Num RefCount Protocol Flags Type St Inode Path` (proc_net(5)). Flag 00010000
+    // is __SO_ACCEPTCON, which marks a listening socket.
+    let socket_table = crate::procfile::read("/proc/net/unix").ok()?;
+    let sockets: Vec<PathBuf> = socket_table
+        .lines()
+        .filter_map(|line| {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            let [_, _, _, "00010000", _, _, inode, bound_path] = fields[..] else {
+                return None;
+            };
+            bound_path
+                .ends_with(path)
+                .then(|| format!("socket:[{inode}]").into())
+        })
+        .collect();
+
+    let remember_if_listener = |fd: &Path| {
+        let Some(socket) = std::fs::read_link(fd)
             .ok()
-            .filter(|to| sockets.contains(to));
-        socket
-            .map(|it| {
-                *lock_ignoring_poison(&LAST_FOUND_LISTENER_FD) =
-                    Some((pid, path.into(), fd.into(), it));
-            })
-            .is_some()
+            .filter(|socket| sockets.contains(socket))
+        else {
+            return false;
+        };
+        *lock_ignoring_poison(&LAST_FOUND_LISTENER_FD) =
+            Some((pid, path.into(), fd.into(), socket));
+        true
     };
     match std::fs::read_dir(format!("/proc/{pid}/fd")) {
         _ if sockets.is_empty() => None,
-        Ok(open) => Some(open.flatten().any(|fd| is_it(&fd.path()))),
+        Ok(fds) => Some(fds.flatten().any(|fd| remember_if_listener(&fd.path()))),
         Err(error) => (error.kind() == ErrorKind::NotFound).then_some(false),
     }
 }
@@ -117,15 +133,17 @@ fn is_path_of_own_executable(path: &Path) -> bool {
     crate::mounts::is_same_file(path, Path::new("/proc/self/exe"))
 }
 
-/// Keeps the descriptors that the caller left open from programs that this process starts.
-/// Those that it opens itself are so from the start.
+/// Sets close-on-exec on all descriptors above stderr, so that child processes do not get
+/// descriptors that this process inherited. Descriptors that this process opens itself already have
+/// the flag.
 fn set_cloexec_on_open_fds() -> std::io::Result<()> {
     for entry in std::fs::read_dir("/proc/self/fd")? {
         let Ok(fd) = entry?.file_name().to_string_lossy().parse::<c_int>() else {
             continue;
         };
         if fd > libc::STDERR_FILENO {
-            // SAFETY: it takes numbers only. One that is closed by now is none to keep.
+            // SAFETY: `fcntl` takes only integers here. If the descriptor has been closed
+            // meanwhile, the call fails harmlessly.
             #[allow(unsafe_code)]
             unsafe {
                 libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC);
@@ -135,57 +153,59 @@ fn set_cloexec_on_open_fds() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Closes spent sockets in a child process, so that the command does not wait for
-/// the kernel to let go of them. The child holds nothing else: no lock, no pipe of
-/// the caller's, no namespace.
+/// Closes sockets in a child process, so that the command does not wait for the kernel to release
+/// them. The child closes its other descriptors first, so it keeps no lock, pipe or namespace open.
 ///
-/// The child shares this process's memory: a fork would copy the page tables and make
-/// every later write a page fault, 0.5 ms in all. It shares this thread's errno with the
-/// rest: a call of its that failed would put its error in the place of ours. So nothing it
-/// calls can fail: close_range(2) is tried here first, with what it is given nothing but its
-/// absence is an error, and with every signal blocked nothing interrupts the sleep, nor does
-/// a handler of ours run in the child.
+/// The child shares this process's memory, because a fork would copy the page tables and make every
+/// later write a page fault, about 0.5 ms in total. The child therefore also shares this thread's
+/// errno, and must not make a call that fails. Support for close_range(2) is checked beforehand,
+/// and the child's arguments to it are always valid. All signals are blocked in the child, so its
+/// sleep is not interrupted and no signal handler runs there.
 pub fn close_sockets_in_background(sockets: Vec<OwnedFd>) {
     if IS_LONG_RUNNING.load(Ordering::Relaxed) {
         return drop(std::thread::Builder::new().spawn(move || drop(sockets)));
     }
+
     let numbers = || sockets.iter().map(AsRawFd::as_raw_fd);
     let (Some(lowest), Some(highest)) = (numbers().min(), numbers().max()) else {
         return;
     };
-    let mut helpers = lock_ignoring_poison(&SOCKET_CLOSER_CHILDREN);
-    let free = helpers.iter().position(|helper| helper.try_reap());
-    let mut helper = match free {
-        Some(index) => helpers.swap_remove(index),
+
+    let mut children = lock_ignoring_poison(&SOCKET_CLOSER_CHILDREN);
+    let finished_index = children.iter().position(|child| child.try_reap());
+    let mut child = match finished_index {
+        Some(index) => children.swap_remove(index),
         None => SocketCloserChild::new(),
     };
-    helper.keep = [lowest, highest];
-    if helper.start() {
-        helpers.push(helper);
+    child.keep = [lowest, highest];
+    if child.start() {
+        children.push(child);
     }
-    // The child has its own table of descriptors; these are the parent's.
+
+    // The child has its own copy of the descriptor table, so this closes only the parent's
+    // descriptors.
     drop(sockets);
 }
 
 static IS_LONG_RUNNING: AtomicBool = AtomicBool::new(false);
 
-/// Says that this process runs for long. A thread closes its spent sockets then, because a child would
-/// stay as a zombie.
+/// Marks this process as long-running. Sockets are then closed by a thread, because a child process
+/// would remain as a zombie.
 pub fn mark_process_long_running() {
     IS_LONG_RUNNING.store(true, Ordering::Relaxed);
 }
 
-/// The children at work or done, with the stacks they run on. Each stays in its place, where
-/// the child reads what to keep.
+/// The running or exited children that close sockets, with their stacks. Each is boxed so that it
+/// does not move while the child reads its `keep` field.
 #[allow(clippy::vec_box)]
 static SOCKET_CLOSER_CHILDREN: Mutex<Vec<Box<SocketCloserChild>>> = Mutex::new(Vec::new());
 
-/// The size of a child's stack: 32 KiB. Nobody writes to it but the child, which touches one page
-/// of it or two; to fill it first would touch them all.
+/// The size of a child's stack: 32 KiB. The stack is left uninitialised, because the child touches
+/// only one or two pages, and zeroing would touch them all.
 const CHILD_STACK_WORDS: usize = 2048;
 
-/// How long a child waits, so that the parent closes its own descriptors first: the
-/// last one to close is who waits for the kernel.
+/// How long the child sleeps, so that the parent closes its descriptors first. Whichever process
+/// closes a socket last must wait for the kernel.
 static CHILD_CLOSE_DELAY: libc::timespec = libc::timespec {
     tv_sec: 0,
     tv_nsec: 1_000_000,
@@ -193,7 +213,7 @@ static CHILD_CLOSE_DELAY: libc::timespec = libc::timespec {
 
 struct SocketCloserChild {
     pid: libc::pid_t,
-    /// The lowest and the highest descriptor that live on until it ends.
+    /// The lowest and highest descriptor that the child keeps open until it exits.
     keep: [c_int; 2],
     stack: Box<[MaybeUninit<u128>]>,
 }
@@ -209,10 +229,10 @@ impl SocketCloserChild {
 
     fn try_reap(&self) -> bool {
         let flags = libc::WNOHANG | libc::__WALL;
-        // SAFETY: no status is asked for, so nothing is written.
+        // SAFETY: the status pointer is null, so `waitpid` writes nothing.
         #[allow(unsafe_code)]
-        let ended = unsafe { libc::waitpid(self.pid, std::ptr::null_mut(), flags) };
-        ended != 0
+        let waited_pid = unsafe { libc::waitpid(self.pid, std::ptr::null_mut(), flags) };
+        waited_pid != 0
     }
 
     fn start(&mut self) -> bool {
@@ -222,26 +242,28 @@ impl SocketCloserChild {
         let Ok(mask) = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK) else {
             return false;
         };
-        let top = self.stack.as_mut_ptr_range().end;
-        // SAFETY: the child makes a few system calls, on a stack that is its own until
-        // `try_reap` has reaped it: HELPERS holds it as long. It reads `keep`, which
-        // nobody writes meanwhile.
+
+        let stack_top = self.stack.as_mut_ptr_range().end;
+        // SAFETY: the child only makes a few system calls, on a stack that `SOCKET_CLOSER_CHILDREN`
+        // keeps alive until `try_reap` has reaped the child. The child reads `keep`, which is not
+        // written meanwhile.
         #[allow(unsafe_code)]
         unsafe {
             self.pid = libc::clone(
                 close_other_fds_in_child,
-                top.cast(),
+                stack_top.cast(),
                 libc::CLONE_VM,
                 self.keep.as_mut_ptr().cast(),
             );
         }
+
         let _ = mask.thread_set_mask();
         self.pid > 0
     }
 }
 
-/// Whether the kernel has close_range(2), and no filter forbids it: asked with a range in
-/// which no descriptor is.
+/// Returns whether the kernel has close_range(2) and no seccomp filter forbids it. Tests the call
+/// with a range that contains no descriptor.
 fn supports_close_range() -> bool {
     // SAFETY: close_range(2) takes no pointers, and no descriptor has that number.
     #[allow(unsafe_code)]
@@ -249,11 +271,11 @@ fn supports_close_range() -> bool {
     status == 0
 }
 
-/// Closes all descriptors but those from `keep[0]` to `keep[1]`; the pipes of whoever
-/// reads our output must close with the parent. The child's end closes the rest.
+/// Closes all descriptors outside the range `keep[0]` to `keep[1]`, so that the output pipes close
+/// when the parent exits. The remaining descriptors are closed when the child exits.
 extern "C" fn close_other_fds_in_child(keep: *mut c_void) -> c_int {
-    // SAFETY: `keep` is the field of a Helper that is kept until this child has ended;
-    // the time is a static, and close_range(2) takes no pointers.
+    // SAFETY: `keep` points into a `SocketCloserChild` that outlives this child, the sleep time is
+    // a static, and close_range(2) takes no pointers.
     #[allow(unsafe_code)]
     unsafe {
         let [lowest, highest] = *keep.cast::<[c_int; 2]>();
@@ -274,29 +296,33 @@ mod tests {
 
     #[test]
     fn a_child_blocks_every_signal_and_this_thread_none() {
-        let before = SigSet::thread_get_mask().unwrap();
-        let mut helper = super::SocketCloserChild::new();
-        helper.keep = [1_000_000, 1_000_000];
-        assert!(helper.start());
-        assert_eq!(SigSet::thread_get_mask().unwrap(), before);
-        let status = std::fs::read_to_string(format!("/proc/{}/status", helper.pid)).unwrap();
+        let original_mask = SigSet::thread_get_mask().unwrap();
+        let mut child = super::SocketCloserChild::new();
+        child.keep = [1_000_000, 1_000_000];
+
+        assert!(child.start());
+        assert_eq!(SigSet::thread_get_mask().unwrap(), original_mask);
+
+        let status = std::fs::read_to_string(format!("/proc/{}/status", child.pid)).unwrap();
         let blocked = status.lines().find(|line| line.starts_with("SigBlk:"));
         let blocked = blocked.unwrap().trim_start_matches("SigBlk:").trim();
         let blocked = u64::from_str_radix(blocked, 16).unwrap();
         for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
             assert_ne!(blocked & (1 << (signal - 1)), 0, "signal {signal}");
         }
-        while !helper.try_reap() {}
+
+        while !child.try_reap() {}
     }
 
     #[test]
     fn the_helpers_are_used_again_and_close_what_they_are_given() {
         use std::io::Read;
         for _ in 0..200 {
-            let (mut ours, theirs) = UnixStream::pair().unwrap();
-            super::close_sockets_in_background(vec![OwnedFd::from(theirs)]);
-            // The end of the stream comes once both the child and this process have closed it.
-            assert_eq!(ours.read(&mut [0]).unwrap(), 0);
+            let (mut reader, peer) = UnixStream::pair().unwrap();
+            super::close_sockets_in_background(vec![OwnedFd::from(peer)]);
+            // The read returns end-of-file once both the child and this process have closed the
+            // peer socket.
+            assert_eq!(reader.read(&mut [0]).unwrap(), 0);
         }
         assert!(super::SOCKET_CLOSER_CHILDREN.lock().unwrap().len() < 100);
     }

@@ -1,5 +1,5 @@
-//! Files that the kernel writes as they are read, such as those of /proc: they have no size,
-//! so the standard library feels its way to their end with many small reads.
+//! Reads files that the kernel generates on demand, such as the files in /proc. They report no
+//! size, so the standard library would need many small reads to reach their end.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -14,15 +14,17 @@ use nix::fcntl::{OFlag, openat};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::stat::Mode;
 
-/// A page: what the kernel makes of such a file at a time (`seq_read_iter` in fs/seq_file.c).
+/// The page size, which is how much of a /proc file the kernel generates per read (`seq_read_iter`
+/// in fs/seq_file.c).
 const PAGE_BYTES: usize = 4096;
 
-/// The text of such a file, of which no line is as long as half a page.
+/// Reads a kernel-generated file. Every line must be shorter than half a page.
 pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
     read_opened_file(File::open(path)?)
 }
 
-/// The text of such a file, open already and not read yet.
+/// Reads a kernel-generated file that is open and still at its start. Every line must be shorter
+/// than half a page.
 pub fn read_opened_file(mut file: impl Read) -> io::Result<String> {
     let mut text = Vec::new();
     let mut page = [0; PAGE_BYTES];
@@ -30,7 +32,8 @@ pub fn read_opened_file(mut file: impl Read) -> io::Result<String> {
         match file.read(&mut page) {
             Ok(size) => {
                 text.extend(&page[..size]);
-                // The kernel leaves a line that does not fit to the next read; so much would.
+                // The kernel fills each page with whole lines, so a read of less than half a page
+                // means that the file has ended.
                 if size < PAGE_BYTES / 2 {
                     break;
                 }
@@ -39,11 +42,12 @@ pub fn read_opened_file(mut file: impl Read) -> io::Result<String> {
             Err(error) => return Err(error),
         }
     }
+
     Ok(String::from_utf8(text).unwrap_or_else(|error| escape_invalid_utf8(error.as_bytes())))
 }
 
-/// A name of the kernel's as text. Bytes that are not UTF-8 become `\xfc`, so that different names
-/// stay different.
+/// Converts a name from the kernel to a string. Bytes that are not UTF-8 are escaped, as in `\xfc`,
+/// so that different names stay different.
 pub fn escape_invalid_utf8(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -53,17 +57,20 @@ pub fn escape_invalid_utf8(bytes: &[u8]) -> String {
     text
 }
 
-/// Files of many directories that are read again and again: to open one takes longer than to read it.
+/// Keeps frequently read files open, such as cgroup statistics, because opening such a file takes
+/// longer than reading it.
 #[derive(Debug, Default)]
 pub struct OpenFileCache {
     kept: RwLock<FileCacheEntries>,
-    /// How many stay open; without any, each is opened anew.
+    /// The maximum number of files kept open. With 0, every read opens its file again.
     most: usize,
-    /// The first few directories that have those in them.
+    /// Open handles to the parents of the first few directories read, used to open files with a
+    /// short relative path.
     parents: [OnceLock<(OsString, io::Result<File>)>; 16],
 }
 
-/// By the bytes of their directories, which are compared faster than paths.
+/// Per-file values, keyed by directory. The key is an `OsString` because bytes compare faster than
+/// paths.
 type FilesByDirectory<T> = HashMap<OsString, Vec<(&'static str, T)>>;
 
 #[derive(Debug, Default)]
@@ -74,18 +81,18 @@ struct FileCacheEntries {
 }
 
 fn find_cached_file<'d, T>(
-    all: &'d FilesByDirectory<T>,
+    cache: &'d FilesByDirectory<T>,
     directory: &Path,
     name: &str,
 ) -> Option<&'d T> {
-    let mut files = all.get(directory.as_os_str())?.iter();
-    files.find_map(|(known, kept)| (*known == name).then_some(kept))
+    let mut files = cache.get(directory.as_os_str())?.iter();
+    files.find_map(|(file_name, value)| (*file_name == name).then_some(value))
 }
 
-/// How old the text of a file may be that hardly ever changes.
+/// How long the cached contents of a rarely changing settings file stay valid.
 const SETTING_CACHE_TTL: Duration = Duration::from_mins(1);
 
-/// Raises the limit of open files as far as this process may, and returns it.
+/// Raises the soft limit on open files to the hard limit, and returns the resulting limit.
 pub fn raise_fd_limit() -> u64 {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default();
     let raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
@@ -93,11 +100,11 @@ pub fn raise_fd_limit() -> u64 {
 }
 
 impl OpenFileCache {
-    /// Keeps them open, up to a quarter of the files that this process may have.
+    /// Raises the process's open file limit, and creates a cache that may use a quarter of it.
     pub fn new_with_raised_fd_limit() -> Self {
-        let most = raise_fd_limit() / 4;
+        let max_open_files = raise_fd_limit() / 4;
         Self {
-            most: usize::try_from(most).unwrap_or(usize::MAX),
+            most: usize::try_from(max_open_files).unwrap_or(usize::MAX),
             ..Self::default()
         }
     }
@@ -110,21 +117,33 @@ impl OpenFileCache {
         self.kept.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens a file from the parent of its directory: the walk to there is a third of all work.
+    /// Opens `directory/name` relative to a cached handle of the directory's parent. Resolving the
+    /// full path would be a third of the total work.
     fn open_via_parent_dir(&self, directory: &Path, name: &str) -> io::Result<File> {
-        let from_parent = || {
-            let (parent, own) = directory.to_str()?.rsplit_once('/')?;
-            let opened = || (parent.into(), File::open(parent));
-            let mut all = self.parents.iter().map(|slot| slot.get_or_init(opened));
-            let parent = all.find(|(path, _)| path == parent)?.1.as_ref().ok()?;
-            let below = [own, name].join("/");
-            openat(parent, below.as_str(), OFlag::O_CLOEXEC, Mode::empty()).ok()
+        let open_from_parent = || {
+            let (parent, directory_name) = directory.to_str()?.rsplit_once('/')?;
+            let open_parent = || (parent.into(), File::open(parent));
+            let mut parents = self
+                .parents
+                .iter()
+                .map(|slot| slot.get_or_init(open_parent));
+            let parent = parents.find(|(path, _)| path == parent)?.1.as_ref().ok()?;
+            let relative_path = [directory_name, name].join("/");
+            openat(
+                parent,
+                relative_path.as_str(),
+                OFlag::O_CLOEXEC,
+                Mode::empty(),
+            )
+            .ok()
         };
-        // The parent may have been made anew.
-        from_parent().map_or_else(|| File::open(directory.join(name)), |file| Ok(file.into()))
+
+        // Fall back to the full path: the parent directory may have been recreated since it was
+        // opened.
+        open_from_parent().map_or_else(|| File::open(directory.join(name)), |file| Ok(file.into()))
     }
 
-    /// The text of a file; empty if it is not there any more.
+    /// Reads the file `name` in `directory`. Returns an empty string if the file no longer exists.
     pub fn read(&self, directory: &Path, name: &'static str) -> String {
         if self.most == 0 {
             return self
@@ -132,59 +151,67 @@ impl OpenFileCache {
                 .and_then(read_opened_file)
                 .unwrap_or_default();
         }
-        let kept = self.lock_for_read();
-        // One that cannot be read is of a group that has ended; there may be another by that name.
-        let open = find_cached_file(&kept.open, directory, name);
-        if let Some(Ok(text)) = open.map(|file| read_opened_file(OffsetReader(file, 0))) {
+
+        let entries = self.lock_for_read();
+        // If the cached file cannot be read, its cgroup was deleted. Reopen the file, because a new
+        // cgroup may have the same name.
+        let open_file = find_cached_file(&entries.open, directory, name);
+        if let Some(Ok(text)) = open_file.map(|file| read_opened_file(OffsetReader(file, 0))) {
             return text;
         }
-        let has_room = kept.count < self.most;
-        drop(kept);
+
+        let has_room = entries.count < self.most;
+        drop(entries);
         let Ok(file) = File::open(directory.join(name)) else {
             return String::new();
         };
         let text = read_opened_file(OffsetReader(&file, 0)).unwrap_or_default();
+
         if has_room {
-            let mut kept = self.lock_for_write();
-            let files = kept.open.entry(directory.into()).or_default();
-            let before = files.len();
-            files.retain(|(known, _)| *known != name);
+            let mut entries = self.lock_for_write();
+            let files = entries.open.entry(directory.into()).or_default();
+            let previous_count = files.len();
+            files.retain(|(file_name, _)| *file_name != name);
             files.push((name, file));
-            let more = files.len() - before;
-            kept.count += more;
+            let added = files.len() - previous_count;
+            entries.count += added;
         }
+
         text
     }
 
-    /// The same of a setting, as it was a minute ago at most.
+    /// Reads a rarely changing settings file. The returned contents may be up to a minute old.
     pub fn read_cached_setting(&self, directory: &Path, name: &'static str) -> String {
         if self.most == 0 {
             return self.read(directory, name);
         }
-        if let Some((at, text)) = find_cached_file(&self.lock_for_read().told, directory, name)
-            && at.elapsed() < SETTING_CACHE_TTL
+
+        if let Some((read_at, text)) = find_cached_file(&self.lock_for_read().told, directory, name)
+            && read_at.elapsed() < SETTING_CACHE_TTL
         {
             return text.clone();
         }
+
         let text = read(directory.join(name)).unwrap_or_default();
-        let mut kept = self.lock_for_write();
-        let files = kept.told.entry(directory.into()).or_default();
-        files.retain(|(known, _)| *known != name);
+        let mut entries = self.lock_for_write();
+        let files = entries.told.entry(directory.into()).or_default();
+        files.retain(|(file_name, _)| *file_name != name);
         files.push((name, (Instant::now(), text.clone())));
         text
     }
 
-    /// Closes those of other directories: an open file keeps a group that has ended.
-    pub fn retain_directories(&self, is_there: impl Fn(&Path) -> bool) {
-        let mut kept = self.lock_for_write();
-        let is_there = |directory: &OsString| is_there(Path::new(directory));
-        kept.open.retain(|directory, _| is_there(directory));
-        kept.told.retain(|directory, _| is_there(directory));
-        kept.count = kept.open.values().map(Vec::len).sum();
+    /// Closes the files of every directory for which `should_keep` is false. An open file would
+    /// keep a deleted cgroup alive in the kernel.
+    pub fn retain_directories(&self, should_keep: impl Fn(&Path) -> bool) {
+        let mut entries = self.lock_for_write();
+        let should_keep = |directory: &OsString| should_keep(Path::new(directory));
+        entries.open.retain(|directory, _| should_keep(directory));
+        entries.told.retain(|directory, _| should_keep(directory));
+        entries.count = entries.open.values().map(Vec::len).sum();
     }
 }
 
-/// A file from its start on, wherever others read it.
+/// Reads a file at a private offset, so that several threads can share one open file.
 struct OffsetReader<'f>(&'f File, u64);
 
 impl Read for OffsetReader<'_> {
@@ -200,17 +227,19 @@ mod tests {
     use super::{OpenFileCache, PAGE_BYTES, read, read_opened_file};
     use std::io::{self, Read};
 
-    /// Gives a text as the kernel does, whole lines of a page at a time; counts the reads.
+    /// Imitates a /proc file: each read returns the whole lines that fit into the buffer. Also
+    /// counts the reads.
     struct FakeSeqFile<'a>(&'a str, usize);
 
     impl Read for FakeSeqFile<'_> {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
             self.1 += 1;
-            let most = self.0.len().min(buffer.len());
-            let size = self.0[..most].rfind('\n').map_or(0, |at| at + 1);
-            let (now, later) = self.0.split_at(size);
-            buffer[..size].copy_from_slice(now.as_bytes());
-            self.0 = later;
+            let limit = self.0.len().min(buffer.len());
+            let size = self.0[..limit].rfind('\n').map_or(0, |index| index + 1);
+            let (page, rest) = self.0.split_at(size);
+
+            buffer[..size].copy_from_slice(page.as_bytes());
+            self.0 = rest;
             Ok(size)
         }
     }
@@ -237,6 +266,7 @@ mod tests {
                 std::fs::write(&path, text).unwrap();
                 assert_eq!(files.read(directory.path(), "number"), text);
             }
+
             assert_eq!(files.read_cached_setting(directory.path(), "number"), "2\n");
             files.retain_directories(|_| false);
             assert_eq!(files.read(directory.path(), "none"), "");

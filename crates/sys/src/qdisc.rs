@@ -1,5 +1,5 @@
-//! The queueing disciplines of links, which delay, limit and disturb the packets that a link sends
-//! (tc(8), linux/pkt_sched.h, linux/rtnetlink.h).
+//! Reads and configures queueing disciplines (qdiscs), which delay, rate-limit, drop or corrupt the
+//! packets that a link sends (tc(8), linux/pkt_sched.h, linux/rtnetlink.h).
 
 use std::fmt;
 
@@ -13,12 +13,12 @@ use crate::netlink::attribute::{
 };
 use crate::netlink::{KernelResult, NetlinkSocket};
 
-/// The handle of netpipe's netem, which is its mark: `np` in ASCII is 6e70.
+/// The handle of netpipe's netem qdisc, which also marks it as netpipe's: 6e70 is `np` in ASCII.
 pub const NETEM_HANDLE: u32 = 0x6e70_0000;
 pub const TBF_HANDLE: u32 = 0x6e71_0000;
-/// The one class of a netem, which is what its child is the queue of.
+/// The id of netem's only class, to which a child qdisc is attached.
 const NETEM_CLASS_ID: u32 = NETEM_HANDLE | 1;
-/// The parent of a link's root discipline (`TC_H_ROOT`).
+/// The parent id that denotes a link's root qdisc.
 const TC_H_ROOT: u32 = 0xffff_ffff;
 
 /// The length of `struct tcmsg`, which the attributes follow.
@@ -36,13 +36,15 @@ const NETEM_QOPT_BYTES: usize = 24;
 const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TCA_TBF_BURST: u16 = 6;
-/// `TC_LINKLAYER_ETHERNET`: the kernel computes by itself, and asks for no table of times.
+/// The link layer type for a tbf's rate. With this type set, the kernel computes transmission times
+/// itself, and needs no rate table.
 const TC_LINKLAYER_ETHERNET: u8 = 1;
-/// A tick of the packet scheduler in nanoseconds (`PSCHED_SHIFT` in include/net/pkt_sched.h,
-/// the same in all kernels since 2009; /proc/net/psched tells it).
+/// The length of a packet scheduler tick in nanoseconds (`PSCHED_SHIFT` in
+/// include/net/pkt_sched.h). It is unchanged since 2009, and shown in /proc/net/psched.
 pub const PSCHED_TICK_NANOS: u64 = 64;
 
-/// The parameters of a netem. Times are in nanoseconds, shares of the largest 32-bit number.
+/// The parameters of a netem qdisc. Times are in nanoseconds, and probabilities are fractions of
+/// `u32::MAX`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Netem {
     pub limit: u32,
@@ -52,34 +54,35 @@ pub struct Netem {
     pub duplicate: u32,
     pub corrupt: u32,
     pub reorder: u32,
-    /// Each how many-th of them may be; none with 0.
+    /// The reordering gap: every `gap`-th packet may be reordered. 0 disables reordering.
     pub gap: u32,
-    /// Whether it does what netpipe asks none to do.
+    /// Whether the qdisc has options or a child that netpipe never configures.
     pub odd: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tbf {
-    /// Bytes in a second.
+    /// The rate in bytes per second.
     pub rate: u64,
-    /// Bytes that may go at once.
+    /// The number of bytes that may be sent in one burst.
     pub burst: u32,
-    /// Bytes that may wait.
+    /// The number of bytes that may be queued.
     pub limit: u32,
 }
 
 impl Tbf {
-    /// Whether the kernel, which counts a burst in ticks of time, has made that of this.
-    fn matches_within_rounding(&self, found: &Self) -> bool {
+    /// Returns whether `actual` equals these parameters, allowing for rounding: the kernel stores
+    /// the burst as a time in ticks.
+    fn matches_within_rounding(&self, actual: &Self) -> bool {
         let tolerance = 2
             + self.rate / (1_000_000_000 / (4 * PSCHED_TICK_NANOS))
             + u64::from(self.burst) / 1000;
-        let same = u64::from(self.burst.abs_diff(found.burst)) <= tolerance;
-        same && self.rate == found.rate && self.limit == found.limit
+        let is_same_burst = u64::from(self.burst.abs_diff(actual.burst)) <= tolerance;
+        is_same_burst && self.rate == actual.rate && self.limit == actual.limit
     }
 }
 
-/// The netpipe disciplines of a link: the tbf is the netem's child if there are both.
+/// The qdiscs that netpipe has added to a link. If both exist, the tbf is the netem's child.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShapingQdiscs {
     pub netem: Option<Netem>,
@@ -91,12 +94,12 @@ impl ShapingQdiscs {
         self.netem.is_none() && self.tbf.is_none()
     }
 
-    pub fn matches_within_rounding(&self, found: &Self) -> bool {
-        let limits = match (&self.tbf, &found.tbf) {
-            (Some(wanted), Some(found)) => wanted.matches_within_rounding(found),
-            (wanted, found) => wanted.is_none() && found.is_none(),
+    pub fn matches_within_rounding(&self, actual: &Self) -> bool {
+        let tbf_matches = match (&self.tbf, &actual.tbf) {
+            (Some(expected), Some(actual)) => expected.matches_within_rounding(actual),
+            (expected, actual) => expected.is_none() && actual.is_none(),
         };
-        limits && self.netem == found.netem
+        tbf_matches && self.netem == actual.netem
     }
 }
 
@@ -148,27 +151,32 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Qdisc>> {
     netlink.dump_with_parser(&request, parse_qdisc_message)
 }
 
-pub fn classify_root_qdisc_ownership(all: &[Qdisc], link: u32) -> RootQdiscOwnership {
-    let own = || all.iter().filter(|one| one.link == link);
-    // A default has the handle 0, whatever the administrator made the default.
-    let Some(found) = own().find(|one| one.parent == TC_H_ROOT && one.handle != 0) else {
+pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOwnership {
+    let link_qdiscs = || qdiscs.iter().filter(|qdisc| qdisc.link == link);
+    // The default qdisc always has handle 0, whichever kind the administrator has chosen as the
+    // default.
+    let Some(root) = link_qdiscs().find(|qdisc| qdisc.parent == TC_H_ROOT && qdisc.handle != 0)
+    else {
         return RootQdiscOwnership::Plain;
     };
-    if let (TBF_HANDLE, Some(tbf)) = (found.handle, found.tbf) {
+
+    if let (TBF_HANDLE, Some(tbf)) = (root.handle, root.tbf) {
         return RootQdiscOwnership::Ours(ShapingQdiscs {
             netem: None,
             tbf: Some(tbf),
         });
     }
-    let (NETEM_HANDLE, Some(mut netem)) = (found.handle, found.netem) else {
-        return RootQdiscOwnership::Foreign(found.kind.clone(), found.handle);
+    let (NETEM_HANDLE, Some(mut netem)) = (root.handle, root.netem) else {
+        return RootQdiscOwnership::Foreign(root.kind.clone(), root.handle);
     };
-    let child = own().find(|one| one.parent == NETEM_CLASS_ID && one.handle != 0);
+
+    let child = link_qdiscs().find(|qdisc| qdisc.parent == NETEM_CLASS_ID && qdisc.handle != 0);
     let tbf = child
-        .filter(|one| one.handle == TBF_HANDLE)
-        .and_then(|one| one.tbf);
-    // Somebody has put another child below it.
+        .filter(|qdisc| qdisc.handle == TBF_HANDLE)
+        .and_then(|qdisc| qdisc.tbf);
+    // Another program has attached a different child qdisc to the netem.
     netem.odd |= child.is_some() && tbf.is_none();
+
     RootQdiscOwnership::Ours(ShapingQdiscs {
         netem: Some(netem),
         tbf,
@@ -176,22 +184,22 @@ pub fn classify_root_qdisc_ownership(all: &[Qdisc], link: u32) -> RootQdiscOwner
 }
 
 pub(super) fn parse_qdisc_message(body: &[u8]) -> Option<Qdisc> {
-    let number = |at: usize| parse_u32_at(body, at);
-    let all = body.get(TCMSG_BYTES..)?;
-    let kind = strip_trailing_nul(find_attribute(all, TCA_KIND)?);
-    let options = find_attribute(all, TCA_OPTIONS).unwrap_or_default();
+    let u32_at = |offset: usize| parse_u32_at(body, offset);
+    let attributes = body.get(TCMSG_BYTES..)?;
+    let kind = strip_trailing_nul(find_attribute(attributes, TCA_KIND)?);
+    let options = find_attribute(attributes, TCA_OPTIONS).unwrap_or_default();
     Some(Qdisc {
-        link: number(4)?,
-        handle: number(8)?,
-        parent: number(12)?,
+        link: u32_at(4)?,
+        handle: u32_at(8)?,
+        parent: u32_at(12)?,
         kind: parse_string_lossy(kind),
         netem: parse_netem_options(options).filter(|_| kind == b"netem"),
         tbf: parse_tbf_options(options).filter(|_| kind == b"tbf"),
     })
 }
 
-fn parse_u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    let bytes = bytes.get(at..at + 4)?.try_into().ok()?;
+fn parse_u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    let bytes = bytes.get(offset..offset + 4)?.try_into().ok()?;
     Some(u32::from_ne_bytes(bytes))
 }
 
@@ -209,6 +217,7 @@ fn parse_netem_options(options: &[u8]) -> Option<Netem> {
         jitter: u64::from(parse_u32_at(options, 20)?) * PSCHED_TICK_NANOS,
         ..Netem::default()
     };
+
     for (kind, value) in AttributeReader(options.get(NETEM_QOPT_BYTES..)?) {
         match kind {
             TCA_NETEM_LATENCY64 => netem.delay = parse_u64(value)?,
@@ -217,24 +226,29 @@ fn parse_netem_options(options: &[u8]) -> Option<Netem> {
             TCA_NETEM_REORDER => netem.reorder = parse_u32_at(value, 0)?,
             TCA_NETEM_CORR => netem.odd |= value.iter().any(|byte| *byte != 0),
             TCA_NETEM_RATE => netem.odd |= parse_u32_at(value, 0) != Some(0),
-            // The kernel tells it only if it is not the plain one (`dump_loss_model` in
-            // net/sched/sch_netem.c); an empty one is the plain one.
+            // The kernel reports a loss model only if it is not plain random loss
+            // (`dump_loss_model` in net/sched/sch_netem.c). An empty attribute also means random
+            // loss.
             TCA_NETEM_LOSS => netem.odd |= !value.is_empty(),
             TCA_NETEM_SLOT => netem.odd = true,
             _ => {}
         }
-        // Those of what is corrupted and reordered follow the share.
+
+        // In the corrupt and reorder attributes, a correlation follows the probability.
         let correlated = matches!(kind, TCA_NETEM_CORRUPT | TCA_NETEM_REORDER);
         netem.odd |= correlated && parse_u32_at(value, 4).is_some_and(|number| number != 0);
     }
+
     Some(netem)
 }
 
 fn parse_tbf_options(options: &[u8]) -> Option<Tbf> {
     let parms = find_attribute(options, TCA_TBF_PARMS)?;
-    let narrow = parse_u32_at(parms, 8).map(u64::from)?;
-    let rate = find_attribute(options, TCA_TBF_RATE64).and_then(parse_u64);
-    let rate = rate.unwrap_or(narrow);
+    let rate32 = parse_u32_at(parms, 8).map(u64::from)?;
+    let rate = find_attribute(options, TCA_TBF_RATE64)
+        .and_then(parse_u64)
+        .unwrap_or(rate32);
+
     let ticks = u128::from(parse_u32_at(parms, 28)?);
     let burst = ticks * u128::from(PSCHED_TICK_NANOS) * u128::from(rate) / 1_000_000_000;
     Some(Tbf {
@@ -244,18 +258,21 @@ fn parse_tbf_options(options: &[u8]) -> Option<Tbf> {
     })
 }
 
-/// How long a burst lasts at a rate, in ticks.
+/// Returns how many scheduler ticks it takes to send `burst` bytes at `rate` bytes per second.
 pub fn burst_to_ticks(rate: u64, burst: u32) -> u64 {
     let time = u128::from(burst) * 1_000_000_000 / u128::from(rate.max(1));
     u64::try_from(time / u128::from(PSCHED_TICK_NANOS)).unwrap_or(u64::MAX)
 }
 
 fn u32s_to_bytes(numbers: &[u32]) -> Vec<u8> {
-    numbers.iter().flat_map(|one| one.to_ne_bytes()).collect()
+    numbers
+        .iter()
+        .flat_map(|number| number.to_ne_bytes())
+        .collect()
 }
 
-/// All of it is said: what a message leaves out, the kernel leaves as it is (`netem_change` in
-/// net/sched/sch_netem.c).
+/// Encodes the netem options. Every option is included, because the kernel keeps the old value of
+/// an omitted one (`netem_change` in net/sched/sch_netem.c).
 pub(super) fn encode_netem_options(netem: &Netem) -> Vec<u8> {
     let ticks = |time: u64| u32::try_from(time / PSCHED_TICK_NANOS).unwrap_or(u32::MAX);
     let mut out = AttributeWriter::with_header(&u32s_to_bytes(&[
@@ -275,15 +292,16 @@ pub(super) fn encode_netem_options(netem: &Netem) -> Vec<u8> {
 }
 
 pub(super) fn encode_tbf_options(tbf: &Tbf) -> Vec<u8> {
-    // struct tc_tbf_qopt: two struct tc_ratespec of 12 bytes, the second for a peak rate that
-    // there is none of, and limit, buffer and mtu.
+    // Build a `struct tc_tbf_qopt`: two `struct tc_ratespec` of 12 bytes each (the second is the
+    // unused peak rate), then limit, buffer and mtu.
     let mut parms = vec![0; 36];
     parms[1] = TC_LINKLAYER_ETHERNET;
-    let narrow = u32::try_from(tbf.rate).unwrap_or(u32::MAX);
+    let rate32 = u32::try_from(tbf.rate).unwrap_or(u32::MAX);
     let buffer = u32::try_from(burst_to_ticks(tbf.rate, tbf.burst)).unwrap_or(u32::MAX);
-    parms[8..12].copy_from_slice(&narrow.to_ne_bytes());
+    parms[8..12].copy_from_slice(&rate32.to_ne_bytes());
     parms[24..28].copy_from_slice(&tbf.limit.to_ne_bytes());
     parms[28..32].copy_from_slice(&buffer.to_ne_bytes());
+
     let mut out = AttributeWriter::default();
     out.put(TCA_TBF_PARMS, &parms);
     out.put(TCA_TBF_BURST, &tbf.burst.to_ne_bytes());
@@ -318,10 +336,10 @@ fn delete(netlink: &mut NetlinkSocket, message: TcMessage) -> KernelResult<bool>
     netlink.delete_object(&RouteNetlinkMessage::DelQueueDiscipline(message))
 }
 
-/// Makes a netem the root of a link, or changes the one that is.
+/// Adds a netem as the link's root qdisc, or updates the existing netem.
 ///
 /// # Errors
-/// ENOENT if the kernel has none, ENODEV, or another refusal.
+/// ENOENT if the kernel lacks netem, ENODEV if the link does not exist, or any other kernel error.
 pub fn set_netem(netlink: &mut NetlinkSocket, link: u32, netem: &Netem) -> KernelResult<()> {
     replace(
         netlink,
@@ -331,9 +349,19 @@ pub fn set_netem(netlink: &mut NetlinkSocket, link: u32, netem: &Netem) -> Kerne
     )
 }
 
-/// Makes a tbf the root of a link, or the child of its netem, or changes the one that is.
-pub fn set_tbf(netlink: &mut NetlinkSocket, link: u32, below: bool, tbf: &Tbf) -> KernelResult<()> {
-    let parent = if below { NETEM_CLASS_ID } else { TC_H_ROOT };
+/// Adds or updates a tbf qdisc, as the link's root, or as the netem's child if `under_netem` is
+/// set.
+pub fn set_tbf(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    under_netem: bool,
+    tbf: &Tbf,
+) -> KernelResult<()> {
+    let parent = if under_netem {
+        NETEM_CLASS_ID
+    } else {
+        TC_H_ROOT
+    };
     replace(
         netlink,
         build_tc_message(link, TBF_HANDLE, parent),
@@ -342,10 +370,10 @@ pub fn set_tbf(netlink: &mut NetlinkSocket, link: u32, below: bool, tbf: &Tbf) -
     )
 }
 
-/// Gives a link an empty ingress qdisc (`TC_H_INGRESS` in linux/pkt_sched.h).
+/// Adds an empty ingress qdisc to a link (`TC_H_INGRESS` in linux/pkt_sched.h).
 pub fn ensure_ingress_qdisc(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
-    let place = build_tc_message(link, 0xffff_0000, 0xffff_fff1);
-    replace(netlink, place, "ingress", Vec::new())
+    let message = build_tc_message(link, 0xffff_0000, 0xffff_fff1);
+    replace(netlink, message, "ingress", Vec::new())
 }
 
 pub fn has_ingress_filters(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
@@ -353,8 +381,8 @@ pub fn has_ingress_filters(netlink: &mut NetlinkSocket, link: u32) -> KernelResu
     Ok(!netlink.dump_with_parser(&filters, |_| Some(()))?.is_empty())
 }
 
-/// Takes the root of a link away, with all below it: the kernel's default comes back. Whether
-/// it was there.
+/// Deletes a link's root qdisc and its children, which restores the kernel's default. Returns
+/// whether the qdisc existed.
 pub fn delete_root(netlink: &mut NetlinkSocket, link: u32, handle: u32) -> KernelResult<bool> {
     delete(netlink, build_tc_message(link, handle, TC_H_ROOT))
 }
@@ -387,6 +415,7 @@ mod tests {
             parse_netem_options(&encode_netem_options(&netem)),
             Some(netem)
         );
+
         for (rate, burst) in [
             (125, 1600),
             (1_250_000, 12_500),
@@ -397,29 +426,30 @@ mod tests {
                 burst,
                 limit: 100_000,
             };
-            let read = parse_tbf_options(&encode_tbf_options(&tbf)).unwrap();
-            assert!(tbf.matches_within_rounding(&read), "{read:?}");
-            let other = Tbf {
+            let parsed = parse_tbf_options(&encode_tbf_options(&tbf)).unwrap();
+            assert!(tbf.matches_within_rounding(&parsed), "{parsed:?}");
+            let double_burst = Tbf {
                 burst: burst * 2,
                 ..tbf
             };
-            assert!(!other.matches_within_rounding(&read), "{read:?}");
+            assert!(!double_burst.matches_within_rounding(&parsed), "{parsed:?}");
         }
     }
 
     #[test]
     fn what_is_cut_off_is_not_read() {
-        let whole = encode_netem_options(&Netem::default());
+        let encoded = encode_netem_options(&Netem::default());
         for length in 0..24 {
-            assert_eq!(parse_netem_options(&whole[..length]), None);
+            assert_eq!(parse_netem_options(&encoded[..length]), None);
         }
-        let whole = encode_tbf_options(&Tbf {
+
+        let encoded = encode_tbf_options(&Tbf {
             rate: 125,
             burst: 1600,
             limit: 1,
         });
         for length in 0..40 {
-            assert_eq!(parse_tbf_options(&whole[..length]), None);
+            assert_eq!(parse_tbf_options(&encoded[..length]), None);
         }
     }
 }

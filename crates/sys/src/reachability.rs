@@ -1,4 +1,5 @@
-//! Whether packets get to an address from the calling thread's namespace, and an answer back.
+//! Tests whether an address is reachable from the calling thread's namespace, using pings, tunnel
+//! packets and TCP connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -18,102 +19,128 @@ use nix::sys::time::{TimeVal, TimeValLike};
 
 use netpipe_spec::{TunnelEncapParams, TunnelKind};
 
-/// The headers of IP and ICMP.
-pub fn ip_and_icmp_header_bytes(to: IpAddr) -> u32 {
-    if to.is_ipv4() { 28 } else { 48 }
+/// Returns the combined size of the IP and ICMP headers for this address family, in bytes.
+pub fn ip_and_icmp_header_bytes(destination: IpAddr) -> u32 {
+    if destination.is_ipv4() { 28 } else { 48 }
 }
 
-/// How long an answer may take.
+/// How long to wait for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// How many packets [`answers_ping`] sends if none is answered.
+/// How many echo requests [`answers_ping`] sends before giving up.
 pub const ECHO_ATTEMPTS: u64 = 3;
 
-/// Whether one of a few ICMP echo requests with so many bytes is answered by that address itself. Each
-/// goes as one packet, if it fits the interface.
-pub fn answers_ping(to: IpAddr, size: usize) -> bool {
-    (1..=ECHO_ATTEMPTS as u16)
-        .any(|nth| ping_once(None, to, size, wrap_echo_id_and_seq(own_echo_id(), nth)).is_ok())
-}
-
-/// The same for small requests from one of several own addresses.
-pub fn answers_ping_from_source_ip(from: IpAddr, to: IpAddr) -> bool {
-    (1..=ECHO_ATTEMPTS as u16)
-        .any(|nth| ping_once(Some(from), to, 0, wrap_echo_id_and_seq(own_echo_id(), nth)).is_ok())
-}
-
-/// The round trip of a packet of just this size, which nobody may split, whatever the kernel has learnt of
-/// the path. None if a few are not answered.
-pub fn measure_unfragmented_rtt(to: IpAddr, mtu: u32) -> Option<Duration> {
-    let size = mtu.saturating_sub(ip_and_icmp_header_bytes(to)) as usize;
-    let socket = open_icmp_socket(None, to, true).ok()?;
-    let mut sent = Vec::new();
-    // A late answer to an earlier packet counts, so only the last one needs the whole wait.
-    let waits = [REPLY_TIMEOUT / 2, REPLY_TIMEOUT / 2, REPLY_TIMEOUT];
-    (1..).zip(waits).find_map(|(nth, wait)| {
-        // A late answer to another size must not count.
-        let id = wrap_echo_id_and_seq(own_echo_id() ^ mtu as u16, nth);
-        sent.push((id, Instant::now()));
-        let packet = build_echo_request(to, size, id);
-        send(socket.as_raw_fd(), &packet, MsgFlags::empty()).ok()?;
-        let answered = |heard: &[u8]| {
-            sent.iter()
-                .find(|(id, _)| is_matching_echo_reply(to, heard, *id))
-        };
-        let (_, at) = wait_for_matching_packet(&socket, wait, answered).ok()?;
-        Some(at.elapsed())
+/// Returns whether `destination` itself replies to any of a few ICMP echo requests with `size`
+/// bytes of payload. Each request is sent as one packet if it fits the interface's MTU.
+pub fn answers_ping(destination: IpAddr, size: usize) -> bool {
+    (1..=ECHO_ATTEMPTS as u16).any(|sequence| {
+        ping_once(
+            None,
+            destination,
+            size,
+            wrap_echo_id_and_seq(own_echo_id(), sequence),
+        )
+        .is_ok()
     })
 }
 
-/// The share of a burst of pings that is not answered, on a path with this round trip.
-pub fn measure_loss_percent(to: IpAddr, round_trip: Duration) -> Option<u16> {
+/// Returns whether `destination` replies to any of a few small echo requests sent from the local
+/// address `source`.
+pub fn answers_ping_from_source_ip(source: IpAddr, destination: IpAddr) -> bool {
+    (1..=ECHO_ATTEMPTS as u16).any(|sequence| {
+        ping_once(
+            Some(source),
+            destination,
+            0,
+            wrap_echo_id_and_seq(own_echo_id(), sequence),
+        )
+        .is_ok()
+    })
+}
+
+/// Measures the round-trip time of a ping of exactly `mtu` bytes, with fragmentation forbidden and
+/// the cached path MTU ignored. Returns `None` if three attempts get no reply.
+pub fn measure_unfragmented_rtt(destination: IpAddr, mtu: u32) -> Option<Duration> {
+    let size = mtu.saturating_sub(ip_and_icmp_header_bytes(destination)) as usize;
+    let socket = open_icmp_socket(None, destination, true).ok()?;
+    let mut sent_requests = Vec::new();
+
+    // A late reply to an earlier request also counts, so only the last attempt needs the full
+    // timeout.
+    let timeouts = [REPLY_TIMEOUT / 2, REPLY_TIMEOUT / 2, REPLY_TIMEOUT];
+    (1..).zip(timeouts).find_map(|(sequence, timeout)| {
+        // Mix the size into the id, so that a late reply to a probe of another size does not match.
+        let id = wrap_echo_id_and_seq(own_echo_id() ^ mtu as u16, sequence);
+        sent_requests.push((id, Instant::now()));
+        let packet = build_echo_request(destination, size, id);
+        send(socket.as_raw_fd(), &packet, MsgFlags::empty()).ok()?;
+
+        let find_request = |reply: &[u8]| {
+            sent_requests
+                .iter()
+                .find(|(id, _)| is_matching_echo_reply(destination, reply, *id))
+        };
+        let (_, sent_at) = wait_for_matching_packet(&socket, timeout, find_request).ok()?;
+        Some(sent_at.elapsed())
+    })
+}
+
+/// Sends a burst of pings, and returns the percentage that gets no reply. `round_trip` is the
+/// path's known round-trip time, which extends the timeout.
+pub fn measure_loss_percent(destination: IpAddr, round_trip: Duration) -> Option<u16> {
     const BURST_PING_COUNT: u16 = 40;
-    let socket = open_icmp_socket(None, to, false).ok()?;
-    let ids =
-        Vec::from_iter((0..BURST_PING_COUNT).map(|nth| wrap_echo_id_and_seq(!own_echo_id(), nth)));
+    let socket = open_icmp_socket(None, destination, false).ok()?;
+
+    let ids = Vec::from_iter(
+        (0..BURST_PING_COUNT).map(|sequence| wrap_echo_id_and_seq(!own_echo_id(), sequence)),
+    );
     for id in &ids {
         let _ = send(
             socket.as_raw_fd(),
-            &build_echo_request(to, 0, *id),
+            &build_echo_request(destination, 0, *id),
             MsgFlags::empty(),
         );
     }
-    let is_answer = |heard: &[u8]| {
+
+    let match_reply = |packet: &[u8]| {
         ids.iter()
-            .any(|id| is_matching_echo_reply(to, heard, *id))
+            .any(|id| is_matching_echo_reply(destination, packet, *id))
             .then_some(())
     };
     let answered = ids.iter().take_while(|_| {
-        wait_for_matching_packet(&socket, REPLY_TIMEOUT + round_trip, is_answer).is_ok()
+        wait_for_matching_packet(&socket, REPLY_TIMEOUT + round_trip, match_reply).is_ok()
     });
     Some(100 - u16::try_from(answered.count()).ok()? * 100 / BURST_PING_COUNT)
 }
 
-/// The largest size that passes, given that the start of the range does and its end does not. Several sizes
-/// are tried at once, because each that is lost takes long.
+/// Returns the largest size for which `passes` is true. The start of `sizes` must pass, and its end
+/// must fail. Several sizes are tried in parallel, because each failure takes a full timeout.
 pub fn find_path_mtu(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync) -> u32 {
     while sizes.len() > 1 {
         let step = (sizes.end - sizes.start).div_ceil(24);
-        let tried = sizes.clone().step_by(step as usize).skip(1);
-        let passed = std::thread::scope(|scope| {
+        let candidates = sizes.clone().step_by(step as usize).skip(1);
+        let largest_passing = std::thread::scope(|scope| {
             let passes = &passes;
-            let all: Vec<_> = tried
+            let threads: Vec<_> = candidates
                 .map(|size| scope.spawn(move || passes(size).then_some(size)))
                 .collect();
-            all.into_iter()
+            threads
+                .into_iter()
                 .filter_map(|thread| thread.join().ok()?)
                 .max()
         });
-        let start = passed.unwrap_or(sizes.start);
+
+        let start = largest_passing.unwrap_or(sizes.start);
         sizes = start..sizes.end.min(start + step);
     }
     sizes.start
 }
 
-/// Pings many IPv4 addresses through one socket, and returns the TTL of each answer. An address that has not
-/// answered after half the time is asked again. A late answer to an earlier call counts too.
+/// Pings many IPv4 addresses through one socket, and returns the TTL of each reply. Addresses that
+/// have not replied after half of `timeout` are pinged again. A late reply to an earlier call also
+/// counts.
 pub fn ping_all_and_collect_reply_ttls(
-    all: &BTreeSet<IpAddr>,
+    addresses: &BTreeSet<IpAddr>,
     timeout: Duration,
 ) -> nix::Result<BTreeMap<IpAddr, u8>> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
@@ -123,43 +150,51 @@ pub fn ping_all_and_collect_reply_ttls(
         flags,
         SockProtocol::Icmp,
     )?;
+
     let id = wrap_echo_id_and_seq(own_echo_id(), 0);
-    let mut answers = BTreeMap::new();
-    let collect = |answers: &mut BTreeMap<IpAddr, u8>| {
-        let mut heard = [0; 128];
-        while let Ok(length) = recv(socket.as_raw_fd(), &mut heard, MsgFlags::empty()) {
-            // The offsets of the source and the TTL in the IP header (RFC 791).
-            let from = IpAddr::from([heard[12], heard[13], heard[14], heard[15]]);
-            if all.contains(&from) && is_matching_echo_reply(from, &heard[..length], id) {
-                answers.insert(from, heard[8]);
+    let mut ttls = BTreeMap::new();
+
+    let collect_replies = |ttls: &mut BTreeMap<IpAddr, u8>| {
+        let mut buffer = [0; 128];
+        while let Ok(length) = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+            // The IPv4 header has the source address at offset 12, and the TTL at offset 8 (RFC
+            // 791).
+            let source = IpAddr::from([buffer[12], buffer[13], buffer[14], buffer[15]]);
+            if addresses.contains(&source) && is_matching_echo_reply(source, &buffer[..length], id)
+            {
+                ttls.insert(source, buffer[8]);
             }
         }
     };
+
     for _ in 0..2 {
-        for &to in all {
-            if !answers.contains_key(&to) {
-                let packet = build_echo_request(to, 0, id);
-                let address = SocketAddr::new(to, 0);
+        for &destination in addresses {
+            if !ttls.contains_key(&destination) {
+                let packet = build_echo_request(destination, 0, id);
+                let address = SocketAddr::new(destination, 0);
                 let address = SockaddrStorage::from(address);
-                // A packet that cannot be sent is lost like any other.
+                // Treat a packet that cannot be sent as lost.
                 let _ = sendto(socket.as_raw_fd(), &packet, &address, MsgFlags::empty());
             }
-            // The socket's buffer is too small for the answers of a large fabric.
-            collect(&mut answers);
+            // Read replies while sending: the socket's buffer is too small for the replies of a
+            // large fabric.
+            collect_replies(&mut ttls);
         }
-        let end = Instant::now() + timeout / 2;
-        while answers.len() < all.len() && Instant::now() < end {
-            let left = end.saturating_duration_since(Instant::now());
-            let left = PollTimeout::try_from(left.max(Duration::from_millis(1)));
+
+        let deadline = Instant::now() + timeout / 2;
+        while ttls.len() < addresses.len() && Instant::now() < deadline {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let poll_timeout = PollTimeout::try_from(remaining.max(Duration::from_millis(1)));
             let mut watched = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
-            let _ = poll(&mut watched, left.unwrap_or(PollTimeout::MAX));
-            collect(&mut answers);
+            let _ = poll(&mut watched, poll_timeout.unwrap_or(PollTimeout::MAX));
+            collect_replies(&mut ttls);
         }
     }
-    Ok(answers)
+
+    Ok(ttls)
 }
 
-/// The identifier in this process's echo requests.
+/// Returns the ICMP identifier for this process's echo requests.
 pub fn own_echo_id() -> u16 {
     std::process::id() as u16
 }
@@ -171,65 +206,80 @@ struct EchoIdAndSeq {
     nth: u16,
 }
 
-fn wrap_echo_id_and_seq(id: u16, nth: u16) -> EchoIdAndSeq {
-    EchoIdAndSeq { id, nth }
+fn wrap_echo_id_and_seq(id: u16, sequence: u16) -> EchoIdAndSeq {
+    EchoIdAndSeq { id, nth: sequence }
 }
 
-fn ping_once(from: Option<IpAddr>, to: IpAddr, size: usize, id: EchoIdAndSeq) -> nix::Result<()> {
-    let socket = open_icmp_socket(from, to, false)?;
-    let packet = build_echo_request(to, size, id);
+fn ping_once(
+    source: Option<IpAddr>,
+    destination: IpAddr,
+    size: usize,
+    id: EchoIdAndSeq,
+) -> nix::Result<()> {
+    let socket = open_icmp_socket(source, destination, false)?;
+    let packet = build_echo_request(destination, size, id);
     send(socket.as_raw_fd(), &packet, MsgFlags::empty())?;
-    wait_for_matching_packet(&socket, REPLY_TIMEOUT, |heard| {
-        is_matching_echo_reply(to, heard, id).then_some(())
+    wait_for_matching_packet(&socket, REPLY_TIMEOUT, |packet| {
+        is_matching_echo_reply(destination, packet, id).then_some(())
     })
 }
 
-/// A socket for pings to one address. With `whole`, nobody may split its packets.
-fn open_icmp_socket(from: Option<IpAddr>, to: IpAddr, whole: bool) -> nix::Result<OwnedFd> {
-    let (family, protocol) = icmp_family_and_protocol(to);
+/// Opens a raw ICMP socket that is connected to `destination`. With `dont_fragment`, neither the
+/// kernel nor routers may fragment its packets.
+fn open_icmp_socket(
+    source: Option<IpAddr>,
+    destination: IpAddr,
+    dont_fragment: bool,
+) -> nix::Result<OwnedFd> {
+    let (family, protocol) = icmp_family_and_protocol(destination);
     let socket = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
-    if whole {
-        set_dont_fragment(&socket, to)?;
+    if dont_fragment {
+        set_dont_fragment(&socket, destination)?;
     }
-    if let Some(from) = from {
-        let from = SockaddrStorage::from(SocketAddr::new(from, 0));
-        bind(socket.as_raw_fd(), &from)?;
+    if let Some(source) = source {
+        let source = SockaddrStorage::from(SocketAddr::new(source, 0));
+        bind(socket.as_raw_fd(), &source)?;
     }
-    // Then nobody else's packets are heard.
+
+    // Connect the socket, so that it receives only packets from `destination`.
     connect_socket(
         socket.as_raw_fd(),
-        &SockaddrStorage::from(SocketAddr::new(to, 0)),
+        &SockaddrStorage::from(SocketAddr::new(destination, 0)),
     )?;
-    // Until then the socket has heard everything, also other hosts' replies to other threads, which have the same id.
+    // Discard packets received before connecting. They may be other hosts' replies to other
+    // threads, which use the same echo id.
     while recv(socket.as_raw_fd(), &mut [0], MsgFlags::MSG_DONTWAIT).is_ok() {}
+
     Ok(socket)
 }
 
-/// Waits for the first packet that `pick` accepts.
+/// Waits for the first packet for which `matcher` returns a value.
 fn wait_for_matching_packet<T>(
     socket: &OwnedFd,
     timeout: Duration,
-    pick: impl Fn(&[u8]) -> Option<T>,
+    matcher: impl Fn(&[u8]) -> Option<T>,
 ) -> nix::Result<T> {
-    let end = Instant::now() + timeout;
-    let mut heard = [0; 128];
+    let deadline = Instant::now() + timeout;
+    let mut buffer = [0; 128];
     loop {
-        let left = end.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Err(Errno::ETIMEDOUT);
         }
-        let wait = TimeVal::microseconds(left.as_micros().max(1) as i64);
-        setsockopt(socket, ReceiveTimeout, &wait)?;
-        let length = recv(socket.as_raw_fd(), &mut heard, MsgFlags::empty())?;
-        if let Some(picked) = pick(&heard[..length]) {
-            return Ok(picked);
+
+        let receive_timeout = TimeVal::microseconds(remaining.as_micros().max(1) as i64);
+        setsockopt(socket, ReceiveTimeout, &receive_timeout)?;
+        let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
+        if let Some(matched) = matcher(&buffer[..length]) {
+            return Ok(matched);
         }
     }
 }
 
-/// `IP_PMTUDISC_PROBE` of ip(7) and ipv6(7).
-fn set_dont_fragment(socket: &OwnedFd, to: IpAddr) -> nix::Result<()> {
-    let (level, name) = match to {
+/// Forbids fragmentation and ignores the cached path MTU (`IP_PMTUDISC_PROBE` in ip(7) and
+/// ipv6(7)).
+fn set_dont_fragment(socket: &OwnedFd, destination: IpAddr) -> nix::Result<()> {
+    let (level, name) = match destination {
         IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER),
         IpAddr::V6(_) => {
             setsockopt(socket, Ipv6DontFrag, &true)?;
@@ -239,77 +289,93 @@ fn set_dont_fragment(socket: &OwnedFd, to: IpAddr) -> nix::Result<()> {
     crate::socket::set_option(socket, level, name, &libc::IP_PMTUDISC_PROBE)
 }
 
-/// An echo request (RFC 792, RFC 4443). Of IPv6, the kernel writes the checksum.
-fn build_echo_request(to: IpAddr, size: usize, EchoIdAndSeq { id, nth }: EchoIdAndSeq) -> Vec<u8> {
-    let kind: u8 = if to.is_ipv4() { 8 } else { 128 };
-    let sum = u32::from(u16::from_be_bytes([kind, 0])) + u32::from(id) + u32::from(nth);
+/// Builds an ICMP echo request (RFC 792, RFC 4443). For IPv6, the kernel overwrites the checksum.
+fn build_echo_request(
+    destination: IpAddr,
+    size: usize,
+    EchoIdAndSeq { id, nth: sequence }: EchoIdAndSeq,
+) -> Vec<u8> {
+    let kind: u8 = if destination.is_ipv4() { 8 } else { 128 };
+    let sum = u32::from(u16::from_be_bytes([kind, 0])) + u32::from(id) + u32::from(sequence);
     let folded = (sum & 0xffff) + (sum >> 16);
     let checksum = !((folded & 0xffff) + (folded >> 16)) as u16;
-    let head = [u16::from_be_bytes([kind, 0]), checksum, id, nth];
-    let mut packet: Vec<u8> = head.into_iter().flat_map(u16::to_be_bytes).collect();
+
+    let header = [u16::from_be_bytes([kind, 0]), checksum, id, sequence];
+    let mut packet: Vec<u8> = header.into_iter().flat_map(u16::to_be_bytes).collect();
     packet.resize(packet.len() + size, 0);
     packet
 }
 
-/// Whether it answers that request. Of IPv4, the IP header comes first.
+/// Returns whether `packet` is the echo reply with this id and sequence number. An IPv4 packet
+/// starts with its IP header.
 fn is_matching_echo_reply(
-    from: IpAddr,
+    source: IpAddr,
     packet: &[u8],
-    EchoIdAndSeq { id, nth }: EchoIdAndSeq,
+    EchoIdAndSeq { id, nth: sequence }: EchoIdAndSeq,
 ) -> bool {
-    let (start, kind) = match from {
+    let (start, kind) = match source {
         IpAddr::V4(_) => (
             packet.first().map_or(0, |byte| usize::from(byte & 15) * 4),
             0,
         ),
         IpAddr::V6(_) => (0, 129),
     };
-    let own: Vec<u8> = [id, nth].into_iter().flat_map(u16::to_be_bytes).collect();
-    packet.get(start) == Some(&kind) && packet.get(start + 4..start + 8) == Some(&own)
+
+    let id_and_sequence: Vec<u8> = [id, sequence]
+        .into_iter()
+        .flat_map(u16::to_be_bytes)
+        .collect();
+    packet.get(start) == Some(&kind) && packet.get(start + 4..start + 8) == Some(&id_and_sequence)
 }
 
-/// Why a tunnel's packets are sent back.
+/// The kind of ICMP error with which a tunnel's packets are rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TunnelProbeIcmpError {
-    /// Nothing takes the protocol, the port or GRE's key. A firewall's rule may say the same.
+    /// The remote host has no receiver for the protocol, UDP port or GRE key. A firewall's reject
+    /// rule can produce the same error.
     Unexpected,
     Prohibited,
 }
 
-/// Sends packets as the tunnel does, with a content that the other end drops, and waits for an ICMP error about them.
-/// Linux sends one error a second (icmp(7), `icmp_ratelimit`), so those about the tunnel's own packets count too.
+/// Sends packets with the tunnel's encapsulation and a payload that the peer drops, and waits for
+/// an ICMP error about them. Linux sends only one error per second (icmp(7), `icmp_ratelimit`), so
+/// errors about the tunnel's real packets count too.
 pub fn probe_tunnel_for_icmp_error(
     encap: &TunnelEncapParams,
-    to: IpAddr,
+    destination: IpAddr,
     tries: u32,
 ) -> Option<TunnelProbeIcmpError> {
-    let (family, icmp) = icmp_family_and_protocol(to);
-    let errors = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, icmp).ok()?;
+    let (family, icmp) = icmp_family_and_protocol(destination);
+    let icmp_socket = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, icmp).ok()?;
+
     let (kind, protocol) = match encap.port {
         Some(_) => (libc::SOCK_DGRAM, libc::IPPROTO_UDP),
         None => (libc::SOCK_RAW, libc::IPPROTO_GRE),
     };
-    // SAFETY: socket(2) takes numbers only. nix has no name for GRE.
+    // SAFETY: socket(2) takes only integers. It is called directly because nix has no constant for
+    // GRE.
     #[allow(unsafe_code)]
     let fd = unsafe { libc::socket(family as i32, kind | libc::SOCK_CLOEXEC, protocol) };
-    let _open = crate::netns::raw_fd_to_owned(Errno::result(fd).ok()?);
+    let _fd_guard = crate::netns::raw_fd_to_owned(Errno::result(fd).ok()?);
     let address = |ip, port| SockaddrStorage::from(SocketAddr::new(ip, port));
     if let Some(local) = encap.local {
         bind(fd, &address(local, 0)).ok()?;
     }
+
     let header = build_encap_header(encap);
-    let peer = address(to, encap.port.unwrap_or(0));
+    let peer = address(destination, encap.port.unwrap_or(0));
     let packet = [&header[..], &[0; 60]].concat();
+
     (0..tries).find_map(|_| {
         sendto(fd, &packet, &peer, MsgFlags::MSG_DONTWAIT).ok()?;
-        wait_for_matching_packet(&errors, REPLY_TIMEOUT / 2, |heard| {
-            parse_tunnel_probe_icmp_error(heard, to, encap.port, &header)
+        wait_for_matching_packet(&icmp_socket, REPLY_TIMEOUT / 2, |packet| {
+            parse_tunnel_probe_icmp_error(packet, destination, encap.port, &header)
         })
         .ok()
     })
 }
 
-/// The header of GRE (RFC 2890), VXLAN (RFC 7348) or Geneve (RFC 8926).
+/// Builds the encapsulation header for GRE (RFC 2890), VXLAN (RFC 7348) or Geneve (RFC 8926).
 fn build_encap_header(encap: &TunnelEncapParams) -> Vec<u8> {
     let keyed = u32::from(encap.id.is_some()) << 29;
     let vni = encap.id.map(|id| id << 8);
@@ -322,27 +388,30 @@ fn build_encap_header(encap: &TunnelEncapParams) -> Vec<u8> {
     Vec::from_iter([first].into_iter().chain(second).flat_map(u32::to_be_bytes))
 }
 
-/// Reads an ICMP error (RFC 792, RFC 4443), if it quotes a packet to that address, with that UDP port or GRE header.
+/// Parses an ICMP error (RFC 792, RFC 4443). Returns `None` unless it quotes a packet to
+/// `destination` with this UDP port or GRE header.
 fn parse_tunnel_probe_icmp_error(
-    heard: &[u8],
-    to: IpAddr,
+    packet: &[u8],
+    destination: IpAddr,
     port: Option<u16>,
     header: &[u8],
 ) -> Option<TunnelProbeIcmpError> {
-    let (icmp, quoted) = match to {
-        IpAddr::V4(ip) if heard.get(44..48)? == ip.octets() => (&heard[20..], &heard[48..]),
-        IpAddr::V6(ip) if heard.get(32..48)? == ip.octets() => (heard, &heard[48..]),
+    let (icmp, quoted) = match destination {
+        IpAddr::V4(ip) if packet.get(44..48)? == ip.octets() => (&packet[20..], &packet[48..]),
+        IpAddr::V6(ip) if packet.get(32..48)? == ip.octets() => (packet, &packet[48..]),
         _ => return None,
     };
-    let is_ours = match port {
+
+    let quotes_probe = match port {
         Some(port) => quoted.get(2..4)? == port.to_be_bytes(),
         None => quoted.starts_with(header),
     };
-    match (to.is_ipv4(), icmp[0], icmp[1]) {
-        (true, 3, 2 | 3) | (false, 1, 4) | (false, 4, 1) if is_ours => {
+
+    match (destination.is_ipv4(), icmp[0], icmp[1]) {
+        (true, 3, 2 | 3) | (false, 1, 4) | (false, 4, 1) if quotes_probe => {
             Some(TunnelProbeIcmpError::Unexpected)
         }
-        (true, 3, 9 | 10 | 13) | (false, 1, 1 | 5 | 6) if is_ours => {
+        (true, 3, 9 | 10 | 13) | (false, 1, 1 | 5 | 6) if quotes_probe => {
             Some(TunnelProbeIcmpError::Prohibited)
         }
         _ => None,
@@ -356,7 +425,7 @@ fn icmp_family_and_protocol(ip: IpAddr) -> (AddressFamily, SockProtocol) {
     }
 }
 
-/// What became of a connection.
+/// The outcome of a TCP connection attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TcpProbeResult {
     Accepted,
@@ -364,11 +433,12 @@ pub enum TcpProbeResult {
     Silence,
 }
 
-/// How many packets [`probe_tcp_port`] sends if it hears nothing: the kernel repeats the first one after a second.
+/// How many SYN packets [`probe_tcp_port`] sends if there is no reply: the kernel retransmits the
+/// first SYN after one second.
 pub const TCP_PROBE_SYN_COUNT: u64 = 2;
 
-pub fn probe_tcp_port(to: SocketAddr) -> TcpProbeResult {
-    match TcpStream::connect_timeout(&to, REPLY_TIMEOUT * 3) {
+pub fn probe_tcp_port(destination: SocketAddr) -> TcpProbeResult {
+    match TcpStream::connect_timeout(&destination, REPLY_TIMEOUT * 3) {
         Ok(_) => TcpProbeResult::Accepted,
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => TcpProbeResult::Refused,
         Err(_) => TcpProbeResult::Silence,
@@ -385,8 +455,11 @@ mod tests {
 
     #[test]
     fn the_widest_size_is_found_to_the_byte() {
-        for fits in [1000, 1001, 1399, 1400, 8998, 8999] {
-            assert_eq!(super::find_path_mtu(1000..9000, |size| size <= fits), fits);
+        for path_mtu in [1000, 1001, 1399, 1400, 8998, 8999] {
+            assert_eq!(
+                super::find_path_mtu(1000..9000, |size| size <= path_mtu),
+                path_mtu
+            );
         }
     }
 
@@ -397,9 +470,10 @@ mod tests {
             2,
             wrap_echo_id_and_seq(0xfff0, 0x1234),
         );
+
         let words = packet
             .chunks(2)
-            .map(|two| u32::from(two[0]) << 8 | u32::from(two[1]));
+            .map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1]));
         let sum: u32 = words.sum();
         assert_eq!((sum & 0xffff) + (sum >> 16), 0xffff);
         assert_eq!(packet.len(), 10);
@@ -407,31 +481,42 @@ mod tests {
 
     #[test]
     fn only_the_answer_counts() {
-        let from = Ipv4Addr::LOCALHOST.into();
+        let source = Ipv4Addr::LOCALHOST.into();
         let mut packet = vec![0x45; 20];
         packet.extend([0, 0, 0, 0, 0, 7, 0, 1]);
         assert!(
-            is_matching_echo_reply(from, &packet, wrap_echo_id_and_seq(7, 1))
-                && !is_matching_echo_reply(from, &packet, wrap_echo_id_and_seq(7, 2))
+            is_matching_echo_reply(source, &packet, wrap_echo_id_and_seq(7, 1))
+                && !is_matching_echo_reply(source, &packet, wrap_echo_id_and_seq(7, 2))
         );
+
         packet[20] = 3;
         assert!(
-            !is_matching_echo_reply(from, &packet, wrap_echo_id_and_seq(7, 1))
-                && !is_matching_echo_reply(from, &[], wrap_echo_id_and_seq(7, 1))
+            !is_matching_echo_reply(source, &packet, wrap_echo_id_and_seq(7, 1))
+                && !is_matching_echo_reply(source, &[], wrap_echo_id_and_seq(7, 1))
         );
     }
 
     #[test]
     fn only_an_error_about_the_tunnels_own_key_counts() {
-        let to = Ipv4Addr::new(192, 0, 2, 2);
+        let destination = Ipv4Addr::new(192, 0, 2, 2);
         let header = [0x20, 0, 0x65, 0x58, 0, 0, 0, 7];
-        let mut error = [&[0; 20][..], &[3, 3], &[0; 22], &to.octets(), &header].concat();
-        let read =
-            |error: &[u8]| super::parse_tunnel_probe_icmp_error(error, to.into(), None, &header);
-        assert_eq!(read(&error), Some(super::TunnelProbeIcmpError::Unexpected));
-        assert!((0..error.len()).all(|end| read(&error[..end]).is_none()));
+        let mut error = [
+            &[0; 20][..],
+            &[3, 3],
+            &[0; 22],
+            &destination.octets(),
+            &header,
+        ]
+        .concat();
+        let parse = |error: &[u8]| {
+            super::parse_tunnel_probe_icmp_error(error, destination.into(), None, &header)
+        };
+
+        assert_eq!(parse(&error), Some(super::TunnelProbeIcmpError::Unexpected));
+        assert!((0..error.len()).all(|length| parse(&error[..length]).is_none()));
+
         error[55] = 8;
-        assert_eq!(read(&error), None);
+        assert_eq!(parse(&error), None);
     }
 
     #[test]
@@ -439,6 +524,7 @@ mod tests {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
         assert_eq!(probe_tcp_port(address), TcpProbeResult::Accepted);
+
         drop(listener);
         assert_eq!(probe_tcp_port(address), TcpProbeResult::Refused);
     }

@@ -1,5 +1,6 @@
-//! The name under which this host is in the store of its state directory: the text of the symbolic
-//! link `host` in it, as with the store's id. It stays when the kernel gets another name.
+//! Saves the name under which this host appears in the store. The name is the target of the
+//! symbolic link `host` in the state directory, so it stays the same when the kernel's hostname
+//! changes.
 
 use std::io::{ErrorKind, Result};
 use std::os::unix::fs::symlink;
@@ -7,15 +8,15 @@ use std::path::Path;
 
 const SYMLINK_NAME: &str = "host";
 
-/// The name, if one is noted.
+/// Returns the saved hostname, or `None` if it is missing or invalid.
 pub fn read(state_dir: &Path) -> Option<String> {
     let text = std::fs::read_link(state_dir.join(SYMLINK_NAME)).ok()?;
-    let plain = |c: char| c.is_ascii_graphic() && c != '/';
-    let text = text.to_str().filter(|text| text.chars().all(plain));
+    let is_allowed = |c: char| c.is_ascii_graphic() && c != '/';
+    let text = text.to_str().filter(|text| text.chars().all(is_allowed));
     text.map(str::to_owned)
 }
 
-/// Notes the name, unless there is one.
+/// Saves the hostname, unless a name is already saved.
 pub fn write_if_absent(state_dir: &Path, host: &str) -> Result<()> {
     match symlink(host, state_dir.join(SYMLINK_NAME)) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),

@@ -1,4 +1,5 @@
-//! Signals that ask netpipe to stop: noted here, acted on between steps.
+//! Handles termination signals: the handler only records a signal, and commands check for it
+//! between steps.
 
 use std::ffi::c_int;
 use std::io::Read;
@@ -20,17 +21,19 @@ const TERMINATION_SIGNALS: [Signal; 3] = [Signal::SIGINT, Signal::SIGTERM, Signa
 
 static RECEIVED_SIGNAL: AtomicI32 = AtomicI32::new(0);
 
-/// The descriptor that wakes who sleeps on [`Interrupt::wakeup_socket`]; it stays open.
+/// The socket that the signal handler writes to, to wake threads that wait on
+/// [`Interrupt::wakeup_socket`]. It is never closed.
 static WAKEUP_FD: AtomicI32 = AtomicI32::new(-1);
 
-/// Remembers whether SIGINT, SIGTERM or SIGHUP arrived. Cheap to ask; a waiter can
-/// sleep on [`Interrupt::wakeup_socket`], which becomes readable when one does.
+/// Records whether SIGINT, SIGTERM or SIGHUP has arrived. Checking is cheap. To wait for a signal,
+/// poll [`Interrupt::wakeup_socket`], which then becomes readable.
 #[derive(Debug, Clone, Default)]
 pub struct Interrupt {
     stream: Option<Arc<UnixStream>>,
 }
 
-/// Paces the attempts at something that no event announces: `while !is_done() && deadline.wait()? {}`.
+/// Paces a polling loop, for conditions that no event reports:
+/// `while !is_done() && timer.sleep_before_retry()? {}`.
 #[derive(Debug)]
 pub struct InterruptibleRetryTimer {
     interrupt: Interrupt,
@@ -39,23 +42,24 @@ pub struct InterruptibleRetryTimer {
 }
 
 impl InterruptibleRetryTimer {
-    /// Sleeps until the next attempt is due, or returns false at once if the time is up. Fails after a signal.
+    /// Sleeps until the next attempt is due, and returns true. Returns false immediately if the
+    /// deadline has passed. Fails if a signal has arrived.
     pub fn sleep_before_retry(&self) -> Result<bool> {
         match self.end.checked_duration_since(Instant::now()) {
-            Some(left) => self
+            Some(remaining) => self
                 .interrupt
-                .sleep_for(self.interval.min(left))
+                .sleep_for(self.interval.min(remaining))
                 .map(|()| true),
             None => Ok(false),
         }
     }
 }
 
-/// Has [`record_signal_and_wake`] called when the signal arrives.
+/// Installs [`record_signal_and_wake`] as the handler for `signal`.
 fn install_signal_handler(signal: Signal) -> Result<()> {
     let handler = SigHandler::Handler(record_signal_and_wake);
     let action = SigAction::new(handler, SaFlags::SA_RESTART, SigSet::empty());
-    // SAFETY: the handler does nothing but what signal-safety(7) allows.
+    // SAFETY: the handler calls only async-signal-safe functions (signal-safety(7)).
     #[allow(unsafe_code)]
     unsafe { sigaction(signal, &action) }
         .or_fail_with(|| format!("cannot handle signal {signal}"))?;
@@ -68,15 +72,17 @@ impl Interrupt {
         let (stream, waker) = socketpair(AddressFamily::Unix, SockType::Stream, None, flags)
             .or_fail_with(|| "cannot create a signal pipe".into())?;
         WAKEUP_FD.store(waker.into_raw_fd(), Ordering::SeqCst);
-        TERMINATION_SIGNALS
-            .into_iter()
-            .try_for_each(install_signal_handler)?;
+
+        for signal in TERMINATION_SIGNALS {
+            install_signal_handler(signal)?;
+        }
         Ok(Self {
             stream: Some(Arc::new(stream.into())),
         })
     }
 
-    /// Lets signals end the process again, and fails if one has arrived: exec(2) would forget it.
+    /// Restores the default action for the termination signals. Fails if a signal has already
+    /// arrived, because a following exec(2) would lose it.
     pub fn restore_default_handlers(&self) -> Result<()> {
         let action = SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
         for signal in TERMINATION_SIGNALS {
@@ -87,7 +93,8 @@ impl Interrupt {
         self.fail_if_interrupted()
     }
 
-    /// Has SIGALRM arrive after a while, for what must end by itself before somebody kills it.
+    /// Schedules SIGALRM in `seconds`, which interrupts a command that must finish before its
+    /// caller kills it.
     pub fn set_alarm(&self, seconds: u32) -> Result<()> {
         install_signal_handler(Signal::SIGALRM)?;
         alarm::set(seconds);
@@ -107,42 +114,46 @@ impl Interrupt {
         }
     }
 
-    /// A descriptor that becomes readable when a signal arrives; none if no signal is handled.
+    /// Returns a socket that becomes readable when a signal arrives, or `None` if this `Interrupt`
+    /// has no signal handlers.
     pub fn wakeup_socket(&self) -> Option<&UnixStream> {
         self.stream.as_deref()
     }
 
-    /// Waits until `ready` is readable or its other end closed, at most so long; whether
-    /// it came to that.
-    pub fn wait_readable(&self, ready: &impl AsFd, timeout: Duration) -> Result<bool> {
-        self.wait_for_poll_event(ready, PollFlags::POLLIN, timeout)
+    /// Waits until `fd` is readable or its peer has closed. Returns false if `timeout` passes
+    /// first.
+    pub fn wait_readable(&self, fd: &impl AsFd, timeout: Duration) -> Result<bool> {
+        self.wait_for_poll_event(fd, PollFlags::POLLIN, timeout)
     }
 
-    /// The same until bytes can be written to `ready`.
-    pub fn wait_writable(&self, ready: &impl AsFd, timeout: Duration) -> Result<bool> {
-        self.wait_for_poll_event(ready, PollFlags::POLLOUT, timeout)
+    /// Waits until `fd` is writable. Returns false if `timeout` passes first.
+    pub fn wait_writable(&self, fd: &impl AsFd, timeout: Duration) -> Result<bool> {
+        self.wait_for_poll_event(fd, PollFlags::POLLOUT, timeout)
     }
 
     fn wait_for_poll_event(
         &self,
-        ready: &impl AsFd,
-        what: PollFlags,
+        fd: &impl AsFd,
+        events: PollFlags,
         timeout: Duration,
     ) -> Result<bool> {
         let deadline = Instant::now() + timeout;
         loop {
             self.fail_if_interrupted()?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            let mut fds = vec![PollFd::new(ready.as_fd(), what)];
+
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let mut fds = vec![PollFd::new(fd.as_fd(), events)];
             fds.extend(
                 self.wakeup_socket()
-                    .map(|s| PollFd::new(s.as_fd(), PollFlags::POLLIN)),
+                    .map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN)),
             );
-            let timeout = PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX);
+
+            let timeout = PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX);
             match poll(&mut fds, timeout) {
-                Ok(0) if left.is_zero() => return Ok(false),
+                Ok(0) if remaining.is_zero() => return Ok(false),
                 Ok(_) if fds[0].any().unwrap_or(false) => return Ok(true),
-                // The byte may belong to a signal that was cleared.
+                // The wakeup byte may be left over from a signal that has been cleared, so discard
+                // it.
                 Ok(1..) if self.fail_if_interrupted().is_ok() => self.drain_wakeup_socket(),
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(errno) => return Err(Error::failed("cannot wait").with_cause(errno)),
@@ -158,35 +169,41 @@ impl Interrupt {
         }
     }
 
-    pub fn sleep_for(&self, length: Duration) -> Result<()> {
-        let slept = self.wait_any_readable(&[], Some(Instant::now() + length));
-        slept.or_fail_with(|| "cannot wait".into())?;
+    pub fn sleep_for(&self, duration: Duration) -> Result<()> {
+        self.wait_any_readable(&[], Some(Instant::now() + duration))
+            .or_fail_with(|| "cannot wait".into())?;
         self.fail_if_interrupted()
     }
 
-    /// Sleeps until one of these can be read, a signal arrives, or the time has come; without
-    /// an end, as long as it takes. The caller looks for itself what it was.
+    /// Blocks until one of `watched` is readable, a signal arrives, or the optional `deadline`
+    /// passes. The caller must check which of these happened.
     pub fn wait_any_readable(
         &self,
         watched: &[BorrowedFd<'_>],
-        end: Option<Instant>,
+        deadline: Option<Instant>,
     ) -> nix::Result<()> {
-        let own = self.wakeup_socket().map(AsFd::as_fd);
-        let all = watched.iter().copied().chain(own);
-        let mut fds: Vec<_> = all.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
-        match poll(&mut fds, deadline_to_poll_timeout(end, Instant::now())) {
+        let wakeup = self.wakeup_socket().map(AsFd::as_fd);
+        let mut fds: Vec<_> = watched
+            .iter()
+            .copied()
+            .chain(wakeup)
+            .map(|fd| PollFd::new(fd, PollFlags::POLLIN))
+            .collect();
+
+        match poll(&mut fds, deadline_to_poll_timeout(deadline, Instant::now())) {
             Ok(_) | Err(Errno::EINTR) => Ok(()),
             Err(errno) => Err(errno),
         }
     }
 
-    /// Forgets the signals so far: called once their undo is done.
+    /// Clears the recorded signal. Call this after rolling back the command that the signal
+    /// interrupted.
     pub fn clear_received_signal(&self) {
         if self.wakeup_socket().is_some() {
             RECEIVED_SIGNAL.store(0, Ordering::SeqCst);
             self.drain_wakeup_socket();
             if RECEIVED_SIGNAL.load(Ordering::SeqCst) != 0 {
-                // It came in between, and its wake-up may be gone.
+                // A new signal arrived meanwhile, and its wakeup byte may have been drained.
                 send_wakeup_byte();
             }
         }
@@ -194,38 +211,41 @@ impl Interrupt {
 
     fn drain_wakeup_socket(&self) {
         if let Some(mut stream) = self.wakeup_socket() {
-            let mut bin = [0; 16];
-            while matches!(stream.read(&mut bin), Ok(1..)) {}
+            let mut buffer = [0; 16];
+            while matches!(stream.read(&mut buffer), Ok(1..)) {}
         }
     }
 }
 
-/// The time left in whole milliseconds, rounded up: rounded down, the last one would be
-/// spent in a busy loop.
-fn deadline_to_poll_timeout(end: Option<Instant>, now: Instant) -> PollTimeout {
-    let Some(end) = end else {
+/// Converts a deadline to a poll timeout, rounded up to whole milliseconds. Rounding down would
+/// cause a busy loop during the last millisecond.
+fn deadline_to_poll_timeout(deadline: Option<Instant>, now: Instant) -> PollTimeout {
+    let Some(deadline) = deadline else {
         return PollTimeout::NONE;
     };
-    let left = end.saturating_duration_since(now);
-    if left.is_zero() {
+
+    let remaining = deadline.saturating_duration_since(now);
+    if remaining.is_zero() {
         return PollTimeout::ZERO;
     }
-    PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)
+    PollTimeout::try_from(remaining + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)
 }
 
-/// The handler. The order matters: the flag is up before a sleeper wakes.
+/// The signal handler. It records the signal first, so that a woken thread always sees it.
 extern "C" fn record_signal_and_wake(signal: c_int) {
     let errno = Errno::last_raw();
     RECEIVED_SIGNAL.store(signal, Ordering::SeqCst);
     send_wakeup_byte();
-    // The code that was interrupted may be about to read its own.
+    // Restore errno, which the interrupted code may be about to read.
     Errno::set_raw(errno);
 }
 
-/// Wakes who sleeps on the socket; async-signal-safe (signal-safety(7) has send).
+/// Wakes the threads that wait on the wakeup socket. This is async-signal-safe, because
+/// signal-safety(7) lists `send`.
 fn send_wakeup_byte() {
     let waker = WAKEUP_FD.load(Ordering::SeqCst);
-    // SAFETY: one byte of a static is read. A full socket takes no more, and wakes anyway.
+    // SAFETY: `send` reads one byte of a static string. If the socket is full, the call fails, but
+    // the peer is already readable.
     #[allow(unsafe_code)]
     unsafe {
         libc::send(waker, c"!".as_ptr().cast(), 1, libc::MSG_NOSIGNAL);
@@ -243,7 +263,7 @@ mod tests {
     #[test]
     fn the_time_left_is_rounded_up_and_bounded() {
         let now = Instant::now();
-        let after = |left| deadline_to_poll_timeout(Some(now + left), now);
+        let after = |remaining| deadline_to_poll_timeout(Some(now + remaining), now);
         assert_eq!(deadline_to_poll_timeout(None, now), PollTimeout::NONE);
         assert_eq!(after(Duration::ZERO), PollTimeout::ZERO);
         assert_eq!(after(Duration::from_micros(10)), PollTimeout::from(1u8));
@@ -254,24 +274,26 @@ mod tests {
 
     #[test]
     fn a_deadline_cuts_its_last_interval_short() {
-        let began = Instant::now();
+        let start = Instant::now();
         let timeout = Duration::from_millis(20);
-        let deadline = Interrupt::default().retry_timer(timeout, Duration::from_hours(1));
-        while deadline.sleep_before_retry().unwrap() {}
-        assert!(began.elapsed() >= timeout);
+        let timer = Interrupt::default().retry_timer(timeout, Duration::from_hours(1));
+        while timer.sleep_before_retry().unwrap() {}
+        assert!(start.elapsed() >= timeout);
     }
 
     #[test]
     fn a_signal_is_noted_and_wakes_until_it_is_cleared() {
-        let (never, _other) = UnixStream::pair().unwrap();
+        let (idle_socket, _peer) = UnixStream::pair().unwrap();
         let interrupt = Interrupt::install_handlers().unwrap();
         interrupt.fail_if_interrupted().unwrap();
+
         for signal in [Signal::SIGHUP, Signal::SIGTERM] {
             raise(signal).unwrap();
             let error = interrupt.fail_if_interrupted().unwrap_err();
             assert_eq!(error.exit_code(), 128 + signal as i32);
+
             interrupt
-                .wait_readable(&never, Duration::from_secs(60))
+                .wait_readable(&idle_socket, Duration::from_secs(60))
                 .unwrap_err();
             let minute = Duration::from_mins(1);
             interrupt
@@ -279,12 +301,18 @@ mod tests {
                 .sleep_before_retry()
                 .unwrap_err();
             Interrupt::default().fail_if_interrupted().unwrap();
+
             interrupt.clear_received_signal();
-            assert!(!interrupt.wait_readable(&never, Duration::ZERO).unwrap());
+            assert!(
+                !interrupt
+                    .wait_readable(&idle_socket, Duration::ZERO)
+                    .unwrap()
+            );
         }
-        let other = std::thread::spawn(|| raise(Signal::SIGINT).unwrap());
-        let asleep = interrupt.wait_readable(&never, Duration::from_secs(60));
-        assert_eq!(asleep.unwrap_err().exit_code(), 130);
-        other.join().unwrap();
+
+        let signaller = std::thread::spawn(|| raise(Signal::SIGINT).unwrap());
+        let result = interrupt.wait_readable(&idle_socket, Duration::from_secs(60));
+        assert_eq!(result.unwrap_err().exit_code(), 130);
+        signaller.join().unwrap();
     }
 }

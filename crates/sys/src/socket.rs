@@ -18,7 +18,8 @@ pub(super) fn set_option<T>(
     Errno::result(result).map(drop)
 }
 
-/// An instruction of a filter. A jump skips `jt` instructions if its condition is true, and `jf` otherwise.
+/// Builds a classic BPF instruction. A jump skips `jt` instructions if its condition is true, and
+/// `jf` otherwise.
 pub(super) fn bpf_instruction(code: u32, k: u32, jt: u8, jf: u8) -> libc::sock_filter {
     let code = code as u16;
     libc::sock_filter { code, jt, jf, k }
@@ -26,10 +27,10 @@ pub(super) fn bpf_instruction(code: u32, k: u32, jt: u8, jf: u8) -> libc::sock_f
 
 pub(super) fn attach_bpf_filter(
     socket: &impl AsRawFd,
-    ops: &mut [libc::sock_filter],
+    instructions: &mut [libc::sock_filter],
 ) -> nix::Result<()> {
-    let len = ops.len() as u16;
-    let filter = ops.as_mut_ptr();
+    let len = instructions.len() as u16;
+    let filter = instructions.as_mut_ptr();
     let program = libc::sock_fprog { len, filter };
     set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
 }

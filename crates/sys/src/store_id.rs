@@ -1,6 +1,6 @@
-//! The id of a state directory's store: the text of the symbolic link `id` in it. Such a link is
-//! created atomically, and only by the first process (symlink(2)), takes one system call to read,
-//! and goes along when the directory is moved or copied (`cp -a`).
+//! Stores the id of a state directory's store as the target of the symbolic link `id`. A symbolic
+//! link is created atomically and only by the first process (symlink(2)), is read with one system
+//! call, and survives moving or copying the directory (`cp -a`).
 
 use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::symlink;
@@ -23,7 +23,7 @@ pub fn read(state_dir: &Path) -> Result<Option<StoreId>> {
 pub fn write_if_absent(state_dir: &Path, id: StoreId) -> Result<StoreId> {
     match symlink(id.to_string(), state_dir.join(SYMLINK_NAME)) {
         Ok(()) => Ok(id),
-        // Another process was faster.
+        // Another process created the link first, so use its id.
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             read(state_dir)?.ok_or_else(|| Error::from(ErrorKind::NotFound))
         }

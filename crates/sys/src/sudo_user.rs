@@ -1,4 +1,4 @@
-//! Runs a program on behalf of the user who typed the command.
+//! Runs a program as the user who invoked netpipe through sudo.
 
 use std::ffi::{CString, OsStr};
 use std::fs;
@@ -11,12 +11,14 @@ use nix::unistd::{Gid, Uid, getgrouplist, setgid, setgroups, setuid};
 
 use netpipe_base::{Result, ResultExt as _};
 
-/// The numbers in a line of /proc/PID/status (proc_pid_status(5)).
+/// Returns the numbers on the line of /proc/PID/status that starts with `key` (proc_pid_status(5)).
 fn read_proc_status_numbers(pid: u32, key: &str) -> Vec<u32> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(key));
-    let words = line.unwrap_or_default().split_whitespace();
-    words.filter_map(|word| word.parse().ok()).collect()
+    line.unwrap_or_default()
+        .split_whitespace()
+        .filter_map(|word| word.parse().ok())
+        .collect()
 }
 
 fn is_sudo_process(pid: u32) -> bool {
@@ -24,63 +26,68 @@ fn is_sudo_process(pid: u32) -> bool {
     matches!(name.trim_end(), "sudo" | "sudo-rs")
 }
 
-/// The user for whom sudo has started this process, and the process of that sudo. A root shell of `sudo -i` has
-/// sudo's variables too, but the commands that are typed there are root's.
+/// Returns the uid and gid of the user who started this process with sudo, and that sudo's PID.
+/// Returns `None` for a command typed in a `sudo -i` root shell, even though sudo's environment
+/// variables are set there.
 fn find_sudo_invoker() -> Option<(Uid, Gid, u32)> {
-    let number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
-    let user = number("SUDO_UID").filter(|id| *id != 0)?;
-    let group = number("SUDO_GID")?;
-    // sudo runs as two processes if it gives the command a terminal of its own.
-    let parent = |pid: &u32| read_proc_status_numbers(*pid, "PPid:").first().copied();
-    let ancestors = std::iter::successors(Some(parent_id()), parent);
+    let env_number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
+    let user = env_number("SUDO_UID").filter(|id| *id != 0)?;
+    let group = env_number("SUDO_GID")?;
+
+    // sudo runs as two processes when it allocates a pseudo-terminal, so find the outermost.
+    let parent_of = |pid: &u32| read_proc_status_numbers(*pid, "PPid:").first().copied();
+    let ancestors = std::iter::successors(Some(parent_id()), parent_of);
     let outermost = ancestors.take_while(|pid| is_sudo_process(*pid)).last()?;
     Some((user.into(), group.into(), outermost))
 }
 
-/// The user's supplementary groups. The process that called sudo also has those of a directory service, which a static
-/// program cannot look up.
-fn supplementary_groups(user: Uid, group: Gid, sudo: u32) -> Vec<Gid> {
-    let is_users =
+/// Returns the user's supplementary groups. They are read from the process that called sudo if
+/// possible, because a static program cannot look up groups in a directory service.
+fn supplementary_groups(user: Uid, group: Gid, sudo_pid: u32) -> Vec<Gid> {
+    let belongs_to_user =
         |pid: &u32| read_proc_status_numbers(*pid, "Uid:").first() == Some(&user.as_raw());
-    if let Some(shell) = read_proc_status_numbers(sudo, "PPid:")
+    if let Some(shell) = read_proc_status_numbers(sudo_pid, "PPid:")
         .into_iter()
-        .find(is_users)
+        .find(belongs_to_user)
     {
         return read_proc_status_numbers(shell, "Groups:")
             .into_iter()
             .map(Gid::from)
             .collect();
     }
+
     let name = std::env::var("SUDO_USER")
         .ok()
-        .and_then(|it| CString::new(it).ok());
-    let found = name.and_then(|name| getgrouplist(&name, group).ok());
-    found.unwrap_or_default()
+        .and_then(|name| CString::new(name).ok());
+    name.and_then(|name| getgrouplist(&name, group).ok())
+        .unwrap_or_default()
 }
 
-/// Has a command ignore Ctrl-C. Under sudo, it also gets the identity and the environment that the user had before
-/// sudo, such as the socket of the SSH agent.
+/// Configures `command` to ignore Ctrl-C. Under sudo, also restores the invoking user's identity
+/// and environment, which includes the SSH agent's socket.
 pub fn set_command_to_run_as_invoker(command: &mut Command) -> Result<()> {
     let mut identity = None;
-    if let Some((user, group, sudo)) = find_sudo_invoker() {
-        let variables = fs::read(format!("/proc/{sudo}/environ"));
-        let variables = variables.or_fail_with(|| "cannot read the environment of sudo".into())?;
+    if let Some((user, group, sudo_pid)) = find_sudo_invoker() {
+        let variables = fs::read(format!("/proc/{sudo_pid}/environ"))
+            .or_fail_with(|| "cannot read the environment of sudo".into())?;
         command.env_clear();
         for pair in variables.split(|byte| *byte == 0) {
-            if let Some(at @ 1..) = pair.iter().position(|byte| *byte == b'=') {
+            if let Some(equals @ 1..) = pair.iter().position(|byte| *byte == b'=') {
                 command.env(
-                    OsStr::from_bytes(&pair[..at]),
-                    OsStr::from_bytes(&pair[at + 1..]),
+                    OsStr::from_bytes(&pair[..equals]),
+                    OsStr::from_bytes(&pair[equals + 1..]),
                 );
             }
         }
-        identity = Some((user, group, supplementary_groups(user, group, sudo)));
+        identity = Some((user, group, supplementary_groups(user, group, sudo_pid)));
     }
-    // SAFETY: between fork and exec it only makes system calls, which allocate nothing.
+
+    // SAFETY: between fork and exec, the closure only makes system calls, and does not allocate.
     #[allow(unsafe_code)]
     unsafe {
         command.pre_exec(move || {
-            // ssh handles even an ignored SIGINT if it shares a connection (ControlMaster).
+            // Block SIGINT rather than ignoring it: ssh installs a handler anyway when it shares a
+            // connection (ControlMaster).
             sigprocmask(
                 SigmaskHow::SIG_BLOCK,
                 Some(&SigSet::from(Signal::SIGINT)),

@@ -1,4 +1,4 @@
-//! Kernel settings below /proc/sys, of the calling thread's network namespace.
+//! Reads and writes sysctls under /proc/sys, in the calling thread's network namespace.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -18,9 +18,9 @@ pub fn get(key: &str) -> Option<String> {
         .map(|text| text.trim_end().to_owned())
 }
 
-/// Writes a setting. In a read-only /proc, one that has this value already is left as it is.
+/// Writes a sysctl. If /proc is read-only, succeeds as long as the sysctl already has this value.
 pub fn set(key: &str, value: &str) -> std::io::Result<()> {
-    // An empty text would not be written at all; a line break is an empty value.
+    // An empty string would cause no write at all, so write a newline to set an empty value.
     let text = if value.is_empty() { "\n" } else { value };
     match fs::write(key_to_proc_path(key), text) {
         Err(error)
@@ -29,7 +29,7 @@ pub fn set(key: &str, value: &str) -> std::io::Result<()> {
         {
             Ok(())
         }
-        done => done,
+        result => result,
     }
 }
 
@@ -41,11 +41,12 @@ const NETCONFA_IFINDEX: u16 = 1;
 const NETCONFA_RP_FILTER: u16 = 3;
 const NETCONFA_IFINDEX_ALL: i32 = -1;
 const NETCONFA_IFINDEX_DEFAULT: i32 = -2;
-/// `struct netconfmsg`: the family, padded to a whole attribute's alignment.
+/// The size of `struct netconfmsg`: the address family, padded to attribute alignment.
 const NETCONFMSG_BYTES: usize = 4;
 
-/// The value of a setting, in the words of its file. None if it is not one of these, or the
-/// kernel does not tell it: then the file does.
+/// Reads the `all` or `default` `rp_filter` sysctl over netlink, formatted as in its /proc file.
+/// Returns `None` for any other key, or if the kernel does not report the value; the caller then
+/// reads the file.
 pub fn get_global_rp_filter_by_netlink(netlink: &mut NetlinkSocket, key: &str) -> Option<String> {
     let (link, name) = key.strip_prefix("net/ipv4/conf/")?.split_once('/')?;
     let link = match link {
@@ -56,16 +57,17 @@ pub fn get_global_rp_filter_by_netlink(netlink: &mut NetlinkSocket, key: &str) -
     if name != RP_FILTER {
         return None;
     }
-    let mut question = AttributeWriter::with_header(&[libc::AF_INET as u8, 0, 0, 0]);
-    question.put(NETCONFA_IFINDEX, &link.to_ne_bytes());
-    let answers = netlink.send_request(
-        NetlinkRequest::new(RTM_GETNETCONF, 0, &question.0),
-        |answer| {
-            let value = find_attribute(answer.get(NETCONFMSG_BYTES..)?, NETCONFA_RP_FILTER)?;
+
+    let mut request = AttributeWriter::with_header(&[libc::AF_INET as u8, 0, 0, 0]);
+    request.put(NETCONFA_IFINDEX, &link.to_ne_bytes());
+    let replies = netlink.send_request(
+        NetlinkRequest::new(RTM_GETNETCONF, 0, &request.0),
+        |reply| {
+            let value = find_attribute(reply.get(NETCONFMSG_BYTES..)?, NETCONFA_RP_FILTER)?;
             Some(i32::from_ne_bytes(value.try_into().ok()?).to_string())
         },
     );
-    answers.ok()?.pop()
+    replies.ok()?.pop()
 }
 
 #[cfg(test)]
@@ -78,12 +80,16 @@ mod tests {
         let mut netlink = NetlinkSocket::open().unwrap();
         for link in ["all", "default"] {
             let key = format!("net/ipv4/conf/{link}/rp_filter");
-            let told = get_global_rp_filter_by_netlink(&mut netlink, &key);
-            assert!(told.is_some());
-            assert_eq!(told, sysctl::get(&key));
+            let value = get_global_rp_filter_by_netlink(&mut netlink, &key);
+            assert!(value.is_some());
+            assert_eq!(value, sysctl::get(&key));
         }
-        for other in ["net/ipv4/conf/lo/rp_filter", "net/ipv4/conf/all/forwarding"] {
-            assert_eq!(get_global_rp_filter_by_netlink(&mut netlink, other), None);
+
+        for unsupported_key in ["net/ipv4/conf/lo/rp_filter", "net/ipv4/conf/all/forwarding"] {
+            assert_eq!(
+                get_global_rp_filter_by_netlink(&mut netlink, unsupported_key),
+                None
+            );
         }
         assert_eq!(
             get_global_rp_filter_by_netlink(&mut netlink, "net/ipv6/conf/all/accept_ra"),

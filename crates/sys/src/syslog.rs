@@ -1,11 +1,11 @@
-//! The system's log (syslog(3)), for commands whose output nobody sees.
+//! Writes to the system log (syslog(3)), for commands whose output is not shown to the user.
 
 use std::os::unix::net::UnixDatagram;
 
-/// The facility and the severity: a warning of a daemon.
+/// The syslog priority for facility `daemon` and severity `warning`.
 const DAEMON_WARNING_PRIORITY: &str = "<28>";
 
-/// Notes a warning, if there is a log that takes it at once.
+/// Sends a warning to /dev/log. The message is dropped if sending fails or would block.
 pub fn send_warning(text: &str) {
     let line = format!(
         "{DAEMON_WARNING_PRIORITY}netpipe[{}]: {text}",

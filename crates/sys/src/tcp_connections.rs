@@ -1,4 +1,5 @@
-//! The TCP connections that the servers in the calling thread's network namespace have accepted.
+//! Lists and resets the TCP connections that servers in the calling thread's network namespace have
+//! accepted.
 //!
 //! Source: sock_diag(7), linux/inet_diag.h, and `struct tcp_info` in linux/tcp.h.
 
@@ -22,7 +23,7 @@ const SOCK_DESTROY: u16 = 21;
 const INET_DIAG_INFO: u16 = 2;
 const TCP_ESTABLISHED: u32 = 1;
 
-/// The offsets in `struct tcp_info`.
+/// Byte offsets of fields in `struct tcp_info`.
 const LAST_DATA_SENT_OFFSET: usize = 44;
 const LAST_DATA_RECV_OFFSET: usize = 52;
 const LAST_ACK_RECV_OFFSET: usize = 56;
@@ -34,94 +35,105 @@ const DATA_SEGS_OUT_OFFSET: usize = 156;
 pub struct AcceptedConnection {
     pub server: IpAddr,
     pub client: IpAddr,
-    /// The time since its last data, in either direction.
+    /// The time since the connection last carried data, in either direction.
     pub quiet: Duration,
-    /// Whether the client has sent the last data, or has yet to receive some. None if the kernel does not tell.
+    /// Whether the client is waiting for a response: it sent the most recent data, or has not yet
+    /// received all of the server's. `None` if the kernel's statistics are ambiguous.
     pub awaits_answer: Option<bool>,
     port: u16,
     family: u8,
-    /// `struct inet_diag_sockid`, with a cookie that no later socket has.
+    /// The socket's `struct inet_diag_sockid`, whose cookie no later socket can have.
     id: Vec<u8>,
 }
 
 impl AcceptedConnection {
     fn parse_inet_diag(body: &[u8], is_interactive: impl Fn(u32) -> bool) -> Option<Self> {
-        let (head, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
+        let (header, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
         let info = find_attribute(rest, INET_DIAG_INFO)?;
-        let field = |at: usize| parse_u32(info.get(at..at + 4)?);
-        let sent = field(LAST_DATA_SENT_OFFSET)?;
-        let received = field(LAST_DATA_RECV_OFFSET)?;
+        let field = |offset: usize| parse_u32(info.get(offset..offset + 4)?);
+
+        let last_sent_ms = field(LAST_DATA_SENT_OFFSET)?;
+        let last_received_ms = field(LAST_DATA_RECV_OFFSET)?;
         let data_in = field(DATA_SEGS_IN_OFFSET)?;
         let data_out = field(DATA_SEGS_OUT_OFFSET)?;
         let has_delayed_ack =
-            (20..500).contains(&sent.saturating_sub(field(LAST_ACK_RECV_OFFSET)?));
-        // The times count in ticks. Within one, only acknowledgements tell the order: docs/design/discovery.md.
-        let awaits_answer = if parse_u32(&head[60..64])? > 0 {
+            (20..500).contains(&last_sent_ms.saturating_sub(field(LAST_ACK_RECV_OFFSET)?));
+
+        // The timestamps have tick resolution. If both fall in the same tick, only the
+        // acknowledgements reveal the order; see docs/design/discovery.md.
+        let awaits_answer = if parse_u32(&header[60..64])? > 0 {
             Some(true)
         } else if data_in == 0 || data_out == 0 {
             Some(data_in > 0)
-        } else if received != sent || has_delayed_ack {
-            Some(received < sent)
-        } else if is_interactive(parse_u32(&head[68..72])?) {
+        } else if last_received_ms != last_sent_ms || has_delayed_ack {
+            Some(last_received_ms < last_sent_ms)
+        } else if is_interactive(parse_u32(&header[68..72])?) {
             (field(SEGS_OUT_OFFSET)?.wrapping_sub(data_out) <= 1 || data_in == data_out)
                 .then_some(false)
         } else {
             Some(true)
         };
+
         Some(Self {
-            server: parse_inet_diag_address(head, 8)?,
-            client: parse_inet_diag_address(head, 24)?,
-            quiet: Duration::from_millis(sent.min(received).into()),
+            server: parse_inet_diag_address(header, 8)?,
+            client: parse_inet_diag_address(header, 24)?,
+            quiet: Duration::from_millis(last_sent_ms.min(last_received_ms).into()),
             awaits_answer,
-            port: u16::from_be_bytes([head[4], head[5]]),
-            family: head[0],
-            id: head[4..52].to_vec(),
+            port: u16::from_be_bytes([header[4], header[5]]),
+            family: header[0],
+            id: header[4..52].to_vec(),
         })
     }
 }
 
-/// The inodes of the sockets in ping-pong mode, which netlink does not report (`get_tcp4_sock` in net/ipv4/tcp_ipv4.c).
+/// Returns the inodes of the TCP sockets in ping-pong (interactive) mode. Reads /proc, because
+/// netlink does not report this mode (`get_tcp4_sock` in net/ipv4/tcp_ipv4.c).
 fn read_pingpong_mode_socket_inodes(table: &str) -> BTreeSet<u32> {
     let text = std::fs::read_to_string(format!("/proc/thread-self/net/{table}"));
-    let inode = |line: &str| {
+    let inode_if_pingpong = |line: &str| {
         let column = |nth| line.split_whitespace().nth(nth)?.parse::<u32>().ok();
         (column(14)? & 1 == 1).then_some(column(9)?)
     };
-    text.unwrap_or_default().lines().filter_map(inode).collect()
+    text.unwrap_or_default()
+        .lines()
+        .filter_map(inode_if_pingpong)
+        .collect()
 }
 
-/// The established connections at the ports that have a listener.
+/// Lists the established TCP connections whose local port has a listening socket.
 pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
     let mut socket = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?;
-    let mut all = Vec::new();
+    let mut connections = Vec::new();
     for (family, table) in [(libc::AF_INET, "tcp"), (libc::AF_INET6, "tcp6")] {
         let inodes = LazyCell::new(|| read_pingpong_mode_socket_inodes(table));
         let mut body = build_inet_diag_request(family as u8, L4Protocol::Tcp, 1 << TCP_ESTABLISHED);
         body[2] = 1 << (INET_DIAG_INFO - 1);
         let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
-        all.extend(socket.send_request(request, |it| {
-            AcceptedConnection::parse_inet_diag(it, |n| inodes.contains(&n))
+        connections.extend(socket.send_request(request, |message| {
+            AcceptedConnection::parse_inet_diag(message, |inode| inodes.contains(&inode))
         })?);
     }
+
     let ports = listeners::list_bound_ports(L4Protocol::Tcp);
-    all.retain(|one| ports.contains(&one.port));
-    Ok(all)
+    connections.retain(|connection| ports.contains(&connection.port));
+    Ok(connections)
 }
 
-/// Resets these connections, at both ends, and returns how many were still there. The kernel needs
-/// `CONFIG_INET_DIAG_DESTROY`.
-pub fn reset(all: &[AcceptedConnection]) -> KernelResult<usize> {
+/// Resets these connections at both ends, and returns how many still existed. Requires a kernel
+/// with `CONFIG_INET_DIAG_DESTROY`.
+pub fn reset(connections: &[AcceptedConnection]) -> KernelResult<usize> {
     let mut socket = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?;
     let mut count = 0;
-    for one in all {
-        let mut body = build_inet_diag_request(one.family, L4Protocol::Tcp, u32::MAX);
-        body[8..].copy_from_slice(&one.id);
+    for connection in connections {
+        let mut body = build_inet_diag_request(connection.family, L4Protocol::Tcp, u32::MAX);
+        body[8..].copy_from_slice(&connection.id);
         match socket.send_request(NetlinkRequest::new(SOCK_DESTROY, NLM_F_ACK, &body), |_| {
             None::<()>
         }) {
-            // The kernel has found the listener instead, which has another cookie.
+            // The connection has already closed: the kernel found the listening socket instead,
+            // whose cookie differs.
             Err(error) if error.errno == libc::ESTALE => {}
-            closed => count += usize::from(false_if_not_found(closed.map(drop))?),
+            result => count += usize::from(false_if_not_found(result.map(drop))?),
         }
     }
     Ok(count)

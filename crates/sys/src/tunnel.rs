@@ -1,6 +1,7 @@
-//! Tunnels: links of the kinds gre, gretap, ip6gre, ip6gretap, vxlan and geneve, as
-//! messages of rtnetlink. The numbers are those of linux/if_tunnel.h and linux/if_link.h;
-//! the attributes are written here, for the builders lack some and set others unasked.
+//! Creates and reads tunnel links (gre, gretap, ip6gre, ip6gretap, vxlan and geneve) over
+//! rtnetlink. The constants come from linux/if_tunnel.h and linux/if_link.h. The attributes are
+//! encoded by hand, because the rtnetlink crate's builders lack some attributes and add unwanted
+//! ones.
 
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -32,12 +33,12 @@ mod ifla_gre {
     pub const FLOWINFO: u16 = 12;
     pub const FLAGS: u16 = 13;
     pub const IGNORE_DF: u16 = 19;
-    /// GRE_KEY, the bit of a header that says that it has a key.
+    /// GRE_KEY: the GRE header flag that indicates that a key is present.
     pub const GRE_KEY_FLAG: u16 = 0x2000;
-    /// IP6_TNL_F_IGN_ENCAP_LIMIT: no option for the nesting of tunnels (RFC 2473), which
-    /// would cost each packet 8 bytes more and which some networks drop.
+    /// Omits the tunnel encapsulation limit option (RFC 2473), which would add 8 bytes to each
+    /// packet and which some networks drop.
     pub const IP6_TNL_F_IGN_ENCAP_LIMIT: u32 = 1;
-    /// IP6_TNL_F_USE_ORIG_TCLASS: the traffic class of the inner packet.
+    /// Copies the traffic class from the inner packet to the outer header.
     pub const IP6_TNL_F_USE_ORIG_TCLASS: u32 = 2;
 }
 
@@ -74,11 +75,12 @@ pub struct NewTunnelParams<'a> {
     pub dev: Option<u32>,
     pub mac: Option<Mac>,
     pub mtu: u32,
-    /// GRE over IPv4: `nopmtudisc ignore-df`.
+    /// Whether a GRE tunnel over IPv4 fragments large packets (`nopmtudisc ignore-df`).
     pub fragments: bool,
-    /// The group it is in until it is marked.
+    /// The interface group that the link belongs to until netpipe sets its owner mark.
     pub group: u32,
-    /// The namespace of the link, if that is not the one of its packets.
+    /// The namespace in which to create the link, if it differs from the namespace that carries the
+    /// encapsulated packets.
     pub netns: Option<BorrowedFd<'a>>,
 }
 
@@ -90,11 +92,11 @@ pub struct KernelTunnel {
     pub fragments: bool,
 }
 
-/// Makes a tunnel, down: `ip link add NAME type KIND …`.
+/// Creates a tunnel link in the down state, like `ip link add NAME type KIND …`.
 ///
 /// # Errors
-/// EEXIST or, of Geneve, EBUSY if the name or the same tunnel is there, EOPNOTSUPP if the
-/// kernel has no such kind, or another refusal.
+/// EEXIST (or EBUSY for Geneve) if the name or an identical tunnel exists, EOPNOTSUPP if the kernel
+/// lacks this link kind, or any other kernel error.
 pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnelParams<'_>) -> KernelResult<()> {
     let mut builder = LinkMessageBuilder::<LinkUnspec>::new()
         .name(tunnel.name.as_str())
@@ -106,16 +108,19 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnelParams<'_>) -> KernelR
     if let Some(netns) = tunnel.netns {
         builder = builder.setns_by_fd(netns.as_raw_fd());
     }
+
     let mut data = encode_info_data(tunnel.encap, tunnel.dev);
     if tunnel.fragments {
         put_ignore_df_attributes(&mut data);
     }
+
     let mut message: LinkMessage = builder.build();
     message.attributes.push(build_link_info(tunnel.encap, data));
     netlink.create_object(&RouteNetlinkMessage::NewLink(message))
 }
 
-/// Points a tunnel at another host, and keeps its other settings. GRE gets those of `tunnel`.
+/// Changes a tunnel's remote address, and keeps its other settings. For GRE, the other settings are
+/// taken from `tunnel`.
 pub fn set_remote_ip(
     netlink: &mut NetlinkSocket,
     tunnel: &KernelTunnel,
@@ -125,6 +130,7 @@ pub fn set_remote_ip(
         remote: Some(remote),
         ..tunnel.encap.clone()
     };
+
     let mut builder = LinkUnspec::new_with_index(tunnel.link.index);
     let mut data = AttributeWriter::default();
     match encap.kind {
@@ -142,7 +148,8 @@ pub fn set_remote_ip(
                 encap.remote,
             );
         }
-        // GRE resets what the message omits (`ipgre_netlink_parms` in net/ipv4/ip_gre.c).
+        // Resend all settings, because GRE resets any that the message omits (`ipgre_netlink_parms`
+        // in net/ipv4/ip_gre.c).
         _ => {
             builder = builder.mtu(tunnel.link.mtu);
             put_gre_attributes(&mut data, &encap, tunnel.dev);
@@ -174,22 +181,25 @@ pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<Kern
     netlink.find_object(&RouteNetlinkMessage::GetLink(message), parse_tunnel_message)
 }
 
-/// Whether it is the name of a link that a tunnel's module gives each namespace, and that cannot be deleted
-/// (`fb_tunnels_only_for_init_net` in the kernel's sysctl/net.rst).
+/// Returns whether `name` is a fallback device: a link that a tunnel module creates in every
+/// namespace, and that cannot be deleted (`fb_tunnels_only_for_init_net` in the kernel's
+/// sysctl/net.rst).
 pub fn is_fallback_device(name: &str) -> bool {
-    let all = "gre0 gretap0 erspan0 ip6gre0 ip6tnl0 tunl0 sit0 ip_vti0 ip6_vti0";
-    all.split(' ').any(|own| own == name)
+    let fallback_names = "gre0 gretap0 erspan0 ip6gre0 ip6tnl0 tunl0 sit0 ip_vti0 ip6_vti0";
+    fallback_names.split(' ').any(|fallback| fallback == name)
 }
 
-/// Every tunnel of the namespace, but for those that the kernel makes itself and that lead
-/// nowhere (gre0, gretap0, ip6gre0).
+/// Lists the namespace's tunnels, except the kernel's fallback devices without endpoints (gre0,
+/// gretap0, ip6gre0).
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().build();
-    let mut all =
+    let mut tunnels =
         netlink.dump_with_parser(&RouteNetlinkMessage::GetLink(message), parse_tunnel_message)?;
-    let nowhere = |encap: &TunnelEncapParams| encap.local.is_none() && encap.remote.is_none();
-    all.retain(|found| !(found.encap.kind.is_gre() && nowhere(&found.encap)));
-    Ok(all)
+
+    let has_no_endpoints =
+        |encap: &TunnelEncapParams| encap.local.is_none() && encap.remote.is_none();
+    tunnels.retain(|tunnel| !(tunnel.encap.kind.is_gre() && has_no_endpoints(&tunnel.encap)));
+    Ok(tunnels)
 }
 
 fn put_ip_attribute(attrs: &mut AttributeWriter, v4: u16, v6: u16, ip: Option<IpAddr>) {
@@ -215,18 +225,21 @@ fn put_gre_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, de
     put_ip_attribute(attrs, ifla_gre::LOCAL, ifla_gre::LOCAL, encap.local);
     put_ip_attribute(attrs, ifla_gre::REMOTE, ifla_gre::REMOTE, encap.remote);
     attrs.put(ifla_gre::TTL, &[encap.ttl]);
+
     if let Some(key) = encap.id {
-        for (flags, of) in [
+        for (flags_attribute, key_attribute) in [
             (ifla_gre::IFLAGS, ifla_gre::IKEY),
             (ifla_gre::OFLAGS, ifla_gre::OKEY),
         ] {
-            attrs.put(flags, &ifla_gre::GRE_KEY_FLAG.to_be_bytes());
-            attrs.put(of, &key.to_be_bytes());
+            attrs.put(flags_attribute, &ifla_gre::GRE_KEY_FLAG.to_be_bytes());
+            attrs.put(key_attribute, &key.to_be_bytes());
         }
     }
+
     if !encap.is_over_ipv6() {
         return attrs.put(ifla_gre::TOS, &[encap.tos]);
     }
+
     let (class, flag) = match encap.tos {
         1 => (0, ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS),
         tos => (tos, 0),
@@ -245,14 +258,15 @@ fn put_vxlan_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, 
     if let Some(dev) = dev {
         attrs.put(ifla_vxlan::LINK, &dev.to_ne_bytes());
     }
+
     match encap.ttl {
-        // A flag, without a value.
+        // TTL_INHERIT is a flag attribute, so it has no value.
         0 => attrs.put(ifla_vxlan::TTL_INHERIT, &[]),
         ttl => attrs.put(ifla_vxlan::TTL, &[ttl]),
     }
     attrs.put(ifla_vxlan::TOS, &[encap.tos]);
     attrs.put(ifla_vxlan::LEARNING, &[u8::from(encap.learning)]);
-    // The kernel's own default is 8472, from before the port was assigned.
+    // Always set the port: the kernel defaults to 8472, which predates the IANA assignment.
     attrs.put(
         ifla_vxlan::PORT,
         &encap.port.unwrap_or_default().to_be_bytes(),
@@ -283,6 +297,7 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
     let info = find_attribute(body.get(IFINFOMSG_BYTES..)?, libc::IFLA_LINKINFO)?;
     let kind = find_attribute(info, libc::IFLA_INFO_KIND)?;
     let data = find_attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default();
+
     let (encap, dev) = match strip_trailing_nul(kind) {
         b"gre" | b"ip6gre" => parse_gre_attributes(TunnelKind::Gre, data),
         b"gretap" => parse_gre_attributes(TunnelKind::Gretap, data),
@@ -291,6 +306,7 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
         b"geneve" => parse_geneve_attributes(data),
         _ => return None,
     };
+
     let dev = dev.filter(|index| *index != 0);
     let fragments = encap.kind.is_gre() && find_attribute(data, ifla_gre::IGNORE_DF) == Some(&[1]);
     Some(KernelTunnel {
@@ -301,7 +317,7 @@ pub(super) fn parse_tunnel_message(body: &[u8]) -> Option<KernelTunnel> {
     })
 }
 
-/// The encapsulation of a tunnel of which only the kind is known.
+/// Returns encapsulation parameters with only the tunnel kind set.
 pub const fn empty_encap_params(kind: TunnelKind) -> TunnelEncapParams {
     TunnelEncapParams {
         kind,
@@ -321,6 +337,7 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
     let mut keyed = false;
     let mut class = None;
     let mut flags = 0;
+
     for (kind, value) in AttributeReader(data) {
         match kind {
             ifla_gre::LINK => dev = parse_u32(value),
@@ -337,9 +354,14 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
             _ => {}
         }
     }
+
     if let Some(class) = class {
-        let inner = flags & ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS != 0;
-        encap.tos = if inner { 1 } else { (class >> 20) as u8 };
+        let inherits_class = flags & ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS != 0;
+        encap.tos = if inherits_class {
+            1
+        } else {
+            (class >> 20) as u8
+        };
     }
     encap.id = encap.id.filter(|_| keyed);
     (encap, dev)
@@ -361,6 +383,7 @@ fn parse_vxlan_attributes(data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
             _ => {}
         }
     }
+
     (encap, dev)
 }
 
@@ -376,6 +399,7 @@ fn parse_geneve_attributes(data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
             _ => {}
         }
     }
+
     (encap, None)
 }
 
@@ -383,12 +407,12 @@ fn parse_u8(value: &[u8]) -> u8 {
     value.first().copied().unwrap_or_default()
 }
 
-/// A number in the network's order of bytes.
+/// Parses a 16-bit number in network byte order.
 fn parse_be16(value: &[u8]) -> Option<u16> {
     Some(u16::from_be_bytes(value.try_into().ok()?))
 }
 
-/// An address, if it is not the unspecified one.
+/// Parses an IP address attribute. Returns `None` for the unspecified address.
 pub(super) fn parse_nonzero_ip(value: &[u8]) -> Option<IpAddr> {
     attribute::parse_ip(value).filter(|ip| !ip.is_unspecified())
 }
@@ -420,34 +444,37 @@ mod tests {
             for kind in [TunnelKind::Gre, TunnelKind::Vxlan, TunnelKind::Geneve] {
                 let encap = sample_encap(kind, local, remote).to_kernel_form();
                 let written = encode_info_data(&encap, Some(7)).0;
-                let (read, dev) = match kind {
+                let (parsed, dev) = match kind {
                     TunnelKind::Vxlan => parse_vxlan_attributes(&written),
                     TunnelKind::Geneve => parse_geneve_attributes(&written),
                     kind => parse_gre_attributes(kind, &written),
                 };
-                assert_eq!(read, encap, "{kind} {local}");
+                assert_eq!(parsed, encap, "{kind} {local}");
                 assert_eq!(dev, (kind != TunnelKind::Geneve).then_some(7));
             }
         }
+
         let mut inherits = sample_encap(TunnelKind::Gre, "fd00::1", "fd00::2");
         (inherits.tos, inherits.id) = (1, None);
-        let (read, _) = parse_gre_attributes(TunnelKind::Gre, &encode_info_data(&inherits, None).0);
-        assert_eq!(read, inherits);
+        let (parsed, _) =
+            parse_gre_attributes(TunnelKind::Gre, &encode_info_data(&inherits, None).0);
+        assert_eq!(parsed, inherits);
     }
 
     #[test]
     fn what_is_cut_off_never_panics() {
-        let whole = encode_info_data(
+        let encoded = encode_info_data(
             &sample_encap(TunnelKind::Vxlan, "fd00::1", "fd00::2"),
             Some(7),
         )
         .0;
-        for end in 0..whole.len() {
+
+        for end in 0..encoded.len() {
             let _ = (
-                parse_vxlan_attributes(&whole[..end]),
-                parse_geneve_attributes(&whole[..end]),
+                parse_vxlan_attributes(&encoded[..end]),
+                parse_geneve_attributes(&encoded[..end]),
             );
-            let _ = parse_gre_attributes(TunnelKind::Gre, &whole[..end]);
+            let _ = parse_gre_attributes(TunnelKind::Gre, &encoded[..end]);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Connecting to a unix socket without being at its listener's mercy.
+//! Connects to a Unix socket with a deadline, so that a stuck listener cannot block the caller.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -14,28 +14,29 @@ use netpipe_base::Result;
 
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Connects to the listener at `path`; the stream does not block. While the listener's queue
-/// is full it is tried again, until `deadline`: then the inner error is a `WouldBlock`.
+/// Connects to the listener at `path`, and returns a non-blocking stream. Retries while the
+/// listener's queue is full; after `deadline`, the inner error is `WouldBlock`.
 ///
 /// A blocking connect(2) would sleep in `unix_wait_for_peer` (net/unix/af_unix.c) until the
-/// listener accepts somebody. A signal does not end that, for the handlers restart system
-/// calls (SA_RESTART); SO_SNDTIMEO would bound it and keep the kernel from restarting it
-/// (signal(7)), but a signal that comes just before it is not seen. So this one does not
-/// block: a full queue is EAGAIN then (`unix_stream_connect`), and not EINPROGRESS, so there
-/// is nothing to poll for, and a pause that signals end has to do.
+/// listener accepts a connection. A signal would not end the wait, because the handlers use
+/// SA_RESTART. SO_SNDTIMEO would bound the wait and prevent the restart (signal(7)), but would miss
+/// a signal that arrives just before the call. A non-blocking connect to a full queue fails with
+/// EAGAIN rather than EINPROGRESS (`unix_stream_connect`), so there is nothing to poll for, and
+/// this function retries after an interruptible sleep.
 pub fn connect_with_deadline(
     path: &Path,
     deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<io::Result<UnixStream>> {
-    let deadline = interrupt.retry_timer(
+    let timer = interrupt.retry_timer(
         deadline.saturating_duration_since(Instant::now()),
         CONNECT_RETRY_INTERVAL,
     );
+
     loop {
         interrupt.fail_if_interrupted()?;
         match connect_nonblocking(path) {
-            Err(Errno::EAGAIN) if deadline.sleep_before_retry()? => {}
+            Err(Errno::EAGAIN) if timer.sleep_before_retry()? => {}
             Err(Errno::EINTR) => {}
             outcome => return Ok(outcome.map_err(io::Error::from)),
         }
@@ -44,9 +45,9 @@ pub fn connect_with_deadline(
 
 fn connect_nonblocking(path: &Path) -> nix::Result<UnixStream> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
-    let made = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
-    connect(made.as_raw_fd(), &UnixAddr::new(path)?)?;
-    Ok(made.into())
+    let fd = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
+    connect(fd.as_raw_fd(), &UnixAddr::new(path)?)?;
+    Ok(fd.into())
 }
 
 #[cfg(test)]
@@ -62,23 +63,23 @@ mod tests {
     fn a_full_queue_is_waited_for_no_longer_than_asked() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("full.sock");
-        let none = Interrupt::default();
+        let interrupt = Interrupt::default();
         let soon = || Instant::now() + Duration::from_millis(50);
-        let nobody = connect_with_deadline(&path, soon(), &none)
+        let no_listener = connect_with_deadline(&path, soon(), &interrupt)
             .unwrap()
             .unwrap_err();
-        assert_eq!(nobody.kind(), ErrorKind::NotFound);
+        assert_eq!(no_listener.kind(), ErrorKind::NotFound);
 
         let listener = UnixListener::bind(&path).unwrap();
-        // The kernel lets one more in than asked for.
+        // The kernel queues one more connection than the backlog allows.
         listen(&listener, Backlog::new(0).unwrap()).unwrap();
-        let first = connect_with_deadline(&path, soon(), &none)
+        let first = connect_with_deadline(&path, soon(), &interrupt)
             .unwrap()
             .unwrap();
-        let full = connect_with_deadline(&path, soon(), &none)
+        let queue_full = connect_with_deadline(&path, soon(), &interrupt)
             .unwrap()
             .unwrap_err();
-        assert_eq!(full.kind(), ErrorKind::WouldBlock);
+        assert_eq!(queue_full.kind(), ErrorKind::WouldBlock);
 
         let late = Instant::now() + Duration::from_secs(30);
         let waiting = std::thread::spawn(move || {

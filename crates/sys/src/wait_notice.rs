@@ -1,40 +1,41 @@
-//! Tells people which process or engine a command waits for.
+//! Prints a notice about which process or container engine a command is waiting for.
 
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// How long a command waits without a word.
+/// How long a command waits before it prints a notice.
 pub const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// The most of a command line that is shown: the rest may be long, or a secret.
+/// How many words of a command line are shown. The rest may be long, or contain a secret.
 const MAX_CMDLINE_ARGS_SHOWN: usize = 4;
 
 static NOTICE_PRINTER: OnceLock<fn(&str)> = OnceLock::new();
 
-/// Says how people are told.
-pub fn set_print_callback(tell: fn(&str)) {
-    let _ = NOTICE_PRINTER.set(tell);
+/// Sets the function that prints notices.
+pub fn set_print_callback(printer: fn(&str)) {
+    let _ = NOTICE_PRINTER.set(printer);
 }
 
 pub fn print(text: &str) {
-    if let Some(tell) = NOTICE_PRINTER.get() {
-        tell(text);
+    if let Some(printer) = NOTICE_PRINTER.get() {
+        printer(text);
     }
 }
 
-/// A process as people know it: `netpipe attach web br0` (process 1234).
+/// Describes a process for a message, for example "`netpipe attach web br0` (process 1234)".
 pub fn describe_process(pid: u32) -> String {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let line = String::from_utf8_lossy(&line);
     let mut words = line.split('\0').filter(|word| !word.is_empty());
     let program = words.next().and_then(|path| path.rsplit('/').next());
-    // From the first option on there may be anything.
-    let words = words.take_while(|word| !word.starts_with('-'));
+
+    // Stop at the first option, because option values may be secret.
     let words: Vec<&str> = program
         .into_iter()
-        .chain(words)
+        .chain(words.take_while(|word| !word.starts_with('-')))
         .take(MAX_CMDLINE_ARGS_SHOWN)
         .collect();
+
     if words.is_empty() {
         format!("process {pid}")
     } else {

@@ -1,5 +1,5 @@
-//! Descriptors that become readable when a process ends (pidfd_open(2)), a directory changes
-//! (inotify(7)) or the clock is set (timerfd_create(2)), and the runtime that waits for them.
+//! File descriptors that become readable when a process exits (pidfd_open(2)), a directory changes
+//! (inotify(7)) or the clock is set (timerfd_create(2)), and the async runtime that waits for them.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -14,10 +14,10 @@ use tokio::runtime::{Builder, Runtime};
 
 use netpipe_base::{Result, ResultExt as _};
 
-/// A descriptor that is readable once the process has ended. The caller makes sure that it is the
-/// right process.
+/// Opens a pidfd, which becomes readable when the process exits. The caller must ensure that `pid`
+/// still refers to the intended process.
 pub fn open_pidfd(pid: u32) -> io::Result<OwnedFd> {
-    // SAFETY: pidfd_open(2) takes numbers only.
+    // SAFETY: pidfd_open(2) takes only integers.
     #[allow(unsafe_code)]
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid as libc::pid_t, 0) };
     match i32::try_from(fd) {
@@ -26,25 +26,25 @@ pub fn open_pidfd(pid: u32) -> io::Result<OwnedFd> {
     }
 }
 
-/// A name in a directory is made, removed, replaced or written.
+/// The inotify events for a directory entry that is created, deleted, renamed or modified.
 pub const DIRECTORY_CHANGE_MASK: AddWatchFlags = AddWatchFlags::IN_DELETE
     .union(AddWatchFlags::IN_MOVE)
     .union(AddWatchFlags::IN_CREATE)
     .union(AddWatchFlags::IN_CLOSE_WRITE)
     .union(AddWatchFlags::IN_ATTRIB);
 
-/// A descriptor that becomes readable when a name in a directory is removed, replaced or written.
-/// [`discard_inotify_events`] makes it wait for the next time.
+/// Opens an inotify watch that becomes readable when an entry of the directory is created, deleted,
+/// renamed or modified. Call [`discard_inotify_events`] before waiting for the next change.
 pub fn open_directory_watch(path: &Path) -> io::Result<Inotify> {
     let watch = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
     watch.add_watch(path, DIRECTORY_CHANGE_MASK)?;
     Ok(watch)
 }
 
-/// A descriptor that becomes readable when the wall clock is set.
+/// Opens a timer that becomes readable when the wall clock is set.
 pub fn open_clock_change_watch() -> io::Result<TimerFd> {
     let timer = TimerFd::new(ClockId::CLOCK_REALTIME, TimerFlags::TFD_CLOEXEC)?;
-    // The margin is for libraries that add an offset, such as libfaketime.
+    // Stay below the maximum time, because libraries such as libfaketime add an offset.
     let never = Expiration::OneShot(TimeSpec::new(
         libc::c_long::MAX - libc::c_long::MAX / 1024,
         0,
@@ -54,18 +54,18 @@ pub fn open_clock_change_watch() -> io::Result<TimerFd> {
     Ok(timer)
 }
 
-/// A runtime with I/O and timers that runs on the calling thread.
+/// Creates a Tokio runtime with I/O and timers, which runs on the calling thread.
 pub fn new_current_thread_runtime() -> Result<Runtime> {
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.or_fail_with(|| "cannot start the runtime".into())
 }
 
-/// Registers a descriptor with the current runtime.
+/// Registers a descriptor with the current Tokio runtime, to wait until it is readable.
 pub fn register_async_fd<T: AsFd + AsRawFd>(fd: T) -> io::Result<AsyncFd<T>> {
-    // SAFETY: an AsFd stays open, and the same file, for as long as it lives.
+    // SAFETY: a value that implements `AsFd` keeps the same file open for as long as it lives.
     #[allow(unsafe_code)]
-    let watched = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };
-    watched.map_err(io::Error::from)
+    let async_fd = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };
+    async_fd.map_err(io::Error::from)
 }
 
 pub fn discard_inotify_events(watch: &Inotify) {

@@ -1,7 +1,8 @@
-//! Kills a process that hangs, so that its supervisor replaces it.
+//! Kills a hung process, so that its supervisor restarts it.
 //!
-//! A watched thread wakes every few seconds. If it does not, the kernel tells a hung process from a busy one: only
-//! a busy one has a thread that runs, or waits for a processor or a disk (proc_pid_status(5)).
+//! A watched thread wakes up every few seconds as a heartbeat. If the heartbeat stops, the thread
+//! states in /proc distinguish a hung process from a busy one: a busy process has a thread that is
+//! running, or waiting for a CPU or a disk (proc_pid_status(5)).
 
 use std::fs::{File, read_dir};
 use std::{io::Seek as _, os::fd::OwnedFd, sync::Arc, time::Duration};
@@ -15,97 +16,126 @@ use crate::{
     signal::Interrupt,
 };
 
-/// The longest that a watched thread may sleep in its loop.
+/// The longest time that a watched thread may sleep between heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Looks are counted instead of time, so a machine that was suspended kills nothing.
+/// The time between watchdog checks. The watchdog counts checks rather than elapsed time, so that
+/// suspending the machine does not kill the process.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time without a pulse after which a process is killed, in hundredths of a second. A look counts in full if the
-/// process is idle. Otherwise it counts very little, besides the processor time that the watched thread has used.
+/// How long a process may go without a heartbeat before it is killed, in hundredths of a second. A
+/// check adds its full interval if the process is idle, and very little if it is busy. The CPU time
+/// that the watched thread has used is added too.
 const HANG_LIMIT_CENTISECS: u64 = 1600;
 const IDLE_CHECK_PENALTY_CENTISECS: u64 = 200;
 const BUSY_CHECK_PENALTY_CENTISECS: u64 = 5;
 
-/// Watches the main thread of another process until `ended`, its pidfd, is readable.
-pub fn watch_process_and_kill_if_hung(pid: u32, ended: &OwnedFd) {
+/// Watches the main thread of another process, and kills the process if it hangs. Returns when
+/// `pidfd` reports that the process has exited.
+pub fn watch_process_and_kill_if_hung(pid: u32, pidfd: &OwnedFd) {
     let pid = Pid::from_raw(pid.cast_signed());
-    let runs = || {
+    let is_still_running = || {
         matches!(
-            Interrupt::default().wait_readable(ended, CHECK_INTERVAL),
+            Interrupt::default().wait_readable(pidfd, CHECK_INTERVAL),
             Ok(false)
         )
     };
-    watch_thread_and_kill_if_hung(pid, pid, runs);
+    watch_thread_and_kill_if_hung(pid, pid, is_still_running);
 }
 
-/// Watches the calling thread, if systemd has a watchdog for this process, and feeds that. Returns the thread's
-/// pulse, for its runtime. Until that runs, systemd's time limit for the start is extended.
+/// Starts watching the calling thread and pinging systemd's watchdog, if systemd has enabled one
+/// for this process. Returns the heartbeat future, which the thread's runtime must poll. Until the
+/// first poll, systemd's start timeout is extended.
 pub fn start_systemd_pings_and_hang_killer() -> impl Future<Output = ()> {
     start_hang_killer_if_supervised(sd_notify::watchdog_enabled(false, &mut 0))
 }
 
-/// The same for a process that may have another supervisor.
+/// Starts watching the calling thread if `is_supervised`, whether by systemd or another supervisor.
+/// Returns the heartbeat future, which the thread's runtime must poll.
 pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Output = ()> {
     let thread = gettid();
     let starting = Arc::new(());
-    let start = Arc::downgrade(&starting);
-    let feed = move || {
-        let more = start.upgrade().map(|_| ExtendTimeoutUsec(20_000_000));
-        let _ = sd_notify::notify(false, &[more.unwrap_or(Watchdog)]);
+    let starting_weak = Arc::downgrade(&starting);
+    let ping_systemd = move || {
+        let extend_timeout = starting_weak
+            .upgrade()
+            .map(|_| ExtendTimeoutUsec(20_000_000));
+        let _ = sd_notify::notify(false, &[extend_timeout.unwrap_or(Watchdog)]);
         std::thread::sleep(CHECK_INTERVAL);
         true
     };
+
     if is_supervised {
-        std::thread::spawn(move || watch_thread_and_kill_if_hung(Pid::this(), thread, feed));
+        std::thread::spawn(move || {
+            watch_thread_and_kill_if_hung(Pid::this(), thread, ping_systemd);
+        });
     }
+
     async move {
         drop(starting);
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            // The kernel counts sleeps, and a runtime under full load has no others.
+            // Block briefly: the heartbeat is the kernel's count of voluntary context switches, and
+            // a fully loaded runtime would otherwise have none.
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
-fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, pause: impl Fn() -> bool) {
+fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: impl Fn() -> bool) {
     let _ = nix::sys::prctl::set_name(c"watchdog");
-    let mut last = None;
-    let mut missed = 0;
-    let mut used = 0;
+
+    let mut last_sleep_count = None;
+    let mut penalty = 0;
+    let mut ticks_at_heartbeat = 0;
     let mut files =
-        ["status", "stat"].map(|it| File::open(format!("/proc/{pid}/task/{thread}/{it}")).ok());
+        ["status", "stat"].map(|name| File::open(format!("/proc/{pid}/task/{thread}/{name}")).ok());
     let reread = |file: &mut File| file.rewind().and_then(|()| read_opened_file(file)).ok();
-    while pause() {
+
+    while wait_for_next_check() {
         let [status, stat] = files
             .each_mut()
-            .map(|it| it.as_mut().and_then(reread).unwrap_or_default());
-        let fields = stat.rsplit(')').take(1).flat_map(str::split_whitespace);
-        let ticks: u64 = fields.skip(11).take(2).flat_map(str::parse::<u64>).sum();
-        let sleeps = status.lines().find(|it| it.starts_with("voluntary_ctxt"));
-        if sleeps.is_none() || sleeps != last.as_deref() {
-            (last, missed, used) = (sleeps.map(str::to_owned), 0, ticks);
+            .map(|file| file.as_mut().and_then(reread).unwrap_or_default());
+        let ticks: u64 = stat
+            .rsplit(')')
+            .take(1)
+            .flat_map(str::split_whitespace)
+            .skip(11)
+            .take(2)
+            .flat_map(str::parse::<u64>)
+            .sum();
+        let sleep_count = status
+            .lines()
+            .find(|line| line.starts_with("voluntary_ctxt"));
+
+        if sleep_count.is_none() || sleep_count != last_sleep_count.as_deref() {
+            (last_sleep_count, penalty, ticks_at_heartbeat) =
+                (sleep_count.map(str::to_owned), 0, ticks);
             continue;
         }
-        // Two looks lie between two pulses.
-        missed += if missed >= 2 * IDLE_CHECK_PENALTY_CENTISECS && has_busy_thread(pid) {
+
+        // Two checks without a heartbeat are normal, so look for busy threads only from the third.
+        penalty += if penalty >= 2 * IDLE_CHECK_PENALTY_CENTISECS && has_busy_thread(pid) {
             BUSY_CHECK_PENALTY_CENTISECS
         } else {
             IDLE_CHECK_PENALTY_CENTISECS
         };
-        if missed + ticks >= HANG_LIMIT_CENTISECS + used {
-            // Not to the process's own log, whose lock the hung thread may hold.
+        if penalty + ticks >= HANG_LIMIT_CENTISECS + ticks_at_heartbeat {
+            // Log to syslog, because the hung thread may hold the lock of the process's own log.
             crate::syslog::send_warning(&format!("process {pid} hangs, and is killed"));
-            (_, last) = (kill(pid, Signal::SIGKILL), None);
+            (_, last_sleep_count) = (kill(pid, Signal::SIGKILL), None);
         }
     }
 }
 
 fn has_busy_thread(pid: Pid) -> bool {
-    let threads = read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
-    let mut all = threads.flat_map(|it| read(it?.path().join("stat")));
-    all.any(|it| !it.contains("(watchdog)") && (it.contains(") R ") || it.contains(") D ")))
+    read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flat_map(|entry| read(entry?.path().join("stat")))
+        .any(|stat| {
+            !stat.contains("(watchdog)") && (stat.contains(") R ") || stat.contains(") D "))
+        })
 }
 
 #[cfg(test)]
@@ -115,14 +145,17 @@ mod tests {
 
     use super::*;
 
-    /// Whether a shell is killed within so many looks.
-    fn run_script_under_watchdog(script: &str, looks: u64) -> bool {
+    /// Runs a shell script under the watchdog, and returns whether it is killed within `checks`
+    /// checks.
+    fn run_script_under_watchdog(script: &str, checks: u64) -> bool {
         let mut command = std::process::Command::new("sh");
         let mut child = command.args(["-c", script]).spawn().unwrap();
         let pid = Pid::from_raw(child.id().cast_signed());
+
         let count = Cell::new(0);
         while script.contains("sleep") && has_busy_thread(pid) {}
-        watch_thread_and_kill_if_hung(pid, pid, || count.replace(count.get() + 1) < looks);
+        watch_thread_and_kill_if_hung(pid, pid, || count.replace(count.get() + 1) < checks);
+
         kill(pid, Signal::SIGTERM).unwrap();
         child.wait().unwrap().signal() == Some(libc::SIGKILL)
     }

@@ -1,6 +1,6 @@
-//! Radios. A wireless interface stays in the namespace of its radio (NETIF_F_NETNS_LOCAL);
-//! the radio moves, and all its interfaces with it (NL80211_CMD_SET_WIPHY_NETNS in
-//! linux/nl80211.h, over generic netlink).
+//! Moves wireless radios (wiphys) between network namespaces. A wireless interface cannot leave its
+//! radio's namespace (NETIF_F_NETNS_LOCAL), so the radio is moved, together with all its interfaces
+//! (NL80211_CMD_SET_WIPHY_NETNS in linux/nl80211.h, over generic netlink).
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -19,7 +19,7 @@ const NL80211_ATTR_NETNS_FD: u16 = 219;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WirelessInterface {
-    /// The number of its radio: the same in every namespace.
+    /// The index of the interface's radio, which is the same in every namespace.
     pub radio: u32,
     pub index: u32,
 }
@@ -30,7 +30,7 @@ pub struct Nl80211Socket {
 }
 
 impl Nl80211Socket {
-    /// Opens it; none if the kernel has nothing wireless.
+    /// Opens an nl80211 socket. Returns `None` if the kernel has no wireless support.
     pub fn open() -> KernelResult<Option<Self>> {
         Ok(open_socket_and_resolve_family("nl80211")?
             .map(|(netlink, family)| Self { netlink, family }))
@@ -39,18 +39,18 @@ impl Nl80211Socket {
     pub fn list_interfaces(&mut self) -> KernelResult<Vec<WirelessInterface>> {
         let body = [NL80211_CMD_GET_INTERFACE, 0, 0, 0];
         let request = NetlinkRequest::new(self.family, NLM_F_DUMP, &body);
-        self.netlink.send_request(request, |answer| {
-            let all = answer.get(GENLMSGHDR_BYTES..)?;
+        self.netlink.send_request(request, |reply| {
+            let attributes = reply.get(GENLMSGHDR_BYTES..)?;
             Some(WirelessInterface {
-                radio: parse_u32(find_attribute(all, NL80211_ATTR_WIPHY)?)?,
-                index: parse_u32(find_attribute(all, NL80211_ATTR_IFINDEX)?)?,
+                radio: parse_u32(find_attribute(attributes, NL80211_ATTR_WIPHY)?)?,
+                index: parse_u32(find_attribute(attributes, NL80211_ATTR_IFINDEX)?)?,
             })
         })
     }
 
-    /// Moves a radio of this namespace to another one, with all its interfaces; each that
-    /// has a name which is taken there becomes the first free `wlanN`
-    /// (`cfg80211_switch_netns` in net/wireless/core.c).
+    /// Moves a radio and all its interfaces to another namespace. An interface whose name is
+    /// already in use there is renamed to the first free `wlanN` (`cfg80211_switch_netns` in
+    /// net/wireless/core.c).
     pub fn move_radio_to_netns(&mut self, radio: u32, netns: BorrowedFd<'_>) -> KernelResult<()> {
         let mut body = AttributeWriter::with_header(&[NL80211_CMD_SET_WIPHY_NETNS, 0, 0, 0]);
         body.put(NL80211_ATTR_WIPHY, &radio.to_ne_bytes());

@@ -1,4 +1,4 @@
-//! The kernel's WireGuard links, over generic netlink (linux/wireguard.h).
+//! Creates and configures kernel WireGuard links over generic netlink (linux/wireguard.h).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -19,17 +19,20 @@ use crate::netlink::generic::{GENLMSGHDR_BYTES, open_socket_and_resolve_family};
 use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket};
 use netpipe_spec::{HexBytes32, IfName};
 
-/// The peers of one message, whose attribute for them has at most 64 KiB.
+/// The maximum number of peers per netlink message, because the attribute that holds them is
+/// limited to 64 KiB.
 const MAX_PEERS_PER_MESSAGE: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KernelWireguardPeer {
     pub key: HexBytes32,
-    /// The addresses that it may send from, and gets the packets of. Each belongs to one peer.
+    /// The peer's allowed IPs: the subnets that it may send from, and that are routed to it. A
+    /// subnet belongs to only one peer.
     pub allowed: BTreeSet<IpNetwork>,
-    /// None keeps the one that the kernel has, or leaves it to the peer to begin.
+    /// The peer's UDP address. `None` keeps the kernel's current endpoint, or waits for the peer to
+    /// connect first.
     pub endpoint: Option<SocketAddr>,
-    /// Seconds; 0 for none.
+    /// The persistent keepalive interval in seconds; 0 disables it.
     pub keepalive: u16,
 }
 
@@ -41,13 +44,14 @@ pub struct WireguardDevice {
     pub peers: BTreeMap<HexBytes32, KernelWireguardPeer>,
 }
 
-/// A private key as the kernel keeps it (RFC 7748 section 5).
+/// Clamps a Curve25519 private key, as the kernel does when it stores the key (RFC 7748 section 5).
 pub fn clamp_private_key(HexBytes32(mut key): HexBytes32) -> HexBytes32 {
     (key[0], key[31]) = (key[0] & 0xf8, key[31] & 0x7f | 0x40);
     HexBytes32(key)
 }
 
-/// Makes a link in another namespace. Its UDP socket stays in that of `netlink`.
+/// Creates a WireGuard link in the namespace `netns`. The link's UDP socket stays in the namespace
+/// of `netlink`.
 pub fn add_link_in_other_netns(
     netlink: &mut NetlinkSocket,
     name: &IfName,
@@ -71,25 +75,27 @@ fn build_genl_request(
     NetlinkRequest::new(family, flags, &body)
 }
 
-/// Reads a link of the calling thread's namespace.
+/// Reads the configuration of a WireGuard link in the calling thread's namespace.
 pub fn get_device(name: &IfName) -> KernelResult<WireguardDevice> {
     let (mut netlink, family) =
         open_socket_and_resolve_family("wireguard")?.ok_or(Errno::EOPNOTSUPP)?;
     let name = [Attribute::IfName(name.to_string())];
-    let asked = build_genl_request(family, NLM_F_DUMP, WireguardCmd::GetDevice, &name);
-    let parts = netlink.send_request(asked, |answer| {
-        let all = NlasIterator::new(answer.get(GENLMSGHDR_BYTES..)?).flatten();
-        Some(Vec::from_iter(all.flat_map(|one| Attribute::parse(&one))))
+    let request = build_genl_request(family, NLM_F_DUMP, WireguardCmd::GetDevice, &name);
+    let messages = netlink.send_request(request, |reply| {
+        let nlas = NlasIterator::new(reply.get(GENLMSGHDR_BYTES..)?).flatten();
+        Some(Vec::from_iter(nlas.flat_map(|nla| Attribute::parse(&nla))))
     })?;
+
     let mut device = WireguardDevice::default();
-    for attribute in parts.into_iter().flatten() {
+    for attribute in messages.into_iter().flatten() {
         match attribute {
             Attribute::PrivateKey(key) => device.private_key = Some(HexBytes32(key)),
             Attribute::PublicKey(key) => device.public_key = Some(HexBytes32(key)),
             Attribute::ListenPort(port) => device.port = port,
             Attribute::Peers(peers) => {
                 for part in peers.into_iter().map(parse_peer) {
-                    // The rest of a peer that did not fit one message has only its addresses.
+                    // A peer may be split across messages. Its later parts contain only allowed
+                    // IPs.
                     let peer = device.peers.entry(part.key).or_insert_with(|| part.clone());
                     peer.allowed.extend(part.allowed);
                 }
@@ -100,20 +106,22 @@ pub fn get_device(name: &IfName) -> KernelResult<WireguardDevice> {
     Ok(device)
 }
 
-fn parse_peer(found: WireguardPeer) -> KernelWireguardPeer {
+fn parse_peer(raw_peer: WireguardPeer) -> KernelWireguardPeer {
     let mut peer = KernelWireguardPeer {
         key: HexBytes32([0; 32]),
         allowed: BTreeSet::new(),
         endpoint: None,
         keepalive: 0,
     };
-    for attribute in found.0 {
+
+    for attribute in raw_peer.0 {
         match attribute {
             PeerAttribute::PublicKey(key) => peer.key = HexBytes32(key),
             PeerAttribute::Endpoint(endpoint) => peer.endpoint = Some(endpoint),
             PeerAttribute::PersistentKeepalive(seconds) => peer.keepalive = seconds,
-            PeerAttribute::AllowedIps(all) => {
-                peer.allowed.extend(all.iter().filter_map(parse_allowed_ip));
+            PeerAttribute::AllowedIps(allowed_ips) => {
+                peer.allowed
+                    .extend(allowed_ips.iter().filter_map(parse_allowed_ip));
             }
             _ => {}
         }
@@ -121,21 +129,21 @@ fn parse_peer(found: WireguardPeer) -> KernelWireguardPeer {
     peer
 }
 
-fn parse_allowed_ip(found: &WireguardAllowedIp) -> Option<IpNetwork> {
+fn parse_allowed_ip(allowed_ip: &WireguardAllowedIp) -> Option<IpNetwork> {
     let mut ip = None;
     let mut length = None;
-    for part in &found.0 {
-        match part {
-            AllowedIpAttribute::IpAddr(found) => ip = Some(*found),
-            AllowedIpAttribute::Cidr(found) => length = Some(*found),
+    for attribute in &allowed_ip.0 {
+        match attribute {
+            AllowedIpAttribute::IpAddr(address) => ip = Some(*address),
+            AllowedIpAttribute::Cidr(prefix_length) => length = Some(*prefix_length),
             _ => {}
         }
     }
     IpNetwork::new(ip?, length?).ok()
 }
 
-fn encode_peer(peer: &KernelWireguardPeer, replaces: bool) -> WireguardPeer {
-    let allowed = |subnet: &IpNetwork| {
+fn encode_peer(peer: &KernelWireguardPeer, replace_allowed_ips: bool) -> WireguardPeer {
+    let encode_allowed_ip = |subnet: &IpNetwork| {
         let family = match subnet.ip() {
             IpAddr::V4(_) => WireguardAddressFamily::Ipv4,
             IpAddr::V6(_) => WireguardAddressFamily::Ipv6,
@@ -147,53 +155,69 @@ fn encode_peer(peer: &KernelWireguardPeer, replaces: bool) -> WireguardPeer {
         ];
         WireguardAllowedIp(parts.into())
     };
-    let mut all = vec![
+
+    let mut attributes = vec![
         PeerAttribute::PublicKey(peer.key.0),
-        PeerAttribute::AllowedIps(peer.allowed.iter().map(allowed).collect()),
+        PeerAttribute::AllowedIps(peer.allowed.iter().map(encode_allowed_ip).collect()),
         PeerAttribute::PersistentKeepalive(peer.keepalive),
     ];
-    all.extend(replaces.then_some(PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps)));
-    all.extend(peer.endpoint.map(PeerAttribute::Endpoint));
-    WireguardPeer(all)
+    attributes.extend(
+        replace_allowed_ips.then_some(PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps)),
+    );
+    attributes.extend(peer.endpoint.map(PeerAttribute::Endpoint));
+    WireguardPeer(attributes)
 }
 
-/// Gives a link of the calling thread's namespace its key and port, and changes these peers. The others
-/// keep their sessions.
+/// Sets the key and port of a WireGuard link in the calling thread's namespace, and removes or
+/// updates the given peers. Other peers keep their sessions.
 pub fn configure_device(
     name: &IfName,
     private_key: HexBytes32,
     port: u16,
-    gone: &[HexBytes32],
-    new: &[KernelWireguardPeer],
+    removed_keys: &[HexBytes32],
+    updated_peers: &[KernelWireguardPeer],
 ) -> KernelResult<()> {
     let (mut netlink, family) =
         open_socket_and_resolve_family("wireguard")?.ok_or(Errno::EOPNOTSUPP)?;
-    let removed = |key: &HexBytes32| {
+    let encode_removal = |key: &HexBytes32| {
         let flags = PeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
         WireguardPeer(vec![PeerAttribute::PublicKey(key.0), flags])
     };
-    // A peer has no address for a moment while its list is replaced, but an address moves to another one at once.
-    let there = get_device(name)?.peers;
-    let wanted = BTreeSet::from_iter(new.iter().flat_map(|peer| &peer.allowed));
+
+    // Replace a peer's allowed IPs only if one must be dropped, because the peer has none for a
+    // moment during the replacement. Moving an address to another peer is atomic, and needs no
+    // replacement.
+    let current_peers = get_device(name)?.peers;
+    let desired_ips = BTreeSet::from_iter(updated_peers.iter().flat_map(|peer| &peer.allowed));
     let has_surplus = |peer: &KernelWireguardPeer| {
-        let mut had = there.get(&peer.key).into_iter().flat_map(|it| &it.allowed);
-        had.any(|subnet| !wanted.contains(subnet))
+        let mut current_ips = current_peers
+            .get(&peer.key)
+            .into_iter()
+            .flat_map(|current_peer| &current_peer.allowed);
+        current_ips.any(|subnet| !desired_ips.contains(subnet))
     };
-    let peers: Vec<_> = gone
+
+    let peers: Vec<_> = removed_keys
         .iter()
-        .map(removed)
-        .chain(new.iter().map(|peer| encode_peer(peer, has_surplus(peer))))
+        .map(encode_removal)
+        .chain(
+            updated_peers
+                .iter()
+                .map(|peer| encode_peer(peer, has_surplus(peer))),
+        )
         .collect();
-    let own = vec![
+
+    let device_attributes = vec![
         Attribute::PrivateKey(private_key.0),
         Attribute::ListenPort(port),
     ];
-    let peers = peers.chunks(MAX_PEERS_PER_MESSAGE);
-    let peers = peers.map(|some| vec![Attribute::Peers(some.to_vec())]);
-    for mut attributes in [own].into_iter().chain(peers) {
+    let peer_messages = peers
+        .chunks(MAX_PEERS_PER_MESSAGE)
+        .map(|chunk| vec![Attribute::Peers(chunk.to_vec())]);
+    for mut attributes in [device_attributes].into_iter().chain(peer_messages) {
         attributes.push(Attribute::IfName(name.to_string()));
-        let asked = build_genl_request(family, NLM_F_ACK, WireguardCmd::SetDevice, &attributes);
-        netlink.send_batch(vec![asked])?;
+        let request = build_genl_request(family, NLM_F_ACK, WireguardCmd::SetDevice, &attributes);
+        netlink.send_batch(vec![request])?;
     }
     Ok(())
 }

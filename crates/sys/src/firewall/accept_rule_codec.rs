@@ -1,6 +1,6 @@
-//! The expressions of the rules that `iptables-nft -i br0 -o br0 -j ACCEPT`, or `-s SUBNET` and
-//! `-d SUBNET`, would write, and the test whether a rule in the kernel is the same and carries
-//! netpipe's mark.
+//! Encodes netpipe's accept rules as the nf_tables expressions that `iptables-nft` would write for
+//! `-i br0 -o br0 -j ACCEPT`, `-s SUBNET` or `-d SUBNET`. Also recognises these rules, with
+//! netpipe's mark, among the kernel's rules.
 //!
 //! Source: linux/netfilter/nf_tables.h; iptables/nft-shared.c of iptables 1.8.9.
 
@@ -15,10 +15,12 @@ use super::route_accept::{MatchDirection, RuleSubnet};
 use super::uapi::*;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter, parse_c_string};
 
-/// `NFTNL_UDATA_RULE_COMMENT` (libnftnl/udata.h): a byte of type, one of length, text.
+/// The type of a comment in a rule's user data (`NFTNL_UDATA_RULE_COMMENT` in libnftnl/udata.h).
+/// Each entry is a type byte, a length byte, and the text.
 const UDATA_COMMENT: u8 = 0;
 
-/// Writes the attributes of the new rule that follow its table and chain.
+/// Encodes an accept rule's expressions and comment. The caller has already written the table and
+/// chain.
 pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &AcceptRuleMatch) {
     body.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
         match subject {
@@ -37,6 +39,7 @@ pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &Accep
         nft_expr::emit_named_expr_element(list, "counter", |_| {});
         NftExpr::Accept.encode(list);
     });
+
     body.put(
         NFTA_RULE_USERDATA,
         &encode_userdata_comment(&subject.owner_comment()),
@@ -45,22 +48,23 @@ pub(super) fn encode_nft_accept_rule(body: &mut AttributeWriter, subject: &Accep
 
 fn encode_ifname_match(attrs: &mut AttributeWriter, direction: MatchDirection, name: &str) {
     nft_expr::emit_ifname_load(attrs, direction.packet_side(), 0);
-    // With its NUL the name is compared as a whole; without, as a prefix.
-    let whole = format!("{name}\0");
-    let bytes = name.strip_suffix('*').unwrap_or(&whole).as_bytes();
+    // With a trailing NUL, the kernel compares the whole name; without it, only a prefix.
+    let terminated = format!("{name}\0");
+    let bytes = name.strip_suffix('*').unwrap_or(&terminated).as_bytes();
     nft_expr::emit_cmp(attrs, NFT_CMP_EQ, bytes);
 }
 
-/// The bytes of an IPv6 address. No rule of netpipe's loads more.
+/// The length of an IPv6 address, which is the most that any netpipe rule loads from a packet.
 const MAX_ADDRESS_BYTES: u32 = 16;
 
 fn prefix_to_netmask(prefix: usize, length: usize) -> Vec<u8> {
-    let bits = |byte: usize| prefix.saturating_sub(byte * 8).min(8);
-    let byte = |byte| !(0xffu16 >> bits(byte)) as u8;
-    (0..length).map(byte).collect()
+    let bits_in_byte = |index: usize| prefix.saturating_sub(index * 8).min(8);
+    (0..length)
+        .map(|index| !(0xffu16 >> bits_in_byte(index)) as u8)
+        .collect()
 }
 
-/// The comment as nft stores it: type, length with the NUL, text, NUL.
+/// Encodes a rule comment as nft stores it: type, length including the NUL, text, NUL.
 pub(super) fn encode_userdata_comment(mark: &str) -> Vec<u8> {
     let len = u8::try_from(mark.len() + 1).unwrap_or(u8::MAX);
     let mut bytes = vec![UDATA_COMMENT, len];
@@ -69,23 +73,24 @@ pub(super) fn encode_userdata_comment(mark: &str) -> Vec<u8> {
     bytes
 }
 
-/// Reads a rule from the kernel: `Some` if it is exactly the rule [`encode_nft_accept_rule`] makes. A rule
-/// with anything more or less to it, or without the mark, is somebody else's. The first part is
-/// the handle, which is never given twice in a table.
+/// Parses a kernel rule into its handle and the traffic that it accepts. Returns `None` unless the
+/// rule is exactly what [`encode_nft_accept_rule`] writes, including the owner mark. Handles are
+/// never reused within a table.
 pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRuleMatch)> {
     let handle = rule.find_be64(NFTA_RULE_HANDLE)?;
-    let mut shape = AcceptRuleParser::default();
+    let mut parser = AcceptRuleParser::default();
     for (kind, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
         if kind == NFTA_LIST_ELEM {
-            shape.consume_expression(AttributeReader(element))?;
+            parser.consume_expression(AttributeReader(element))?;
         }
     }
+
     let mark = rule
         .find(NFTA_RULE_USERDATA)
         .and_then(parse_userdata_comment)
-        .or(shape.comment)?;
-    let subject = shape.matched_traffic()?;
-    (shape.accepts && mark == subject.owner_comment()).then_some((handle, subject))
+        .or(parser.comment)?;
+    let subject = parser.matched_traffic()?;
+    (parser.accepts && mark == subject.owner_comment()).then_some((handle, subject))
 }
 
 pub(super) fn parse_userdata_comment(mut data: &[u8]) -> Option<&str> {
@@ -102,7 +107,8 @@ pub(super) fn parse_userdata_comment(mut data: &[u8]) -> Option<&str> {
 #[derive(Clone, Copy)]
 enum LoadedRegister {
     Meta(u32),
-    /// So many bytes of the network header from there, of them so many bits.
+    /// `length` bytes of the network header at `offset`, of which the first `bits` bits are not
+    /// masked out.
     Header {
         offset: u32,
         length: u32,
@@ -113,7 +119,8 @@ enum LoadedRegister {
 #[derive(Default)]
 struct AcceptRuleParser<'a> {
     loaded: Option<LoadedRegister>,
-    /// Names of links, with a `*` behind a prefix.
+    /// The input link name that the rule matches, with a trailing `*` for a prefix. `output` has
+    /// the same form.
     input: Option<String>,
     output: Option<String>,
     route: Option<(RuleSubnet, MatchDirection)>,
@@ -122,7 +129,8 @@ struct AcceptRuleParser<'a> {
 }
 
 impl<'a> AcceptRuleParser<'a> {
-    /// The subject of the rule's conditions; none for conditions that no rule of netpipe's has.
+    /// Returns the traffic that the parsed conditions match, or `None` if no netpipe rule has such
+    /// conditions.
     fn matched_traffic(&self) -> Option<AcceptRuleMatch> {
         match (&self.input, &self.output, self.route) {
             (Some(input), Some(output), None) if input == output => {
@@ -143,12 +151,14 @@ impl<'a> AcceptRuleParser<'a> {
         }
     }
 
-    /// Takes in one expression; `None` for one that netpipe's rules do not have.
+    /// Parses the rule's next expression. Returns `None` for an expression that netpipe's rules
+    /// never contain.
     fn consume_expression(&mut self, element: AttributeReader<'a>) -> Option<()> {
         let name = element.find_str(NFTA_EXPR_NAME)?;
         if name == "counter" {
             return Some(());
         }
+
         let data = element.find_nested(NFTA_EXPR_DATA)?;
         match name {
             "meta" => self.loaded = Some(LoadedRegister::Meta(data.find_be32(NFTA_META_KEY)?)),
@@ -159,7 +169,8 @@ impl<'a> AcceptRuleParser<'a> {
                 self.accepts =
                     find_verdict_attribute(data)?.find_be32(NFTA_VERDICT_CODE)? == NF_ACCEPT;
             }
-            // `iptables-restore` of a saved table turns the mark into a match.
+            // After `iptables-restore` of a saved table, the owner mark is a `comment` match
+            // instead of user data.
             "match" if data.find_str(NFTA_MATCH_NAME)? == "comment" => {
                 self.comment = Some(data.find_str(NFTA_MATCH_INFO)?);
             }
@@ -173,26 +184,29 @@ impl<'a> AcceptRuleParser<'a> {
         if length > MAX_ADDRESS_BYTES {
             return None;
         }
-        let header = attrs.find_be32(NFTA_PAYLOAD_BASE)? == NFT_PAYLOAD_NETWORK_HEADER;
+
+        let is_network_header = attrs.find_be32(NFTA_PAYLOAD_BASE)? == NFT_PAYLOAD_NETWORK_HEADER;
         self.loaded = Some(LoadedRegister::Header {
             offset: attrs.find_be32(NFTA_PAYLOAD_OFFSET)?,
             length,
             bits: length.checked_mul(8)?,
         });
-        header.then_some(())
+        is_network_header.then_some(())
     }
 
-    /// A mask on what was loaded, that has its set bits first.
+    /// Parses a bitwise expression on the loaded address. Returns `None` unless it applies a
+    /// netmask.
     fn consume_bitwise_mask(&mut self, attrs: AttributeReader<'a>) -> Option<()> {
         let Some(LoadedRegister::Header { length, bits, .. }) = &mut self.loaded else {
             return None;
         };
+
         let value = |kind| attrs.find_nested(kind)?.find(NFTA_DATA_VALUE);
-        let found = value(NFTA_BITWISE_MASK)?;
-        let flipped = value(NFTA_BITWISE_XOR)?;
-        *bits = found.iter().map(|byte| byte.count_ones()).sum();
-        let whole = found == prefix_to_netmask(*bits as usize, *length as usize);
-        (whole && flipped.iter().all(|byte| *byte == 0)).then_some(())
+        let mask = value(NFTA_BITWISE_MASK)?;
+        let xor = value(NFTA_BITWISE_XOR)?;
+        *bits = mask.iter().map(|byte| byte.count_ones()).sum();
+        let is_netmask = mask == prefix_to_netmask(*bits as usize, *length as usize);
+        (is_netmask && xor.iter().all(|byte| *byte == 0)).then_some(())
     }
 
     fn consume_cmp(&mut self, attrs: AttributeReader<'a>) -> Option<()> {
@@ -200,6 +214,7 @@ impl<'a> AcceptRuleParser<'a> {
         if attrs.find_be32(NFTA_CMP_OP)? != NFT_CMP_EQ {
             return None;
         }
+
         match self.loaded.take()? {
             LoadedRegister::Meta(key) => self.consume_ifname_cmp(key, value),
             LoadedRegister::Header {
@@ -208,8 +223,9 @@ impl<'a> AcceptRuleParser<'a> {
                 bits,
             } => {
                 let same_length = value.len() == length as usize;
-                let known = parse_subnet_match(offset, value, bits).filter(|_| same_length)?;
-                self.route.replace(known).is_none().then_some(())
+                let subnet_match =
+                    parse_subnet_match(offset, value, bits).filter(|_| same_length)?;
+                self.route.replace(subnet_match).is_none().then_some(())
             }
         }
     }
@@ -222,39 +238,43 @@ impl<'a> AcceptRuleParser<'a> {
             _ if name.len() == value.len() => format!("{name}*"),
             _ => return None,
         };
-        let place = match key {
+
+        let slot = match key {
             NFT_META_IIFNAME => &mut self.input,
             NFT_META_OIFNAME => &mut self.output,
             _ => return None,
         };
-        place.replace(name).is_none().then_some(())
+        slot.replace(name).is_none().then_some(())
     }
 }
 
-/// The subnet whose first bytes are these, and the address it is compared with: iptables
-/// loads no more bytes than the prefix has, where it ends with one.
+/// Reconstructs the subnet, and whether it is matched as source or destination, from a header
+/// comparison at `offset`. `prefix_bytes` may be shorter than an address, because iptables loads
+/// only the prefix if it ends on a byte boundary.
 fn parse_subnet_match(
     offset: u32,
-    first: &[u8],
+    prefix_bytes: &[u8],
     bits: u32,
 ) -> Option<(RuleSubnet, MatchDirection)> {
-    let all = IpFamily::ALL.into_iter();
-    let mut places =
-        all.flat_map(|family| MatchDirection::BOTH.map(|direction| (family, direction)));
-    let (family, direction) =
-        places.find(|(family, way)| way.packet_side().ip_header_offset(*family) == offset)?;
+    let (family, direction) = IpFamily::ALL
+        .into_iter()
+        .flat_map(|family| MatchDirection::BOTH.map(|direction| (family, direction)))
+        .find(|(family, direction)| direction.packet_side().ip_header_offset(*family) == offset)?;
+
     let ip: std::net::IpAddr = match family {
-        IpFamily::V4 => pad_with_zeros::<4>(first)?.into(),
-        IpFamily::V6 => pad_with_zeros::<16>(first)?.into(),
+        IpFamily::V4 => pad_with_zeros::<4>(prefix_bytes)?.into(),
+        IpFamily::V6 => pad_with_zeros::<16>(prefix_bytes)?.into(),
     };
     let network = IpNetwork::new(ip, u8::try_from(bits).ok()?).ok()?;
     Some((RuleSubnet::new(network).ok()?, direction))
 }
 
-fn pad_with_zeros<const N: usize>(first: &[u8]) -> Option<[u8; N]> {
-    let mut all = [0; N];
-    all.get_mut(..first.len())?.copy_from_slice(first);
-    Some(all)
+fn pad_with_zeros<const N: usize>(prefix_bytes: &[u8]) -> Option<[u8; N]> {
+    let mut padded = [0; N];
+    padded
+        .get_mut(..prefix_bytes.len())?
+        .copy_from_slice(prefix_bytes);
+    Some(padded)
 }
 
 #[cfg(test)]
@@ -280,6 +300,7 @@ mod tests {
         let mut writer = AttributeWriter::default();
         writer.put(NFTA_RULE_HANDLE, &9u64.to_be_bytes());
         encode_nft_accept_rule(&mut writer, subject);
+
         let mut bytes = writer.0;
         edit(&mut bytes);
         parse_own_rule(AttributeReader(&bytes)).map(|(_, subject)| subject)
@@ -313,13 +334,15 @@ mod tests {
         let subject = route_traffic("10.2.0.0/22", MatchDirection::To);
         let mut len = 0;
         round_trip_rule(&subject, |bytes| len = bytes.len());
-        for at in 0..len {
+
+        for offset in 0..len {
             for value in 0..=u8::MAX {
-                let found = round_trip_rule(&subject, |bytes| bytes[at] = value);
-                // The mark names the subnet; both directions are netpipe's.
-                let mark = found.as_ref().map(AcceptRuleMatch::owner_comment);
-                let same = mark.is_none_or(|mark| mark == subject.owner_comment());
-                assert!(same, "byte {at} = {value}: {found:?}");
+                let parsed = round_trip_rule(&subject, |bytes| bytes[offset] = value);
+                // The mark names only the subnet, so a rule for the opposite direction is also
+                // netpipe's.
+                let mark = parsed.as_ref().map(AcceptRuleMatch::owner_comment);
+                let has_same_mark = mark.is_none_or(|mark| mark == subject.owner_comment());
+                assert!(has_same_mark, "byte {offset} = {value}: {parsed:?}");
             }
         }
     }
@@ -328,12 +351,13 @@ mod tests {
     fn damaged_bytes_never_panic_and_never_name_another_bridge() {
         let mut len = 0;
         round_trip_bridge_rule("br0", |bytes| len = bytes.len());
-        for at in 0..len {
+
+        for offset in 0..len {
             for value in 0..=u8::MAX {
-                let found = round_trip_bridge_rule("br0", |bytes| bytes[at] = value);
+                let parsed = round_trip_bridge_rule("br0", |bytes| bytes[offset] = value);
                 assert!(
-                    matches!(found.as_deref(), None | Some("br0")),
-                    "byte {at} = {value}"
+                    matches!(parsed.as_deref(), None | Some("br0")),
+                    "byte {offset} = {value}"
                 );
             }
         }

@@ -1,4 +1,4 @@
-//! The tables and base chains of nf_tables that belong to other programs.
+//! Lists the nf_tables tables and base chains that belong to other programs.
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
@@ -10,12 +10,13 @@ use super::uapi::*;
 use crate::netlink::KernelResult;
 use crate::netlink::attribute::AttributeReader;
 
-/// `NF_INET_FORWARD` and `NF_BR_FORWARD` are the same number.
+/// The forward hook's number, which is the same for `NF_INET_FORWARD` and `NF_BR_FORWARD`.
 const HOOK_FORWARD: u32 = 2;
 
-/// The filter table that iptables-nft uses; `None` if neither of its two chains is there.
+/// Reads the FORWARD policy of the `filter` table that iptables-nft uses. Returns `None` if the
+/// table has neither a FORWARD nor a DOCKER-USER chain.
 ///
-/// Asks for the two chains by name, because a node of a Kubernetes cluster has tens of thousands of chains.
+/// Queries the two chains by name, because a Kubernetes node can have tens of thousands of chains.
 pub(super) fn read_filter_forward_policy(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
@@ -31,7 +32,7 @@ pub(super) fn read_filter_forward_policy(
     )
 }
 
-/// Whether the policy of that table's FORWARD drops packets.
+/// Returns whether the FORWARD chain of the iptables-nft `filter` table has policy DROP.
 pub(super) fn is_forward_policy_drop(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
@@ -49,7 +50,7 @@ fn query_chain_policy(
     table.get_chain(chain.as_str(), &|chain| Some(parse_forward_policy(chain)))
 }
 
-/// A base chain's policy, if it is hooked where packets are forwarded.
+/// Returns a chain's policy, or `None` unless it is a base chain on the forward hook.
 fn parse_forward_policy(chain: AttributeReader<'_>) -> Option<ChainPolicy> {
     let hook = chain
         .find_nested(NFTA_CHAIN_HOOK)?
@@ -62,14 +63,14 @@ fn parse_forward_policy(chain: AttributeReader<'_>) -> Option<ChainPolicy> {
     })
 }
 
-/// A chain that is hooked into the way of packets.
+/// An nf_tables chain that is attached to a netfilter hook.
 #[derive(Debug, Clone)]
 pub(super) struct BaseChain {
     pub(super) family: u8,
     pub(super) table: String,
     pub(super) name: String,
     pub(super) hook: u32,
-    /// Whether its policy drops.
+    /// Whether the chain's policy is to drop packets.
     pub(super) drops: bool,
 }
 
@@ -85,27 +86,29 @@ impl BaseChain {
     }
 }
 
-/// The family and name of each active table that has hooks for IP, except netpipe's own.
+/// Lists the family and name of each active table that can see IP packets, except netpipe's own
+/// tables.
 pub(super) fn list_foreign_tables(
     nf: &mut NfnetlinkSocket,
 ) -> KernelResult<Vec<(&'static str, String)>> {
-    let read = |family, table: AttributeReader<'_>| {
-        let is_awake = table.find_be32(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT == 0;
+    let parse = |family, table: AttributeReader<'_>| {
+        let is_active = table.find_be32(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT == 0;
         let name = table.find_str(NFTA_TABLE)?;
         let sees_ip = matches!(
             family,
             NFPROTO_INET | NFPROTO_BRIDGE | NFPROTO_IPV4 | NFPROTO_IPV6
         );
-        let counts = is_awake && sees_ip && !name.starts_with(TABLE_NAME_PREFIX);
-        counts.then(|| (nfproto_to_nft_family_name(family), name.to_owned()))
+        let is_foreign = is_active && sees_ip && !name.starts_with(TABLE_NAME_PREFIX);
+        is_foreign.then(|| (nfproto_to_nft_family_name(family), name.to_owned()))
     };
-    nf.dump(NFT_MSG_GETTABLE, 0, |_| {}, read)
+
+    nf.dump(NFT_MSG_GETTABLE, 0, |_| {}, parse)
 }
 
-/// The base chains of those tables.
+/// Lists the base chains of all active tables that can see IP packets, except netpipe's own tables.
 pub(super) fn list_foreign_base_chains(nf: &mut NfnetlinkSocket) -> KernelResult<Vec<BaseChain>> {
     let tables = list_foreign_tables(nf)?;
-    let read = |family, chain: AttributeReader<'_>| {
+    let parse = |family, chain: AttributeReader<'_>| {
         let table = (
             nfproto_to_nft_family_name(family),
             chain.find_str(NFTA_TABLE)?.to_owned(),
@@ -120,5 +123,6 @@ pub(super) fn list_foreign_base_chains(nf: &mut NfnetlinkSocket) -> KernelResult
             drops: chain.find_be32(NFTA_CHAIN_POLICY) == Some(NF_DROP),
         })
     };
-    nf.dump(NFT_MSG_GETCHAIN, 0, |_| {}, read)
+
+    nf.dump(NFT_MSG_GETCHAIN, 0, |_| {}, parse)
 }

@@ -1,4 +1,4 @@
-//! The name of a bridge, checked for use in a rule, and the mark made of it.
+//! Validates a bridge's name for use in a firewall rule, and derives the rule's owner mark from it.
 
 use std::fmt;
 
@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use netpipe_base::{Error, Result};
 
-/// The kernel's `IFNAMSIZ` (linux/if.h), the closing NUL included.
+/// The kernel's buffer size for an interface name, including the trailing NUL (linux/if.h).
 pub(super) const IFNAMSIZ: usize = 16;
 
 const RULE_COMMENT_PREFIX: &str = "netpipe:";
 
-/// The name of a bridge that is safe to write into a rule: an interface name by the
-/// kernel's own rule (`dev_valid_name`, net/core/dev.c), that iptables reads as that one
-/// interface and not as an option, a negation or a wildcard.
+/// A bridge name that is safe to put in a firewall rule. It is a valid interface name
+/// (`dev_valid_name` in net/core/dev.c) that iptables cannot mistake for an option, a negation or a
+/// wildcard.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct IptablesSafeBridgeName(String);
@@ -22,8 +22,8 @@ impl IptablesSafeBridgeName {
     pub fn new(name: &str) -> Result<Self> {
         match invalid_name_reason(name) {
             None => Ok(Self(name.to_owned())),
-            Some(why) => Err(Error::usage(format!(
-                "bridge name {name:?} cannot be used in a firewall rule: {why}"
+            Some(reason) => Err(Error::usage(format!(
+                "bridge name {name:?} cannot be used in a firewall rule: {reason}"
             ))),
         }
     }
@@ -50,11 +50,13 @@ fn invalid_name_reason(name: &str) -> Option<&'static str> {
     {
         return Some("it has a slash, a colon, a blank or a control character");
     }
+
     if name.starts_with(['-', '!']) {
         return Some("iptables reads a leading '-' as an option and '!' as a negation");
     }
-    // The kernel's comparison would be exact, but iptables lists the rule as a prefix,
-    // and a saved and restored table would then accept every bridge of that prefix.
+
+    // The kernel would match such a name exactly, but iptables lists it as a wildcard. After saving
+    // and restoring the table, the rule would accept every bridge with that prefix.
     if name.ends_with(['+', '*']) {
         return Some("a '+' or '*' at the end is a wildcard in a rule");
     }
@@ -81,20 +83,21 @@ mod tests {
 
     #[test]
     fn refuses_names_a_rule_would_misread() {
-        let long = "a".repeat(16);
-        for bad in [
+        let too_long = "a".repeat(16);
+        for invalid_name in [
             "", ".", "..", "a/b", "a b", "a\tb", "a\u{a0}b", "a\0", "-j", "!x", "br+", "*",
         ] {
             assert!(
-                IptablesSafeBridgeName::new(bad).is_err(),
-                "{bad:?} was accepted"
+                IptablesSafeBridgeName::new(invalid_name).is_err(),
+                "{invalid_name:?} was accepted"
             );
         }
-        assert!(IptablesSafeBridgeName::new(&long).is_err());
-        for good in ["br0", "br-1a2b3c", "a+b", "lan.10", &long[1..]] {
+        assert!(IptablesSafeBridgeName::new(&too_long).is_err());
+
+        for valid_name in ["br0", "br-1a2b3c", "a+b", "lan.10", &too_long[1..]] {
             assert!(
-                IptablesSafeBridgeName::new(good).is_ok(),
-                "{good:?} was refused"
+                IptablesSafeBridgeName::new(valid_name).is_ok(),
+                "{valid_name:?} was refused"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! The helpers of connection tracking, which follow protocols that name a second connection in the first.
+//! Conntrack helpers, which track protocols such as FTP that negotiate a second connection inside
+//! the first.
 //!
 //! Source: net/netfilter/nft_ct.c, nft_objref.c.
 
@@ -24,7 +25,8 @@ pub struct ConntrackHelper {
 }
 
 impl ConntrackHelper {
-    /// SIP's helper is left out, because it breaks phones that cope with NAT by themselves.
+    /// The supported helpers. The SIP helper is omitted, because it breaks phones that handle NAT
+    /// themselves.
     const ALL: [Self; 2] = [
         Self {
             name: "ftp",
@@ -38,7 +40,8 @@ impl ConntrackHelper {
         },
     ];
 
-    /// The helpers that can be used without loading a module. A host that uses one has loaded it.
+    /// Lists the helpers that are usable without loading a kernel module. A host that needs a
+    /// helper has already loaded its module.
     pub fn list_loaded() -> Vec<Self> {
         let has_modules = Path::new("/proc/modules").exists();
         let is_loaded = |helper: &Self| {
@@ -47,7 +50,7 @@ impl ConntrackHelper {
         Self::ALL.into_iter().filter(is_loaded).collect()
     }
 
-    /// The attributes of the table's object for it.
+    /// Encodes the attributes of the nftables `ct helper` object for this helper.
     pub(super) fn encode_nft_object(self, body: &mut AttributeWriter) {
         body.put_str(NFTA_OBJ_NAME, self.name);
         body.put_be32(NFTA_OBJ_TYPE, NFT_OBJECT_CT_HELPER);

@@ -1,4 +1,5 @@
-//! Rules that stop packets, with their counters: what grows while packets are sent has stopped them.
+//! Reads the counters of drop and reject rules. A counter that grows while test packets are sent
+//! identifies the rule that blocks them.
 
 use super::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
 use super::table::nfproto_to_nft_family_name;
@@ -6,10 +7,10 @@ use super::uapi::*;
 use crate::netlink::attribute::AttributeReader;
 use netpipe_base::{Result, ResultExt as _};
 
-/// A rule that drops or rejects what it matches.
+/// An nf_tables rule that drops or rejects packets, with its packet counter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DropRule {
-    /// `NFPROTO_*` of linux/netfilter.h.
+    /// The table's family, as an `NFPROTO_*` value from linux/netfilter.h.
     family: u8,
     pub table: String,
     pub chain: String,
@@ -18,7 +19,7 @@ pub struct DropRule {
 }
 
 impl DropRule {
-    /// The commands that show it and remove it.
+    /// Returns the `nft` commands that list this rule's chain, and that delete the rule.
     pub fn list_and_delete_commands(&self) -> [String; 2] {
         let chain = format!(
             "{} {} {}",
@@ -37,32 +38,33 @@ impl DropRule {
     }
 }
 
-/// All of them in the calling thread's network namespace that count packets.
+/// Lists the drop and reject rules that have a counter, in the calling thread's network namespace.
 pub fn list_counted_drop_rules() -> Result<Vec<DropRule>> {
-    let cannot = || "cannot list the nf_tables rules".to_owned();
-    let found = NfnetlinkSocket::open()
+    let error_context = || "cannot list the nf_tables rules".to_owned();
+    let result = NfnetlinkSocket::open()
         .and_then(|mut nf| nf.dump(NFT_MSG_GETRULE, 0, |_| {}, parse_drop_rule));
-    match found {
+    match result {
         Err(error) if is_nftables_unsupported(&error) => Ok(Vec::new()),
-        found => found.or_fail_with(cannot),
+        result => result.or_fail_with(error_context),
     }
 }
 
-/// The rules that have stopped at least so many packets since `before`.
+/// Returns the rules in `now` that have dropped at least `min_drops` packets since the snapshot
+/// `before`.
 pub fn rules_with_new_drops(
     before: &[DropRule],
     mut now: Vec<DropRule>,
-    least: u64,
+    min_drops: u64,
 ) -> Vec<DropRule> {
     now.retain(|rule| {
-        let then = before.iter().find(|then| then.is_same_rule(rule));
-        rule.packets >= then.map_or(0, |then| then.packets) + least
+        let earlier = before.iter().find(|earlier| earlier.is_same_rule(rule));
+        rule.packets >= earlier.map_or(0, |earlier| earlier.packets) + min_drops
     });
     now
 }
 
 pub(super) fn parse_drop_rule(family: u8, rule: AttributeReader<'_>) -> Option<DropRule> {
-    let mut stops = false;
+    let mut drops_packets = false;
     let mut packets = None;
     for (kind, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
         let element = AttributeReader(element);
@@ -72,25 +74,27 @@ pub(super) fn parse_drop_rule(family: u8, rule: AttributeReader<'_>) -> Option<D
         let data = element.find_nested(NFTA_EXPR_DATA);
         match name {
             "counter" => packets = data?.find_be64(NFTA_COUNTER_PACKETS),
-            "reject" => stops = true,
+            "reject" => drops_packets = true,
             "target" => {
-                stops |= matches!(data?.find_str(NFTA_TARGET_NAME), Some("REJECT" | "DROP"));
+                drops_packets |=
+                    matches!(data?.find_str(NFTA_TARGET_NAME), Some("REJECT" | "DROP"));
             }
             "immediate" => {
                 let verdict = data?
                     .find_nested(NFTA_IMMEDIATE_DATA)?
                     .find_nested(NFTA_DATA_VERDICT);
                 let code = verdict.and_then(|verdict| verdict.find_be32(NFTA_VERDICT_CODE));
-                stops |= code == Some(NF_DROP);
+                drops_packets |= code == Some(NF_DROP);
             }
             _ => {}
         }
     }
+
     Some(DropRule {
         family,
         table: rule.find_str(NFTA_TABLE)?.to_owned(),
         chain: rule.find_str(NFTA_RULE_CHAIN)?.to_owned(),
         handle: rule.find_be64(NFTA_RULE_HANDLE)?,
-        packets: packets.filter(|_| stops)?,
+        packets: packets.filter(|_| drops_packets)?,
     })
 }

@@ -1,4 +1,5 @@
-//! Rules of others: whether they may stop packets that a rule of netpipe's accepts.
+//! Decides whether other programs' firewall rules may block the packets that a netpipe rule
+//! accepts.
 
 use super::accept_rule::{
     AcceptRuleMatch, FirewallBackend, ForwardAcceptRule, IpFamily, IptablesChainName,
@@ -7,11 +8,11 @@ use super::route_accept::MatchDirection;
 use super::uapi::*;
 use crate::netlink::attribute::{AttributeReader, parse_c_string};
 
-/// How the own chains of Docker and Podman start. They stop packets of the engines' networks, and
-/// leave all others to the policy.
+/// The name prefixes of Docker's and Podman's chains. These chains block only packets of the
+/// engines' own networks, and leave all other packets to the chain policy.
 const ENGINE_CHAIN_PREFIXES: [&str; 2] = ["DOCKER", "NETAVARK"];
 
-/// Targets of iptables after which a packet meets the next rule (iptables-extensions(8)).
+/// The iptables targets after which a packet continues with the next rule (iptables-extensions(8)).
 const NON_TERMINATING_TARGETS: [&str; 19] = [
     "AUDIT",
     "CHECKSUM",
@@ -34,26 +35,27 @@ const NON_TERMINATING_TARGETS: [&str; 19] = [
     "TTL",
 ];
 
-/// A rule that a packet meets on its way through DOCKER-USER and FORWARD.
+/// A rule in the DOCKER-USER or FORWARD chain, classified by its owner and effect.
 #[derive(Debug)]
 pub(super) enum ForwardChainEntry {
-    /// One of netpipe's. The kernel gives a handle once in a table; legacy rules have none.
+    /// One of netpipe's accept rules. `handle` is unique within an nf_tables table, and meaningless
+    /// for legacy rules.
     Own {
         chain: IptablesChainName,
         handle: u64,
         subject: AcceptRuleMatch,
     },
-    /// The jump to DOCKER-USER, whose rules come before all others of the list.
+    /// The jump to DOCKER-USER. That chain's rules come first in a list of entries.
     ToDockerUser,
     Other(ForeignBlockingRule),
 }
 
 impl ForwardChainEntry {
-    /// A rule of somebody else's that ends in that target; none if it lets go on all that is not
-    /// an engine's.
+    /// Classifies a foreign rule by its iptables target. Returns `None` if the rule blocks nothing,
+    /// or only packets of a container engine's networks.
     pub(super) fn from_foreign_target(
         target: Option<&str>,
-        obstacle: ForeignBlockingRule,
+        blocking_rule: ForeignBlockingRule,
     ) -> Option<Self> {
         match target {
             Some(name) if name == IptablesChainName::DockerUser.as_str() => {
@@ -64,32 +66,34 @@ impl ForwardChainEntry {
             Some(name)
                 if ENGINE_CHAIN_PREFIXES
                     .iter()
-                    .any(|start| name.starts_with(start)) =>
+                    .any(|prefix| name.starts_with(prefix)) =>
             {
                 None
             }
-            _ => Some(Self::Other(obstacle)),
+            _ => Some(Self::Other(blocking_rule)),
         }
     }
 }
 
-/// netpipe's own rules, one entry for each copy.
+/// Returns netpipe's own rules among `rules`, including duplicates.
 pub(super) fn select_own_rules(
     rules: Vec<ForwardChainEntry>,
     family: IpFamily,
     backend: FirewallBackend,
 ) -> Vec<ForwardAcceptRule> {
-    let own = rules.into_iter().filter_map(|rule| match rule {
-        ForwardChainEntry::Own { chain, subject, .. } => {
-            Some(ForwardAcceptRule::new(family, backend, chain, subject))
-        }
-        ForwardChainEntry::ToDockerUser | ForwardChainEntry::Other(_) => None,
-    });
-    own.collect()
+    rules
+        .into_iter()
+        .filter_map(|rule| match rule {
+            ForwardChainEntry::Own { chain, subject, .. } => {
+                Some(ForwardAcceptRule::new(family, backend, chain, subject))
+            }
+            ForwardChainEntry::ToDockerUser | ForwardChainEntry::Other(_) => None,
+        })
+        .collect()
 }
 
-/// A rule of somebody else's that may stop packets, and the interfaces that it is limited to:
-/// as iptables writes them, with a `+` for any end.
+/// Another program's rule that may block packets. `input` and `output` are the interfaces that it
+/// matches, in iptables syntax with a trailing `+` as wildcard; `None` matches any interface.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ForeignBlockingRule {
     pub(super) input: Option<String>,
@@ -112,9 +116,9 @@ impl ForeignBlockingRule {
                     MatchDirection::To => output,
                 };
                 match flow.link.strip_suffix('*') {
-                    Some(start) => {
-                        matches_ifname_pattern(pattern, start)
-                            || pattern.is_some_and(|name| name.starts_with(start))
+                    Some(prefix) => {
+                        matches_ifname_pattern(pattern, prefix)
+                            || pattern.is_some_and(|name| name.starts_with(prefix))
                     }
                     None => matches_ifname_pattern(pattern, &flow.link),
                 }
@@ -125,41 +129,45 @@ impl ForeignBlockingRule {
 
 pub(super) fn matches_ifname_pattern(pattern: Option<&str>, name: &str) -> bool {
     pattern.is_none_or(|pattern| match pattern.strip_suffix('+') {
-        Some(start) => name.starts_with(start),
+        Some(prefix) => name.starts_with(prefix),
         None => name == pattern,
     })
 }
 
-/// Whether there is a rule of netpipe's for this, and no rule of others that it keeps packets
-/// from. So it undoes nothing but the policy.
+/// Returns whether netpipe has a rule for `subject` that comes after every foreign rule that might
+/// block the same traffic. Only in that position does the rule override nothing but the chain
+/// policy.
 pub(super) fn is_own_rule_after_blockers(
     rules: &[ForwardChainEntry],
     subject: &AcceptRuleMatch,
 ) -> bool {
     let mut rules = rules.iter();
-    let own = rules.find_map(|rule| match rule {
+    let own_chain = rules.find_map(|rule| match rule {
         ForwardChainEntry::Own {
             chain,
-            subject: own,
+            subject: own_subject,
             ..
-        } if own == subject => Some(*chain),
+        } if own_subject == subject => Some(*chain),
         _ => None,
     });
-    let stops = |rule: &ForwardChainEntry| match rule {
+
+    let may_block = |rule: &ForwardChainEntry| match rule {
         ForwardChainEntry::Own { .. } => false,
-        ForwardChainEntry::ToDockerUser => own == Some(IptablesChainName::Forward),
-        ForwardChainEntry::Other(other) => other.may_match_traffic(subject),
+        ForwardChainEntry::ToDockerUser => own_chain == Some(IptablesChainName::Forward),
+        ForwardChainEntry::Other(foreign_rule) => foreign_rule.may_match_traffic(subject),
     };
-    own.is_some() && !rules.any(stops)
+    own_chain.is_some() && !rules.any(may_block)
 }
 
-/// Reads somebody else's rule from the kernel; none if it stops nothing of netpipe's.
+/// Parses another program's nf_tables rule. Returns `None` if the rule cannot block netpipe's
+/// traffic.
 pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<ForwardChainEntry> {
-    let mut found = ForeignBlockingRule::default();
-    let mut loaded = None;
+    let mut blocking_rule = ForeignBlockingRule::default();
+    let mut loaded_meta_key = None;
     let mut target = None;
-    // One that only counts, logs or marks has no verdict.
-    let mut decides = false;
+    // A rule that only counts, logs or marks packets has no verdict.
+    let mut has_verdict = false;
+
     for (kind, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
         let element = AttributeReader(element);
         let (Some(name), Some(data)) = (
@@ -170,28 +178,30 @@ pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<Fo
         };
         match name {
             _ if kind != NFTA_LIST_ELEM => {}
-            "meta" => loaded = data.find_be32(NFTA_META_KEY),
-            "cmp" => match loaded.take() {
-                Some(NFT_META_IIFNAME) => found.input = parse_ifname_match(data),
-                Some(NFT_META_OIFNAME) => found.output = parse_ifname_match(data),
+            "meta" => loaded_meta_key = data.find_be32(NFTA_META_KEY),
+            "cmp" => match loaded_meta_key.take() {
+                Some(NFT_META_IIFNAME) => blocking_rule.input = parse_ifname_match(data),
+                Some(NFT_META_OIFNAME) => blocking_rule.output = parse_ifname_match(data),
                 _ => {}
             },
             "immediate" => {
-                decides |= find_verdict_attribute(data).is_some();
+                has_verdict |= find_verdict_attribute(data).is_some();
                 target = verdict_to_iptables_target(data);
             }
             "target" => {
-                decides = true;
+                has_verdict = true;
                 target = data.find_str(NFTA_TARGET_NAME);
             }
-            "reject" | "queue" | "lookup" => decides = true,
-            _ => loaded = None,
+            "reject" | "queue" | "lookup" => has_verdict = true,
+            _ => loaded_meta_key = None,
         }
     }
-    ForwardChainEntry::from_foreign_target(target, found).filter(|_| decides)
+
+    ForwardChainEntry::from_foreign_target(target, blocking_rule).filter(|_| has_verdict)
 }
 
-/// The verdict of an expression; none if it only loads a value.
+/// Returns the verdict of an `immediate` expression, or `None` if the expression only loads a
+/// value.
 pub(super) fn find_verdict_attribute(
     immediate: AttributeReader<'_>,
 ) -> Option<AttributeReader<'_>> {
@@ -200,7 +210,8 @@ pub(super) fn find_verdict_attribute(
         .find_nested(NFTA_DATA_VERDICT)
 }
 
-/// A verdict as iptables writes it; none for one that stops packets.
+/// Converts a verdict to its iptables target name. Returns `None` for a verdict such as drop, which
+/// blocks packets.
 fn verdict_to_iptables_target(immediate: AttributeReader<'_>) -> Option<&str> {
     let verdict = find_verdict_attribute(immediate)?;
     match verdict.find_be32(NFTA_VERDICT_CODE)? {
@@ -210,13 +221,14 @@ fn verdict_to_iptables_target(immediate: AttributeReader<'_>) -> Option<&str> {
     }
 }
 
-/// The interface that a comparison asks for; none if it asks for any but one.
+/// Returns the interface name that a `cmp` expression matches, in iptables syntax. Returns `None`
+/// for a negated match.
 fn parse_ifname_match(cmp: AttributeReader<'_>) -> Option<String> {
     let value = cmp.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?;
     let name = parse_c_string(value).filter(|_| cmp.find_be32(NFTA_CMP_OP) == Some(NFT_CMP_EQ))?;
-    // Without its NUL the name is compared as a prefix.
-    let end = if value.contains(&0) { "" } else { "+" };
-    Some(format!("{name}{end}"))
+    // Without a trailing NUL, the kernel compares the name as a prefix.
+    let wildcard = if value.contains(&0) { "" } else { "+" };
+    Some(format!("{name}{wildcard}"))
 }
 
 #[cfg(test)]
@@ -226,15 +238,15 @@ mod tests {
 
     #[test]
     fn a_rule_that_stops_nothing_is_no_obstacle() {
-        let read = |target| {
+        let classify = |target| {
             ForwardChainEntry::from_foreign_target(Some(target), ForeignBlockingRule::default())
         };
         for target in ["LOG", "MARK", "ACCEPT", "RETURN", "DOCKER-FORWARD"] {
-            assert!(read(target).is_none(), "{target}");
+            assert!(classify(target).is_none(), "{target}");
         }
         for target in ["DROP", "REJECT", "my-chain"] {
             assert!(
-                matches!(read(target), Some(ForwardChainEntry::Other(_))),
+                matches!(classify(target), Some(ForwardChainEntry::Other(_))),
                 "{target}"
             );
         }
@@ -243,50 +255,56 @@ mod tests {
     #[test]
     fn a_rule_is_settled_behind_all_that_may_stop_its_packets() {
         let subject = AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new("br0").unwrap());
-        let own = || ForwardChainEntry::Own {
+        let own_rule = || ForwardChainEntry::Own {
             chain: IptablesChainName::Forward,
             handle: 1,
             subject: subject.clone(),
         };
-        let other = |input: &str| {
+        let foreign_rule = |input: &str| {
             let input = (!input.is_empty()).then(|| input.to_owned());
             let output = None;
             ForwardChainEntry::Other(ForeignBlockingRule { input, output })
         };
-        for (rules, in_position) in [
+
+        for (rules, expected) in [
             (vec![], false),
-            (vec![other("")], false),
-            (vec![own()], true),
-            (vec![other(""), own()], true),
-            (vec![own(), other("")], false),
-            (vec![own(), other("br+")], false),
-            (vec![own(), other("br0")], false),
-            (vec![own(), other("br01"), other("eth+")], true),
-            // The first one decides.
-            (vec![own(), other(""), own()], false),
+            (vec![foreign_rule("")], false),
+            (vec![own_rule()], true),
+            (vec![foreign_rule(""), own_rule()], true),
+            (vec![own_rule(), foreign_rule("")], false),
+            (vec![own_rule(), foreign_rule("br+")], false),
+            (vec![own_rule(), foreign_rule("br0")], false),
+            (
+                vec![own_rule(), foreign_rule("br01"), foreign_rule("eth+")],
+                true,
+            ),
+            // Only the position of netpipe's first rule counts.
+            (vec![own_rule(), foreign_rule(""), own_rule()], false),
         ] {
             assert_eq!(
                 is_own_rule_after_blockers(&rules, &subject),
-                in_position,
+                expected,
                 "{rules:?}"
             );
         }
-        // DOCKER-USER is called before, or a rule of an earlier netpipe is in it.
-        let earlier = ForwardChainEntry::Own {
+
+        // The jump to DOCKER-USER must come before netpipe's rule, unless an older release put the
+        // rule in DOCKER-USER itself.
+        let old_release_rule = ForwardChainEntry::Own {
             chain: IptablesChainName::DockerUser,
             handle: 1,
             subject: subject.clone(),
         };
         assert!(is_own_rule_after_blockers(
-            &[earlier, ForwardChainEntry::ToDockerUser],
+            &[old_release_rule, ForwardChainEntry::ToDockerUser],
             &subject
         ));
         assert!(is_own_rule_after_blockers(
-            &[ForwardChainEntry::ToDockerUser, own()],
+            &[ForwardChainEntry::ToDockerUser, own_rule()],
             &subject
         ));
         assert!(!is_own_rule_after_blockers(
-            &[own(), ForwardChainEntry::ToDockerUser],
+            &[own_rule(), ForwardChainEntry::ToDockerUser],
             &subject
         ));
     }

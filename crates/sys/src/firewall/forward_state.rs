@@ -1,5 +1,6 @@
-//! The treatment of forwarded packets in this network namespace, read-only: the facts behind
-//! [`missing_bridge_accept_rules`](super::missing_bridge_accept_rules), and all of them for `netpipe doctor`.
+//! Reads how the firewall treats forwarded packets in this network namespace.
+//! [`missing_bridge_accept_rules`](super::missing_bridge_accept_rules) uses part of this state, and
+//! `netpipe doctor` reports all of it.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -47,10 +48,11 @@ impl FilterTableForwardPolicy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct IpFamilyFilterState {
     pub family: IpFamily,
-    /// Whether br_netfilter hands bridged packets to this family's filters
+    /// Whether br_netfilter passes bridged packets to this family's firewall
     /// (`net.bridge.bridge-nf-call-iptables`, `-ip6tables`).
     pub bridge_netfilter: bool,
-    /// The bridges that have it done with their own packets, whatever the setting for all.
+    /// The bridges whose own `nf_call_*` option passes their packets to the firewall, regardless of
+    /// the global sysctl.
     pub bridges: Vec<String>,
     pub filters: Vec<FilterTableForwardPolicy>,
     pub unread: Option<UnreadableTableWarning>,
@@ -64,19 +66,20 @@ pub struct UnreadableTableWarning {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ForwardFilterState {
-    /// IPv4, then IPv6.
+    /// The state for IPv4, followed by the state for IPv6.
     pub families: Vec<IpFamilyFilterState>,
 }
 
 impl ForwardFilterState {
-    /// Reads the state of the calling thread's network namespace. Fails if the kernel does
-    /// not let this user list chains; a legacy table that cannot be read is no failure but
-    /// is noted in [`IpFamilyFilterState::unread`].
+    /// Reads the forwarding firewall state of the calling thread's network namespace. Fails if this
+    /// user may not list nf_tables chains. An unreadable legacy table is not an error, and is
+    /// reported in [`IpFamilyFilterState::unread`].
     pub fn read() -> Result<Self> {
         let mut nft = NftBackend::open()?;
         let mut netlink =
             NetlinkSocket::open().or_fail_with(|| "cannot open a netlink socket".into())?;
         let links = link::list(&mut netlink).or_fail_with(|| "cannot list the links".into())?;
+
         let families = IpFamily::ALL
             .into_iter()
             .map(|family| read_policy_and_br_netfilter(family, &links, &mut nft));
@@ -97,7 +100,7 @@ fn read_policy_and_br_netfilter(
         .collect();
     let mut unread = None;
     match iptables_legacy::read_forward_policy_and_rules(family) {
-        Ok(found) => filters.extend(found.map(|found| found.filter)),
+        Ok(legacy) => filters.extend(legacy.map(|legacy| legacy.filter)),
         Err(error) => {
             unread = Some(UnreadableTableWarning {
                 detail: error.to_string(),
@@ -105,22 +108,23 @@ fn read_policy_and_br_netfilter(
             });
         }
     }
-    let for_all = read_bridge_nf_call_sysctl(family)?;
-    let own = links
+
+    let global_setting = read_bridge_nf_call_sysctl(family)?;
+    let filtered_bridges = links
         .iter()
-        .filter(|link| for_all.is_some() && family.is_bridge_nf_call_enabled(link.nf_call));
+        .filter(|link| global_setting.is_some() && family.is_bridge_nf_call_enabled(link.nf_call));
     Ok(IpFamilyFilterState {
         family,
-        bridge_netfilter: for_all.unwrap_or(false),
-        bridges: own.map(|link| link.name.clone()).collect(),
+        bridge_netfilter: global_setting.unwrap_or(false),
+        bridges: filtered_bridges.map(|link| link.name.clone()).collect(),
         filters,
         unread,
     })
 }
 
-/// Whether br_netfilter hands this family's packets of all bridges to its filters, in the
-/// calling thread's network namespace; none without the module, when the file is missing and
-/// a bridge's own setting has no effect either.
+/// Reads whether br_netfilter passes this family's packets from all bridges to the firewall, in the
+/// calling thread's network namespace. Returns `None` if the module is not loaded; per-bridge
+/// options then have no effect either.
 pub(super) fn read_bridge_nf_call_sysctl(family: IpFamily) -> Result<Option<bool>> {
     let path = match family {
         IpFamily::V4 => "/proc/sys/net/bridge/bridge-nf-call-iptables",

@@ -1,10 +1,10 @@
-//! The legacy backend: ip_tables and ip6_tables, through `iptables-legacy`.
+//! The legacy firewall backend: manages ip_tables and ip6_tables by running `iptables-legacy`.
 //!
-//! The kernel's interface to these tables (`IPT_SO_SET_REPLACE`, linux/netfilter_ipv4/
-//! ip_tables.h) replaces a whole table at a time and knows no transaction: a program that
-//! speaks it must agree on a lock with every other and rebuild rules and counters it does
-//! not understand. `iptables-legacy` does that; so this backend, alone, starts a program.
-//! It is given an argument vector, never a shell's command line.
+//! The kernel's interface to these tables (`IPT_SO_SET_REPLACE` in
+//! linux/netfilter_ipv4/ip_tables.h) replaces a whole table at a time, and has no transactions. A
+//! program that uses it must share a lock with all other such programs, and rebuild rules and
+//! counters that it does not understand. `iptables-legacy` already does that, so this is the only
+//! backend that runs a program. No shell is involved.
 
 use std::env;
 use std::io::ErrorKind;
@@ -27,23 +27,23 @@ use super::route_accept::{MatchDirection, RuleSubnet};
 use crate::procfile;
 use netpipe_base::{Error, Result, ResultExt};
 
-/// Seconds to wait for others to let go of xtables' lock.
+/// How many seconds iptables waits for another program to release the xtables lock.
 const LOCK_WAIT_SECS: &str = "10";
-/// The variable with the path of their lock file (iptables(8)).
+/// The environment variable that sets the path of the xtables lock file (iptables(8)).
 const LOCK_FILE_ENV_VAR: &str = "XTABLES_LOCKFILE";
-/// Where the programs live when PATH, as in a cron job, does not say so.
+/// Directories to search for iptables when PATH lacks them, as it does in a cron job.
 const FALLBACK_PROGRAM_DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/local/sbin", "/usr/bin"];
 
 pub(super) struct ForwardRulesSnapshot {
     pub(super) filter: FilterTableForwardPolicy,
-    /// The rules of both chains, in the order in which a packet meets them.
+    /// The rules of DOCKER-USER and FORWARD, in the order in which a packet traverses them.
     pub(super) listed: Vec<ForwardChainEntry>,
 }
 
-/// Whether the filter table exists in this network namespace. Asked first, because the
-/// program would create the table by looking at it.
+/// Returns whether the legacy `filter` table exists in this network namespace. Check this before
+/// running iptables, which would create the table just by listing it.
 pub(super) fn has_filter_table(family: IpFamily) -> Result<bool> {
-    // Not /proc/net: that is the main thread's namespace.
+    // Use /proc/thread-self, because /proc/net shows the main thread's namespace.
     let path = match family {
         IpFamily::V4 => "/proc/thread-self/net/ip_tables_names",
         IpFamily::V6 => "/proc/thread-self/net/ip6_tables_names",
@@ -65,14 +65,16 @@ pub(super) fn read_forward_policy_and_rules(
     Ok(dump_filter_table(family)?.map(|listing| parse_forward_policy_and_rules(family, &listing)))
 }
 
-/// The filter table as text; none if it is not in use.
+/// Returns the text listing of the legacy `filter` table, or `None` if the table is not in use.
 ///
-/// Reading must not touch xtables' lock: ufw fails when it meets that, and the agent takes its use
-/// for a change. `-save` takes none, and `-S` gets a file of its own process to lock.
+/// Reading must not take the xtables lock: ufw fails if it finds the lock taken, and the agent
+/// treats any use of the lock as a change. `iptables-save` takes no lock, and `iptables -S` is made
+/// to lock a file of its own process instead.
 pub(super) fn dump_filter_table(family: IpFamily) -> Result<Option<String>> {
     if !has_filter_table(family)? {
         return Ok(None);
     }
+
     let program = require_iptables_binary(family)?;
     let save = PathBuf::from(format!("{}-save", program.display()));
     let listing = if save.exists() {
@@ -85,55 +87,65 @@ pub(super) fn dump_filter_table(family: IpFamily) -> Result<Option<String>> {
 
 const NAT_TABLE_ARG: &str = "--table=nat";
 
-/// IPv4's table `nat` as text; none if it is not in use, or cannot be read.
+/// Returns the text listing of the legacy IPv4 `nat` table, or `None` if the table is not in use or
+/// cannot be read.
 pub(super) fn dump_ipv4_nat_table() -> Option<String> {
     let names = procfile::read("/proc/thread-self/net/ip_tables_names").ok()?;
     names.lines().find(|name| *name == "nat")?;
+
     let save = format!("{}-save", find_iptables_binary(IpFamily::V4)?.display());
     run_iptables(save.as_ref(), None, &[NAT_TABLE_ARG.into()]).ok()
 }
 
-/// netpipe's own rules. A missing program means none, for netpipe adds with it.
+/// Lists netpipe's own legacy rules. Without `iptables-legacy` the list is empty, because netpipe
+/// needs that program to add rules.
 pub(super) fn list_own_accept_rules(family: IpFamily) -> Result<Vec<ForwardAcceptRule>> {
     if !has_filter_table(family)? || find_iptables_binary(family).is_none() {
         return Ok(Vec::new());
     }
-    let listed = read_forward_policy_and_rules(family)?.map_or(Vec::new(), |found| found.listed);
+
+    let entries =
+        read_forward_policy_and_rules(family)?.map_or(Vec::new(), |snapshot| snapshot.listed);
     Ok(foreign_rules::select_own_rules(
-        listed,
+        entries,
         family,
         FirewallBackend::Legacy,
     ))
 }
 
-/// Appends a rule to its chain and removes earlier ones for the same packets, unless one is already
-/// in position.
+/// Appends the rule to its chain and deletes netpipe's earlier rules for the same traffic. Does
+/// nothing if such a rule is already in the right position.
 pub(super) fn ensure_accept_rule_appended(rule: &ForwardAcceptRule) -> Result<()> {
-    let Some(found) = read_forward_policy_and_rules(rule.family)? else {
+    let Some(snapshot) = read_forward_policy_and_rules(rule.family)? else {
         return append_or_delete_rule("-A", rule);
     };
-    if is_own_rule_after_blockers(&found.listed, &rule.subject) {
+    if is_own_rule_after_blockers(&snapshot.listed, &rule.subject) {
         return Ok(());
     }
+
     append_or_delete_rule("-A", rule)?;
-    // `-D` takes the first of several equal rules, so the new one is left.
-    let earlier =
-        foreign_rules::select_own_rules(found.listed, rule.family, FirewallBackend::Legacy)
-            .into_iter();
-    let mut earlier = earlier.filter(|own| own.subject == rule.subject);
-    earlier.try_for_each(|own| append_or_delete_rule("-D", &own))
+    // `-D` deletes the first of several equal rules, so the newly appended rule remains.
+    let earlier_rules =
+        foreign_rules::select_own_rules(snapshot.listed, rule.family, FirewallBackend::Legacy);
+    for earlier in earlier_rules {
+        if earlier.subject == rule.subject {
+            append_or_delete_rule("-D", &earlier)?;
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn remove_own_accept_rule(rule: &ForwardAcceptRule) -> Result<()> {
     let copies = list_own_accept_rules(rule.family)?
         .into_iter()
-        .filter(|have| have == rule)
+        .filter(|installed| installed == rule)
         .count();
+
     for _ in 0..copies {
         let Err(error) = append_or_delete_rule("-D", rule) else {
             continue;
         };
-        // Somebody else may have removed it since it was listed.
+        // Ignore the error if another process has deleted the rule since it was listed.
         if list_own_accept_rules(rule.family)?.contains(rule) {
             return Err(error);
         }
@@ -146,13 +158,14 @@ fn append_or_delete_rule(action: &str, rule: &ForwardAcceptRule) -> Result<()> {
     let mut args =
         Vec::from(["-w", LOCK_WAIT_SECS, action, rule.chain.as_str()].map(str::to_owned));
     args.extend(rule.iptables_args(&rule.subject.owner_comment()));
-    let lock = host_xtables_lock_path(Path::new("/proc/1/root/run"));
-    let lock = lock.filter(|_| env::var_os(LOCK_FILE_ENV_VAR).is_none());
+
+    let lock = host_xtables_lock_path(Path::new("/proc/1/root/run"))
+        .filter(|_| env::var_os(LOCK_FILE_ENV_VAR).is_none());
     run_iptables(&require_iptables_binary(rule.family)?, lock, &args).map(drop)
 }
 
-/// Reads what `iptables -S` prints: `-P FORWARD DROP`, `-N DOCKER-USER`, `-A …`; or the same from
-/// `iptables-save`, which has `:FORWARD DROP [0:0]` and `:DOCKER-USER - [0:0]`.
+/// Parses the output of `iptables -S` (`-P FORWARD DROP`, `-N DOCKER-USER`, `-A …`), or of
+/// `iptables-save` (`:FORWARD DROP [0:0]`, `:DOCKER-USER - [0:0]`, `-A …`).
 pub(super) fn parse_forward_policy_and_rules(
     family: IpFamily,
     listing: &str,
@@ -162,21 +175,22 @@ pub(super) fn parse_forward_policy_and_rules(
         forward_policy: None,
         docker_user: false,
     };
+
     let mut chains = IptablesChainName::ALL.map(|_| Vec::new());
     for line in listing.lines() {
-        let chain = line.split_once(" [").filter(|_| line.starts_with(':'));
-        match chain.map_or(line, |(chain, _counters)| chain) {
+        let chain_declaration = line.split_once(" [").filter(|_| line.starts_with(':'));
+        match chain_declaration.map_or(line, |(chain, _counters)| chain) {
             "-P FORWARD DROP" | ":FORWARD DROP" => filter.forward_policy = Some(ChainPolicy::Drop),
             "-P FORWARD ACCEPT" | ":FORWARD ACCEPT" => {
                 filter.forward_policy = Some(ChainPolicy::Accept);
             }
             "-N DOCKER-USER" | ":DOCKER-USER -" => filter.docker_user = true,
             _ => {
-                let of = |chain: &IptablesChainName| {
+                let strip_chain_prefix = |chain: &IptablesChainName| {
                     line.strip_prefix("-A ")?.strip_prefix(chain.as_str())
                 };
                 for (chain, rules) in IptablesChainName::ALL.iter().zip(&mut chains) {
-                    let rest = of(chain).filter(|rest| rest.starts_with(' '));
+                    let rest = strip_chain_prefix(chain).filter(|rest| rest.starts_with(' '));
                     rules.extend(
                         rest.and_then(|rest| parse_own_or_blocking_rule(family, line, rest)),
                     );
@@ -184,13 +198,15 @@ pub(super) fn parse_forward_policy_and_rules(
             }
         }
     }
+
     ForwardRulesSnapshot {
         filter,
         listed: chains.into_iter().flatten().collect(),
     }
 }
 
-/// One of netpipe's rules, or what may stop packets; `rest` is the line behind the chain.
+/// Parses a listed rule if it is netpipe's, or may block packets. `rest` is the part of `line`
+/// after the chain name.
 fn parse_own_or_blocking_rule(
     family: IpFamily,
     line: &str,
@@ -204,22 +220,25 @@ fn parse_own_or_blocking_rule(
             subject,
         });
     }
+
     let jump = rest
         .rsplit_once(" -j ")
         .or_else(|| rest.rsplit_once(" -g "));
     let target = jump?.1.split(' ').next();
-    // The interfaces are listed before all that a module compares.
+
+    // iptables lists the interfaces before any `-m` module match.
     let words: Vec<_> = rest.split(" -m ").next()?.split(' ').collect();
-    let value = |option: &str| {
-        let mut threes = words.windows(3);
-        let found = threes.find(|three| three[1] == option && three[0] != "!")?;
-        Some(found[2].to_owned())
+    let interface_after = |option: &str| {
+        let mut windows = words.windows(3);
+        let window = windows.find(|window| window[1] == option && window[0] != "!")?;
+        Some(window[2].to_owned())
     };
-    let obstacle = ForeignBlockingRule {
-        input: value("-i"),
-        output: value("-o"),
+
+    let blocking_rule = ForeignBlockingRule {
+        input: interface_after("-i"),
+        output: interface_after("-o"),
     };
-    ForwardChainEntry::from_foreign_target(target, obstacle)
+    ForwardChainEntry::from_foreign_target(target, blocking_rule)
 }
 
 fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
@@ -227,17 +246,17 @@ fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
     let chain = IptablesChainName::from_name(words.next()?)?;
     let option = words.next()?;
     let value = words.next()?;
+
     let subject = match option {
         "-i" => AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new(value).ok()?),
         _ => {
-            let known = MatchDirection::BOTH.into_iter();
-            let direction = known
+            let direction = MatchDirection::BOTH
                 .into_iter()
-                .find(|known| known.iptables_address_flag() == option)?;
+                .find(|direction| direction.iptables_address_flag() == option)?;
             let subnet = RuleSubnet::new(value.parse().ok()?).ok()?;
             if words.next()? == direction.iptables_interface_flag() {
                 let link = words.next()?;
-                let prefix = link.strip_suffix('+').map(|start| format!("{start}*"));
+                let prefix = link.strip_suffix('+').map(|prefix| format!("{prefix}*"));
                 let link = prefix.as_deref().unwrap_or(link);
                 AcceptRuleMatch::Nat(
                     LinkAndSubnetMatch::try_new(link, subnet.get(), direction).ok()?,
@@ -247,12 +266,13 @@ fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
             }
         }
     };
+
     let rule = ForwardAcceptRule::new(family, FirewallBackend::Legacy, chain, subject);
     (format_rule_line(&rule) == line).then_some(rule)
 }
 
-/// The rule's line in a listing. The mark is quoted, for it holds a colon, and its quotes
-/// are escaped (`xtables_save_string`, libxtables/xtables.c).
+/// Formats the rule as iptables lists it. The mark is quoted because it contains a colon, and
+/// quotes inside it are escaped (`xtables_save_string` in libxtables/xtables.c).
 fn format_rule_line(rule: &ForwardAcceptRule) -> String {
     let mut mark = String::from("\"");
     for c in rule.subject.owner_comment().chars() {
@@ -262,6 +282,7 @@ fn format_rule_line(rule: &ForwardAcceptRule) -> String {
         mark.push(c);
     }
     mark.push('"');
+
     let chain = rule.chain.as_str();
     format!("-A {chain} {}", rule.iptables_args(&mark).join(" "))
 }
@@ -279,11 +300,12 @@ fn require_iptables_binary(family: IpFamily) -> Result<PathBuf> {
 }
 
 fn run_iptables(program: &Path, lock: Option<PathBuf>, args: &[String]) -> Result<String> {
-    let shown = format!("{} {}", program.display(), args.join(" "));
+    let command_line = format!("{} {}", program.display(), args.join(" "));
     let mut command = Command::new(program);
     if let Some(lock) = lock {
         command.env(LOCK_FILE_ENV_VAR, lock);
     }
+
     let output = command
         .args(args)
         .args(
@@ -292,35 +314,38 @@ fn run_iptables(program: &Path, lock: Option<PathBuf>, args: &[String]) -> Resul
                 .filter(|_| args != [NAT_TABLE_ARG]),
         )
         .env("LC_ALL", "C")
-        // A Ctrl-C is netpipe's to hear: it would end the program in the midst of an undo too.
+        // Use a separate process group, so that Ctrl-C reaches only netpipe. Otherwise it could
+        // kill iptables in the middle of a rollback.
         .process_group(0)
         .stdin(Stdio::null())
         .output()
-        .or_fail_with(|| format!("cannot run `{shown}`"))?;
+        .or_fail_with(|| format!("cannot run `{command_line}`"))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let words = String::from_utf8_lossy(&output.stderr);
-    let words = words.trim().replace('\n', "; ");
+
+    let stderr = String::from_utf8_lossy(&output.stderr)
+        .trim()
+        .replace('\n', "; ");
     Err(Error::failed(format!(
-        "`{shown}` failed ({}): {words}",
+        "`{command_line}` failed ({}): {stderr}",
         output.status
     )))
 }
 
-/// xtables' lock where the host's other programs have it, if `run` is the host's and not this
-/// process's own: it is in a container then, such as Compose's sidecar.
+/// Returns the path of the host's xtables lock if `run`, the host's /run, is not this process's
+/// /run. That is the case in a container, such as the Compose sidecar.
 fn host_xtables_lock_path(run: &Path) -> Option<PathBuf> {
-    let place = |path: &Path| {
-        let found = path.metadata().ok()?;
-        Some((found.dev(), found.ino()))
+    let file_id = |path: &Path| {
+        let metadata = path.metadata().ok()?;
+        Some((metadata.dev(), metadata.ino()))
     };
-    let host = place(run)?;
-    (place(Path::new("/run")) != Some(host)).then(|| run.join("xtables.lock"))
+    let host_run_id = file_id(run)?;
+    (file_id(Path::new("/run")) != Some(host_run_id)).then(|| run.join("xtables.lock"))
 }
 
-/// The program that edits legacy tables: `iptables-legacy`, or an `iptables` that is not
-/// of the nft flavour, as distributions without the choice install it.
+/// Finds the program that edits legacy tables: `iptables-legacy`, or else an `iptables` that is not
+/// the nft variant, as some distributions install it.
 fn find_iptables_binary(family: IpFamily) -> Option<PathBuf> {
     let name = family.iptables_program();
     find_in_path(&format!("{name}-legacy"))
@@ -329,12 +354,15 @@ fn find_iptables_binary(family: IpFamily) -> Option<PathBuf> {
 
 fn find_in_path(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let listed = env::split_paths(&path).filter(|dir| dir.is_absolute());
-    let mut dirs = listed.chain(FALLBACK_PROGRAM_DIRS.map(PathBuf::from));
-    dirs.find_map(|dir| Some(dir.join(name)).filter(|program| program.is_file()))
+    env::split_paths(&path)
+        .filter(|dir| dir.is_absolute())
+        .chain(FALLBACK_PROGRAM_DIRS.map(PathBuf::from))
+        .map(|dir| dir.join(name))
+        .find(|program| program.is_file())
 }
 
-/// `iptables -V` says `iptables v1.8.9 (nf_tables)` or `(legacy)`; before 1.8, neither.
+/// Returns whether `program` is the nft variant of iptables. `iptables -V` prints
+/// `iptables v1.8.9 (nf_tables)` or `(legacy)`, and neither before 1.8.
 fn is_iptables_nft(program: &Path) -> bool {
     Command::new(program)
         .arg("-V")
@@ -351,17 +379,20 @@ mod tests {
 
     #[test]
     fn a_rule_that_may_stop_packets_is_known_by_its_interfaces() {
-        let other = |rule: &str| {
-            let listed = parse_forward_policy_and_rules(IpFamily::V4, rule)
+        let parse_interfaces = |rule: &str| {
+            let entry = parse_forward_policy_and_rules(IpFamily::V4, rule)
                 .listed
                 .pop()?;
-            match listed {
-                ForwardChainEntry::Other(other) => Some((other.input, other.output)),
+            match entry {
+                ForwardChainEntry::Other(foreign_rule) => {
+                    Some((foreign_rule.input, foreign_rule.output))
+                }
                 other => panic!("{other:?}"),
             }
         };
         let interface = |name: &str| Some(name.to_owned());
-        for (rule, found) in [
+
+        for (rule, expected) in [
             ("-A FORWARD -j DROP", Some((None, None))),
             (
                 "-A FORWARD -s 10.0.0.5/32 -i br0 ! -o br0 -m comment --comment \"-o x -j RETURN\" -j REJECT",
@@ -376,7 +407,7 @@ mod tests {
             ("-A FORWARD -i br0", None),
             ("-A INPUT -j DROP", None),
         ] {
-            assert_eq!(other(rule), found, "{rule}");
+            assert_eq!(parse_interfaces(rule), expected, "{rule}");
         }
     }
 
@@ -384,6 +415,7 @@ mod tests {
     fn the_lock_is_the_hosts() {
         assert_eq!(host_xtables_lock_path(Path::new("/run")), None);
         assert_eq!(host_xtables_lock_path(Path::new("/no/such/run")), None);
+
         let host = tempfile::tempdir().unwrap();
         let lock = host.path().join("xtables.lock");
         assert_eq!(host_xtables_lock_path(host.path()), Some(lock));
@@ -406,21 +438,23 @@ mod tests {
              -A DOCKER-USER -d 10.2.0.0/24 -j ACCEPT\n\
              -A DOCKER-USER -j RETURN\n",
         );
+
         assert_eq!(snapshot.filter.forward_policy, Some(ChainPolicy::Drop));
         assert!(snapshot.filter.docker_user);
-        let owned =
+
+        let own_rules =
             foreign_rules::select_own_rules(snapshot.listed, IpFamily::V4, FirewallBackend::Legacy);
-        let found: Vec<_> = owned
+        let marks: Vec<_> = own_rules
             .iter()
             .map(|rule| (rule.chain, rule.subject.owner_comment()))
             .collect();
-        let ours = |chain, mark: &str| (chain, mark.to_owned());
+        let expected = |chain, mark: &str| (chain, mark.to_owned());
         assert_eq!(
-            found,
+            marks,
             [
-                ours(IptablesChainName::DockerUser, "netpipe:br0"),
-                ours(IptablesChainName::DockerUser, "netpipe:route:10.2.0.0/24"),
-                ours(IptablesChainName::Forward, "netpipe:a\"b"),
+                expected(IptablesChainName::DockerUser, "netpipe:br0"),
+                expected(IptablesChainName::DockerUser, "netpipe:route:10.2.0.0/24"),
+                expected(IptablesChainName::Forward, "netpipe:a\"b"),
             ]
         );
     }

@@ -1,4 +1,4 @@
-//! The parts of nf_tables that tenants and NAT need, and that a kernel may be built without.
+//! Tests the nf_tables features that tenants and NAT need, and that a kernel may be built without.
 
 use super::accept_rule::IpFamily;
 use super::nft_expr::{ConnlimitGrouping, NftExpr, PacketSide, SetKeyField};
@@ -21,7 +21,7 @@ pub enum NftFeature {
 }
 
 impl NftFeature {
-    /// All others need the first.
+    /// The features that netpipe requires. All the others depend on the first, `Tables`.
     pub const REQUIRED: [Self; 5] = [
         Self::Tables,
         Self::Tracking,
@@ -30,7 +30,7 @@ impl NftFeature {
         Self::Masquerade,
     ];
 
-    /// The parts without which tenants still work, each with what is lost then.
+    /// The features that tenants can work without, each with a description of what is then lost.
     pub const OPTIONAL: [(Self, &'static str); 5] = [
         (Self::Connections, "connections are not limited"),
         (Self::Rate, "a tenant's connections are not limited"),
@@ -45,7 +45,7 @@ impl NftFeature {
         ),
     ];
 
-    /// Its module, and its option in the kernel's configuration.
+    /// Returns the feature's kernel module and kernel configuration option.
     pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
         match self {
             Self::Tables => ("nf_tables", "CONFIG_NF_TABLES_INET"),
@@ -61,8 +61,8 @@ impl NftFeature {
         }
     }
 
-    /// Writes a table that uses this part. The table stays, so the calling thread has to be in a scratch
-    /// namespace.
+    /// Creates a table that uses this feature. The table is not deleted, so the calling thread must
+    /// be in a scratch namespace.
     pub fn create_test_table(self) -> KernelResult<()> {
         let value = [NftDataType::Address(IpFamily::V4), NftDataType::Port];
         let map = NftSet::new("ports", &[NftDataType::Port], &value);
@@ -72,7 +72,8 @@ impl NftFeature {
         let too_many = NftExpr::TooMany(groups.name.clone(), ConnlimitGrouping::InTurn(1), 1);
         let per_minute = 1;
         let burst = 1;
-        let (at, is_nat, term) = match self {
+
+        let (hook, is_nat, expression) = match self {
             Self::Tables | Self::Arp | Self::Bridge => (NfHook::Input, false, NftExpr::Accept),
             Self::Connections => (NfHook::Input, false, too_many),
             Self::Rate => (NfHook::Input, false, NftExpr::TooFast { per_minute, burst }),
@@ -82,10 +83,11 @@ impl NftFeature {
             Self::Ports => (NfHook::Prerouting, true, dnat),
             Self::Masquerade => (NfHook::Postrouting, true, NftExpr::Masquerade),
         };
+
         let (name, _) = self.module_and_kconfig();
         let chain = NftChain {
             is_nat,
-            ..NftChain::new_base(name, at, 0, vec![vec![term]])
+            ..NftChain::new_base(name, hook, 0, vec![vec![expression]])
         };
         let table = NftTable {
             layer: match self {

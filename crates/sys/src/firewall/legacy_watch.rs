@@ -1,5 +1,5 @@
-//! Changes of the legacy filter tables. They send no notifications, but each program that changes
-//! them opens and closes a lock file.
+//! Detects changes to the legacy iptables tables. These send no notifications, but every program
+//! that changes them opens and closes the xtables lock file.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -10,30 +10,31 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 const XTABLES_LOCK_DIR: &str = "/run";
 const XTABLES_LOCK_FILE: &str = "xtables.lock";
 
-/// A reload is many runs, and ufw fails if another program has the lock between two of them. So a change
-/// counts when the lock has been free for this long...
+/// How long the xtables lock must be unused before a change is reported. A firewall reload runs
+/// iptables many times, and ufw fails if another program takes the lock between two runs.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(1200);
 
-/// ...or this long after it began.
+/// The longest that reporting a change is delayed, counted from the first use of the xtables lock.
 const MAX_DEBOUNCE_DELAY: Duration = Duration::from_secs(30);
 
 pub struct XtablesLockWatcher {
     inotify: Inotify,
-    /// The first and the last use of the lock that are not reported yet.
+    /// The times of the first and last unreported use of the xtables lock.
     used: Option<(Instant, Instant)>,
 }
 
 impl XtablesLockWatcher {
     pub fn start() -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
-        // Without the directory there is no lock, and no program that changes the tables.
+        // Ignore failure: without /run there is no lock file, so no program can change the tables.
         let _ = inotify.add_watch(XTABLES_LOCK_DIR, AddWatchFlags::IN_CREATE);
-        let watch = Self {
+
+        let watcher = Self {
             inotify,
             used: None,
         };
-        watch.add_lock_file_watch();
-        Ok(watch)
+        watcher.add_lock_file_watch();
+        Ok(watcher)
     }
 
     fn add_lock_file_watch(&self) {
@@ -47,13 +48,14 @@ impl XtablesLockWatcher {
         self.inotify.as_fd()
     }
 
-    /// When [`XtablesLockWatcher::poll_changed`] has to be called even without an event.
+    /// Returns when [`XtablesLockWatcher::poll_changed`] must be called even if no event arrives.
     pub fn debounce_deadline(&self) -> Option<Instant> {
         let (first, last) = self.used?;
         Some((last + DEBOUNCE_DELAY).min(first + MAX_DEBOUNCE_DELAY))
     }
 
-    /// Whether a table may have changed since the last time that it said so; it does not wait.
+    /// Returns whether a legacy table may have changed since this method last returned true. Does
+    /// not block.
     pub fn poll_changed(&mut self) -> bool {
         let now = Instant::now();
         let events = self.inotify.read_events().unwrap_or_default();
@@ -62,6 +64,9 @@ impl XtablesLockWatcher {
             self.add_lock_file_watch();
             self.used = Some((self.used.map_or(now, |(first, _)| first), now));
         }
-        self.debounce_deadline().is_some_and(|due| due <= now) && self.used.take().is_some()
+
+        self.debounce_deadline()
+            .is_some_and(|deadline| deadline <= now)
+            && self.used.take().is_some()
     }
 }

@@ -1,27 +1,29 @@
-//! One rule per bridge and family, so that Docker's firewall lets a bridge's own ports
-//! talk to each other; and two for each route to another host's containers, so that it lets
-//! their packets be forwarded.
+//! Adds FORWARD accept rules so that Docker's firewall does not block netpipe's traffic: one rule
+//! per bridge and family for traffic between the bridge's ports, and two rules for each route to
+//! another host's containers.
 //!
-//! With br_netfilter, frames between two ports of a bridge pass through the filters of forwarded
-//! packets, and Docker sets their policy to drop. netpipe undoes that policy, and nothing else:
-//! where it drops, one rule at the end of FORWARD accepts traffic from the bridge to itself.
-//! Packets that the administrator or Docker stops are stopped before. The rule carries the mark
-//! `netpipe:<bridge>` as its comment, and only rules that are exactly this and carry it are ever
-//! removed. The rules of a route accept what comes from its subnet or goes there, and carry
-//! `netpipe:route:<subnet>`. Those of a subnet behind NAT name its link too, and carry
-//! `netpipe:nat:<subnet>`.
+//! With br_netfilter, frames between two ports of a bridge pass through the FORWARD chain, whose
+//! policy Docker sets to DROP. netpipe overrides only that policy: it appends a rule that accepts
+//! traffic from the bridge to itself, so explicit rules of the administrator or Docker still apply
+//! first. The rule's comment is the owner mark `netpipe:<bridge>`, and netpipe only ever removes
+//! rules that have exactly this form and mark. A route's rules accept traffic from or to its
+//! subnet, and are marked `netpipe:route:<subnet>`. The rules for a NAT subnet also match its link,
+//! and are marked `netpipe:nat:<subnet>`.
 //!
-//! Rules of others that are appended later come behind netpipe's, and earlier netpipes put
-//! theirs at the head of DOCKER-USER or FORWARD. If such a place keeps packets from a rule that
-//! may stop them, the rule counts as missing, and [`ensure_forward_accept_rules`] moves it to the end.
+//! Other programs may append rules after netpipe's, and older netpipe releases inserted their rules
+//! at the top of DOCKER-USER or FORWARD. If netpipe's rule comes before a foreign rule that might
+//! block the same packets, it counts as missing, and [`ensure_forward_accept_rules`] moves it to
+//! the end.
 //!
-//! Everything here acts on the network namespace of the calling thread, and blocks.
+//! All functions in this module block, and act on the calling thread's network namespace.
 //!
-//! - Both packet filters may be active at once ([`FirewallBackend`]); each then needs its rule.
-//! - A rule of somebody else's that accepts the same traffic does not count: it may go
-//!   when its owner likes.
-//! - A drop policy outside the filter tables cannot be answered by a rule in them, and
-//!   gets none. A [`FirewallSimulator`] finds it, and all else that stops netpipe's traffic.
+//! - nf_tables and legacy iptables may both be active ([`FirewallBackend`]); each then needs the
+//!   rule.
+//! - Another program's rule that accepts the same traffic does not count, because its owner may
+//!   delete it at any time.
+//! - A drop policy outside the `filter` tables cannot be overridden by a rule in them, so netpipe
+//!   adds no rule for it. A [`FirewallSimulator`] finds such policies, and anything else that
+//!   blocks netpipe's traffic.
 
 mod accept_rule;
 mod accept_rule_codec;
@@ -83,38 +85,48 @@ pub use table::{
     SocketOwnedTable, build_skip_if_allowed_nft_rules, docker_dns,
 };
 
-/// The rules that the bridge needs and does not have where they must be. Changes nothing.
+/// Returns the accept rules that the bridge needs, and that are missing or misplaced. Changes
+/// nothing.
 ///
-/// `own` is what the bridge itself hands to the filters. Empty where br_netfilter is off for
-/// it, which costs two reads of /proc.
+/// `bridge_flags` are the bridge's own `nf_call_*` options. If br_netfilter is off for the bridge,
+/// the result is empty, and the call costs only two reads of /proc.
 pub fn missing_bridge_accept_rules(
     bridge: &str,
-    own: BridgeNfCallFlags,
+    bridge_flags: BridgeNfCallFlags,
 ) -> Result<Vec<BridgeAcceptRule>> {
     let mut missing = Vec::new();
     for family in IpFamily::ALL {
-        if !is_bridge_netfilter_on(family, own)? {
+        if !is_bridge_netfilter_on(family, bridge_flags)? {
             continue;
         }
+
         let subjects = || {
             Ok(vec![AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new(
                 bridge,
             )?)])
         };
-        let rules = plan_forward_accept_rules(family, subjects, true)?.into_iter();
-        missing.extend(rules.filter_map(ForwardAcceptRule::into_bridge_rule));
+        let rules = plan_forward_accept_rules(family, subjects, true)?;
+        missing.extend(
+            rules
+                .into_iter()
+                .filter_map(ForwardAcceptRule::into_bridge_rule),
+        );
     }
     Ok(missing)
 }
 
-/// Whether br_netfilter hands this family's packets of a bridge with the setting `own` to the filters.
-pub fn is_bridge_netfilter_on(family: IpFamily, own: BridgeNfCallFlags) -> Result<bool> {
-    Ok(forward_state::read_bridge_nf_call_sysctl(family)?
-        .is_some_and(|all| all || family.is_bridge_nf_call_enabled(own)))
+/// Returns whether br_netfilter passes this family's packets to the firewall, for a bridge with
+/// these `nf_call_*` options.
+pub fn is_bridge_netfilter_on(family: IpFamily, bridge_flags: BridgeNfCallFlags) -> Result<bool> {
+    Ok(
+        forward_state::read_bridge_nf_call_sysctl(family)?.is_some_and(|for_all_bridges| {
+            for_all_bridges || family.is_bridge_nf_call_enabled(bridge_flags)
+        }),
+    )
 }
 
-/// Whether nf_tables has a table of somebody other than iptables and the engines. It costs one
-/// question, however many chains there are.
+/// Returns whether nf_tables has a foreign table that does not belong to iptables or a container
+/// engine. Costs one request, regardless of the number of chains.
 pub fn has_tables_besides_iptables_and_engines() -> Result<bool> {
     const IPTABLES_AND_ENGINE_TABLES: [&str; 7] = [
         "filter",
@@ -125,76 +137,82 @@ pub fn has_tables_besides_iptables_and_engines() -> Result<bool> {
         "netavark",
         "docker-bridges",
     ];
+
     let tables = NftBackend::open()?.query_or_default(
         "cannot list the nf_tables tables",
         base_chains::list_foreign_tables,
     )?;
-    let is_usual = |(family, name): &(&str, String)| {
+
+    let is_iptables_or_engine_table = |(family, name): &(&str, String)| {
         IPTABLES_AND_ENGINE_TABLES.contains(&name.as_str())
             && (family.starts_with("ip") || name == "netavark")
     };
-    Ok(!tables.iter().all(is_usual))
+    Ok(!tables.iter().all(is_iptables_or_engine_table))
 }
 
-/// The rules that a route's subnet needs, whether it has them or not.
+/// Returns all accept rules that a route's subnet needs, including rules that are already
+/// installed.
 pub fn required_route_accept_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptRule>> {
     plan_route_accept_rules(subnet, false)
 }
 
-/// The route's missing or misplaced rules.
+/// Returns the accept rules for a route's subnet that are missing or misplaced.
 pub fn missing_route_accept_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptRule>> {
     plan_route_accept_rules(subnet, true)
 }
 
 fn plan_route_accept_rules(subnet: RuleSubnet, only_missing: bool) -> Result<Vec<RouteAcceptRule>> {
-    let both = MatchDirection::BOTH.map(|direction| AcceptRuleMatch::Route(subnet, direction));
-    let rules =
-        plan_forward_accept_rules(subnet.family(), || Ok(both.to_vec()), only_missing)?.into_iter();
+    let subjects = MatchDirection::BOTH.map(|direction| AcceptRuleMatch::Route(subnet, direction));
+    let rules = plan_forward_accept_rules(subnet.family(), || Ok(subjects.to_vec()), only_missing)?;
     Ok(rules
+        .into_iter()
         .filter_map(ForwardAcceptRule::into_route_rule)
         .collect())
 }
 
-/// The missing or misplaced rules for these flows.
+/// Returns the accept rules for these NAT flows that are missing or misplaced.
 pub fn missing_nat_subnet_accept_rules(
     flows: &[LinkAndSubnetMatch],
 ) -> Result<Vec<ForwardAcceptRule>> {
-    let family = |flow: &LinkAndSubnetMatch| IpFamily::from_ip(flow.subnet.ip());
-    let subject = |flow: &LinkAndSubnetMatch| {
+    let family_of = |flow: &LinkAndSubnetMatch| IpFamily::from_ip(flow.subnet.ip());
+    let to_subject = |flow: &LinkAndSubnetMatch| {
         LinkAndSubnetMatch::try_new(&flow.link, flow.subnet, flow.direction)
             .map(AcceptRuleMatch::Nat)
     };
+
     let mut missing = BTreeSet::new();
-    for used in BTreeSet::from_iter(flows.iter().map(family)) {
-        let own = || flows.iter().filter(|flow| family(flow) == used);
+    for family in BTreeSet::from_iter(flows.iter().map(family_of)) {
+        let family_flows = || flows.iter().filter(|flow| family_of(flow) == family);
         missing.extend(plan_forward_accept_rules(
-            used,
-            || own().map(subject).collect(),
+            family,
+            || family_flows().map(to_subject).collect(),
             true,
         )?);
     }
     Ok(missing.into_iter().collect())
 }
 
-/// A rule for each subject, in each filter of the family whose policy drops forwarded packets. Without such a
-/// filter the subjects are not built, so a name that no rule could have is no error.
+/// Plans one accept rule per subject, for each backend whose FORWARD policy is DROP. `subjects` is
+/// called only if such a backend exists, so a name that is invalid in a rule is otherwise not an
+/// error.
 fn plan_forward_accept_rules(
     family: IpFamily,
     subjects: impl Fn() -> Result<Vec<AcceptRuleMatch>>,
     only_missing: bool,
 ) -> Result<Vec<ForwardAcceptRule>> {
     let mut nft = NftBackend::open()?;
-    let mut dropping = Vec::new();
+    let mut dropping_filters = Vec::new();
     if nft.is_forward_policy_drop(family)? {
-        dropping.push((FirewallBackend::Nft, nft.list_forward_rules(family)?));
+        dropping_filters.push((FirewallBackend::Nft, nft.list_forward_rules(family)?));
     }
     let legacy = iptables_legacy::read_forward_policy_and_rules(family)?
         .filter(|legacy| legacy.filter.is_forward_policy_drop());
-    dropping.extend(legacy.map(|legacy| (FirewallBackend::Legacy, legacy.listed)));
+    dropping_filters.extend(legacy.map(|legacy| (FirewallBackend::Legacy, legacy.listed)));
+
     let mut rules = Vec::new();
-    for (backend, listed) in dropping {
+    for (backend, chain_entries) in dropping_filters {
         for subject in subjects()? {
-            if !(only_missing && is_own_rule_after_blockers(&listed, &subject)) {
+            if !(only_missing && is_own_rule_after_blockers(&chain_entries, &subject)) {
                 rules.push(ForwardAcceptRule::new(
                     family,
                     backend,
@@ -207,70 +225,78 @@ fn plan_forward_accept_rules(
     Ok(rules)
 }
 
-/// Those of these rules for whose packets there is none of netpipe's yet, wherever it is: what
-/// [`ensure_forward_accept_rules`] adds, and does not only move.
+/// Returns the `rules` that have no equivalent netpipe rule at any position yet: the rules that
+/// [`ensure_forward_accept_rules`] would add rather than move.
 pub fn accept_rules_not_yet_installed<R: Clone>(rules: &[R]) -> Result<Vec<R>>
 where
     for<'r> ForwardAcceptRule: From<&'r R>,
 {
-    let held = list_own_accept_rules()?;
+    let installed = list_own_accept_rules()?;
     let is_new = |rule: &&R| {
         let rule = ForwardAcceptRule::from(*rule);
-        !held.iter().any(|own| own.accepts_same_traffic(&rule))
+        !installed
+            .iter()
+            .any(|installed_rule| installed_rule.accepts_same_traffic(&rule))
     };
     Ok(rules.iter().filter(is_new).cloned().collect())
 }
 
-/// Puts each rule at the end of FORWARD, in the place of earlier ones for the same packets; does
-/// nothing if there is one that keeps no rule of others from them.
+/// Appends each rule to FORWARD, replacing earlier netpipe rules for the same traffic. Does nothing
+/// if such a rule already comes after every foreign rule that might block that traffic.
 ///
-/// On nf_tables the look and the change are one transaction. The legacy tables know none:
-/// there the caller's lock on the bridge keeps two netpipes from adding one rule twice.
+/// On nf_tables, the check and the change are one transaction. Legacy iptables has no transactions,
+/// so the caller's lock on the bridge must keep two netpipe processes from adding a rule twice.
 ///
 /// # Errors
-/// The chain does not exist, or the kernel or `iptables-legacy` refuses; nothing changed.
+/// The chain does not exist, or the kernel or `iptables-legacy` rejects the change; nothing has
+/// changed.
 pub fn ensure_forward_accept_rules<'a, R>(rules: &'a [R]) -> Result<()>
 where
     ForwardAcceptRule: From<&'a R>,
 {
-    // One that is recorded may be an earlier netpipe's, for DOCKER-USER.
+    // Always use FORWARD: a rule recorded by an older netpipe release may name DOCKER-USER.
     let chain = IptablesChainName::Forward;
-    let rules = rules.iter().map(|rule| ForwardAcceptRule {
-        chain,
-        ..ForwardAcceptRule::from(rule)
-    });
-    let rules: BTreeSet<_> = rules.collect();
-    let (modern, legacy) = partition_by_backend(&rules);
-    if !modern.is_empty() {
-        NftBackend::open()?.add_rules(&modern)?;
+    let rules: BTreeSet<_> = rules
+        .iter()
+        .map(|rule| ForwardAcceptRule {
+            chain,
+            ..ForwardAcceptRule::from(rule)
+        })
+        .collect();
+
+    let (nft_rules, legacy_rules) = partition_by_backend(&rules);
+    if !nft_rules.is_empty() {
+        NftBackend::open()?.add_rules(&nft_rules)?;
     }
-    legacy
-        .into_iter()
-        .try_for_each(iptables_legacy::ensure_accept_rule_appended)
+    for rule in legacy_rules {
+        iptables_legacy::ensure_accept_rule_appended(rule)?;
+    }
+    Ok(())
 }
 
-/// Removes each rule that carries netpipe's mark, and copies of it, should a restored table
-/// hold some. Success if the rule, its chain or its table is not there.
+/// Removes these rules if they carry netpipe's mark, including duplicates that a restored table may
+/// contain. Succeeds if a rule, its chain or its table does not exist.
 ///
-/// Those of nf_tables go in one transaction: both families' rules of a bridge cost no more than one.
-/// After a deletion on nf_tables the kernel keeps the caller waiting, some 15 ms, when the
-/// socket closes (`nft_rcv_nl_event`), as it does to `iptables -D`.
+/// All nf_tables rules are removed in one transaction, so removing a bridge's IPv4 and IPv6 rules
+/// costs no more than removing one. After a deletion, closing the nf_tables socket blocks for about
+/// 15 ms (`nft_rcv_nl_event`), as it does for `iptables -D`.
 ///
 /// # Errors
-/// The kernel or `iptables-legacy` refuses; the rule may still be there.
+/// The kernel or `iptables-legacy` rejects the change; the rule may still exist.
 pub fn remove_forward_accept_rules<'a, R>(rules: &'a [R]) -> Result<()>
 where
     ForwardAcceptRule: From<&'a R>,
 {
     let rules: BTreeSet<_> = rules.iter().map(ForwardAcceptRule::from).collect();
-    let (modern, legacy) = partition_by_backend(&rules);
+    let (nft_rules, legacy_rules) = partition_by_backend(&rules);
+
     let mut outcome = Ok(());
-    if !modern.is_empty() {
-        outcome = NftBackend::open().and_then(|mut nft| nft.remove_rules(&modern));
+    if !nft_rules.is_empty() {
+        outcome = NftBackend::open().and_then(|mut nft| nft.remove_rules(&nft_rules));
     }
-    for rule in legacy {
-        let removed = iptables_legacy::remove_own_accept_rule(rule);
-        outcome = outcome.and(removed);
+    for rule in legacy_rules {
+        let result = iptables_legacy::remove_own_accept_rule(rule);
+        outcome = outcome.and(result);
     }
     outcome
 }
@@ -284,39 +310,39 @@ fn partition_by_backend(
 }
 
 fn list_own_accept_rules() -> Result<BTreeSet<ForwardAcceptRule>> {
-    let mut found = BTreeSet::new();
+    let mut rules = BTreeSet::new();
     let mut nft = NftBackend::open()?;
     for family in IpFamily::ALL {
-        found.extend(nft.list_own_rules(family)?);
-        found.extend(iptables_legacy::list_own_accept_rules(family)?);
+        rules.extend(nft.list_own_rules(family)?);
+        rules.extend(iptables_legacy::list_own_accept_rules(family)?);
     }
-    Ok(found)
+    Ok(rules)
 }
 
-/// Every rule of netpipe's for bridges in this network namespace, or those of one bridge;
-/// each once.
+/// Lists netpipe's bridge accept rules in this namespace, without duplicates, optionally only for
+/// one `bridge`.
 pub fn list_own_bridge_accept_rules(bridge: Option<&str>) -> Result<Vec<BridgeAcceptRule>> {
-    let rules = list_own_accept_rules()?
+    Ok(list_own_accept_rules()?
         .into_iter()
-        .filter_map(ForwardAcceptRule::into_bridge_rule);
-    let wanted = |rule: &BridgeAcceptRule| bridge.is_none_or(|name| rule.bridge.as_str() == name);
-    Ok(rules.filter(wanted).collect())
+        .filter_map(ForwardAcceptRule::into_bridge_rule)
+        .filter(|rule| bridge.is_none_or(|name| rule.bridge.as_str() == name))
+        .collect())
 }
 
-/// Every rule of netpipe's for subnets behind NAT in this network namespace; each once.
+/// Lists netpipe's accept rules for NAT subnets in this namespace, without duplicates.
 pub fn list_own_nat_subnet_accept_rules() -> Result<Vec<ForwardAcceptRule>> {
-    let rules = list_own_accept_rules()?.into_iter();
-    Ok(rules
+    Ok(list_own_accept_rules()?
+        .into_iter()
         .filter(|rule| matches!(rule.subject, AcceptRuleMatch::Nat(_)))
         .collect())
 }
 
-/// Every rule of netpipe's for routes in this network namespace, or those of one subnet;
-/// each once.
+/// Lists netpipe's route accept rules in this namespace, without duplicates, optionally only for
+/// one `subnet`.
 pub fn list_own_route_accept_rules(subnet: Option<RuleSubnet>) -> Result<Vec<RouteAcceptRule>> {
-    let rules = list_own_accept_rules()?
+    Ok(list_own_accept_rules()?
         .into_iter()
-        .filter_map(ForwardAcceptRule::into_route_rule);
-    let wanted = |rule: &RouteAcceptRule| subnet.is_none_or(|wanted| rule.subnet == wanted);
-    Ok(rules.filter(wanted).collect())
+        .filter_map(ForwardAcceptRule::into_route_rule)
+        .filter(|rule| subnet.is_none_or(|subnet| rule.subnet == subnet))
+        .collect())
 }

@@ -1,4 +1,4 @@
-//! Rules for a subnet behind NAT: a bridge's, or that of the uplinks of tenants.
+//! Accept rules for a NAT subnet, which belongs to a bridge or to the tenants' uplinks.
 
 use ipnetwork::IpNetwork;
 
@@ -6,17 +6,19 @@ use super::bridge_name::IptablesSafeBridgeName;
 use super::route_accept::{MatchDirection, RuleSubnet};
 use netpipe_base::Result;
 
-/// Forwarded packets that come from a subnet through its link, or go there.
+/// Matches forwarded packets that come from a subnet through its link, or go to the subnet through
+/// that link.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LinkAndSubnetMatch {
-    /// A `*` at the end stands for any end.
+    /// The link name. A trailing `*` matches any suffix.
     pub link: String,
     pub subnet: IpNetwork,
     pub direction: MatchDirection,
 }
 
 impl LinkAndSubnetMatch {
-    /// One whose link and subnet iptables reads, and lists, as they are meant.
+    /// Creates a match, after checking that iptables will read and list the link name and subnet as
+    /// intended.
     pub(super) fn try_new(
         link: &str,
         subnet: IpNetwork,
@@ -36,7 +38,7 @@ impl LinkAndSubnetMatch {
 
     pub(super) fn iptables_match_args(&self) -> Vec<String> {
         let link = match self.link.strip_suffix('*') {
-            Some(start) => format!("{start}+"),
+            Some(prefix) => format!("{prefix}+"),
             None => self.link.clone(),
         };
         vec![

@@ -1,4 +1,4 @@
-//! nf_tables' part of netlink: questions, and batches that apply as a whole or not at all.
+//! The netlink transport for nf_tables: queries, and batches that are applied atomically.
 //!
 //! Source: linux/netfilter/nfnetlink.h, net/netfilter/nfnetlink.c.
 
@@ -11,13 +11,14 @@ use crate::events::IGNORED_NETLINK_PORT_IDS;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
 use crate::netlink::{KernelError, KernelResult, NetlinkRequest, NetlinkSocket};
 
-/// `NFNL_SUBSYS_NFTABLES`: the upper byte of every nf_tables message type.
+/// The nf_tables subsystem id, which is the upper byte of every nf_tables message type.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 const NFNL_MSG_BATCH_BEGIN: u16 = 0x10;
 const NFNL_MSG_BATCH_END: u16 = 0x11;
-/// `NFNL_BATCH_GENID`: the batch is refused unless the rules still are of that generation.
+/// The batch attribute that makes the kernel reject the batch unless the ruleset still has the
+/// given generation.
 const NFNL_BATCH_GENID: u16 = 1;
-/// Bytes of `struct nfgenmsg`: family, version, and a number in the network's order.
+/// The size of `struct nfgenmsg`: family, version, and a resource id in network byte order.
 const NFGENMSG_BYTES: usize = 4;
 
 pub(super) fn build_acked_nft_request(
@@ -40,8 +41,8 @@ fn build_nft_request(
     NetlinkRequest::new(NFNL_SUBSYS_NFTABLES << 8 | kind, flags, &writer.0)
 }
 
-/// Whether this kernel has no nf_tables, or no netfilter netlink at all. A message type
-/// without a subsystem is EINVAL (`nfnetlink_rcv_msg`).
+/// Returns whether the error means that the kernel lacks nf_tables, or netfilter netlink
+/// altogether. A message for a missing subsystem fails with EINVAL (`nfnetlink_rcv_msg`).
 pub(super) fn is_nftables_unsupported(error: &KernelError) -> bool {
     matches!(
         error.errno,
@@ -49,7 +50,7 @@ pub(super) fn is_nftables_unsupported(error: &KernelError) -> bool {
     )
 }
 
-/// A socket in the network namespace of the thread that opened it.
+/// A netfilter netlink socket, in the network namespace of the thread that opened it.
 pub(super) struct NfnetlinkSocket(pub(super) NetlinkSocket);
 
 impl NfnetlinkSocket {
@@ -57,9 +58,10 @@ impl NfnetlinkSocket {
         Self::open_optionally_ignored_by_agent(false)
     }
 
-    /// The agent ignores the changes by a quiet socket, so they cause no comparison.
-    pub(super) fn open_optionally_ignored_by_agent(is_quiet: bool) -> KernelResult<Self> {
-        if is_quiet {
+    /// Opens a netfilter socket. With `ignored_by_agent`, changes made through the socket do not
+    /// make the agent recheck the firewall.
+    pub(super) fn open_optionally_ignored_by_agent(ignored_by_agent: bool) -> KernelResult<Self> {
+        if ignored_by_agent {
             NetlinkSocket::open_in_port_id_range(NETLINK_NETFILTER, IGNORED_NETLINK_PORT_IDS)
                 .map(Self)
         } else {
@@ -67,15 +69,18 @@ impl NfnetlinkSocket {
         }
     }
 
-    /// Closes the socket on another thread. After a deletion, that takes some 15 ms (`nft_rcv_nl_event`).
+    /// Closes the socket on another thread, because closing takes about 15 ms after a deletion
+    /// (`nft_rcv_nl_event`).
     pub(super) fn close_in_background(self) {
         let thread = std::thread::Builder::new().name("nft-close".into());
-        // Without a thread, the closure is dropped here, which closes the socket too.
+        // If the thread cannot be spawned, the closure is dropped here, which also closes the
+        // socket.
         let _ = thread.spawn(move || drop(self));
     }
 
-    /// Dumps objects; `parse` takes those that are wanted, by family and attributes. A table, chain or set that is
-    /// missing has none: another process may delete it at any time.
+    /// Dumps nf_tables objects. `parse` gets each object's family and attributes, and returns
+    /// `None` to skip it. A missing table, chain or set gives an empty list, because another
+    /// process may delete it at any time.
     pub(super) fn dump<T>(
         &mut self,
         kind: u16,
@@ -83,14 +88,14 @@ impl NfnetlinkSocket {
         body: impl FnOnce(&mut AttributeWriter),
         parse: impl Fn(u8, AttributeReader<'_>) -> Option<T>,
     ) -> KernelResult<Vec<T>> {
-        let found = self
+        let result = self
             .0
             .send_request(build_nft_request(kind, NLM_F_DUMP, family, body), |body| {
                 parse(*body.first()?, AttributeReader(body.get(NFGENMSG_BYTES..)?))
             });
-        match found {
+        match result {
             Err(error) if error.errno == libc::ENOENT => Ok(Vec::new()),
-            found => found,
+            result => result,
         }
     }
 
@@ -101,25 +106,30 @@ impl NfnetlinkSocket {
         body: impl FnOnce(&mut AttributeWriter),
         parse: impl Fn(AttributeReader<'_>) -> Option<T>,
     ) -> KernelResult<Option<T>> {
-        let found = self
+        let result = self
             .0
             .send_request(build_nft_request(kind, 0, family, body), |body| {
                 parse(AttributeReader(body.get(NFGENMSG_BYTES..)?))
             });
-        match found {
+        match result {
             Err(error) if error.errno == libc::ENOENT => Ok(None),
-            found => Ok(found?.pop()),
+            result => Ok(result?.pop()),
         }
     }
 
-    /// The number of the rules' present generation: it grows with every change.
+    /// Returns the ruleset's current generation number, which increases with every change.
     pub(super) fn get_ruleset_generation(&mut self) -> KernelResult<u32> {
-        let found = self.get_object(NFT_MSG_GETGEN, 0, |_| {}, |all| all.find_be32(NFTA_GEN_ID))?;
-        found.ok_or_else(|| Errno::EPROTO.into())
+        let generation = self.get_object(
+            NFT_MSG_GETGEN,
+            0,
+            |_| {},
+            |attributes| attributes.find_be32(NFTA_GEN_ID),
+        )?;
+        generation.ok_or_else(|| Errno::EPROTO.into())
     }
 
-    /// Applies changes as one transaction, if the rules still are of `generation`
-    /// (ERESTART if not). Returns when the kernel has committed them.
+    /// Applies `changes` as one transaction, and returns once the kernel has committed them. Fails
+    /// with ERESTART if the ruleset no longer has this `generation`.
     pub(super) fn commit_batch(
         &mut self,
         generation: u32,
@@ -128,7 +138,8 @@ impl NfnetlinkSocket {
         self.send_batch(generation, changes, true)
     }
 
-    /// Has the kernel check changes and discard them, as it does with a batch that has no end.
+    /// Validates `changes` without applying them, by sending a batch with no end message, which the
+    /// kernel checks and then discards.
     pub(super) fn dry_run_batch(
         &mut self,
         changes: impl Iterator<Item = NetlinkRequest>,
@@ -140,16 +151,17 @@ impl NfnetlinkSocket {
         &mut self,
         generation: u32,
         changes: impl Iterator<Item = NetlinkRequest>,
-        commits: bool,
+        should_commit: bool,
     ) -> KernelResult<()> {
         let [high, low] = NFNL_SUBSYS_NFTABLES.to_be_bytes();
         let mut begin = AttributeWriter::with_header(&[0, 0, high, low]);
         begin.put_be32(NFNL_BATCH_GENID, generation);
         let begin = NetlinkRequest::new(NFNL_MSG_BATCH_BEGIN, 0, &begin.0);
         let end = NetlinkRequest::new(NFNL_MSG_BATCH_END, 0, &[0, 0, high, low]);
-        let whole = std::iter::once(begin)
+
+        let batch = std::iter::once(begin)
             .chain(changes)
-            .chain(commits.then_some(end));
-        self.0.send_batch(whole.collect())
+            .chain(should_commit.then_some(end));
+        self.0.send_batch(batch.collect())
     }
 }

@@ -1,4 +1,5 @@
-//! The nf_tables backend: netpipe's rules in `ip filter` and `ip6 filter`, over netlink.
+//! The nf_tables backend: manages netpipe's rules in the tables `ip filter` and `ip6 filter` over
+//! netlink.
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use nix::errno::Errno;
@@ -16,8 +17,8 @@ use crate::netlink::attribute::{AttributeReader, AttributeWriter};
 use crate::netlink::{KernelError, KernelResult, MAX_REQUEST_ATTEMPTS, NetlinkRequest};
 use netpipe_base::{Error, Result};
 
-/// nf_tables in the network namespace of the thread that opened it. On a kernel without
-/// nf_tables it is open all the same, and empty.
+/// Access to nf_tables in the network namespace of the thread that opened it. On a kernel without
+/// nf_tables, opening succeeds and all queries return empty results.
 pub(super) struct NftBackend {
     nf: Option<NfnetlinkSocket>,
 }
@@ -43,7 +44,7 @@ impl NftBackend {
         })
     }
 
-    /// Whether the policy of the family's FORWARD drops packets.
+    /// Returns whether this family's FORWARD chain has policy DROP.
     pub(super) fn is_forward_policy_drop(&mut self, family: IpFamily) -> Result<bool> {
         self.query_or_default("cannot look up the nf_tables chains", |nf| {
             base_chains::is_forward_policy_drop(nf, family)
@@ -67,24 +68,25 @@ impl NftBackend {
         ))
     }
 
-    /// Appends each rule to its chain and removes earlier ones for the same packets, unless one is
-    /// already in position. All rules change in one transaction.
+    /// Appends each rule to its chain and deletes netpipe's earlier rules for the same traffic,
+    /// unless such a rule is already in the right position. All changes are one transaction.
     pub(super) fn add_rules(&mut self, rules: &[&ForwardAcceptRule]) -> Result<()> {
-        let outcome = self.commit_edits_with_retry(rules, |rule, all| {
-            if is_own_rule_after_blockers(all, &rule.subject) {
+        let outcome = self.commit_edits_with_retry(rules, |rule, entries| {
+            if is_own_rule_after_blockers(entries, &rule.subject) {
                 return Vec::new();
             }
-            let mut edits = build_own_rule_delete_requests(rule, all, &IptablesChainName::ALL);
+            let mut edits = build_own_rule_delete_requests(rule, entries, &IptablesChainName::ALL);
             edits.push(build_append_request(rule));
             edits
         });
+
         outcome.map_err(|error| {
-            let missing = error.errno == libc::ENOENT;
+            let is_missing = error.errno == libc::ENOENT;
             let failed = error_with_root_hint(
                 &format!("cannot add {}", format_as_iptables_commands(rules)),
                 error,
             );
-            if missing {
+            if is_missing {
                 failed.with_hint("the chain or its table no longer exists: try again")
             } else {
                 failed
@@ -92,12 +94,13 @@ impl NftBackend {
         })
     }
 
-    /// Deletes each rule, every copy of it, all at once; success if there is none.
+    /// Deletes all copies of these rules in one transaction. Succeeds if a rule does not exist.
     pub(super) fn remove_rules(&mut self, rules: &[&ForwardAcceptRule]) -> Result<()> {
-        let outcome = self.commit_edits_with_retry(rules, |rule, all| {
-            build_own_rule_delete_requests(rule, all, &[rule.chain])
+        let outcome = self.commit_edits_with_retry(rules, |rule, entries| {
+            build_own_rule_delete_requests(rule, entries, &[rule.chain])
         });
-        let what = || {
+
+        let error_context = || {
             format!(
                 "cannot remove what was added by {}",
                 format_as_iptables_commands(rules)
@@ -105,95 +108,96 @@ impl NftBackend {
         };
         match outcome {
             Err(error) if is_nftables_unsupported(&error) => Ok(()),
-            other => other.map_err(|error| error_with_root_hint(&what(), error)),
+            result => result.map_err(|error| error_with_root_hint(&error_context(), error)),
         }
     }
 
     pub(super) fn query_or_default<T: Default>(
         &mut self,
-        what: &str,
-        question: impl FnOnce(&mut NfnetlinkSocket) -> KernelResult<T>,
+        error_context: &str,
+        query: impl FnOnce(&mut NfnetlinkSocket) -> KernelResult<T>,
     ) -> Result<T> {
         let Some(nf) = &mut self.nf else {
             return Ok(T::default());
         };
-        match question(nf) {
+        match query(nf) {
             Err(error) if is_nftables_unsupported(&error) => Ok(T::default()),
-            other => other.map_err(|error| error_with_root_hint(what, error)),
+            result => result.map_err(|error| error_with_root_hint(error_context, error)),
         }
     }
 
-    /// Looks at the chains of each rule's family, lets `edits` choose what to change there, and
-    /// changes all of it in the generation that was looked at: when somebody else's change comes
-    /// between, looks and chooses again. So two netpipes that add one rule at one time add
-    /// it once.
+    /// Lists the chains of each rule's family, calls `plan_edits` to decide the changes, and
+    /// commits them only if the ruleset generation is unchanged. Otherwise starts again. This
+    /// ensures that two netpipe processes adding the same rule concurrently add it only once.
     fn commit_edits_with_retry(
         &mut self,
         rules: &[&ForwardAcceptRule],
-        edits: impl Fn(&ForwardAcceptRule, &[ForwardChainEntry]) -> Vec<NetlinkRequest>,
+        plan_edits: impl Fn(&ForwardAcceptRule, &[ForwardChainEntry]) -> Vec<NetlinkRequest>,
     ) -> KernelResult<()> {
         let Some(nf) = &mut self.nf else {
             return Err(Errno::EOPNOTSUPP.into());
         };
-        let mut last = KernelError::from(Errno::EBUSY);
+
+        let mut last_error = KernelError::from(Errno::EBUSY);
         for _ in 0..MAX_REQUEST_ATTEMPTS {
             let generation = nf.get_ruleset_generation()?;
             let mut batch = Vec::new();
             for family in IpFamily::ALL {
                 let mut rules = rules.iter().filter(|rule| rule.family == family).peekable();
                 if rules.peek().is_some() {
-                    let all = list_forward_rules(nf, family)?;
-                    batch.extend(rules.flat_map(|&rule| edits(rule, &all)));
+                    let entries = list_forward_rules(nf, family)?;
+                    batch.extend(rules.flat_map(|&rule| plan_edits(rule, &entries)));
                 }
             }
             if batch.is_empty() {
                 return Ok(());
             }
+
             match nf.commit_batch(generation, batch.into_iter()) {
-                Err(error) if error.is_retryable() => last = error,
+                Err(error) if error.is_retryable() => last_error = error,
                 outcome => return outcome,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
-/// The rules of both chains, in the order in which a packet meets them, without those of others
-/// that stop nothing; none if the chains or their table are missing.
+/// Lists the rules of DOCKER-USER and FORWARD in traversal order, omitting foreign rules that block
+/// nothing. The list is empty if the chains or their table are missing.
 fn list_forward_rules(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
 ) -> KernelResult<Vec<ForwardChainEntry>> {
     let mut table = nf.table_reader(family.nfproto(), IptablesFilterTable::Filter.as_str());
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for chain in IptablesChainName::ALL {
-        let read = |rule: AttributeReader<'_>| {
-            let own = accept_rule_codec::parse_own_rule(rule).map(|(handle, subject)| {
+        let parse_entry = |rule: AttributeReader<'_>| {
+            let own_rule = accept_rule_codec::parse_own_rule(rule).map(|(handle, subject)| {
                 ForwardChainEntry::Own {
                     chain,
                     handle,
                     subject,
                 }
             });
-            own.or_else(|| foreign_rules::parse_rule_if_it_may_block(rule))
+            own_rule.or_else(|| foreign_rules::parse_rule_if_it_may_block(rule))
         };
-        all.extend(table.list_rules(chain.as_str(), &read)?);
+        entries.extend(table.list_rules(chain.as_str(), &parse_entry)?);
     }
-    Ok(all)
+    Ok(entries)
 }
 
-/// The requests that delete netpipe's rules for the same packets from these chains.
+/// Builds the requests that delete, from `chains`, netpipe's rules for the same traffic as `rule`.
 fn build_own_rule_delete_requests(
     rule: &ForwardAcceptRule,
-    all: &[ForwardChainEntry],
-    from: &[IptablesChainName],
+    entries: &[ForwardChainEntry],
+    chains: &[IptablesChainName],
 ) -> Vec<NetlinkRequest> {
-    let deletion = |listed: &ForwardChainEntry| match listed {
+    let to_delete_request = |entry: &ForwardChainEntry| match entry {
         ForwardChainEntry::Own {
             chain,
             handle,
             subject,
-        } if *subject == rule.subject && from.contains(chain) => {
+        } if *subject == rule.subject && chains.contains(chain) => {
             let family = rule.family.nfproto();
             Some(nfnetlink::build_acked_nft_request(
                 NFT_MSG_DELRULE,
@@ -207,7 +211,7 @@ fn build_own_rule_delete_requests(
         }
         _ => None,
     };
-    all.iter().filter_map(deletion).collect()
+    entries.iter().filter_map(to_delete_request).collect()
 }
 
 fn build_append_request(rule: &ForwardAcceptRule) -> NetlinkRequest {
@@ -232,10 +236,10 @@ fn format_as_iptables_commands(rules: &[&ForwardAcceptRule]) -> String {
     commands.join(" and ")
 }
 
-fn error_with_root_hint(what: &str, error: KernelError) -> Error {
-    let denied = matches!(error.errno, libc::EPERM | libc::EACCES);
-    let failed = Error::failed(what).with_cause(error);
-    if denied {
+fn error_with_root_hint(error_context: &str, error: KernelError) -> Error {
+    let is_denied = matches!(error.errno, libc::EPERM | libc::EACCES);
+    let failed = Error::failed(error_context).with_cause(error);
+    if is_denied {
         failed.with_hint("run it as root (CAP_NET_ADMIN)")
     } else {
         failed

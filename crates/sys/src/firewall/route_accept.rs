@@ -1,4 +1,4 @@
-//! Rules for the subnet of a route to another host's containers.
+//! Accept rules for the subnet of a route to another host's containers.
 
 use std::fmt;
 
@@ -13,17 +13,17 @@ use netpipe_base::{Error, Result};
 
 const RULE_COMMENT_PREFIX: &str = "netpipe:route:";
 
-/// A subnet without host bits that is not everything.
+/// A subnet that is valid in a firewall rule: it has no host bits, and is not a /0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "IpNetwork")]
 pub struct RuleSubnet(IpNetwork);
 
 impl RuleSubnet {
-    /// Checks a subnet.
+    /// Validates `subnet` for use in a firewall rule.
     pub fn new(subnet: IpNetwork) -> Result<Self> {
         if subnet.prefix() == 0 || subnet.ip() != subnet.network() {
-            let what = format!("`{subnet}` is not a subnet that a firewall rule can be for");
-            return Err(Error::usage(what));
+            let message = format!("`{subnet}` is not a subnet that a firewall rule can be for");
+            return Err(Error::usage(message));
         }
         Ok(Self(subnet))
     }
@@ -87,7 +87,7 @@ impl MatchDirection {
     }
 }
 
-/// One rule that accepts forwarded packets from or to a subnet, in one filter of its family.
+/// A rule that accepts forwarded packets from or to a subnet, in one firewall backend.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RouteAcceptRule {
     pub family: IpFamily,
@@ -120,16 +120,19 @@ mod tests {
             subnet,
             direction: MatchDirection::From,
         };
+
         assert_eq!(
             rule.to_string(),
             "iptables -A DOCKER-USER -s 10.2.0.0/24 -m comment --comment \
              netpipe:route:10.2.0.0/24 -j ACCEPT"
         );
+
         let json = serde_json::to_string(&rule).unwrap();
         assert_eq!(
             serde_json::from_str::<RouteAcceptRule>(&json).unwrap(),
             rule
         );
+
         for (from, to) in [
             ("10.2.0.0/24", "-j"),
             ("10.2.0.0/24", "0.0.0.0/0"),

@@ -1,5 +1,5 @@
-//! Questions to the kernel about one table of nf_tables, whoever owns it. A table, chain or set that is missing has no
-//! contents.
+//! Queries one nf_tables table, whichever program owns it. A missing table, chain or set is
+//! reported as empty.
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
@@ -8,12 +8,12 @@ use super::uapi::*;
 use crate::netlink::KernelResult;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
 
-/// Decodes the attributes of one object, or skips the object.
+/// A function that decodes one object's attributes, or returns `None` to skip the object.
 type DecodeFn<'a, T> = &'a dyn Fn(AttributeReader<'_>) -> Option<T>;
 
 pub(super) struct NftTableReader<'a> {
     nf: &'a mut NfnetlinkSocket,
-    /// One of `NFPROTO_*`.
+    /// The table's family, as an `NFPROTO_*` value.
     family: u8,
     name: &'a str,
 }
@@ -25,7 +25,8 @@ impl NfnetlinkSocket {
     }
 }
 
-/// Writes the name of a table, and of one of its chains or sets as the attribute `kind`.
+/// Returns a function that writes the table's name, followed by a chain or set name as attribute
+/// `kind`.
 fn table_and_object_name_writer(
     table: &str,
     kind: u16,
@@ -38,34 +39,36 @@ fn table_and_object_name_writer(
 }
 
 impl NftTableReader<'_> {
-    /// The attributes of the table itself.
+    /// Queries the table object itself, and decodes its attributes.
     pub(super) fn get_table<T>(&mut self, decode: DecodeFn<'_, T>) -> KernelResult<Option<T>> {
         let table = |body: &mut AttributeWriter| body.put_str(NFTA_TABLE, self.name);
         self.nf
             .get_object(NFT_MSG_GETTABLE, self.family, table, decode)
     }
 
-    /// All chains, rules or sets, by the type of the message that asks for them.
+    /// Lists all of the table's chains, rules or sets. `kind` is the `NFT_MSG_GET*` message type.
     pub(super) fn list_objects<T>(
         &mut self,
         kind: u16,
         decode: DecodeFn<'_, T>,
     ) -> KernelResult<Vec<T>> {
         let table = |body: &mut AttributeWriter| body.put_str(NFTA_TABLE, self.name);
-        // The kernel answers with the chains of all tables.
-        let is_own = |it: AttributeReader<'_>| it.find_str(NFTA_TABLE) == Some(self.name);
-        let decode = |_, it: AttributeReader<'_>| is_own(it).then(|| decode(it))?;
+        // Filter by table name, because the kernel dumps the chains of all tables.
+        let is_in_table =
+            |object: AttributeReader<'_>| object.find_str(NFTA_TABLE) == Some(self.name);
+        let decode =
+            |_, object: AttributeReader<'_>| is_in_table(object).then(|| decode(object))?;
         self.nf.dump(kind, self.family, table, decode)
     }
 
     pub(super) fn get_chain<T>(
         &mut self,
         name: &str,
-        read: DecodeFn<'_, T>,
+        decode: DecodeFn<'_, T>,
     ) -> KernelResult<Option<T>> {
         let chain = table_and_object_name_writer(self.name, NFTA_CHAIN_NAME, name);
         self.nf
-            .get_object(NFT_MSG_GETCHAIN, self.family, chain, read)
+            .get_object(NFT_MSG_GETCHAIN, self.family, chain, decode)
     }
 
     pub(super) fn list_rules<T>(
@@ -93,33 +96,36 @@ impl NftTableReader<'_> {
         decode: DecodeFn<'_, T>,
     ) -> KernelResult<Vec<T>> {
         let set = table_and_object_name_writer(self.name, NFTA_SET_NAME, set);
-        let decode = |_, part: AttributeReader<'_>| {
-            let list = part.find_nested(NFTA_SET_ELEM_LIST_ELEMENTS)?;
+        let decode = |_, message: AttributeReader<'_>| {
+            let list = message.find_nested(NFTA_SET_ELEM_LIST_ELEMENTS)?;
             let elements = list.filter_map(|(_, element)| decode(AttributeReader(element)));
             Some(Vec::from_iter(elements))
         };
-        let parts = self.nf.dump(NFT_MSG_GETSETELEM, self.family, set, decode)?;
-        Ok(parts.into_iter().flatten().collect())
+        let messages = self.nf.dump(NFT_MSG_GETSETELEM, self.family, set, decode)?;
+        Ok(messages.into_iter().flatten().collect())
     }
 
-    /// The element whose key `key` writes, or the range that contains that key.
+    /// Looks up the set element for the key that `key` writes. In an interval set, returns the
+    /// range that contains the key.
     pub(super) fn get_set_element<T>(
         &mut self,
         set: &str,
         key: impl FnOnce(&mut AttributeWriter),
         decode: DecodeFn<'_, T>,
     ) -> KernelResult<Option<T>> {
-        let question = |body: &mut AttributeWriter| {
+        let write_request = |body: &mut AttributeWriter| {
             table_and_object_name_writer(self.name, NFTA_SET_NAME, set)(body);
             body.put_nested(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
-                list.put_nested(NFTA_LIST_ELEM, |it| it.put_nested(NFTA_SET_ELEM_KEY, key));
+                list.put_nested(NFTA_LIST_ELEM, |element| {
+                    element.put_nested(NFTA_SET_ELEM_KEY, key);
+                });
             });
         };
-        let first = |answer: AttributeReader<'_>| {
-            let list = answer.find_nested(NFTA_SET_ELEM_LIST_ELEMENTS)?;
+        let decode_first = |reply: AttributeReader<'_>| {
+            let list = reply.find_nested(NFTA_SET_ELEM_LIST_ELEMENTS)?;
             decode(list.find_nested(NFTA_LIST_ELEM)?)
         };
         self.nf
-            .get_object(NFT_MSG_GETSETELEM, self.family, question, first)
+            .get_object(NFT_MSG_GETSETELEM, self.family, write_request, decode_first)
     }
 }

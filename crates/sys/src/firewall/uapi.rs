@@ -1,4 +1,4 @@
-//! The numbers of nf_tables' messages, attributes and expressions.
+//! Kernel constants for nf_tables messages, attributes and expressions.
 //!
 //! Source: linux/netfilter/nf_tables.h, and linux/netfilter.h for `NF_*` and `NFPROTO_*`.
 
@@ -113,12 +113,12 @@ pub const NFTA_SET_GC_INTERVAL: u16 = 12;
 pub const NFTA_SET_ID: u16 = 10;
 pub const NFTA_SET_KEY_LEN: u16 = 5;
 pub const NFTA_SET_KEY_TYPE: u16 = 4;
-/// Requests for a set and for its elements name it by the same attribute.
+/// The set's name. Requests for a set and for its elements use the same attribute number.
 pub const NFTA_SET_NAME: u16 = 2;
 pub const NFTA_SET_USERDATA: u16 = 13;
 pub const NFTA_SOCKET_DREG: u16 = 2;
 pub const NFTA_SOCKET_KEY: u16 = 1;
-/// Every message names its table by this attribute.
+/// The table's name. All message types use the same attribute number.
 pub const NFTA_TABLE: u16 = 1;
 pub const NFTA_TABLE_FLAGS: u16 = 2;
 pub const NFTA_TABLE_HANDLE: u16 = 4;
@@ -185,7 +185,7 @@ pub const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 pub const NFT_PAYLOAD_LL_HEADER: u32 = 0;
 pub const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 pub const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
-/// The first register of four bytes. A longer value goes on in the next ones.
+/// The first 32-bit register. A longer value continues in the following registers.
 pub const NFT_REG32_00: u32 = 8;
 pub const NFT_REG_1: u32 = 1;
 pub const NFT_REG_VERDICT: u32 = 0;

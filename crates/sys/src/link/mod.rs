@@ -1,4 +1,4 @@
-//! Network interfaces: read, create, change, delete (rtnetlink(7), ip-link(8)).
+//! Reads, creates, changes and deletes network interfaces (rtnetlink(7), ip-link(8)).
 
 pub mod new_link;
 mod parse;
@@ -25,28 +25,28 @@ pub(crate) use parse::{IFINFOMSG_BYTES, parse_link_message};
 pub struct Link {
     pub index: u32,
     pub name: String,
-    /// Its alternative names (ip-link(8), `altname`), by which the kernel finds it too.
+    /// The link's alternative names (`altname` in ip-link(8)), by which it can also be looked up.
     pub other_names: Vec<String>,
-    /// The kind (`bridge`, `veth`…); none for hardware and the loopback.
+    /// The link kind, such as `bridge` or `veth`; `None` for physical NICs and the loopback.
     pub kind: Option<String>,
     pub mac: Option<Mac>,
-    /// The type of its real or apparent hardware (`ARPHRD_*` in linux/if_arp.h).
+    /// The link's hardware type (`ARPHRD_*` in linux/if_arp.h).
     pub hardware: u16,
     pub mtu: u32,
-    /// The index of the bridge or other device this is a port of.
+    /// The index of the bridge or other master device that this link is a port of.
     pub master: Option<u32>,
     pub up: bool,
-    /// Whether it has carrier and is ready to send.
+    /// Whether the link has a carrier and is ready to send (IFF_RUNNING).
     pub running: bool,
     /// Whether the kernel has seen a carrier (IFF_LOWER_UP).
     pub carrier: bool,
-    /// The alias (IFLA_IFALIAS), where netpipe marks what it owns.
+    /// The link's alias (IFLA_IFALIAS), in which netpipe stores its owner mark.
     pub alias: Option<String>,
-    /// The index of the link it is stacked on, or of the other end of a veth pair.
+    /// The index of this link's parent link, or of its veth peer.
     pub peer: Option<u32>,
-    /// Whether that one is in another namespace (IFLA_LINK_NETNSID).
+    /// Whether the parent link or veth peer is in another namespace (IFLA_LINK_NETNSID).
     pub peer_elsewhere: bool,
-    /// The number by which that namespace is known in this one.
+    /// The nsid of the namespace of the parent link or veth peer.
     pub peer_netns: Option<i32>,
     pub group: u32,
     pub stp: bool,
@@ -56,39 +56,39 @@ pub struct Link {
     pub knows_vlans: bool,
     pub vlan_filtering: bool,
     pub vlan_protocol: VlanProtocol,
-    /// The VLAN that new ports of this bridge are in.
+    /// For a bridge, the VLAN that new ports are put in.
     pub default_pvid: Option<VlanId>,
     pub nic_mode: Option<NicSubinterfaceMode>,
     pub sources: Vec<Mac>,
-    /// Which VLAN of the link below this is.
+    /// For a VLAN link, its id and protocol.
     pub vlan: Option<(VlanId, VlanProtocol)>,
-    /// Whether what it sends passes a queueing discipline: the kernel's default or another.
+    /// Whether the link's outgoing packets pass through a queueing discipline, default or not.
     pub queues: bool,
     /// A bridge port's state ([`BR_STATE_FORWARDING`] or less).
     pub port_state: Option<u8>,
-    /// The switches that are on.
+    /// The bridge and port flags that are set.
     pub flags: Vec<BridgeOrPortFlag>,
-    /// Whether it has IPv6, if only to have it disabled by a setting.
+    /// Whether the link supports IPv6, even if a sysctl has disabled it.
     pub ipv6: bool,
 }
 
-/// A bridge's multicast snooping (net/bridge/br_multicast.c).
+/// A bridge's multicast snooping mode (net/bridge/br_multicast.c).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum MulticastSnooping {
     #[default]
     Off,
-    /// The kernel's default: it stops flooding in all VLANs once it hears a querier in any.
+    /// The kernel's default: the bridge stops flooding multicast in all VLANs once it sees a
+    /// querier in any VLAN.
     Passive,
-    /// It sends queries itself, but only into its own untagged VLAN.
+    /// The bridge sends queries itself, but only into its own untagged VLAN.
     Querying,
     /// Each VLAN has its own querier (`mcast_vlan_snooping`).
     PerVlan,
 }
 
-/// Whether br_netfilter hands a bridge's frames to a family's filters although it does not
-/// do so with every bridge's: IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES, which
-/// count beside the settings for all (`br_nf_pre_routing` in
-/// net/bridge/br_netfilter_hooks.c).
+/// A bridge's own IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES options. Each makes
+/// br_netfilter pass the bridge's frames to that family's firewall, even if the global sysctl is
+/// off (`br_nf_pre_routing` in net/bridge/br_netfilter_hooks.c).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BridgeNfCallFlags {
     pub v4: bool,
@@ -102,34 +102,36 @@ pub const BR_STATE_DISABLED: u8 = 0;
 pub const BR_STATE_FORWARDING: u8 = 3;
 
 impl Link {
-    /// Whether the routes to its subnets belong in the main table. A master may be a VRF, which has its
-    /// own.
+    /// Returns whether the routes to this link's subnets belong in the main table. A link with a
+    /// master is excluded, because the master may be a VRF with its own table.
     pub fn uses_main_route_table(&self) -> bool {
         self.up && self.master.is_none()
     }
 
-    /// Whether it is the link that was made with that MAC, or marked with that alias. MACs
-    /// depend on the owner alone, so another store may give the same one: of a link that is
-    /// marked as another store's it is no proof.
+    /// Returns whether this link was created with `mac`, or has the owner `mark`. A MAC is derived
+    /// from the owner alone, so another store may generate the same MAC. A matching MAC therefore
+    /// does not count if the link is marked as another store's.
     pub fn matches_mac_or_owner_mark(&self, mac: Option<Mac>, mark: Option<&str>) -> bool {
         let same_mac = mac.is_some() && self.mac == mac;
         let same_mark = mark.is_some() && self.alias.as_deref() == mark;
-        let store = |text: Option<&str>| text.and_then(StoreId::from_owner_mark);
-        let named = store(self.alias.as_deref());
-        let made = store(mark);
-        let anothers = named.is_some() && made.is_some() && named != made;
-        same_mark || same_mac && !anothers || self.is_unmarked_in_creation_group(mark)
+
+        let store_id_of = |text: Option<&str>| text.and_then(StoreId::from_owner_mark);
+        let actual_store = store_id_of(self.alias.as_deref());
+        let expected_store = store_id_of(mark);
+        let belongs_to_other_store =
+            actual_store.is_some() && expected_store.is_some() && actual_store != expected_store;
+        same_mark || same_mac && !belongs_to_other_store || self.is_unmarked_in_creation_group(mark)
     }
 
-    /// Whether it was made to be marked so, and has not been yet.
+    /// Returns whether this link was created for the owner `mark`, but has not been marked yet.
     pub fn is_unmarked_in_creation_group(&self, mark: Option<&str>) -> bool {
         self.group != 0
             && self.alias.is_none()
             && mark.is_some_and(|mark| link_creation_group_for_owner_mark(mark) == self.group)
     }
 
-    /// Whether it would suffer if the link with that index went: as its port, or as a
-    /// VLAN, macvlan or the like on top of it, which the kernel would delete as well.
+    /// Returns whether this link depends on the link with this index: as its port, or as a VLAN,
+    /// macvlan or similar link on top of it, which the kernel would delete along with it.
     pub fn is_port_or_upper_of(&self, index: u32) -> bool {
         let stacked = self.peer == Some(index) && !self.peer_elsewhere;
         self.master == Some(index) || stacked
@@ -144,8 +146,8 @@ impl Link {
     }
 }
 
-/// Asks for no counters: to add them up over all processors takes the kernel longer than
-/// the rest of the answer (RTEXT_FILTER_SKIP_STATS in linux/rtnetlink.h).
+/// Asks the kernel to omit statistics, because summing them over all CPUs takes longer than
+/// building the rest of the reply (RTEXT_FILTER_SKIP_STATS in linux/rtnetlink.h).
 fn with_skip_stats_flag(builder: LinkMessageBuilder<LinkUnspec>) -> LinkMessageBuilder<LinkUnspec> {
     builder.append_extra_attribute(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]))
 }
@@ -156,9 +158,9 @@ pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<Link
 
 fn query_link(
     netlink: &mut NetlinkSocket,
-    wanted: LinkMessageBuilder<LinkUnspec>,
+    builder: LinkMessageBuilder<LinkUnspec>,
 ) -> KernelResult<Option<Link>> {
-    let message = with_skip_stats_flag(wanted).build();
+    let message = with_skip_stats_flag(builder).build();
     netlink.find_object(&RouteNetlinkMessage::GetLink(message), parse_link_message)
 }
 
@@ -177,11 +179,13 @@ pub struct NewBridgeParams<'a> {
     pub mac: Mac,
     pub mtu: Option<u32>,
     pub stp: bool,
-    /// Its later mark: it is created in the group of that mark.
+    /// The owner mark that the bridge will get later. The bridge is created in the interface group
+    /// derived from this mark.
     pub birth: Option<&'a str>,
 }
 
-/// Makes a bridge, down, and without ports or multicast snooping: `ip link add NAME … type bridge`.
+/// Creates a bridge that is down, with multicast snooping off, like
+/// `ip link add NAME … type bridge`.
 pub fn add_bridge(netlink: &mut NetlinkSocket, bridge: &NewBridgeParams<'_>) -> KernelResult<()> {
     let mut builder = LinkBridge::new(bridge.name.as_str())
         .address(bridge.mac.0.to_vec())
@@ -195,17 +199,19 @@ pub fn add_bridge(netlink: &mut NetlinkSocket, bridge: &NewBridgeParams<'_>) -> 
     if let Some(mark) = bridge.birth {
         builder = builder.link_group(link_creation_group_for_owner_mark(mark));
     }
+
     netlink.create_object(&RouteNetlinkMessage::NewLink(builder.build()))
 }
 
 #[derive(Debug)]
 pub struct NewVethParams<'a> {
     pub name: &'a IfName,
-    /// The near end's index, if the kernel is not to choose it.
+    /// The interface index for the local end; `None` lets the kernel choose.
     pub index: Option<u32>,
     pub master: Option<u32>,
     pub up: bool,
-    /// Its hardware address: set at creation, for udev rewrites one that is not.
+    /// The local end's MAC. It is set at creation, because udev would rewrite a kernel-generated
+    /// MAC.
     pub mac: Mac,
     pub mtu: u32,
     pub peer_mtu: u32,
@@ -214,11 +220,13 @@ pub struct NewVethParams<'a> {
     pub peer_netns: BorrowedFd<'a>,
 }
 
-/// Makes a veth pair between two namespaces, the near end up and in its bridge, in
-/// one RTM_NEWLINK (`veth_newlink` in drivers/net/veth.c). One queue on both ends:
-/// with the default number the kernel waits for an RCU grace period. The far end
-/// cannot be set up in this message (ENOTCONN). Gives the far end's index, if the kernel
-/// echoes a new link (`rtnl_newlink_create` in net/core/rtnetlink.c; since Linux 6.2).
+/// Creates a veth pair between two namespaces with a single RTM_NEWLINK, which can also set the
+/// local end up and add it to its bridge (`veth_newlink` in drivers/net/veth.c). The peer cannot be
+/// set up in the same message (ENOTCONN). Both ends get one queue, because with the default number
+/// the kernel waits for an RCU grace period.
+///
+/// Returns the peer's index if the kernel echoes new links, which it does since Linux 6.2
+/// (`rtnl_newlink_create` in net/core/rtnetlink.c).
 pub fn add_veth(
     netlink: &mut NetlinkSocket,
     veth: &NewVethParams<'_>,
@@ -230,30 +238,34 @@ pub fn add_veth(
         .setns_by_fd(veth.peer_netns.as_raw_fd())
         .build();
     peer.attributes.extend(one_queue());
-    let mut near = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
+
+    let mut host_end = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
         .name(veth.name.as_str())
         .mtu(veth.mtu)
         .address(veth.mac.0.to_vec())
         .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
     if let Some(master) = veth.master {
-        near = near.controller(master);
+        host_end = host_end.controller(master);
     }
     if veth.up {
-        near = near.up();
+        host_end = host_end.up();
     }
-    let mut message = near.build();
+
+    let mut message = host_end.build();
     message.header.index = veth.index.unwrap_or_default();
     message.attributes.extend(one_queue());
-    let mut peer = None;
+
+    let mut peer_index = None;
     netlink.create_object_with_echo(
         &RouteNetlinkMessage::NewLink(message),
-        // An unreadable answer is not an error, because the pair exists. The link of a veth is the
-        // other end (`veth_get_iflink` in drivers/net/veth.c).
+        // An unparsable echo is not an error, because the pair exists. A veth's IFLA_LINK is its
+        // peer (`veth_get_iflink` in drivers/net/veth.c).
         |echo| {
-            peer = parse_link_message(echo).and_then(|link| link.peer.filter(|index| *index != 0));
+            peer_index =
+                parse_link_message(echo).and_then(|link| link.peer.filter(|index| *index != 0));
         },
     )?;
-    Ok(peer)
+    Ok(peer_index)
 }
 
 fn send_setlink(
@@ -275,8 +287,8 @@ pub fn set_down(netlink: &mut NetlinkSocket, name: &IfName) -> KernelResult<()> 
     send_setlink(netlink, message_builder_for_name(name).down())
 }
 
-/// Sets or, with an empty text, clears the alias of an interface. It is sent without a NUL at its
-/// end, which would count: others' may have all of the 255 bytes.
+/// Sets an interface's alias, or clears it if `alias` is empty. No trailing NUL is sent: it would
+/// count towards the 255-byte limit, which another program's alias may use in full.
 pub fn set_alias(netlink: &mut NetlinkSocket, name: &IfName, alias: &str) -> KernelResult<()> {
     let alias = DefaultNla::new(libc::IFLA_IFALIAS, alias.as_bytes().to_vec());
     let attribute = LinkAttribute::Other(alias);
@@ -290,13 +302,13 @@ pub fn set_master(netlink: &mut NetlinkSocket, name: &IfName, master: u32) -> Ke
     send_setlink(netlink, message_builder_for_name(name).controller(master))
 }
 
-/// Sets the MTU in bytes.
+/// Sets an interface's MTU, in bytes.
 pub fn set_mtu(netlink: &mut NetlinkSocket, name: &IfName, mtu: u32) -> KernelResult<()> {
     send_setlink(netlink, message_builder_for_name(name).mtu(mtu))
 }
 
-/// As any change of what only bridges have: RTM_SETLINK would not read it (`do_setlink` in
-/// net/core/rtnetlink.c).
+/// Turns a bridge's spanning tree protocol on or off. Uses RTM_NEWLINK, because RTM_SETLINK ignores
+/// bridge-specific attributes (`do_setlink` in net/core/rtnetlink.c).
 pub fn set_stp(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
     let state = if on {
         BridgeStpState::KernelStp
@@ -316,23 +328,24 @@ pub fn set_multicast_snooping(
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
-/// Renames a link, and keeps its old name as an alternative one.
+/// Renames a link, and keeps its old name as an alternative name.
 pub fn rename_keeping_altname(
     netlink: &mut NetlinkSocket,
     old: &IfName,
     new: &IfName,
 ) -> KernelResult<()> {
     let link = find(netlink, old.as_str())?.ok_or(Errno::ENODEV)?;
-    let it = || LinkUnspec::new_with_index(link.index);
-    let other = |name: &IfName| {
+    let builder = || LinkUnspec::new_with_index(link.index);
+    let altname_message = |name: &IfName| {
         let names = LinkAttribute::PropList(vec![Prop::AltIfName(name.to_string())]);
-        it().append_extra_attribute(names).build()
+        builder().append_extra_attribute(names).build()
     };
+
     if link.other_names.iter().any(|name| name == new.as_str()) {
-        netlink.send_change(&RouteNetlinkMessage::DelLinkProp(other(new)), 0)?;
+        netlink.send_change(&RouteNetlinkMessage::DelLinkProp(altname_message(new)), 0)?;
     }
-    send_setlink(netlink, it().name(new.as_str()))?;
-    netlink.create_object(&RouteNetlinkMessage::NewLinkProp(other(old)))
+    send_setlink(netlink, builder().name(new.as_str()))?;
+    netlink.create_object(&RouteNetlinkMessage::NewLinkProp(altname_message(old)))
 }
 
 pub fn set_hairpin_isolated_or_promisc(
@@ -358,10 +371,10 @@ pub fn set_mac(netlink: &mut NetlinkSocket, name: &IfName, mac: Mac) -> KernelRe
     )
 }
 
-/// Gives an interface another name.
+/// Renames the interface with this index.
 ///
 /// # Errors
-/// EEXIST if that is taken, EBUSY if it is up and the kernel is older than 6.2.
+/// EEXIST if the name is in use, EBUSY if the interface is up and the kernel is older than 6.2.
 pub fn set_name(netlink: &mut NetlinkSocket, index: u32, name: &IfName) -> KernelResult<()> {
     send_setlink(
         netlink,
@@ -369,10 +382,11 @@ pub fn set_name(netlink: &mut NetlinkSocket, index: u32, name: &IfName) -> Kerne
     )
 }
 
-/// Sets the name, the alias and the MAC in one message, so that no crash separates them.
+/// Sets an interface's name, alias and MAC in one message, so that a crash cannot leave only some
+/// of them applied.
 ///
 /// # Errors
-/// As [`set_name`].
+/// The same errors as [`set_name`].
 pub fn set_name_alias_and_mac(
     netlink: &mut NetlinkSocket,
     index: u32,
@@ -394,12 +408,12 @@ pub fn set_down_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResul
     send_setlink(netlink, LinkUnspec::new_with_index(index).down())
 }
 
-/// Moves an interface to another namespace, where it has this name and is down. The kernel
-/// moves first and names then (`do_setlink` in net/core/rtnetlink.c), so a name that is taken
-/// there leaves it there under its old one.
+/// Moves an interface to another namespace and renames it, which leaves it down. The kernel moves
+/// before it renames (`do_setlink` in net/core/rtnetlink.c), so if `name` is in use there, the
+/// interface ends up in that namespace under its old name.
 ///
 /// # Errors
-/// EEXIST if the name is taken there, EINVAL if it is of a kind that cannot move.
+/// EEXIST if the name is in use in that namespace, EINVAL if this kind of link cannot be moved.
 pub fn move_to_netns_and_rename(
     netlink: &mut NetlinkSocket,
     index: u32,
@@ -425,26 +439,27 @@ pub fn delete_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<
 
 pub fn find_unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
     let used: Vec<u32> = list(netlink)?.into_iter().map(|link| link.group).collect();
-    // Above those that people write into /etc/iproute2/group, and never the default 0.
+    // Start above the group numbers that administrators put in /etc/iproute2/group, and never use
+    // the default group 0.
     let free = (0x6e70_0000..u32::MAX).find(|group| !used.contains(group));
     free.ok_or_else(|| Errno::ENOSPC.into())
 }
 
-/// Deletes all interfaces of those names in one go: they join a group of their own,
-/// and the group is deleted, so that the kernel waits for its RCU barrier once and
-/// not once a link (`rtnl_group_dellink` in net/core/rtnetlink.c). Absent names are
-/// left out. `group` must be used by no other interface.
+/// Deletes the named interfaces together, by moving them into `group` and deleting that group. The
+/// kernel then waits for its RCU barrier once, instead of once per link (`rtnl_group_dellink` in
+/// net/core/rtnetlink.c). Missing interfaces are skipped. No other interface may be in `group`.
 pub fn delete_batch(netlink: &mut NetlinkSocket, names: &[IfName], group: u32) -> KernelResult<()> {
-    let mut any = false;
+    let mut any_grouped = false;
     for name in names {
-        any |= false_if_not_found(send_setlink(
+        any_grouped |= false_if_not_found(send_setlink(
             netlink,
             message_builder_for_name(name).link_group(group),
         ))?;
     }
-    if !any {
+    if !any_grouped {
         return Ok(());
     }
+
     let message = LinkMessageBuilder::<LinkUnspec>::new()
         .link_group(group)
         .build();
@@ -463,7 +478,8 @@ pub fn list_bridge_ports(netlink: &mut NetlinkSocket, bridge: u32) -> KernelResu
     Ok(links)
 }
 
-/// The kernel sends no other links, unless it has not loaded the module for bridges.
+/// Lists the namespace's bridges. The kernel filters by kind only if the bridge module is loaded,
+/// so the result is filtered again.
 pub fn list_bridges(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
     let kind = InfoKind::Bridge;
     let message = with_skip_stats_flag(LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind));
@@ -474,7 +490,7 @@ pub fn list_bridges(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
     Ok(links.into_iter().filter(Link::is_bridge).collect())
 }
 
-/// The index of an interface that must be there.
+/// Returns the index of the named interface, or ENODEV if it does not exist.
 pub fn require_index_by_name(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
     find(netlink, name)?
         .map(|link| link.index)

@@ -1,9 +1,9 @@
-//! Links on a NIC of the host, and links that lead nowhere.
+//! Creates links on top of a host NIC (macvlan, ipvlan, VLAN, IPoIB), and dummy links.
 //!
-//! Those for a target are made straight in its namespace, under their own name: one message
-//! to the host's kernel socket, with the namespace as IFLA_NET_NS_FD. The kernel looks the
-//! parent up in the socket's namespace, and the name in the new one (`rtnl_newlink_create`
-//! in net/core/rtnetlink.c), so nothing has to be moved or renamed.
+//! A link for a target is created directly in the target's namespace under its final name, with one
+//! message to the host's netlink socket that carries IFLA_NET_NS_FD. The kernel looks up the parent
+//! in the socket's namespace, and checks the name in the target's (`rtnl_newlink_create` in
+//! net/core/rtnetlink.c), so nothing needs moving or renaming.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -26,10 +26,11 @@ pub struct NewLinkParams<'a> {
     pub netns: Option<BorrowedFd<'a>>,
     pub name: &'a IfName,
     pub mtu: Option<u32>,
-    /// Its hardware address, if it has one of its own: set at creation, for udev rewrites
-    /// one that is not.
+    /// The link's MAC, if it has its own. It is set at creation, because udev would rewrite a
+    /// kernel-generated MAC.
     pub mac: Option<Mac>,
-    /// Its later mark, if its address does not prove the owner until then.
+    /// The owner mark that the link will get later, if its MAC does not identify the owner in the
+    /// meantime. The link is created in the interface group derived from this mark.
     pub birth: Option<&'a str>,
 }
 
@@ -51,17 +52,18 @@ impl NewLinkParams<'_> {
         if let Some(netns) = self.netns {
             builder = builder.setns_by_fd(netns.as_raw_fd());
         }
+
         netlink.create_object(&RouteNetlinkMessage::NewLink(builder.build()))
     }
 }
 
-/// Makes a macvlan or ipvlan on the link with that index (`macvlan_common_newlink` in
+/// Creates a macvlan or ipvlan on the link with index `parent` (`macvlan_common_newlink` in
 /// drivers/net/macvlan.c, `ipvlan_link_new` in drivers/net/ipvlan/ipvlan_main.c).
 ///
 /// # Errors
-/// EEXIST if the name is taken, EBUSY if the parent is used by another kind, EINVAL if the
-/// MTU is larger than the parent's or a macvlan has the parent for itself, or another
-/// refusal.
+/// EEXIST if the name is in use, EBUSY if another kind of link uses the parent, EINVAL if the MTU
+/// exceeds the parent's or a passthru macvlan has exclusive use of the parent, or any other kernel
+/// error.
 pub fn add_macvlan_or_ipvlan(
     netlink: &mut NetlinkSocket,
     link: &NewLinkParams<'_>,
@@ -92,7 +94,7 @@ fn builder_with_macvlan_mode(
     mode: NicSubinterfaceMode,
     sources: &[Mac],
 ) -> LinkMessageBuilder<LinkMacVlan> {
-    let number = match mode {
+    let macvlan_mode = match mode {
         NicSubinterfaceMode::Private => MacVlanMode::Private,
         NicSubinterfaceMode::Vepa => MacVlanMode::Vepa,
         NicSubinterfaceMode::Passthru => MacVlanMode::Passthrough,
@@ -102,21 +104,23 @@ fn builder_with_macvlan_mode(
         | NicSubinterfaceMode::L3
         | NicSubinterfaceMode::L3s => MacVlanMode::Bridge,
     };
-    let builder = builder.mode(number);
+    let builder = builder.mode(macvlan_mode);
     if mode != NicSubinterfaceMode::Source {
         return builder;
     }
+
     let macs = sources.iter().map(|mac| InfoMacVlan::MacAddr(mac.0));
     builder
         .append_info_data(InfoMacVlan::MacAddrMode(MacVlanMacAddressMode::Set))
         .append_info_data(InfoMacVlan::MacAddrData(macs.collect()))
 }
 
-/// Sets the mode of a macvlan or ipvlan, and the MACs that one in mode `source` accepts. All
-/// ipvlans of a NIC have one mode, and get this one (`ipvlan_set_port_mode`).
+/// Sets the mode of a macvlan or ipvlan, and the MACs that a macvlan in mode `source` accepts. All
+/// ipvlans on a NIC share one mode, so they all change (`ipvlan_set_port_mode`).
 ///
 /// # Errors
-/// ENODEV; EINVAL to or from `passthru`; or another refusal.
+/// ENODEV if the link does not exist, EINVAL for a change to or from `passthru`, or any other
+/// kernel error.
 pub fn change_existing_macvlan_or_ipvlan_mode(
     netlink: &mut NetlinkSocket,
     name: &IfName,
@@ -132,15 +136,17 @@ pub fn change_existing_macvlan_or_ipvlan_mode(
             builder_with_macvlan_mode(builder, mode, sources).build()
         }
     };
-    // RTM_SETLINK would not read what only this kind has (`do_setlink`).
+
+    // Use RTM_NEWLINK, because RTM_SETLINK ignores kind-specific attributes (`do_setlink`).
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
-/// Makes a VLAN of the link with that index (`vlan_newlink` in net/8021q/vlan_netlink.c).
+/// Creates a VLAN link on the link with index `parent` (`vlan_newlink` in
+/// net/8021q/vlan_netlink.c).
 ///
 /// # Errors
-/// EEXIST if the name or the VLAN is taken, EOPNOTSUPP if the kernel knows no VLANs, or
-/// another refusal.
+/// EEXIST if the name or the VLAN id is in use, EOPNOTSUPP if the kernel lacks VLAN support, or any
+/// other kernel error.
 pub fn add_vlan(
     netlink: &mut NetlinkSocket,
     link: &NewLinkParams<'_>,
@@ -152,13 +158,13 @@ pub fn add_vlan(
     link.create_link(netlink, builder.protocol(protocol.ethertype().into()))
 }
 
-/// Makes a link that leads nowhere (drivers/net/dummy.c).
+/// Creates a dummy link, which discards all packets (drivers/net/dummy.c).
 pub fn add_dummy(netlink: &mut NetlinkSocket, link: &NewLinkParams<'_>) -> KernelResult<()> {
     link.create_link(netlink, LinkDummy::new(link.name.as_str()))
 }
 
-/// Marks a link, and takes it out of the group that it was born into; or the reverse. In one
-/// message, so that nothing comes between.
+/// Sets a link's owner mark and removes the link from its creation group, or does the reverse if
+/// `on` is false. Both changes are made in one message, so that a crash cannot separate them.
 pub fn set_or_clear_owner_mark(
     netlink: &mut NetlinkSocket,
     name: &IfName,
@@ -170,6 +176,7 @@ pub fn set_or_clear_owner_mark(
     } else {
         ("", link_creation_group_for_owner_mark(mark))
     };
+
     let message: LinkMessage = LinkUnspec::new_with_name(name.as_str())
         .alias(alias)
         .link_group(group)
@@ -181,13 +188,13 @@ pub fn set_or_clear_owner_mark(
 const IFLA_IPOIB_PKEY: u16 = 1;
 const IFLA_IPOIB_MODE: u16 = 2;
 
-/// Makes a child of the InfiniBand NIC with that index (`ipoib_new_child_link` in
-/// drivers/infiniband/ulp/ipoib/ipoib_netlink.c): the very message of iproute2. The
-/// hardware address, of 20 bytes, is the NIC's to give.
+/// Creates a child link of the InfiniBand NIC with index `parent`, using the same message as
+/// iproute2 (`ipoib_new_child_link` in drivers/infiniband/ulp/ipoib/ipoib_netlink.c). The NIC
+/// assigns the 20-byte hardware address.
 ///
 /// # Errors
-/// EEXIST if the name is taken, ENODEV if the parent is no InfiniBand NIC, ENOTUNIQ if the
-/// NIC has a child of that partition, or another refusal.
+/// EEXIST if the name is in use, ENODEV if the parent is not an InfiniBand NIC, ENOTUNIQ if the NIC
+/// already has a child for that partition, or any other kernel error.
 pub fn add_ipoib(
     netlink: &mut NetlinkSocket,
     link: &NewLinkParams<'_>,
@@ -201,11 +208,13 @@ pub fn add_ipoib(
     if let Some(mode) = ipoib.mode {
         data.put(IFLA_IPOIB_MODE, &mode.kernel_value().to_ne_bytes());
     }
+
     let mut info = AttributeWriter::default();
     info.put(libc::IFLA_INFO_KIND, b"ipoib");
     if !data.0.is_empty() {
         info.put(libc::IFLA_INFO_DATA, &data.0);
     }
+
     let netns = link
         .netns
         .map(|netns| LinkAttribute::NetNsFd(netns.as_raw_fd()));

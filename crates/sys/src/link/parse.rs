@@ -1,6 +1,7 @@
-//! Reads a link from the kernel's message. The numbers are those of linux/if_link.h.
+//! Parses a link from an rtnetlink message. The constants come from linux/if_link.h.
 //!
-//! netpipe needs a fifth of the attributes, and parsing all of them takes longer than the kernel takes to write them.
+//! The message is parsed by hand because netpipe needs only a fifth of the attributes, and parsing
+//! all of them takes longer than the kernel takes to write them.
 
 use super::{BridgeNfCallFlags, Link, MulticastSnooping};
 use crate::netlink::attribute::{
@@ -12,7 +13,7 @@ use netpipe_spec::{BridgeOrPortFlag, Mac, NicSubinterfaceMode, VlanId, VlanProto
 /// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
 pub(crate) const IFINFOMSG_BYTES: usize = 16;
 
-/// The state of an interface that has not reported one yet (linux/if.h).
+/// The operational state of an interface that has not reported a state yet (linux/if.h).
 const IF_OPER_UNKNOWN: u8 = 0;
 const AF_INET6: u16 = libc::AF_INET6 as u16;
 const IFLA_BR_STP_STATE: u16 = 5;
@@ -48,7 +49,8 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
         ),
         ..Link::default()
     };
-    let mut state = IF_OPER_UNKNOWN;
+
+    let mut oper_state = IF_OPER_UNKNOWN;
     for (kind, value) in AttributeReader(body.get(IFINFOMSG_BYTES..)?) {
         match kind {
             libc::IFLA_IFNAME => link.name = escape_invalid_utf8(strip_trailing_nul(value)),
@@ -57,13 +59,13 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
             libc::IFLA_MTU => link.mtu = parse_u32(value)?,
             libc::IFLA_MASTER => link.master = parse_u32(value),
             libc::IFLA_IFALIAS => link.alias = Some(parse_string_lossy(value)),
-            // Tunnels that are on no link say 0.
+            // A tunnel that is not bound to a link reports index 0.
             libc::IFLA_LINK => link.peer = parse_u32(value).filter(|index| *index != 0),
             libc::IFLA_LINK_NETNSID => {
                 link.peer_elsewhere = true;
                 link.peer_netns = value.try_into().ok().map(i32::from_ne_bytes);
             }
-            libc::IFLA_OPERSTATE => state = value.first().copied().unwrap_or_default(),
+            libc::IFLA_OPERSTATE => oper_state = value.first().copied().unwrap_or_default(),
             libc::IFLA_QDISC => {
                 link.queues = !matches!(strip_trailing_nul(value), b"noqueue" | b"noop");
             }
@@ -73,25 +75,27 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
             _ => {}
         }
     }
-    // Some kinds never say; an end of a veth pair does, a moment after it was made
-    // (`rfc2863_policy` in net/core/link_watch.c).
-    let says = state != IF_OPER_UNKNOWN || link.kind.as_deref() != Some("veth");
-    link.running = flags & libc::IFF_RUNNING as u32 != 0 && says;
+
+    // Some link kinds never report an operational state. A veth does, shortly after creation, so it
+    // is not running until then (`rfc2863_policy` in net/core/link_watch.c).
+    let is_state_known = oper_state != IF_OPER_UNKNOWN || link.kind.as_deref() != Some("veth");
+    link.running = flags & libc::IFF_RUNNING as u32 != 0 && is_state_known;
     Some(link)
 }
 
 fn parse_altnames(properties: &[u8]) -> Vec<String> {
-    let names = AttributeReader(properties).filter(|(kind, _)| *kind == libc::IFLA_ALT_IFNAME);
-    names
+    AttributeReader(properties)
+        .filter(|(kind, _)| *kind == libc::IFLA_ALT_IFNAME)
         .map(|(_, name)| escape_invalid_utf8(strip_trailing_nul(name)))
         .collect()
 }
 
-/// Reads the kind of a link, and the properties that only that kind has.
+/// Fills in the link's kind, and the fields that are specific to that kind or to bridge ports.
 fn fill_from_linkinfo(link: &mut Link, info: &[u8]) {
     let kind = find_attribute(info, libc::IFLA_INFO_KIND).map(strip_trailing_nul);
     let data = AttributeReader(find_attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default());
     link.kind = kind.map(parse_string_lossy);
+
     match kind {
         Some(BRIDGE_LINK_KIND) => fill_bridge_fields(link, data),
         Some(b"macvlan" | b"macvtap") => fill_macvlan_fields(link, data),
@@ -111,6 +115,7 @@ fn fill_from_linkinfo(link: &mut Link, info: &[u8]) {
         }
         _ => {}
     }
+
     if find_attribute(info, libc::IFLA_INFO_SLAVE_KIND).map(strip_trailing_nul)
         == Some(BRIDGE_LINK_KIND)
     {
@@ -132,8 +137,8 @@ fn find_two_byte_attribute(attrs: AttributeReader<'_>, kind: u16) -> Option<[u8;
 }
 
 fn parse_vlan_protocol(value: Option<[u8; 2]>) -> VlanProtocol {
-    let known = value.map(u16::from_be_bytes);
-    known
+    value
+        .map(u16::from_be_bytes)
         .and_then(VlanProtocol::from_ethertype)
         .unwrap_or_default()
 }
@@ -141,10 +146,11 @@ fn parse_vlan_protocol(value: Option<[u8; 2]>) -> VlanProtocol {
 fn fill_bridge_fields(link: &mut Link, attrs: AttributeReader<'_>) {
     let state = attrs.find(IFLA_BR_STP_STATE).and_then(parse_u32);
     link.stp = state.is_some_and(|state| state != 0);
+
     let is_set = |kind| attrs.find(kind) == Some(&[1]);
     let options = attrs
         .find(IFLA_BR_MULTI_BOOLOPT)
-        .and_then(|it| parse_u32(it.get(..4)?));
+        .and_then(|value| parse_u32(value.get(..4)?));
     link.snooping = if !is_set(IFLA_BR_MCAST_SNOOPING) {
         MulticastSnooping::Off
     } else if options.is_some_and(|bits| bits >> BR_BOOLOPT_MCAST_VLAN_SNOOPING & 1 == 1) {
@@ -154,16 +160,18 @@ fn fill_bridge_fields(link: &mut Link, attrs: AttributeReader<'_>) {
     } else {
         MulticastSnooping::Passive
     };
+
     link.nf_call = BridgeNfCallFlags {
         v4: is_set(IFLA_BR_NF_CALL_IPTABLES),
         v6: is_set(IFLA_BR_NF_CALL_IP6TABLES),
     };
     link.vlan_filtering = is_set(IFLA_BR_VLAN_FILTERING);
-    // A kernel without VLAN filtering leaves the next two out (`br_fill_info` in
+
+    // A kernel without VLAN filtering omits the VLAN protocol and default PVID (`br_fill_info` in
     // net/bridge/br_netlink.c).
-    let told = find_two_byte_attribute(attrs, IFLA_BR_VLAN_PROTOCOL);
-    link.knows_vlans = told.is_some();
-    link.vlan_protocol = parse_vlan_protocol(told);
+    let protocol = find_two_byte_attribute(attrs, IFLA_BR_VLAN_PROTOCOL);
+    link.knows_vlans = protocol.is_some();
+    link.vlan_protocol = parse_vlan_protocol(protocol);
     let pvid = find_two_byte_attribute(attrs, IFLA_BR_VLAN_DEFAULT_PVID).map(u16::from_ne_bytes);
     link.default_pvid = pvid.and_then(VlanId::new);
 }
@@ -177,13 +185,14 @@ fn fill_macvlan_fields(link: &mut Link, attrs: AttributeReader<'_>) {
         Some(16) => Some(NicSubinterfaceMode::Source),
         _ => None,
     };
-    let listed = attrs
+
+    link.sources = attrs
         .find_nested(IFLA_MACVLAN_MACADDR_DATA)
         .into_iter()
-        .flatten();
-    let macs = listed.filter(|(kind, _)| *kind == IFLA_MACVLAN_MACADDR);
-    let macs = macs.filter_map(|(_, mac)| mac.try_into().ok().map(Mac));
-    link.sources = macs.collect();
+        .flatten()
+        .filter(|(kind, _)| *kind == IFLA_MACVLAN_MACADDR)
+        .filter_map(|(_, mac)| mac.try_into().ok().map(Mac))
+        .collect();
     link.sources.sort_unstable();
 }
 
@@ -209,7 +218,8 @@ mod tests {
             encode_attribute(2 | 1 << 15, &stp),
         ]
         .concat();
-        let read = parse_link_message(&build_link_message(&[
+
+        let link = parse_link_message(&build_link_message(&[
             encode_attribute(3, b"br0\0"),
             encode_attribute(99, b"what is not known"),
             encode_attribute(4, &1400u32.to_ne_bytes()),
@@ -218,7 +228,8 @@ mod tests {
             encode_attribute(18 | 1 << 15, &info),
             encode_attribute(26 | 1 << 15, &encode_attribute(10, &[])),
         ]));
-        let wanted = Link {
+
+        let expected = Link {
             index: 7,
             hardware: 1,
             name: "br0".into(),
@@ -232,7 +243,7 @@ mod tests {
             ipv6: true,
             ..Link::default()
         };
-        assert_eq!(read, Some(wanted));
+        assert_eq!(link, Some(expected));
     }
 
     #[test]
@@ -246,11 +257,13 @@ mod tests {
             encode_attribute(1, b"bridge\0"),
             encode_attribute(2, &data.concat()),
         ];
-        let read = parse_link_message(&build_link_message(&[encode_attribute(18, &info.concat())]))
+
+        let link = parse_link_message(&build_link_message(&[encode_attribute(18, &info.concat())]))
             .unwrap();
-        assert!(read.vlan_filtering && read.knows_vlans);
-        assert_eq!(read.vlan_protocol, netpipe_spec::VlanProtocol::Dot1ad);
-        assert_eq!(read.default_pvid, netpipe_spec::VlanId::new(7));
+
+        assert!(link.vlan_filtering && link.knows_vlans);
+        assert_eq!(link.vlan_protocol, netpipe_spec::VlanProtocol::Dot1ad);
+        assert_eq!(link.default_pvid, netpipe_spec::VlanId::new(7));
     }
 
     #[test]
@@ -259,37 +272,41 @@ mod tests {
             encode_attribute(53, b"brlan\0"),
             encode_attribute(53, b"uplink\0"),
         ];
-        let read = parse_link_message(&build_link_message(&[
+        let link = parse_link_message(&build_link_message(&[
             encode_attribute(3, b"br0\0"),
             encode_attribute(52 | 1 << 15, &names.concat()),
         ]));
-        let read = read.unwrap();
-        assert_eq!(read.name, "br0");
-        assert_eq!(read.other_names, ["brlan", "uplink"]);
+        let link = link.unwrap();
+
+        assert_eq!(link.name, "br0");
+        assert_eq!(link.other_names, ["brlan", "uplink"]);
     }
 
     #[test]
     fn what_is_on_no_link_has_none_below() {
-        let on = |index: u32| {
+        let link_with_parent = |index: u32| {
             parse_link_message(&build_link_message(&[encode_attribute(
                 5,
                 &index.to_ne_bytes(),
             )]))
             .unwrap()
         };
-        assert_eq!((on(0).peer, on(3).peer), (None, Some(3)));
+        assert_eq!(
+            (link_with_parent(0).peer, link_with_parent(3).peer),
+            (None, Some(3))
+        );
     }
 
     #[test]
     fn an_end_of_a_pair_runs_when_it_says_so() {
         let info = |kind: &[u8]| encode_attribute(18, &encode_attribute(1, kind));
-        let read = |kind: &[u8], state: u8| {
+        let is_running = |kind: &[u8], state: u8| {
             let mut body = build_link_message(&[info(kind), encode_attribute(16, &[state])]);
-            // IFF_UP, IFF_RUNNING and IFF_LOWER_UP
+            // Set the flags IFF_UP, IFF_RUNNING and IFF_LOWER_UP.
             body[8..12].copy_from_slice(&0x1_0041u32.to_ne_bytes());
             parse_link_message(&body).unwrap().running
         };
-        assert!(!read(b"veth\0", 0) && read(b"veth\0", 6) && read(b"dummy\0", 0));
+        assert!(!is_running(b"veth\0", 0) && is_running(b"veth\0", 6) && is_running(b"dummy\0", 0));
     }
 
     #[test]
@@ -300,23 +317,26 @@ mod tests {
             encode_attribute(4, b"bridge\0"),
             encode_attribute(5, &port),
         ];
-        let read = parse_link_message(&build_link_message(&[
+
+        let link = parse_link_message(&build_link_message(&[
             encode_attribute(10, &9u32.to_ne_bytes()),
             encode_attribute(5, &2u32.to_ne_bytes()),
             encode_attribute(37, &0u32.to_ne_bytes()),
             encode_attribute(18, &info.concat()),
         ]))
         .unwrap();
-        assert_eq!((read.master, read.peer), (Some(9), Some(2)));
-        assert!(read.peer_elsewhere && !read.stp && !read.ipv6);
-        assert_eq!(read.port_state, Some(crate::link::BR_STATE_FORWARDING));
+
+        assert_eq!((link.master, link.peer), (Some(9), Some(2)));
+        assert!(link.peer_elsewhere && !link.stp && !link.ipv6);
+        assert_eq!(link.port_state, Some(crate::link::BR_STATE_FORWARDING));
     }
 
     #[test]
     fn what_is_cut_off_never_panics() {
-        let whole = build_link_message(&[encode_attribute(18, &encode_attribute(1, b"bridge\0"))]);
-        for end in 0..whole.len() {
-            let _ = parse_link_message(&whole[..end]);
+        let message =
+            build_link_message(&[encode_attribute(18, &encode_attribute(1, b"bridge\0"))]);
+        for end in 0..message.len() {
+            let _ = parse_link_message(&message[..end]);
         }
     }
 }

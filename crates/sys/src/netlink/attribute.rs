@@ -1,21 +1,22 @@
-//! The attributes of netlink messages (`struct nlattr` in linux/netlink.h), read and written.
+//! Reads and writes netlink attributes (`struct nlattr` in linux/netlink.h).
 //!
-//! Readers take what the kernel sent for untrusted: a length that does not fit ends the walk.
+//! The readers treat the kernel's data as untrusted: iteration stops at an attribute whose length
+//! is invalid.
 
 use std::net::IpAddr;
 
 const NLA_HDRLEN: usize = 4;
 const NLA_F_NESTED: u16 = 0x8000;
-/// Takes the flags off an attribute's type.
+/// The mask that removes the flag bits from an attribute's type.
 const NLA_TYPE_MASK: u16 = 0x3fff;
 
-/// Walks attributes: pairs of type (without flags) and value.
+/// An iterator over netlink attributes, which yields each type (without flags) and value.
 #[derive(Clone, Copy)]
 pub struct AttributeReader<'a>(pub &'a [u8]);
 
 impl<'a> AttributeReader<'a> {
     pub fn find(mut self, kind: u16) -> Option<&'a [u8]> {
-        self.find_map(|(found, value)| (found == kind).then_some(value))
+        self.find_map(|(attribute_kind, value)| (attribute_kind == kind).then_some(value))
     }
 
     pub fn find_nested(self, kind: u16) -> Option<Self> {
@@ -48,11 +49,11 @@ impl<'a> Iterator for AttributeReader<'a> {
     }
 }
 
-pub fn find_attribute(all: &[u8], kind: u16) -> Option<&[u8]> {
-    AttributeReader(all).find(kind)
+pub fn find_attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    AttributeReader(attributes).find(kind)
 }
 
-/// A C string: the bytes up to the first NUL, if they are UTF-8.
+/// Parses a C string: the bytes up to the first NUL. Returns `None` if they are not UTF-8.
 pub fn parse_c_string(value: &[u8]) -> Option<&str> {
     std::str::from_utf8(value.split(|byte| *byte == 0).next()?).ok()
 }
@@ -61,28 +62,30 @@ pub fn strip_trailing_nul(value: &[u8]) -> &[u8] {
     value.strip_suffix(&[0]).unwrap_or(value)
 }
 
-/// A text of others' choosing: an alias may hold any bytes.
+/// Parses a string that may contain any bytes, such as a link's alias, replacing invalid UTF-8.
 pub fn parse_string_lossy(value: &[u8]) -> String {
     String::from_utf8_lossy(strip_trailing_nul(value)).into_owned()
 }
 
-/// The body of an rtnetlink message with `?` for all that is not ASCII in its names of interfaces:
-/// the kernel takes any bytes there, and netlink-packet-route refuses what is not UTF-8.
+/// Copies an rtnetlink message body, replacing each non-ASCII byte of an interface name with `?`.
+/// The kernel allows any bytes in a name, but netlink-packet-route rejects names that are not
+/// UTF-8.
 pub fn copy_with_ascii_ifnames(message: u16, body: &[u8]) -> Vec<u8> {
     const FRA_IIFNAME: u16 = 3;
     const FRA_OIFNAME: u16 = 17;
-    // The lengths of `struct ifaddrmsg` and `struct fib_rule_hdr`.
-    let (head, names): (usize, &[u16]) = match message {
+    // The header lengths are those of `struct ifaddrmsg` and `struct fib_rule_hdr`.
+    let (header_bytes, name_attributes): (usize, &[u16]) = match message {
         libc::RTM_NEWADDR => (8, &[libc::IFA_LABEL]),
         libc::RTM_NEWRULE => (12, &[FRA_IIFNAME, FRA_OIFNAME]),
         _ => return body.to_vec(),
     };
-    let (head, rest) = body.split_at(head.min(body.len()));
-    let mut copy = AttributeWriter::with_header(head);
+
+    let (header, rest) = body.split_at(header_bytes.min(body.len()));
+    let mut copy = AttributeWriter::with_header(header);
     for (kind, value) in AttributeReader(rest) {
-        let is_kept = |byte: u8| byte.is_ascii() || !names.contains(&kind);
-        let ascii = |byte: &u8| if is_kept(*byte) { *byte } else { b'?' };
-        copy.put(kind, &value.iter().map(ascii).collect::<Vec<_>>());
+        let is_kept = |byte: u8| byte.is_ascii() || !name_attributes.contains(&kind);
+        let to_ascii = |byte: &u8| if is_kept(*byte) { *byte } else { b'?' };
+        copy.put(kind, &value.iter().map(to_ascii).collect::<Vec<_>>());
     }
     copy.0
 }
@@ -109,22 +112,23 @@ pub struct AttributeWriter(pub Vec<u8>);
 
 #[cfg(test)]
 pub fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let mut one = AttributeWriter::default();
-    one.put(kind, value);
-    one.0
+    let mut writer = AttributeWriter::default();
+    writer.put(kind, value);
+    writer.0
 }
 
 impl AttributeWriter {
-    /// Starts with the structure that the attributes follow.
-    pub fn with_header(head: &[u8]) -> Self {
-        Self(head.to_vec())
+    /// Creates a writer that starts with `header`, the fixed structure that precedes the
+    /// attributes.
+    pub fn with_header(header: &[u8]) -> Self {
+        Self(header.to_vec())
     }
 
     pub fn put(&mut self, kind: u16, value: &[u8]) {
         self.put_length_prefixed(kind, |inner| inner.0.extend(value));
     }
 
-    /// Writes a string with its closing NUL.
+    /// Writes a string attribute, including its trailing NUL.
     pub fn put_str(&mut self, kind: u16, value: &str) {
         self.put(kind, &[value.as_bytes(), &[0]].concat());
     }
@@ -137,12 +141,14 @@ impl AttributeWriter {
         self.put_length_prefixed(kind | NLA_F_NESTED, body);
     }
 
-    /// Nothing that netpipe writes comes near 64 KiB.
+    /// Writes an attribute whose value `body` produces. The 16-bit length does not overflow,
+    /// because netpipe's attributes stay below 64 KiB.
     fn put_length_prefixed(&mut self, kind: u16, body: impl FnOnce(&mut Self)) {
         let start = self.0.len();
         self.0.extend([0; 2]);
         self.0.extend(kind.to_ne_bytes());
         body(self);
+
         let length = u16::try_from(self.0.len() - start).unwrap_or(u16::MAX);
         self.0[start..start + 2].copy_from_slice(&length.to_ne_bytes());
         self.0.resize(self.0.len().next_multiple_of(4), 0);
@@ -163,22 +169,22 @@ mod tests {
     #[test]
     fn reads_back_what_it_writes() {
         let bytes = sample_attributes();
-        let all = AttributeReader(&bytes);
-        assert_eq!(all.find_str(1), Some("filter"));
-        assert_eq!(all.find_nested(4).unwrap().find_be32(1), Some(2));
-        assert_eq!((all.count(), find_attribute(&bytes, 2)), (2, None));
+        let reader = AttributeReader(&bytes);
+        assert_eq!(reader.find_str(1), Some("filter"));
+        assert_eq!(reader.find_nested(4).unwrap().find_be32(1), Some(2));
+        assert_eq!((reader.count(), find_attribute(&bytes, 2)), (2, None));
         assert_eq!(find_attribute(&bytes[..bytes.len() - 1], 4), None);
     }
 
     #[test]
     fn no_damage_to_the_bytes_makes_a_reader_panic_or_loop() {
-        let good = sample_attributes();
-        for cut in 0..=good.len() {
-            for at in 0..cut {
+        let valid = sample_attributes();
+        for cut in 0..=valid.len() {
+            for offset in 0..cut {
                 for value in [0, 1, 3, 4, 15, 16, 0x7f, 0xff] {
-                    let mut bad = good[..cut].to_vec();
-                    bad[at] = value;
-                    assert!(AttributeReader(&bad).count() <= bad.len());
+                    let mut damaged = valid[..cut].to_vec();
+                    damaged[offset] = value;
+                    assert!(AttributeReader(&damaged).count() <= damaged.len());
                 }
             }
         }

@@ -1,7 +1,8 @@
-//! The one netlink socket, for all families: rtnetlink, nfnetlink and generic netlink.
+//! A netlink socket for all netlink families: rtnetlink, nfnetlink and generic netlink.
 //!
-//! It is synchronous. A change is one send and one receive on a socket that no other task shares, so
-//! an executor would add only wake-ups. Source: linux/netlink.h, net/netlink/af_netlink.c.
+//! The socket is synchronous. A change is one send and one receive on a socket that no other task
+//! shares, so an async executor would only add wake-ups. Source: linux/netlink.h,
+//! net/netlink/af_netlink.c.
 
 pub mod attribute;
 pub(super) mod generic;
@@ -25,23 +26,24 @@ use nix::sys::socket::{setsockopt, sockopt};
 use crate::netns;
 use attribute::AttributeReader;
 
-/// How often a request is tried again that others' changes spoiled.
+/// How many times a request is attempted if concurrent changes keep making it fail.
 pub(super) const MAX_REQUEST_ATTEMPTS: usize = 50;
 
-/// The kernel answers while it is being asked; this only keeps a bug from hanging netpipe.
+/// How long to wait for a reply. The kernel normally replies during the send call, so this timeout
+/// only keeps a bug from hanging netpipe.
 const RESPONSE_TIMEOUT_MILLIS: u16 = 10_000;
 
-/// The largest datagram that the kernel makes for most dumps (`netlink_recvmsg`).
+/// The size of the largest datagram that the kernel sends for most dumps (`netlink_recvmsg`).
 const RECEIVE_BUFFER_BYTES: usize = 32 * 1024;
 
 /// The length of `struct nlmsghdr`.
 const NLMSGHDR_BYTES: usize = 16;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
-/// The first type that is not netlink's own.
+/// The lowest message type that is not a netlink control message.
 const NLMSG_MIN_TYPE: u16 = 16;
 
-/// A message with room for its header, which is written when it is sent.
+/// A netlink request, with space reserved for the header that is filled in when it is sent.
 pub(super) struct NetlinkRequest {
     kind: u16,
     flags: u16,
@@ -62,8 +64,8 @@ impl NetlinkRequest {
     }
 }
 
-/// A netlink socket in the namespace of the thread that opened it; usable from
-/// any thread afterwards (netlink(7): the namespace is fixed at creation).
+/// A netlink socket. It stays in the network namespace of the thread that opened it, and can then
+/// be used from any thread (netlink(7)).
 pub struct NetlinkSocket {
     socket: Socket,
     sequence: u32,
@@ -77,17 +79,19 @@ impl fmt::Debug for NetlinkSocket {
 }
 
 impl NetlinkSocket {
-    /// A socket to rtnetlink in the calling thread's network namespace.
+    /// Opens an rtnetlink socket in the calling thread's network namespace.
     pub fn open() -> KernelResult<Self> {
         Self::open_protocol(NETLINK_ROUTE)
     }
 
-    /// The same with this port id, which the notifications of its changes carry, if that is free.
+    /// Opens an rtnetlink socket with this port id, if the id is free. Notifications about the
+    /// socket's changes carry its port id.
     pub fn open_with_port_id(port: u32) -> KernelResult<Self> {
         Self::open_in_port_id_range(NETLINK_ROUTE, port..port + 1)
     }
 
-    /// A socket with the first of these port ids that is free, or else with any.
+    /// Opens a socket with the first free port id in `ports`, or with an automatic id if none is
+    /// free.
     pub(super) fn open_in_port_id_range(
         protocol: isize,
         mut ports: Range<u32>,
@@ -102,12 +106,13 @@ impl NetlinkSocket {
     }
 
     fn connect_to_kernel(socket: Socket) -> KernelResult<Self> {
-        // Any process may write to a socket that is not connected to the kernel.
+        // Connect to the kernel, because any process may write to an unconnected netlink socket.
         socket.connect(&SocketAddr::new(0, 0))?;
-        // Kernels before 4.12 lack these; the errno alone must do there. Without cap_ack a
-        // refusal carries the whole request back, text behind it.
+        // Ignore failure: kernels before 4.12 lack extended acks, and report only an errno. Without
+        // `cap_ack`, an error echoes the whole request, followed by the error text.
         let _ = socket.set_cap_ack(true);
         let _ = socket.set_ext_ack(true);
+
         Ok(Self {
             socket,
             sequence: 0,
@@ -115,9 +120,10 @@ impl NetlinkSocket {
         })
     }
 
-    /// Uses a socket that [`Self::duplicate_fd`] has given, also in an earlier process.
+    /// Wraps a descriptor from [`Self::duplicate_fd`], which may have been inherited from an
+    /// earlier process.
     pub(super) fn from_fd(fd: OwnedFd) -> KernelResult<Self> {
-        // SAFETY: the descriptor is owned, and is given up here.
+        // SAFETY: this function owns the descriptor, and transfers the ownership to the socket.
         #[allow(unsafe_code)]
         Self::connect_to_kernel(unsafe { Socket::from_raw_fd(fd.into_raw_fd()) })
     }
@@ -135,52 +141,55 @@ impl NetlinkSocket {
         self.send_and_receive(&mut request, |_| Ok(()))
     }
 
-    /// Makes what must not be there yet: EEXIST if it is.
+    /// Creates an object. Fails with EEXIST if it already exists.
     pub fn create_object(&mut self, message: &RouteNetlinkMessage) -> KernelResult<()> {
         self.send_change(message, NLM_F_CREATE | NLM_F_EXCL)
     }
 
-    /// Sends a deletion; whether there was something to delete.
+    /// Deletes an object. Returns whether it existed.
     pub fn delete_object(&mut self, message: &RouteNetlinkMessage) -> KernelResult<bool> {
         false_if_not_found(self.send_change(message, 0))
     }
 
-    /// Creates something and has the kernel say what came of it (NLM_F_ECHO). `read` gets the
-    /// bodies of those messages; a kernel that does not do that for this change sends none.
+    /// Creates an object, and asks the kernel to echo the result (NLM_F_ECHO). `on_echo` gets the
+    /// body of each echoed message, and is not called if the kernel does not support echo for this
+    /// object.
     pub fn create_object_with_echo(
         &mut self,
         message: &RouteNetlinkMessage,
-        mut read: impl FnMut(&[u8]),
+        mut on_echo: impl FnMut(&[u8]),
     ) -> KernelResult<()> {
         let flags = NLM_F_ACK | NLM_F_ECHO | NLM_F_CREATE | NLM_F_EXCL;
         self.send_and_receive(
             &mut NetlinkRequest::from_rtnetlink(message, flags),
-            |frame| {
-                read(frame.body);
+            |message_frame| {
+                on_echo(message_frame.body);
                 Ok(())
             },
         )
     }
 
-    /// Asks for one object; the kernel refuses if there is none.
+    /// Queries one object. Fails with the kernel's error if the object does not exist.
     pub fn get_object(
         &mut self,
         message: &RouteNetlinkMessage,
     ) -> KernelResult<Vec<RouteNetlinkMessage>> {
-        self.exchange_with_retries(NetlinkRequest::from_rtnetlink(message, 0), |frame| {
-            frame.parse_rtnetlink().map(Some)
-        })
+        self.exchange_with_retries(
+            NetlinkRequest::from_rtnetlink(message, 0),
+            |message_frame| message_frame.parse_rtnetlink().map(Some),
+        )
     }
 
-    /// The same, with the answer's body read by `read`; none if there is no such object.
+    /// Queries one object, and parses the reply's body with `parse`. Returns `None` if the object
+    /// does not exist.
     pub fn find_object<T>(
         &mut self,
         message: &RouteNetlinkMessage,
-        read: impl Fn(&[u8]) -> Option<T>,
+        parse: impl Fn(&[u8]) -> Option<T>,
     ) -> KernelResult<Option<T>> {
-        match self.send_request(NetlinkRequest::from_rtnetlink(message, 0), read) {
+        match self.send_request(NetlinkRequest::from_rtnetlink(message, 0), parse) {
             Err(error) if error.is_not_found() => Ok(None),
-            answers => Ok(answers?.into_iter().next()),
+            replies => Ok(replies?.into_iter().next()),
         }
     }
 
@@ -189,73 +198,81 @@ impl NetlinkSocket {
         message: &RouteNetlinkMessage,
     ) -> KernelResult<Vec<RouteNetlinkMessage>> {
         let request = NetlinkRequest::from_rtnetlink(message, NLM_F_DUMP);
-        self.exchange_with_retries(request, |frame| frame.parse_rtnetlink().map(Some))
+        self.exchange_with_retries(request, |message_frame| {
+            message_frame.parse_rtnetlink().map(Some)
+        })
     }
 
-    /// Whether the kernel leaves out of a dump what its message does not ask for, if it can.
-    pub fn set_strict_check(&self, strictly: bool) {
-        let _ = self.socket.set_netlink_get_strict_chk(strictly);
+    /// Turns strict checking on or off. While it is on, a kernel that supports it filters dumps by
+    /// the fields of the request.
+    pub fn set_strict_check(&self, strict: bool) {
+        let _ = self.socket.set_netlink_get_strict_chk(strict);
     }
 
     pub fn dump_with_parser<T>(
         &mut self,
         message: &RouteNetlinkMessage,
-        read: impl Fn(&[u8]) -> Option<T>,
+        parse: impl Fn(&[u8]) -> Option<T>,
     ) -> KernelResult<Vec<T>> {
-        self.send_request(NetlinkRequest::from_rtnetlink(message, NLM_F_DUMP), read)
+        self.send_request(NetlinkRequest::from_rtnetlink(message, NLM_F_DUMP), parse)
     }
 
-    /// Sends a request of any family; `read` takes the bodies of the answers.
+    /// Sends a request of any netlink family, and parses the body of each reply with `parse`.
     pub(super) fn send_request<T>(
         &mut self,
         request: NetlinkRequest,
-        read: impl Fn(&[u8]) -> Option<T>,
+        parse: impl Fn(&[u8]) -> Option<T>,
     ) -> KernelResult<Vec<T>> {
-        self.exchange_with_retries(request, |frame| Ok(read(frame.body)))
+        self.exchange_with_retries(request, |message_frame| Ok(parse(message_frame.body)))
     }
 
-    /// A dump that the kernel marks as interrupted (NLM_F_DUMP_INTR: the table changed under
-    /// it) may lack or double some objects, so it is repeated.
+    /// Sends a request and collects the parsed replies. Repeats a dump that the kernel marks as
+    /// interrupted by a concurrent change (NLM_F_DUMP_INTR), because it may miss or duplicate
+    /// objects.
     fn exchange_with_retries<T>(
         &mut self,
         mut request: NetlinkRequest,
-        read: impl Fn(&RawMessage<'_>) -> KernelResult<Option<T>>,
+        parse: impl Fn(&RawMessage<'_>) -> KernelResult<Option<T>>,
     ) -> KernelResult<Vec<T>> {
-        let mut last = KernelError::from(Errno::EINTR);
+        let mut last_error = KernelError::from(Errno::EINTR);
         for _ in 0..MAX_REQUEST_ATTEMPTS {
-            let mut answers = Vec::new();
-            let outcome = self.send_and_receive(&mut request, |frame| {
-                answers.extend(read(frame)?);
+            let mut replies = Vec::new();
+            let outcome = self.send_and_receive(&mut request, |message_frame| {
+                replies.extend(parse(message_frame)?);
                 Ok(())
             });
             match outcome {
-                Err(error) if error.is_retryable() => last = error,
-                outcome => return outcome.map(|()| answers),
+                Err(error) if error.is_retryable() => last_error = error,
+                outcome => return outcome.map(|()| replies),
             }
         }
-        last.text
+
+        last_error
+            .text
             .get_or_insert_with(|| "the table kept changing".into());
-        Err(last)
+        Err(last_error)
     }
 
     fn send_and_receive(
         &mut self,
         request: &mut NetlinkRequest,
-        mut each: impl FnMut(&RawMessage<'_>) -> KernelResult<()>,
+        mut on_message: impl FnMut(&RawMessage<'_>) -> KernelResult<()>,
     ) -> KernelResult<()> {
         self.assign_sequence_and_header(request);
         self.socket.send(&request.bytes, 0)?;
-        // Nothing but the one object follows then.
-        let single = request.flags & (NLM_F_ACK | NLM_F_DUMP) == 0;
+
+        // Without an ack or a dump, the kernel sends only the requested object, and no end marker.
+        let expects_single_reply = request.flags & (NLM_F_ACK | NLM_F_DUMP) == 0;
         let mut interrupted = false;
-        self.receive_responses(self.sequence, |frame| {
-            interrupted |= frame.flags & NLM_F_DUMP_INTR != 0;
-            match frame.kind {
-                NLMSG_ERROR | NLMSG_DONE => frame.parse_ack_or_error().map(|()| true),
-                NLMSG_MIN_TYPE.. => each(frame).map(|()| single),
+        self.receive_responses(self.sequence, |message_frame| {
+            interrupted |= message_frame.flags & NLM_F_DUMP_INTR != 0;
+            match message_frame.kind {
+                NLMSG_ERROR | NLMSG_DONE => message_frame.parse_ack_or_error().map(|()| true),
+                NLMSG_MIN_TYPE.. => on_message(message_frame).map(|()| expects_single_reply),
                 _ => Ok(false),
             }
         })?;
+
         if interrupted {
             Err(Errno::EINTR.into())
         } else {
@@ -263,32 +280,47 @@ impl NetlinkSocket {
         }
     }
 
-    /// Sends requests in one datagram, and waits until the last that asks for it is acknowledged.
-    /// nfnetlink does all of them or none, and reports refusals before that.
+    /// Sends `requests` in one datagram, and waits for the acknowledgement of the last request that
+    /// asks for one. nfnetlink applies all of the requests or none, and reports any errors before
+    /// that acknowledgement.
     pub(super) fn send_batch(&mut self, mut requests: Vec<NetlinkRequest>) -> KernelResult<()> {
-        // The socket has room for some two hundred answers. Of more refusals, the first ones do.
+        // The socket's buffer holds about two hundred replies. If there are more errors than that,
+        // the first ones are enough.
         let _ = self.socket.set_no_enobufs(true);
-        let asking = requests.iter_mut().filter(|one| one.flags & NLM_F_ACK != 0);
-        asking.rev().skip(1).for_each(|one| one.flags &= !NLM_F_ACK);
-        let first = self.sequence.wrapping_add(1);
-        requests
+        let acked_requests = requests
             .iter_mut()
-            .for_each(|request| self.assign_sequence_and_header(request));
-        let bytes: Vec<_> = requests.iter().map(|one| one.bytes.as_slice()).collect();
-        let bytes = bytes.concat();
-        // In a user namespace only the second is allowed, up to `net.core.wmem_max`.
+            .filter(|request| request.flags & NLM_F_ACK != 0);
+        for request in acked_requests.rev().skip(1) {
+            request.flags &= !NLM_F_ACK;
+        }
+
+        let first_sequence = self.sequence.wrapping_add(1);
+        for request in &mut requests {
+            self.assign_sequence_and_header(request);
+        }
+        let bytes = requests
+            .iter()
+            .map(|request| request.bytes.as_slice())
+            .collect::<Vec<_>>()
+            .concat();
+
+        // Enlarge the send buffer. In a user namespace, only SO_SNDBUF is allowed, up to
+        // `net.core.wmem_max`.
         if bytes.len() > RECEIVE_BUFFER_BYTES
             && setsockopt(&self.socket, sockopt::SndBufForce, &bytes.len()).is_err()
         {
             let _ = setsockopt(&self.socket, sockopt::SndBuf, &bytes.len());
         }
         self.socket.send(&bytes, 0)?;
-        // A refusal of the whole batch comes under the number of its first message.
-        let outcome = self.receive_responses(first, |frame| match frame.kind {
-            NLMSG_ERROR => frame.parse_ack_or_error().map(|()| true),
-            _ => Ok(false),
-        });
-        // Further refusals would leave no room for the next answer.
+
+        // An error for the whole batch carries the sequence number of the batch's first message.
+        let outcome =
+            self.receive_responses(first_sequence, |message_frame| match message_frame.kind {
+                NLMSG_ERROR => message_frame.parse_ack_or_error().map(|()| true),
+                _ => Ok(false),
+            });
+
+        // Discard any further errors, which would leave no buffer space for the next reply.
         while outcome.is_err()
             && self
                 .socket
@@ -298,7 +330,8 @@ impl NetlinkSocket {
         outcome
     }
 
-    /// Gives a request the next number, and writes its header; the kernel's port is 0.
+    /// Assigns the next sequence number to a request, and writes its header. The port id stays 0,
+    /// which is the kernel's.
     fn assign_sequence_and_header(&mut self, request: &mut NetlinkRequest) {
         self.sequence = self.sequence.wrapping_add(1);
         let length = request.bytes.len() as u32;
@@ -309,26 +342,28 @@ impl NetlinkSocket {
         request.bytes[8..12].copy_from_slice(&self.sequence.to_ne_bytes());
     }
 
-    /// Hands the answers to the requests from number `first` on to `each`, until that says that it
-    /// was the last. The rest of earlier answers is dropped.
+    /// Passes each reply to the requests from `first_sequence` on to `on_message`, until that
+    /// returns true. Leftover replies to earlier requests are discarded.
     fn receive_responses(
         &mut self,
-        first: u32,
-        mut each: impl FnMut(&RawMessage<'_>) -> KernelResult<bool>,
+        first_sequence: u32,
+        mut on_message: impl FnMut(&RawMessage<'_>) -> KernelResult<bool>,
     ) -> KernelResult<()> {
-        let sent = self.sequence.wrapping_sub(first);
+        let sequence_span = self.sequence.wrapping_sub(first_sequence);
         loop {
             self.read_datagram()?;
-            for frame in RawMessageIter(&self.buffer) {
-                if frame.sequence.wrapping_sub(first) <= sent && each(&frame)? {
+            for message_frame in RawMessageIter(&self.buffer) {
+                if message_frame.sequence.wrapping_sub(first_sequence) <= sequence_span
+                    && on_message(&message_frame)?
+                {
                     return Ok(());
                 }
             }
         }
     }
 
-    /// Reads one datagram; a signal does not lose it. One that is larger than any before
-    /// is lost, but the buffer grows, and EINTR asks for the request to be repeated.
+    /// Reads one datagram, retrying after a signal. A datagram that exceeds the buffer is lost; the
+    /// buffer is then enlarged, and EINTR is returned so that the request is repeated.
     fn read_datagram(&mut self) -> KernelResult<()> {
         loop {
             self.buffer.clear();
@@ -374,16 +409,17 @@ impl RawMessage<'_> {
     fn parse_rtnetlink(&self) -> KernelResult<RouteNetlinkMessage> {
         let mut header = NetlinkHeader::default();
         header.message_type = self.kind;
-        let read = |body: &[u8]| RouteNetlinkMessage::deserialize(&header, body);
-        let found = read(self.body)
-            .or_else(|_| read(&attribute::copy_with_ascii_ifnames(self.kind, self.body)));
-        found.map_err(|error| KernelError {
+        let parse = |body: &[u8]| RouteNetlinkMessage::deserialize(&header, body);
+        let parsed = parse(self.body)
+            .or_else(|_| parse(&attribute::copy_with_ascii_ifnames(self.kind, self.body)));
+        parsed.map_err(|error| KernelError {
             errno: libc::EBADMSG,
             text: Some(error.to_string()),
         })
     }
 
-    /// The contents of an NLMSG_ERROR, which is an acknowledgement too, or of an NLMSG_DONE.
+    /// Parses the status in an NLMSG_ERROR or NLMSG_DONE message. An NLMSG_ERROR with code 0 is an
+    /// acknowledgement.
     fn parse_ack_or_error(&self) -> KernelResult<()> {
         let code = self.body.first_chunk().copied().map(i32::from_ne_bytes);
         match code.ok_or(Errno::EBADMSG)? {
@@ -395,27 +431,28 @@ impl RawMessage<'_> {
         }
     }
 
-    /// The kernel's words: attributes behind the errno and, in a refusal, the returned request,
-    /// of which a capped answer holds only the header.
+    /// Returns the kernel's error text. It is in the attributes after the errno and, for
+    /// NLMSG_ERROR, after the echoed request, of which a capped reply has only the header.
     fn extended_ack_text(&self) -> Option<String> {
         const NLMSGERR_ATTR_MSG: u16 = 1;
         if self.flags & NLM_F_ACK_TLVS == 0 {
             return None;
         }
-        let behind = self.body.get(4..)?;
-        let returned = match self.kind {
+
+        let after_errno = self.body.get(4..)?;
+        let echoed_bytes = match self.kind {
             NLMSG_DONE => 0,
             _ if self.flags & NLM_F_CAPPED != 0 => NLMSGHDR_BYTES,
-            _ => u32::from_ne_bytes(*behind.first_chunk()?) as usize,
+            _ => u32::from_ne_bytes(*after_errno.first_chunk()?) as usize,
         };
-        let attributes = AttributeReader(behind.get(returned.next_multiple_of(4)..)?);
+        let attributes = AttributeReader(after_errno.get(echoed_bytes.next_multiple_of(4)..)?);
         attributes
             .find(NLMSGERR_ATTR_MSG)
             .map(attribute::parse_string_lossy)
     }
 }
 
-/// Walks the messages of one datagram; a length that does not fit ends the walk.
+/// Iterates over the netlink messages in one datagram. Stops at a message whose length is invalid.
 struct RawMessageIter<'a>(&'a [u8]);
 
 impl<'a> Iterator for RawMessageIter<'a> {
@@ -424,28 +461,28 @@ impl<'a> Iterator for RawMessageIter<'a> {
     fn next(&mut self) -> Option<RawMessage<'a>> {
         let bytes = self.0;
         let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
-        let frame = RawMessage {
+        let message_frame = RawMessage {
             body: bytes.get(NLMSGHDR_BYTES..length)?,
             kind: u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?),
             flags: u16::from_ne_bytes(*bytes.get(6..)?.first_chunk()?),
             sequence: u32::from_ne_bytes(*bytes.get(8..)?.first_chunk()?),
         };
         self.0 = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(frame)
+        Some(message_frame)
     }
 }
 
-/// A refusal by the kernel: its errno and, where it gave one, its own words.
+/// An error from the kernel: its errno, and its explanatory text if it sent one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KernelError {
-    /// The positive errno.
+    /// The errno, as a positive number.
     pub errno: i32,
     /// The extended-ack message (NLMSGERR_ATTR_MSG in linux/netlink.h).
     pub text: Option<String>,
 }
 
 impl KernelError {
-    /// Whether the kernel said that the object does not exist.
+    /// Returns whether the error means that the object does not exist.
     pub fn is_not_found(&self) -> bool {
         [libc::ENODEV, libc::ENOENT, libc::ESRCH, libc::EADDRNOTAVAIL].contains(&self.errno)
     }
@@ -454,7 +491,8 @@ impl KernelError {
         self.errno == libc::EEXIST
     }
 
-    /// Whether others changed the same table meanwhile: the same request can succeed now.
+    /// Returns whether the error may be due to a concurrent change, so that repeating the request
+    /// can succeed.
     pub(crate) fn is_retryable(&self) -> bool {
         [libc::ERESTART, libc::EINTR, libc::EBUSY, libc::EAGAIN].contains(&self.errno)
     }
@@ -516,6 +554,7 @@ mod tests {
             .attributes
             .push(LinkAttribute::IfName("np-none".into()));
         let message = RouteNetlinkMessage::GetLink(message);
+
         let error = netlink.get_object(&message).unwrap_err();
         assert!(error.is_not_found(), "{error:?}");
         assert_eq!(netlink.find_object(&message, |_| Some(())), Ok(None));
@@ -532,32 +571,36 @@ mod tests {
 
     #[test]
     fn truncated_frames_end_the_datagram() {
-        for bad in [&[][..], &[200, 0, 0, 0, 0, 0], &[3; 16], &[16, 0, 0, 0]] {
-            assert!(RawMessageIter(bad).next().is_none());
+        for truncated in [&[][..], &[200, 0, 0, 0, 0, 0], &[3; 16], &[16, 0, 0, 0]] {
+            assert!(RawMessageIter(truncated).next().is_none());
         }
     }
 
     #[test]
     fn the_kernels_words_are_found_where_they_are() {
-        let words = [8, 0, 1, 0, b'n', b'o', b'!', 0];
-        let refused = [&(-1i32).to_ne_bytes()[..], &[0; 16], &words].concat();
-        let done = [&(-1i32).to_ne_bytes()[..], &words].concat();
-        let status = |kind, flags, body| {
+        let text_attribute = [8, 0, 1, 0, b'n', b'o', b'!', 0];
+        let error_body = [&(-1i32).to_ne_bytes()[..], &[0; 16], &text_attribute].concat();
+        let done_body = [&(-1i32).to_ne_bytes()[..], &text_attribute].concat();
+        let error_text = |kind, flags, body| {
             let sequence = 1;
-            let frame = RawMessage {
+            let message_frame = RawMessage {
                 kind,
                 flags,
                 sequence,
                 body,
             };
-            frame.parse_ack_or_error().unwrap_err().text
+            message_frame.parse_ack_or_error().unwrap_err().text
         };
+
         let capped = NLM_F_ACK_TLVS | NLM_F_CAPPED;
-        assert_eq!(status(NLMSG_ERROR, capped, &refused), Some("no!".into()));
-        assert_eq!(status(NLMSG_ERROR, capped, &refused[..22]), None);
-        assert_eq!(status(NLMSG_ERROR, 0, &refused), None);
         assert_eq!(
-            status(NLMSG_DONE, NLM_F_ACK_TLVS, &done),
+            error_text(NLMSG_ERROR, capped, &error_body),
+            Some("no!".into())
+        );
+        assert_eq!(error_text(NLMSG_ERROR, capped, &error_body[..22]), None);
+        assert_eq!(error_text(NLMSG_ERROR, 0, &error_body), None);
+        assert_eq!(
+            error_text(NLMSG_DONE, NLM_F_ACK_TLVS, &done_body),
             Some("no!".into())
         );
     }

@@ -1,4 +1,5 @@
-//! The readers of netlink agree with the crates `netlink-packet-*`, and with netpipe's writers.
+//! Property tests: netpipe's netlink parsers agree with the `netlink-packet-*` crates, and with
+//! netpipe's own encoders.
 
 use netlink_packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NetlinkBuffer, NlasIterator};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -20,7 +21,8 @@ fn encode_link_message(link: LinkMessage) -> Vec<u8> {
     request.bytes.split_off(NLMSGHDR_BYTES)
 }
 
-/// An error or the end of a dump, with the kernel's words (netlink(7), `NETLINK_EXT_ACK`).
+/// Generates an NLMSG_ERROR or NLMSG_DONE message with error text (`NETLINK_EXT_ACK` in
+/// netlink(7)).
 fn gen_error_message(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let kind = generator.pick_one(&[NLMSG_ERROR, NLMSG_DONE]);
     let is_capped = generator.gen_bool();
@@ -30,40 +32,45 @@ fn gen_error_message(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
         body.0.resize(if is_capped { 20 } else { 28 }, 0);
     }
     body.put_str(1, "no");
+
     let flags = NLM_F_ACK_TLVS | if is_capped { NLM_F_CAPPED } else { 0 };
     let length = (NLMSGHDR_BYTES + body.0.len()) as u32;
-    let head = [kind, flags].map(u16::to_ne_bytes).concat();
-    [length.to_ne_bytes().into(), head, vec![0; 8], body.0].concat()
+    let header = [kind, flags].map(u16::to_ne_bytes).concat();
+    [length.to_ne_bytes().into(), header, vec![0; 8], body.0].concat()
 }
 
 #[test]
 fn message_framing_agrees_with_netlink_crate() {
-    let samples = netpipe_fuzz::generate_samples(8, &|draw| {
-        [gen_error_message(draw), gen_error_message(draw)].concat()
+    let samples = netpipe_fuzz::generate_samples(8, &|generator| {
+        [gen_error_message(generator), gen_error_message(generator)].concat()
     });
     for frame in samples.iter().flat_map(|sample| RawMessageIter(sample)) {
         let error = frame.parse_ack_or_error().unwrap_err();
         assert_eq!((error.errno, error.text), (libc::EINVAL, Some("no".into())));
     }
+
     netpipe_fuzz::fuzz_bytes(1000, &samples, &|datagram| {
         let mut rest = datagram;
         for frame in RawMessageIter(datagram) {
-            let theirs = NetlinkBuffer::new_checked(rest).unwrap();
-            let head = (frame.kind, frame.flags, frame.sequence);
-            let same = (
-                theirs.message_type(),
-                theirs.flags(),
-                theirs.sequence_number(),
+            let reference = NetlinkBuffer::new_checked(rest).unwrap();
+            let header = (frame.kind, frame.flags, frame.sequence);
+            let reference_header = (
+                reference.message_type(),
+                reference.flags(),
+                reference.sequence_number(),
             );
-            assert_eq!((head, frame.body), (same, theirs.payload()));
+            assert_eq!(
+                (header, frame.body),
+                (reference_header, reference.payload())
+            );
             assert!(
                 frame
                     .parse_ack_or_error()
                     .err()
                     .is_none_or(|error| error.errno > 0)
             );
-            let next = (theirs.length() as usize).next_multiple_of(4);
-            rest = rest.get(next..).unwrap_or_default();
+            let next_offset = (reference.length() as usize).next_multiple_of(4);
+            rest = rest.get(next_offset..).unwrap_or_default();
         }
         assert!(NetlinkBuffer::new_checked(rest).is_err(), "a frame is lost");
     });
@@ -71,28 +78,31 @@ fn message_framing_agrees_with_netlink_crate() {
 
 #[test]
 fn attribute_reader_agrees_with_netlink_crate() {
-    let samples =
-        netpipe_fuzz::generate_samples(8, &|draw| gen_and_round_trip_vlan_link(draw).split_off(16));
+    let samples = netpipe_fuzz::generate_samples(8, &|generator| {
+        gen_and_round_trip_vlan_link(generator).split_off(16)
+    });
     netpipe_fuzz::fuzz_bytes(1000, &samples, &|bytes| {
-        let theirs = NlasIterator::new(bytes).map_while(Result::ok);
-        let theirs: Vec<_> = theirs.collect();
-        let theirs: Vec<_> = theirs.iter().map(|one| (one.kind(), one.value())).collect();
-        assert_eq!(AttributeReader(bytes).collect::<Vec<_>>(), theirs);
-        let mut again = AttributeWriter::default();
-        for (kind, value) in &theirs {
-            again.put(*kind, value);
+        let nlas: Vec<_> = NlasIterator::new(bytes).map_while(Result::ok).collect();
+        let expected: Vec<_> = nlas.iter().map(|nla| (nla.kind(), nla.value())).collect();
+        assert_eq!(AttributeReader(bytes).collect::<Vec<_>>(), expected);
+
+        let mut rewritten = AttributeWriter::default();
+        for (kind, value) in &expected {
+            rewritten.put(*kind, value);
         }
-        assert_eq!(AttributeReader(&again.0).collect::<Vec<_>>(), theirs);
+        assert_eq!(AttributeReader(&rewritten.0).collect::<Vec<_>>(), expected);
     });
 }
 
-/// The message of a VLAN link. This and the next ones claim that theirs is read as it was meant.
+/// Generates the message of a VLAN link, asserts that it parses back to the same values, and
+/// returns it.
 fn gen_and_round_trip_vlan_link(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let name = generator.gen_string(15, "eth0.é");
     let alias = generator.gen_string(40, "ab :/\n");
     let mac = Mac(generator.gen_byte_array());
     let id = generator.gen_below(4096) as u16;
     let [index, mtu, master, flags] = [(); 4].map(|()| generator.gen_u32());
+
     let mut message = LinkMessage::default();
     message.header.index = index;
     message.header.flags = LinkFlags::from_bits_retain(flags);
@@ -110,6 +120,7 @@ fn gen_and_round_trip_vlan_link(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     message.attributes.rotate_left(generator.gen_below(6));
     let is_up = message.header.flags.contains(LinkFlags::Up);
     let body = encode_link_message(message);
+
     let link = link::parse_link_message(&body).unwrap();
     assert_eq!((link.index, link.up, link.mtu), (index, is_up, mtu));
     assert_eq!((link.name, link.alias), (name, Some(alias)));
@@ -121,9 +132,9 @@ fn gen_and_round_trip_vlan_link(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
 fn gen_and_round_trip_tunnel(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let kind = generator.pick_one(&TunnelKind::ALL);
     let is_v4 = kind == TunnelKind::Gretap || kind != TunnelKind::Ip6gretap && generator.gen_bool();
-    let mut end = || Some(generator.gen_ip(is_v4)).filter(|ip| !ip.is_unspecified());
-    let local = end();
-    let remote = end();
+    let mut gen_endpoint = || Some(generator.gen_ip(is_v4)).filter(|ip| !ip.is_unspecified());
+    let local = gen_endpoint();
+    let remote = gen_endpoint();
     let encap = TunnelEncapParams {
         kind,
         local: local.filter(|_| kind != TunnelKind::Geneve),
@@ -134,6 +145,7 @@ fn gen_and_round_trip_tunnel(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
         port: (!kind.is_gre()).then(|| generator.gen_u32() as u16),
         learning: kind == TunnelKind::Vxlan && generator.gen_bool(),
     };
+
     let mut body = AttributeWriter::with_header(&[0; 16]);
     body.put_nested(libc::IFLA_LINKINFO, |info| {
         info.put_str(libc::IFLA_INFO_KIND, encap.link_kind());
@@ -142,17 +154,22 @@ fn gen_and_round_trip_tunnel(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
             &tunnel::encode_info_data(&encap, None).0,
         );
     });
+
     assert_eq!(tunnel::parse_tunnel_message(&body.0).unwrap().encap, encap);
     body.0
 }
 
 fn gen_and_round_trip_port_vlans(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
-    let ranges = generator.gen_vec(4, |draw| {
-        let first = draw.gen_below(4096) as u16;
-        first..=first + u16::from(draw.gen_byte() % 4)
+    let ranges = generator.gen_vec(4, |generator| {
+        let first = generator.gen_below(4096) as u16;
+        first..=first + u16::from(generator.gen_byte() % 4)
     });
-    let ids = ranges.into_iter().flatten().filter_map(VlanId::new);
-    let tagged: VlanSet = ids.collect();
+    let tagged: VlanSet = ranges
+        .into_iter()
+        .flatten()
+        .filter_map(VlanId::new)
+        .collect();
+
     let mut builder = LinkBridgeVlan::new(7);
     let flags = BridgeVlanInfoFlags::empty();
     for (first, last) in tagged.ranges() {
@@ -162,6 +179,7 @@ fn gen_and_round_trip_port_vlans(generator: &mut ValueGenerator<'_>) -> Vec<u8> 
     let mut message = builder.build();
     message.attributes.push(LinkAttribute::Controller(1));
     let body = encode_link_message(message);
+
     let vlans = PortVlans {
         tagged,
         ..PortVlans::default()
@@ -191,46 +209,51 @@ fn gen_and_round_trip_qdisc(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
         burst: u64::from(generator.gen_u32()).min(rate) as u32,
         limit: generator.gen_u32(),
     };
-    let mut wanted = ShapingQdiscs::default();
+
+    let mut expected = ShapingQdiscs::default();
     let (kind, handle, options) = if generator.gen_bool() {
         (
             "tbf",
             qdisc::TBF_HANDLE,
-            qdisc::encode_tbf_options(wanted.tbf.insert(tbf)),
+            qdisc::encode_tbf_options(expected.tbf.insert(tbf)),
         )
     } else {
         (
             "netem",
             qdisc::NETEM_HANDLE,
-            qdisc::encode_netem_options(wanted.netem.insert(netem)),
+            qdisc::encode_netem_options(expected.netem.insert(netem)),
         )
     };
+
     let mut body = AttributeWriter([0, 7, handle, u32::MAX, 0].map(u32::to_ne_bytes).concat());
     body.put_str(libc::TCA_KIND, kind);
     body.put(libc::TCA_OPTIONS, &options);
-    let found =
+
+    let actual =
         qdisc::classify_root_qdisc_ownership(&[qdisc::parse_qdisc_message(&body.0).unwrap()], 7)
             .netpipe_shaping();
     assert!(
-        wanted.matches_within_rounding(&found),
-        "{wanted:?} {found:?}"
+        expected.matches_within_rounding(&actual),
+        "{expected:?} {actual:?}"
     );
     body.0
 }
 
 fn gen_and_round_trip_any_message(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
-    let all: [fn(&mut ValueGenerator<'_>) -> Vec<u8>; 4] = [
+    let generators: [fn(&mut ValueGenerator<'_>) -> Vec<u8>; 4] = [
         gen_and_round_trip_vlan_link,
         gen_and_round_trip_tunnel,
         gen_and_round_trip_port_vlans,
         gen_and_round_trip_qdisc,
     ];
-    generator.pick_one(&all)(generator)
+    generator.pick_one(&generators)(generator)
 }
 
 #[test]
 fn generated_messages_round_trip() {
-    netpipe_fuzz::fuzz_generated(400, &|draw| drop(gen_and_round_trip_any_message(draw)));
+    netpipe_fuzz::fuzz_generated(400, &|generator| {
+        drop(gen_and_round_trip_any_message(generator));
+    });
 }
 
 #[test]
@@ -247,20 +270,23 @@ fn fuzz_rtnetlink_parsers() {
         });
         samples.push(body.0);
     }
+
     netpipe_fuzz::fuzz_bytes(1500, &samples, &|body| {
         let link = link::parse_link_message(body);
         assert!(link.iter().all(|link| link.sources.is_sorted()));
-        if let Some(found) = tunnel::parse_tunnel_message(body) {
-            assert_eq!(Some(found.link), link);
+        if let Some(parsed_tunnel) = tunnel::parse_tunnel_message(body) {
+            assert_eq!(Some(parsed_tunnel.link), link);
         }
         if let Some(port) = bridge_vlan::parse_port_with_vlans(body) {
             let tagged = &port.vlans.tagged;
             let untagged = &port.vlans.untagged;
             assert_eq!(tagged.without(untagged), *tagged);
         }
-        if let Some(queue) = qdisc::parse_qdisc_message(body) {
-            let root: RootQdiscOwnership =
-                qdisc::classify_root_qdisc_ownership(std::slice::from_ref(&queue), queue.link);
+        if let Some(parsed_qdisc) = qdisc::parse_qdisc_message(body) {
+            let root: RootQdiscOwnership = qdisc::classify_root_qdisc_ownership(
+                std::slice::from_ref(&parsed_qdisc),
+                parsed_qdisc.link,
+            );
             netpipe_fuzz::assert_printable(&root.to_string());
         }
     });

@@ -1,4 +1,4 @@
-//! Network namespaces: open, compare, enter (setns(2), namespaces(7), nsfs).
+//! Opens, compares and enters network namespaces (setns(2), namespaces(7), nsfs).
 
 pub mod named_netns;
 pub mod netns_exec;
@@ -22,8 +22,8 @@ use netpipe_base::{Error, Result, ResultExt as _};
 /// `NSFS_MAGIC` of linux/magic.h.
 const NSFS_MAGIC: i64 = 0x6e73_6673;
 
-/// A network namespace, pinned by a file descriptor: as long as this value lives,
-/// it is the same namespace, whatever becomes of the process or file it came from.
+/// A network namespace, held open by a file descriptor. It refers to the same namespace for its
+/// whole lifetime, even if the process or file that it came from goes away.
 #[derive(Debug)]
 pub struct Netns {
     fd: OwnedFd,
@@ -31,100 +31,108 @@ pub struct Netns {
 }
 
 impl Netns {
-    /// The namespace behind a file such as /run/netns/blue or /proc/4242/ns/net.
+    /// Opens the namespace that a file such as /run/netns/blue or /proc/4242/ns/net refers to.
     pub fn open(path: &Path) -> Result<Self> {
         let name = path.display().to_string();
-        // To open a device or a FIFO may do something, so look first at what it is.
+        // Open with O_PATH first to check the file's type, because opening a device or a FIFO can
+        // have side effects.
         let handle = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())
             .map_err(|errno| open_failed_error(path, errno))?;
         if !is_on_nsfs_or_procfs(&handle) {
             return Err(not_a_netns_error(&name));
         }
-        let again = format!("/proc/self/fd/{}", handle.as_raw_fd());
+
+        let reopen_path = format!("/proc/self/fd/{}", handle.as_raw_fd());
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
-        let fd = open(again.as_str(), flags, Mode::empty())
+        let fd = open(reopen_path.as_str(), flags, Mode::empty())
             .map_err(|errno| open_failed_error(path, errno))?;
-        // The very file that was looked at.
+        // Reopening through /proc/self/fd guarantees that this is the file that was checked.
         Self::from_fd_if_netns(fd).ok_or_else(|| not_a_netns_error(&name))
     }
 
-    /// The namespace of this thread.
+    /// Opens the calling thread's network namespace.
     pub fn current() -> Result<Self> {
-        let here = open_current().and_then(Self::from_fd_unchecked);
-        here.map_err(|errno| open_failed_error(Path::new(CURRENT_NETNS_PATH), errno))
+        let current = open_current().and_then(Self::from_fd_unchecked);
+        current.map_err(|errno| open_failed_error(Path::new(CURRENT_NETNS_PATH), errno))
     }
 
-    /// The namespace behind an open descriptor; `name` is for messages.
+    /// Wraps a descriptor, after checking that it is a network namespace. `name` is used in error
+    /// messages.
     pub fn from_fd(fd: OwnedFd, name: &str) -> Result<Self> {
-        let found = is_on_nsfs_or_procfs(&fd)
-            .then(|| Self::from_fd_if_netns(fd))
-            .flatten();
-        found.ok_or_else(|| not_a_netns_error(name))
+        if !is_on_nsfs_or_procfs(&fd) {
+            return Err(not_a_netns_error(name));
+        }
+        Self::from_fd_if_netns(fd).ok_or_else(|| not_a_netns_error(name))
     }
 
-    /// None if it is a namespace of another type.
+    /// Wraps a namespace descriptor. Returns `None` if it is not a network namespace.
     fn from_fd_if_netns(fd: OwnedFd) -> Option<Self> {
         let kind = namespace_type(fd.as_fd())?;
         (kind == CloneFlags::CLONE_NEWNET.bits()).then(|| Self::from_fd_unchecked(fd).ok())?
     }
 
-    /// The namespace behind a descriptor of a `ns/net` of /proc: nothing else is of that name.
+    /// Wraps a descriptor that was opened from an `ns/net` file in /proc, which is always a network
+    /// namespace.
     fn from_fd_unchecked(fd: OwnedFd) -> nix::Result<Self> {
         let inode = fstat(&fd)?.st_ino;
         Ok(Self { fd, inode })
     }
 
     pub fn is_current(&self) -> Result<bool> {
-        let home = OriginalThreadNetns::take_cached_or_open()
+        let original = OriginalThreadNetns::take_cached_or_open()
             .map_err(|errno| open_failed_error(Path::new(CURRENT_NETNS_PATH), errno))?;
-        let same = self.is_same(&home.netns);
-        home.return_to_cache();
-        Ok(same)
+        let is_same = self.is_same(&original.netns);
+        original.return_to_cache();
+        Ok(is_same)
     }
 
     pub fn is_same(&self, other: &Self) -> bool {
         self.inode == other.inode
     }
 
-    /// Whether a file leads to it. It is only looked at, which takes two system calls and not
-    /// the nine of opening it.
+    /// Returns whether `path` refers to this namespace. This only calls stat, which takes two
+    /// system calls instead of the nine needed to open the namespace.
     pub fn is_at_path(&self, path: &Path) -> bool {
-        let found = std::fs::metadata(path).map(|file| (file.dev(), file.ino()));
-        let own = fstat(&self.fd).map(|file| (file.st_dev, file.st_ino));
-        found.is_ok_and(|found| own == Ok(found))
+        let file_id = std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
+        let netns_id = fstat(&self.fd).map(|metadata| (metadata.st_dev, metadata.st_ino));
+        file_id.is_ok_and(|file_id| netns_id == Ok(file_id))
     }
 
-    /// Runs `work` inside this namespace. The calling thread enters it and returns, which takes a tenth of the time
-    /// of starting a thread. If the calling thread lacks the right to return, `work` runs on a new thread.
+    /// Runs `work` inside this namespace. The calling thread enters the namespace and switches
+    /// back, which takes a tenth of the time of starting a thread. If the calling thread lacks the
+    /// privilege to switch back, `work` runs on a new thread.
     ///
-    /// A thread returns to the namespace in which it made its first call. So it must not call this function after it
-    /// has changed its namespace by other means.
+    /// A thread always switches back to the namespace in which it first called this function. It
+    /// must therefore not call this function after changing its namespace by other means.
     pub fn run_inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         let mut value = None;
         self.run_inside_boxed(Box::new(|| value = Some(work())))?;
         value.ok_or_else(|| enter_failed_error(nix::errno::Errno::ECANCELED))
     }
 
-    /// Not generic, so that it is compiled once and not for each caller of [`Self::run_inside`].
+    /// The non-generic part of [`Self::run_inside`], so that this code is compiled only once.
     fn run_inside_boxed(&self, work: Box<dyn FnOnce() + Send + '_>) -> Result<()> {
         let enter = || setns(&self.fd, CloneFlags::CLONE_NEWNET).map(|()| work());
-        if let Some(_way_back) = NetnsRestoreGuard::for_current_thread() {
+        if let Some(_restore_guard) = NetnsRestoreGuard::for_current_thread() {
             return enter().map_err(enter_failed_error);
         }
-        let inside = std::thread::scope(|scope| {
+
+        let thread_result = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().name("netns".into());
-            thread.spawn_scoped(scope, enter).map(|it| it.join())
+            thread
+                .spawn_scoped(scope, enter)
+                .map(|handle| handle.join())
         });
-        match inside {
+        match thread_result {
             Ok(Ok(entered)) => entered.map_err(enter_failed_error),
             Ok(Err(panic)) => std::panic::resume_unwind(panic),
             Err(error) => Err(Error::failed("cannot start a thread").with_cause(error)),
         }
     }
 
-    /// A number no other namespace of this boot has or had (SO_NETNS_COOKIE in
-    /// socket(7), Linux 5.14), so that a record can tell a namespace from a later
-    /// one that got the same inode. Zero where the kernel cannot tell.
+    /// Returns the namespace's cookie, which is unique for this boot (SO_NETNS_COOKIE in socket(7),
+    /// Linux 5.14), or 0 if the kernel has no cookies. Records use it to distinguish a namespace
+    /// from a later one that reuses its inode.
     pub fn cookie(&self) -> Result<u64> {
         self.run_inside(current_netns_cookie)
     }
@@ -135,36 +143,39 @@ fn not_a_netns_error(name: &str) -> Error {
         .with_hint("give a file such as /run/netns/NAME or /proc/PID/ns/net")
 }
 
-/// Whether a file is where namespaces are: on nsfs, or before Linux 3.19 on proc.
-// The magic is of another type on other architectures.
+/// Returns whether the file is on a file system that holds namespaces: nsfs, or proc before Linux
+/// 3.19.
+// The cast is needed because the magic number's type differs between architectures.
 #[allow(clippy::unnecessary_cast)]
 fn is_on_nsfs_or_procfs(file: &OwnedFd) -> bool {
-    fstatfs(file).is_ok_and(|found| {
-        let kind = found.filesystem_type();
+    fstatfs(file).is_ok_and(|filesystem| {
+        let kind = filesystem.filesystem_type();
         kind.0 as i64 == NSFS_MAGIC || kind == PROC_SUPER_MAGIC
     })
 }
 
-/// Where the calling thread's own namespace is.
+/// The path of the calling thread's network namespace.
 const CURRENT_NETNS_PATH: &str = "/proc/thread-self/ns/net";
 
 thread_local! {
-    /// This thread's namespace. It is cached, because opening it in /proc takes longer than two calls of setns(2).
-    /// It is taken out during [`Netns::run_inside`], so that a nested call returns to the namespace of the outer one.
+    /// This thread's original namespace. It is cached because opening it in /proc takes longer than
+    /// two setns(2) calls. [`Netns::run_inside`] removes it from the cache while it runs, so that a
+    /// nested call switches back to the outer call's namespace.
     static ORIGINAL_THREAD_NETNS: Cell<Option<OriginalThreadNetns>> = const { Cell::new(None) };
 }
 
 struct OriginalThreadNetns {
     netns: Netns,
-    /// Whether the thread is known to have the right to enter it.
+    /// Whether the thread has proved that it has the privilege to enter this namespace.
     entered: bool,
 }
 
 impl OriginalThreadNetns {
-    /// Takes the calling thread's namespace out of the cache. [`OriginalThreadNetns::return_to_cache`] puts it back.
+    /// Removes the calling thread's namespace from the cache, or opens it.
+    /// [`OriginalThreadNetns::return_to_cache`] puts it back.
     fn take_cached_or_open() -> nix::Result<Self> {
-        if let Some(home) = ORIGINAL_THREAD_NETNS.take() {
-            return Ok(home);
+        if let Some(original) = ORIGINAL_THREAD_NETNS.take() {
+            return Ok(original);
         }
         Ok(Self {
             netns: Netns::from_fd_unchecked(open_current()?)?,
@@ -173,36 +184,39 @@ impl OriginalThreadNetns {
     }
 
     fn return_to_cache(self) {
-        // A thread that ends keeps nothing.
-        let _ = ORIGINAL_THREAD_NETNS.try_with(|home| home.set(Some(self)));
+        // Ignore failure: the cache is already destroyed if the thread is exiting.
+        let _ = ORIGINAL_THREAD_NETNS.try_with(|original| original.set(Some(self)));
     }
 }
 
-/// Brings the calling thread back into the namespace it was in, however `work` ends.
+/// Switches the calling thread back to its original namespace when dropped, even during a panic.
 struct NetnsRestoreGuard(Option<OriginalThreadNetns>);
 
 impl NetnsRestoreGuard {
-    /// None if this thread could not come back: if its namespace belongs to a user
-    /// namespace in which it has no rights.
+    /// Returns `None` if the calling thread could not switch back, because it has no privileges in
+    /// the user namespace that owns its network namespace.
     fn for_current_thread() -> Option<Self> {
-        let mut home = OriginalThreadNetns::take_cached_or_open().ok()?;
-        if !home.entered {
-            // To enter the namespace one is in changes nothing, but asks for the same rights.
-            setns(&home.netns, CloneFlags::CLONE_NEWNET).ok()?;
-            home.entered = true;
+        let mut original = OriginalThreadNetns::take_cached_or_open().ok()?;
+        if !original.entered {
+            // Entering the current namespace changes nothing, but requires the same privileges as
+            // switching back.
+            setns(&original.netns, CloneFlags::CLONE_NEWNET).ok()?;
+            original.entered = true;
         }
-        Some(Self(Some(home)))
+        Some(Self(Some(original)))
     }
 }
 
 impl Drop for NetnsRestoreGuard {
     fn drop(&mut self) {
-        let Some(home) = self.0.take() else { return };
-        if setns(&home.netns, CloneFlags::CLONE_NEWNET).is_err() {
-            // Anything done from here on would be done to the wrong namespace.
+        let Some(original) = self.0.take() else {
+            return;
+        };
+        if setns(&original.netns, CloneFlags::CLONE_NEWNET).is_err() {
+            // Abort, because all later operations would affect the wrong namespace.
             std::process::abort();
         }
-        home.return_to_cache();
+        original.return_to_cache();
     }
 }
 
@@ -231,11 +245,11 @@ fn open_failed_error(path: &Path, errno: nix::errno::Errno) -> Error {
         EACCES | EPERM => Error::failed(format!("cannot open `{name}`"))
             .with_cause(errno)
             .with_hint("run as root; another user's process needs CAP_SYS_PTRACE"),
-        other => Error::failed(format!("cannot open `{name}`")).with_cause(other),
+        errno => Error::failed(format!("cannot open `{name}`")).with_cause(errno),
     }
 }
 
-/// The type of a namespace descriptor, as a CLONE_NEW* bit (ioctl_ns(2)).
+/// Returns the type of a namespace descriptor, as a CLONE_NEW* flag (ioctl_ns(2)).
 fn namespace_type(fd: BorrowedFd<'_>) -> Option<i32> {
     const NS_GET_NSTYPE: libc::c_ulong = 0xb703;
     // SAFETY: NS_GET_NSTYPE takes no argument and writes no memory; the descriptor is
@@ -254,16 +268,17 @@ fn open_current() -> nix::Result<OwnedFd> {
 }
 
 pub fn current_netns_cookie() -> u64 {
-    // Any socket will do; one of these is there in every kernel that networks.
+    // Any socket has the cookie, and every kernel with networking supports Unix sockets.
     UnixDatagram::unbound().map_or(0, |socket| socket_netns_cookie(&socket))
 }
 
-/// The cookie of the namespace that a socket was made in, or zero if the kernel has none.
+/// Returns the cookie of the namespace in which the socket was created, or 0 if the kernel has no
+/// cookies.
 pub fn socket_netns_cookie(socket: &impl AsFd) -> u64 {
     let mut cookie: u64 = 0;
     let mut length = size_of::<u64>() as libc::socklen_t;
-    // SAFETY: the pointers are to live locals of the length given; the kernel writes
-    // at most `length` bytes.
+    // SAFETY: both pointers refer to live local variables, and the kernel writes at most `length`
+    // bytes to `cookie`.
     #[allow(unsafe_code)]
     let status = unsafe {
         libc::getsockopt(
@@ -277,8 +292,8 @@ pub fn socket_netns_cookie(socket: &impl AsFd) -> u64 {
     if status == 0 { cookie } else { 0 }
 }
 
-/// Opens files of one process so that all of them belong to the same process even
-/// if its id is reused meanwhile (pitfall: PID reuse reached the wrong namespace).
+/// An open /proc/PID directory. All files opened through it belong to the same process, so PID
+/// reuse cannot lead to the wrong namespace.
 #[derive(Debug)]
 pub struct PinnedProcDir {
     directory: File,
@@ -319,21 +334,22 @@ impl PinnedProcDir {
         procfile::read_opened_file(File::from(self.open_proc_file("cgroup").ok()?)).ok()
     }
 
-    /// Whether that very process still runs: its files are gone once it was reaped,
-    /// and a zombie has no namespaces left (`proc_ns_readlink` in fs/proc/namespaces.c).
+    /// Returns whether the pinned process is still running. A reaped process has no /proc files,
+    /// and a zombie has no namespaces (`proc_ns_readlink` in fs/proc/namespaces.c).
     pub fn is_alive(&self) -> bool {
         readlinkat(&self.directory, "ns/net").is_ok()
     }
 }
 
-/// Makes a new network namespace with its loopback down and gives its descriptor;
-/// it lives as long as something refers to it.
+/// Creates an unnamed network namespace with its loopback down, and returns its descriptor. The
+/// namespace exists as long as something refers to it.
 pub fn create_unnamed() -> Result<OwnedFd> {
     let thread = std::thread::Builder::new().name("netns".into()).spawn(|| {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
         open_current()
     });
     let thread = thread.or_fail_with(|| "cannot start a thread".into())?;
+
     match thread.join() {
         Ok(Ok(fd)) => Ok(fd),
         Ok(Err(errno)) => Err(Error::failed("cannot create a network namespace").with_cause(errno)),
@@ -341,15 +357,17 @@ pub fn create_unnamed() -> Result<OwnedFd> {
     }
 }
 
-/// The inode of the namespace file at `path`, which two names of one namespace share.
+/// Returns the inode of the namespace file at `path`. All paths to one namespace have the same
+/// inode.
 pub fn inode_at_path(path: &Path) -> Option<u64> {
     std::fs::metadata(path).ok().map(|metadata| metadata.ino())
 }
 
-/// Takes over a descriptor number that another part of the process owns.
+/// Takes ownership of a raw descriptor. No other part of the process may own it.
 #[allow(unsafe_code)]
 pub(super) fn raw_fd_to_owned(fd: libc::c_int) -> OwnedFd {
-    // SAFETY: every caller just got `fd` from a system call and hands it over.
+    // SAFETY: every caller has just obtained `fd`, from a system call or by inheritance, and
+    // transfers its ownership.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
@@ -368,11 +386,13 @@ mod tests {
             .unwrap();
         let pinned = super::PinnedProcDir::open(child.id()).unwrap();
         assert!(pinned.is_alive());
+
         drop(child.stdin.take());
-        // A zombie until it is waited for.
+        // The child remains a zombie until `wait` is called.
         while pinned.is_alive() {
             thread::yield_now();
         }
+
         child.wait().unwrap();
         assert!(!pinned.is_alive());
     }
@@ -382,16 +402,18 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("fifo");
         nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
-        // A writer waits for a reader, however short that one stays.
+        // Opening a FIFO for writing blocks until a reader opens it, however briefly.
         let writer = thread::spawn({
             let path = path.clone();
             move || File::options().write(true).open(path)
         });
         thread::sleep(Duration::from_millis(100));
+
         let error = Netns::open(&path).unwrap_err();
         assert_eq!(error.kind(), netpipe_base::ErrorKind::Usage);
         thread::sleep(Duration::from_millis(100));
         assert!(!writer.is_finished());
+
         let _reader = File::open(&path).unwrap();
         writer.join().unwrap().unwrap();
     }

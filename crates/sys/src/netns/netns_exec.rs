@@ -1,6 +1,6 @@
-//! Moving this process into a network namespace as `ip netns exec` does
-//! (`netns_switch` in iproute2's lib/namespace.c). Nothing of the host changes: every
-//! mount made here is in a mount namespace of the process's own.
+//! Moves this process into a network namespace, as `ip netns exec` does (`netns_switch` in
+//! iproute2's lib/namespace.c). The host is not affected, because all mounts are made in a private
+//! mount namespace.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -18,44 +18,48 @@ use netpipe_base::{Error, Result, ResultExt};
 
 const SYSFS_DIR: &str = "/sys";
 
-/// Moves the calling thread into the namespace, with a /sys that shows its devices. Mounts below
-/// /sys (cgroups, bpf, tracing) stay there. Returns the mounts that could not be kept.
+/// Moves the calling thread into the namespace, and mounts a /sys that shows the namespace's
+/// devices. Mounts below /sys (cgroups, bpf, tracing) are preserved. Returns a warning for each
+/// mount that could not be.
 pub fn enter_netns_and_remount_sysfs(netns: &Netns) -> Result<Vec<String>> {
     setns(netns, CloneFlags::CLONE_NEWNET)
         .map_err(|errno| error_with_root_hint("cannot enter the network namespace", errno))?;
     unshare(CloneFlags::CLONE_NEWNS)
         .map_err(|errno| error_with_root_hint("cannot create a mount namespace", errno))?;
-    // A slave still sees what the host mounts later, and the host sees nothing of ours.
+
+    // With slave propagation, later host mounts still appear here, but this process's mounts do not
+    // appear on the host.
     let flags = MsFlags::MS_SLAVE | MsFlags::MS_REC;
     mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
         .map_err(|errno| error_with_root_hint("cannot keep mounts from the host", errno))?;
     remount_sysfs()
 }
 
-/// Puts an instance of the namespace in the place of /sys, and back what was mounted
-/// below: iproute2 loses that.
+/// Replaces /sys with a sysfs for the current network namespace, and reattaches the mounts below
+/// it, which iproute2 loses. Returns a warning for each mount that was lost.
 fn remount_sysfs() -> Result<Vec<String>> {
-    let all = mounts::list().or_fail_with(|| "cannot read the list of mounts".into())?;
-    let mut lost = Vec::new();
-    let mut kept = Vec::new();
-    for point in mounts::topmost_mount_points_below(&all, Path::new(SYSFS_DIR)) {
-        // A mount below another one is not needed.
-        if !matches!(mounts::find_mount_at(&all, point), Ok(Some(_))) {
+    let mount_table = mounts::list().or_fail_with(|| "cannot read the list of mounts".into())?;
+    let mut warnings = Vec::new();
+    let mut cloned_mounts = Vec::new();
+    for point in mounts::topmost_mount_points_below(&mount_table, Path::new(SYSFS_DIR)) {
+        // Skip a mount that is hidden under another mount.
+        if !matches!(mounts::find_mount_at(&mount_table, point), Ok(Some(_))) {
             continue;
         }
         match clone_mount_tree(point) {
-            Ok(tree) => kept.push((point, tree)),
-            Err(errno) => lost.push(sysfs_submount_lost_warning(point, errno)),
+            Ok(tree) => cloned_mounts.push((point, tree)),
+            Err(errno) => warnings.push(sysfs_submount_lost_warning(point, errno)),
         }
     }
-    // A read-only instance must not give way to a writable one, as in a container.
+
+    // If /sys is read-only, as it is in a container, the replacement must be too.
     let read_only = statvfs(SYSFS_DIR).is_ok_and(|fs| fs.flags().contains(FsFlags::ST_RDONLY));
     let flags = if read_only {
         MsFlags::MS_RDONLY
     } else {
         MsFlags::empty()
     };
-    // Where there is no sysfs, there is none to take away.
+    // Ignore failure: /sys may not be mounted.
     let _ = umount2(SYSFS_DIR, MntFlags::MNT_DETACH);
     mount(
         Some("netpipe"),
@@ -65,20 +69,21 @@ fn remount_sysfs() -> Result<Vec<String>> {
         None::<&str>,
     )
     .map_err(|errno| error_with_root_hint("cannot mount the namespace's /sys", errno))?;
-    for (point, tree) in kept {
+
+    for (point, tree) in cloned_mounts {
         if let Err(errno) = attach_mount_tree(&tree, point) {
-            lost.push(sysfs_submount_lost_warning(point, errno));
+            warnings.push(sysfs_submount_lost_warning(point, errno));
         }
     }
-    Ok(lost)
+    Ok(warnings)
 }
 
 fn sysfs_submount_lost_warning(point: &Path, errno: Errno) -> String {
     format!("cannot keep the mounts on `{}`: {errno}", point.display())
 }
 
-/// Puts the files of /etc/netns/NAME over those of /etc (ip-netns(8)). Gives those that
-/// could not be.
+/// Bind-mounts the files in /etc/netns/NAME over their counterparts in /etc (ip-netns(8)). Returns
+/// a warning for each file that failed.
 pub fn bind_mount_etc_netns(name: &str) -> Vec<String> {
     let Ok(entries) = std::fs::read_dir(Path::new("/etc/netns").join(name)) else {
         return Vec::new();
@@ -91,15 +96,15 @@ pub fn bind_mount_etc_netns(name: &str) -> Vec<String> {
         .collect()
 }
 
-fn bind_mount_or_return_warning(from: &Path, over: &Path) -> Option<String> {
+fn bind_mount_or_return_warning(source: &Path, target: &Path) -> Option<String> {
     let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
-    mount(Some(from), over, None::<&str>, flags, None::<&str>)
+    mount(Some(source), target, None::<&str>, flags, None::<&str>)
         .err()
-        .map(|errno| format!("cannot put anything over `{}`: {errno}", over.display()))
+        .map(|errno| format!("cannot put anything over `{}`: {errno}", target.display()))
 }
 
-fn error_with_root_hint(what: &str, errno: Errno) -> Error {
-    let error = Error::failed(what).with_cause(errno);
+fn error_with_root_hint(message: &str, errno: Errno) -> Error {
+    let error = Error::failed(message).with_cause(errno);
     match errno {
         Errno::EPERM => error.with_hint("run as root, or with CAP_SYS_ADMIN"),
         _ => error,
@@ -108,8 +113,8 @@ fn error_with_root_hint(what: &str, errno: Errno) -> Error {
 
 const AT_RECURSIVE: libc::c_int = 0x8000;
 
-/// Copies what is mounted at `point`, with all that is mounted below. The copy is
-/// nowhere to be seen, and is gone with its descriptor unless it is attached.
+/// Clones the mount at `point`, including all mounts below it. The clone is detached, and is
+/// destroyed when its descriptor closes unless it has been attached.
 fn clone_mount_tree(point: &Path) -> nix::Result<OwnedFd> {
     let flags = libc::OPEN_TREE_CLONE as libc::c_int | libc::O_CLOEXEC | AT_RECURSIVE;
     let point = path_to_cstring(point)?;
@@ -120,7 +125,7 @@ fn clone_mount_tree(point: &Path) -> nix::Result<OwnedFd> {
     Ok(raw_fd_to_owned(fd))
 }
 
-/// Mounts a copy at `point`, which must be there.
+/// Attaches a cloned mount tree at `point`, which must exist.
 fn attach_mount_tree(tree: &OwnedFd, point: &Path) -> nix::Result<()> {
     let point = path_to_cstring(point)?;
     // SAFETY: both paths are live, NUL-terminated strings, which the kernel only reads;

@@ -1,6 +1,6 @@
-//! Objects in other network namespaces of this machine that belong to this one's links. The kernel
-//! reports the lower link of each link, but not the upper ones, so netpipe looks into the
-//! namespaces.
+//! Searches the machine's other network namespaces, for example for links that depend on a link in
+//! this namespace. The kernel reports each link's parent but not its upper links, so netpipe must
+//! enter the namespaces.
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -21,12 +21,12 @@ const MAX_NAMESPACES: usize = 4096;
 const RTM_GETNSID: u16 = 90;
 const NETNSA_NSID: u16 = 1;
 const NETNSA_FD: u16 = 3;
-/// `struct rtgenmsg`, padded to a whole attribute's alignment.
+/// The size of `struct rtgenmsg`, padded to attribute alignment.
 const RTGENMSG_BYTES: usize = 4;
 
-/// A file of each other network namespace that has a name or a process.
+/// Returns one path for each other network namespace that has a name or a process.
 pub fn list_netns_paths_except_current() -> Vec<PathBuf> {
-    let entries = |directory: &str| {
+    let list_directory = |directory: &str| {
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
         entries.map(|entry| entry.path())
     };
@@ -34,57 +34,66 @@ pub fn list_netns_paths_except_current() -> Vec<PathBuf> {
         let name = path.file_name().map(|name| name.as_encoded_bytes());
         name.is_some_and(|name| name.iter().all(u8::is_ascii_digit))
     };
-    let processes = entries("/proc").filter(is_process);
-    let all = entries(NETNS_DIR).chain(processes.map(|process| process.join("ns/net")));
-    let here = netns::inode_at_path(Path::new("/proc/thread-self/ns/net"));
-    let mut seen: HashSet<u64> = here.into_iter().collect();
-    all.filter(|path| netns::inode_at_path(path).is_some_and(|inode| seen.insert(inode)))
+
+    let processes = list_directory("/proc").filter(is_process);
+    let paths = list_directory(NETNS_DIR).chain(processes.map(|process| process.join("ns/net")));
+
+    let current_inode = netns::inode_at_path(Path::new("/proc/thread-self/ns/net"));
+    let mut seen: HashSet<u64> = current_inode.into_iter().collect();
+    paths
+        .filter(|path| netns::inode_at_path(path).is_some_and(|inode| seen.insert(inode)))
         .take(MAX_NAMESPACES)
         .collect()
 }
 
-/// Runs visits to other namespaces on another thread. /proc shows a process where its first thread is, so
-/// other programs would take a visitor for one of the container's processes.
+/// Runs `work`, which enters other namespaces, on a separate thread. /proc reports a process's
+/// namespace by its main thread, so other programs would otherwise mistake netpipe for one of the
+/// container's processes.
 pub fn run_on_helper_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    let ended = std::thread::scope(|scope| scope.spawn(work).join());
-    ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    let result = std::thread::scope(|scope| scope.spawn(work).join());
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// A file of the other namespace with this cookie. A scan enters every namespace, so all threads share the last one:
-/// a file from it is checked again, and the lack of one counts if the scan began after `since`.
+/// Returns the path of the other namespace that has this cookie. A scan enters every namespace, so
+/// its result is cached for all threads. The cache is trusted if the scan began after `since`, or
+/// if the cached path still has this cookie.
 pub fn find_path_by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
     static COOKIE_SCAN_CACHE: Mutex<Option<(Instant, HashMap<u64, PathBuf>)>> = Mutex::new(None);
-    // Some may be gone by now, or not be ours to enter.
-    let of = |path: &PathBuf| Netns::open(path).ok()?.cookie().ok();
+    // A namespace may have been deleted meanwhile, or this process may not be allowed to enter it.
+    let cookie_of = |path: &PathBuf| Netns::open(path).ok()?.cookie().ok();
+
     run_on_helper_thread(|| {
         let mut scan = lock_ignoring_poison(&COOKIE_SCAN_CACHE);
-        scan.take_if(|(at, all)| *at < since && all.get(&cookie).and_then(of) != Some(cookie));
-        let known = || {
+        scan.take_if(|(scanned_at, paths)| {
+            *scanned_at < since && paths.get(&cookie).and_then(cookie_of) != Some(cookie)
+        });
+        let scan_cookies = || {
             list_netns_paths_except_current()
                 .into_iter()
-                .filter_map(|it| Some((of(&it)?, it)))
+                .filter_map(|path| Some((cookie_of(&path)?, path)))
         };
-        let (_, all) = scan.get_or_insert_with(|| (Instant::now(), known().collect()));
-        all.get(&cookie).cloned()
+        let (_, paths) = scan.get_or_insert_with(|| (Instant::now(), scan_cookies().collect()));
+        paths.get(&cookie).cloned()
     })
 }
 
-/// The links of other namespaces that are on the link of this one with that index, such as
-/// the macvlans of containers. A namespace that has neither name nor process is not seen.
+/// Lists the links in other namespaces whose parent is this namespace's link `index`, such as
+/// containers' macvlans. Namespaces with neither a name nor a process are not searched.
 pub fn find_upper_links(index: u32) -> Result<Vec<Link>> {
-    let here = Netns::current()?;
-    let here = here.as_fd();
-    // One may be gone by now, or not be ours to enter.
+    let current_netns = Netns::current()?;
+    let current_netns = current_netns.as_fd();
+    // Skip namespaces that have been deleted meanwhile, or that this process may not enter.
     let visit = |path: PathBuf| {
         Netns::open(&path)
             .ok()?
-            .run_inside(|| list_links_with_parent(here, index))
+            .run_inside(|| list_links_with_parent(current_netns, index))
             .ok()?
             .ok()
     };
-    let all = list_netns_paths_except_current().into_iter();
+
+    let paths = list_netns_paths_except_current().into_iter();
     Ok(run_on_helper_thread(|| {
-        all.filter_map(visit).flatten().collect()
+        paths.filter_map(visit).flatten().collect()
     }))
 }
 
@@ -97,17 +106,17 @@ fn list_links_with_parent(netns: BorrowedFd<'_>, index: u32) -> KernelResult<Vec
     Ok(links)
 }
 
-/// Whether the peer, the lower link or the tunnel socket of a link is in that other namespace.
+/// Returns whether the link's veth peer, parent link or tunnel socket is in the namespace `netns`.
 pub fn is_peer_or_parent_in_netns(
     netlink: &mut NetlinkSocket,
     link: &Link,
     netns: BorrowedFd<'_>,
 ) -> bool {
-    link.peer_netns.is_some() && get_nsid(netlink, netns).is_ok_and(|it| it == link.peer_netns)
+    link.peer_netns.is_some() && get_nsid(netlink, netns).is_ok_and(|nsid| nsid == link.peer_netns)
 }
 
-/// The number by which this namespace knows another one. If it has none yet it gets one, as it does
-/// when a link leads there; the number ends with that namespace.
+/// Returns this namespace's nsid for `netns`, assigning one if necessary, as the kernel does when a
+/// link leads there. The nsid is released when `netns` is destroyed.
 pub fn ensure_nsid(
     netlink: &mut NetlinkSocket,
     netns: BorrowedFd<'_>,
@@ -116,6 +125,7 @@ pub fn ensure_nsid(
     request.put(NETNSA_FD, &netns.as_raw_fd().to_ne_bytes());
     request.put(NETNSA_NSID, &(-1i32).to_ne_bytes());
     let request = NetlinkRequest::new(libc::RTM_NEWNSID, libc::NLM_F_ACK as u16, &request.0);
+
     match netlink.send_request(request, |_| Some(())) {
         Err(error) if !error.is_already_exists() => Err(error),
         _ => get_nsid(netlink, netns),
@@ -126,12 +136,12 @@ pub(crate) fn get_nsid(
     netlink: &mut NetlinkSocket,
     netns: BorrowedFd<'_>,
 ) -> KernelResult<Option<i32>> {
-    let mut question = AttributeWriter::with_header(&[0; RTGENMSG_BYTES]);
-    question.put(NETNSA_FD, &netns.as_raw_fd().to_ne_bytes());
-    let mut found =
-        netlink.send_request(NetlinkRequest::new(RTM_GETNSID, 0, &question.0), |answer| {
-            let value = find_attribute(answer.get(RTGENMSG_BYTES..)?, NETNSA_NSID)?;
+    let mut request = AttributeWriter::with_header(&[0; RTGENMSG_BYTES]);
+    request.put(NETNSA_FD, &netns.as_raw_fd().to_ne_bytes());
+    let mut nsids =
+        netlink.send_request(NetlinkRequest::new(RTM_GETNSID, 0, &request.0), |reply| {
+            let value = find_attribute(reply.get(RTGENMSG_BYTES..)?, NETNSA_NSID)?;
             Some(i32::from_ne_bytes(value.try_into().ok()?))
         })?;
-    Ok(found.pop().filter(|id| *id >= 0))
+    Ok(nsids.pop().filter(|id| *id >= 0))
 }

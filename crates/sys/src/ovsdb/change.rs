@@ -1,5 +1,6 @@
-//! Changes of a switch. Each is one transaction, and then a wait for the switch to do it:
-//! the database takes a port whose link is not there, and only the switch finds that out.
+//! Changes the configuration of Open vSwitch. Each change is one transaction, followed by a wait
+//! for ovs-vswitchd to apply it: the database accepts a port whose link does not exist, and only
+//! the daemon detects that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,11 +19,11 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OvsBridgeConfig {
     pub name: IfName,
-    /// Where frames are switched: `netdev` for the daemon; the kernel if none.
+    /// The datapath: `netdev` for user-space switching, or `None` for the kernel datapath.
     pub datapath_type: Option<String>,
-    /// Its pinned MAC; without one it would follow its ports.
+    /// The bridge's fixed MAC. Without one, the MAC would change with the bridge's ports.
     pub mac: Mac,
-    /// The MTU of the host's own port, if not chosen by the switch.
+    /// The MTU of the bridge's internal port on the host; `None` lets Open vSwitch choose.
     pub mtu: Option<u32>,
     pub stp: bool,
     pub mark: String,
@@ -32,34 +33,37 @@ pub struct OvsBridgeConfig {
 pub struct OvsPortConfig {
     pub bridge: IfName,
     pub name: IfName,
-    /// `vxlan`, `gre`…; none for a link of the host.
+    /// The interface type, such as `vxlan` or `gre`; `None` for an existing link on the host.
     pub kind: Option<String>,
-    /// The options of its kind, such as `remote_ip`.
+    /// The options for the interface type, such as `remote_ip`.
     pub options: BTreeMap<String, String>,
-    /// Its VLANs; none for a port that carries all, tagged as they are.
+    /// The port's VLAN mode; `None` for a trunk that carries all VLANs with their tags unchanged.
     pub vlan: Option<PortVlanMode>,
-    /// Written only where it is used, because the column is new in Open vSwitch 2.7.
+    /// Whether the port is isolated from other protected ports. The column is written only if
+    /// needed, because Open vSwitch before 2.7 lacks it.
     pub protected: bool,
     pub mark: String,
 }
 
-/// A setting that a bridge can change while it is in use.
+/// A bridge setting that can be changed while the bridge is in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OvsBridgeSetting {
     Stp(bool),
     Mac(Mac),
-    /// Without a value, the MTU follows the ports.
+    /// The bridge's MTU. With `None`, the MTU is derived from the ports.
     Mtu(Option<u32>),
 }
 
 impl OvsBridgeConfig {
-    /// The first fails if there is one already.
+    /// Builds the OVSDB operations that create the bridge. The first operation fails if the bridge
+    /// already exists.
     fn build_create_ops(&self) -> [Value; 5] {
         let name = self.name.as_str();
         let mut interface = json!({ "name": name, "type": "internal" });
         if let Some(mtu) = self.mtu {
             interface["mtu_request"] = json!(mtu);
         }
+
         let port = json!({ "name": name, "interfaces": value::encode_named_uuid("interface") });
         let hwaddr = BTreeMap::from([("hwaddr".to_owned(), self.mac.to_string())]);
         let row = json!({
@@ -70,6 +74,7 @@ impl OvsBridgeConfig {
             "other_config": value::encode_map(&hwaddr),
             "ports": value::encode_named_uuid("port"),
         });
+
         let bridges = value::encode_set([value::encode_named_uuid("bridge")]);
         [
             build_assert_absent_op("Bridge", name),
@@ -86,7 +91,8 @@ impl OvsBridgeConfig {
 }
 
 impl OvsPortConfig {
-    /// The first fails if the bridge is gone, and the second if the port is there.
+    /// Builds the OVSDB operations that create the port. The first operation fails if the bridge
+    /// does not exist, and the second if the port already does.
     fn build_create_ops(&self) -> [Value; 5] {
         let name = self.name.as_str();
         let bridge = self.bridge.as_str();
@@ -96,6 +102,7 @@ impl OvsPortConfig {
             "options": value::encode_map(&self.options),
             "external_ids": owner_mark_external_ids(&self.mark),
         });
+
         let mut row = json!({
             "name": name,
             "interfaces": value::encode_named_uuid("interface"),
@@ -105,6 +112,7 @@ impl OvsPortConfig {
             row["protected"] = json!(true);
         }
         vlan::fill_port_row_vlan_columns(self.vlan.as_ref(), &mut row);
+
         let by_name = json!([["name", "==", bridge]]);
         let insert = json!([[
             "ports",
@@ -112,7 +120,8 @@ impl OvsPortConfig {
             value::encode_set([value::encode_named_uuid("port")])
         ]]);
         [
-            // A mutation of no row is no error, and then the port would not be kept.
+            // Assert that the bridge exists: mutating no rows is not an error, and the unreferenced
+            // port would be silently dropped.
             build_assert_rows_op("Bridge", &by_name, "name", &json!([{ "name": bridge }])),
             build_assert_absent_op("Port", name),
             build_insert_op("Interface", "interface", &interface),
@@ -122,42 +131,45 @@ impl OvsPortConfig {
     }
 }
 
-/// Makes a bridge, and waits until the switch has made its interface on the host.
+/// Creates a bridge, and waits until ovs-vswitchd has created the bridge's interface on the host.
 pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<()> {
     let name = bridge.name.as_str();
-    let cannot = format!("cannot create the Open vSwitch bridge `{name}`");
-    let config =
-        commit_and_bump_next_cfg(client, &bridge.build_create_ops())?.map_err(|refusal| {
-            match refusal.operation {
-                0 => Error::conflict(format!("there is an Open vSwitch bridge `{name}` already")),
-                _ => duplicate_name_or_failure_error(&cannot, refusal),
-            }
-        })?;
+    let error_context = format!("cannot create the Open vSwitch bridge `{name}`");
+    let cfg_number = commit_and_bump_next_cfg(client, &bridge.build_create_ops())?.map_err(
+        |transaction_error| match transaction_error.operation {
+            0 => Error::conflict(format!("there is an Open vSwitch bridge `{name}` already")),
+            _ => duplicate_name_or_failure_error(&error_context, transaction_error),
+        },
+    )?;
+
     let hint = "see the log of ovs-vswitchd; if its datapath is missing: modprobe openvswitch, \
                 or let the daemon switch: --datapath netdev";
-    wait_applied_and_check_interface(client, config, name, &cannot, hint).map_err(|error| {
-        let deleted = delete_bridge_if_owned(client, &bridge.name, &bridge.mark, true);
-        with_failed_undo_hint(error, deleted)
-    })
+    wait_applied_and_check_interface(client, cfg_number, name, &error_context, hint).map_err(
+        |error| {
+            let deleted = delete_bridge_if_owned(client, &bridge.name, &bridge.mark, true);
+            with_failed_undo_hint(error, deleted)
+        },
+    )
 }
 
-/// Makes a port, and waits until the switch has taken it up.
+/// Creates a port, and waits until ovs-vswitchd has added it to the switch.
 pub fn add_port(client: &mut OvsdbClient, port: &OvsPortConfig) -> Result<()> {
     let name = port.name.as_str();
     let bridge = port.bridge.as_str();
-    let cannot = format!("cannot make `{name}` a port of `{bridge}`");
-    let config = commit_and_bump_next_cfg(client, &port.build_create_ops())?.map_err(
-        |refusal| match refusal.operation {
-            0 => Error::failed(format!("{cannot}: the bridge no longer exists"))
+    let error_context = format!("cannot make `{name}` a port of `{bridge}`");
+    let cfg_number = commit_and_bump_next_cfg(client, &port.build_create_ops())?.map_err(
+        |transaction_error| match transaction_error.operation {
+            0 => Error::failed(format!("{error_context}: the bridge no longer exists"))
                 .with_hint("something else deleted it while netpipe worked: repeat the command"),
             1 => port_exists_error(client, name),
-            _ => duplicate_name_or_failure_error(&cannot, refusal),
+            _ => duplicate_name_or_failure_error(&error_context, transaction_error),
         },
     )?;
+
     let hint = "see the log of ovs-vswitchd";
-    wait_applied_and_check_interface(client, config, name, &cannot, hint).map_err(|error| {
-        with_failed_undo_hint(error, delete_port_if_owned(client, &port.name, &port.mark))
-    })
+    wait_applied_and_check_interface(client, cfg_number, name, &error_context, hint).map_err(
+        |error| with_failed_undo_hint(error, delete_port_if_owned(client, &port.name, &port.mark)),
+    )
 }
 
 /// Changes a setting of a bridge, and waits until the switch has applied it.
@@ -165,11 +177,11 @@ pub fn apply_bridge_setting(
     client: &mut OvsdbClient,
     name: &IfName,
     setting: OvsBridgeSetting,
-    before: OvsBridgeSetting,
+    previous: OvsBridgeSetting,
 ) -> Result<()> {
     let by_name = json!([["name", "==", name.as_str()]]);
     let update = |table: &str, row: Value| json!({ "op": "update", "table": table, "where": by_name, "row": row });
-    let operation = |setting| match setting {
+    let operation_for = |setting| match setting {
         OvsBridgeSetting::Stp(on) => update("Bridge", json!({ "stp_enable": on })),
         OvsBridgeSetting::Mtu(mtu) => {
             let mtu = value::encode_set(mtu.map(Value::from));
@@ -189,51 +201,63 @@ pub fn apply_bridge_setting(
         }
     };
 
-    let cannot = format!("cannot change the Open vSwitch bridge `{name}`");
-    let config = commit_and_bump_next_cfg(client, &[operation(setting)])?
-        .map_err(|why| duplicate_name_or_failure_error(&cannot, why))?;
+    let error_context = format!("cannot change the Open vSwitch bridge `{name}`");
+    let cfg_number = commit_and_bump_next_cfg(client, &[operation_for(setting)])?.map_err(
+        |transaction_error| duplicate_name_or_failure_error(&error_context, transaction_error),
+    )?;
+
     wait_applied_and_check_interface(
         client,
-        config,
+        cfg_number,
         name.as_str(),
-        &cannot,
+        &error_context,
         "see the log of ovs-vswitchd",
     )
-    .map_err(|error| with_failed_undo_hint(error, commit_undo(client, &[operation(before)])))
+    .map_err(|error| with_failed_undo_hint(error, commit_undo(client, &[operation_for(previous)])))
 }
 
-/// Changes a port in place, so that it keeps the settings that netpipe does not know.
+/// Updates a port in place, which preserves the settings that netpipe does not manage.
 pub fn update_port(
     client: &mut OvsdbClient,
     port: &OvsPortConfig,
-    before: &OvsPortConfig,
+    previous: &OvsPortConfig,
 ) -> Result<()> {
     let name = port.name.as_str();
-    let updates = |to: &OvsPortConfig| {
+    let updates_for = |target: &OvsPortConfig| {
         let mut row = json!({});
-        if port.protected || before.protected {
-            row["protected"] = json!(to.protected);
+        if port.protected || previous.protected {
+            row["protected"] = json!(target.protected);
         }
-        if port.vlan != before.vlan {
+        if port.vlan != previous.vlan {
             for column in ["tag", "trunks", "vlan_mode"] {
                 row[column] = value::encode_set([]);
             }
-            vlan::fill_port_row_vlan_columns(to.vlan.as_ref(), &mut row);
+            vlan::fill_port_row_vlan_columns(target.vlan.as_ref(), &mut row);
         }
-        let interface = json!({ "type": to.kind, "options": value::encode_map(&to.options) });
+        let interface =
+            json!({ "type": target.kind, "options": value::encode_map(&target.options) });
         [("Port", row), ("Interface", interface)].map(|(table, row)| {
             json!({ "op": "update", "table": table, "where": [["name", "==", name]], "row": row })
         })
     };
-    let cannot = format!("cannot change the port `{name}`");
-    let config = commit_and_bump_next_cfg(client, &updates(port))?
-        .map_err(|why| duplicate_name_or_failure_error(&cannot, why))?;
-    wait_applied_and_check_interface(client, config, name, &cannot, "see the log of ovs-vswitchd")
-        .map_err(|error| with_failed_undo_hint(error, commit_undo(client, &updates(before))))
+
+    let error_context = format!("cannot change the port `{name}`");
+    let cfg_number =
+        commit_and_bump_next_cfg(client, &updates_for(port))?.map_err(|transaction_error| {
+            duplicate_name_or_failure_error(&error_context, transaction_error)
+        })?;
+    wait_applied_and_check_interface(
+        client,
+        cfg_number,
+        name,
+        &error_context,
+        "see the log of ovs-vswitchd",
+    )
+    .map_err(|error| with_failed_undo_hint(error, commit_undo(client, &updates_for(previous))))
 }
 
-/// Deletes a port that has this mark; whether it was there. Another port of that name is
-/// somebody else's, and stays. No signal ends the wait.
+/// Deletes the port if it has the owner `mark`, and returns whether it did. A port of the same name
+/// without the mark is left alone. Signals do not interrupt the wait.
 pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str) -> Result<bool> {
     client.set_interrupt(&Interrupt::default());
     let Some((_, port)) = read::find_port_and_bridge(client, name.as_str())? else {
@@ -243,6 +267,7 @@ pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str)
         tracing::info!(%name, "another port has the name, so it stays");
         return Ok(false);
     }
+
     let reference = value::encode_uuid(&port.uuid);
     let condition = json!([["ports", "includes", reference]]);
     let delete = json!([["ports", "delete", value::encode_set([reference])]]);
@@ -253,8 +278,8 @@ pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str)
     )
 }
 
-/// Deletes a bridge that has this mark, or with `only_unused` only if it has no port but
-/// the host's own; whether it did. No signal ends the wait.
+/// Deletes the bridge if it has the owner `mark`, and returns whether it did. With `only_unused`,
+/// the bridge must have no port besides its internal port. Signals do not interrupt the wait.
 pub fn delete_bridge_if_owned(
     client: &mut OvsdbClient,
     name: &IfName,
@@ -269,19 +294,20 @@ pub fn delete_bridge_if_owned(
         tracing::info!(%name, "the bridge is in use or not netpipe's, so it stays");
         return Ok(false);
     }
+
     let reference = value::encode_uuid(&bridge.uuid);
     let by_uuid = json!([["_uuid", "==", reference]]);
     let ports = value::encode_set(ports.iter().map(|uuid| value::encode_uuid(uuid)));
     let delete = json!([["bridges", "delete", value::encode_set([reference])]]);
     let operations = [
-        // Nobody gave it another port meanwhile.
+        // Assert that no port has been added since the bridge was read.
         build_assert_rows_op("Bridge", &by_uuid, "ports", &json!([{ "ports": ports }])),
         build_mutate_op("Open_vSwitch", &json!([]), &delete),
     ];
     commit_deletion_and_wait(client, &operations, name)
 }
 
-/// Sets the owner's mark of a bridge; an empty text removes it.
+/// Sets a bridge's owner mark, or removes it if `mark` is empty.
 pub fn set_bridge_owner_mark(client: &mut OvsdbClient, name: &IfName, mark: &str) -> Result<()> {
     let by_name = json!([["name", "==", name.as_str()]]);
     let mut mutations = vec![json!([
@@ -296,38 +322,42 @@ pub fn set_bridge_owner_mark(client: &mut OvsdbClient, name: &IfName, mark: &str
             owner_mark_external_ids(mark)
         ]));
     }
+
     let operations = [
         build_assert_rows_op("Bridge", &by_name, "name", &json!([{ "name": name }])),
         build_mutate_op("Bridge", &by_name, &json!(mutations)),
     ];
-    let done = client.transact(&operations)?;
-    done.map(drop)
+    let result = client.transact(&operations)?;
+    result
+        .map(drop)
         .or_fail_with(|| format!("cannot mark the Open vSwitch bridge `{name}`"))
 }
 
-/// Commits operations as the switch's next configuration; gives its number.
+/// Commits `operations` and increments `next_cfg`. Returns the new configuration number.
 fn commit_and_bump_next_cfg(
     client: &mut OvsdbClient,
     operations: &[Value],
 ) -> Result<Result<i64, OvsdbTransactionError>> {
     client.ensure_cur_cfg_monitor()?;
-    let mut all = operations.to_vec();
-    all.push(build_mutate_op(
+    let mut all_operations = operations.to_vec();
+    all_operations.push(build_mutate_op(
         "Open_vSwitch",
         &json!([]),
         &json!([["next_cfg", "+=", 1]]),
     ));
-    all.push(json!({
+    all_operations.push(json!({
         "op": "select", "table": "Open_vSwitch", "where": [], "columns": ["next_cfg"]
     }));
-    let results = match client.transact(&all)? {
+
+    let results = match client.transact(&all_operations)? {
         Ok(results) => results,
-        Err(refusal) => return Ok(Err(refusal)),
+        Err(transaction_error) => return Ok(Err(transaction_error)),
     };
-    let number = results
+
+    let cfg_number = results
         .last()
         .and_then(|last| last.pointer("/rows/0/next_cfg")?.as_i64());
-    number.map(Ok).ok_or_else(|| {
+    cfg_number.map(Ok).ok_or_else(|| {
         Error::failed(format!(
             "the database at `{}` has no row Open_vSwitch",
             client.remote()
@@ -336,61 +366,69 @@ fn commit_and_bump_next_cfg(
     })
 }
 
-/// Commits the undo of a change. A refusal is a failure too, although it comes as a result (RFC 7047, 4.1.3).
+/// Commits the rollback of a change. A transaction error counts as a failure, although OVSDB
+/// reports it as a result (RFC 7047 section 4.1.3).
 fn commit_undo(client: &mut OvsdbClient, operations: &[Value]) -> Result<bool> {
     commit_and_bump_next_cfg(client, operations)?
         .map(|_| true)
         .or_fail_with(|| "cannot undo the change".into())
 }
 
-/// Commits a deletion. A deletion in the database is final, so a switch that does not follow causes
-/// only a warning.
+/// Commits a deletion, and waits briefly for ovs-vswitchd. The deletion is final once it is in the
+/// database, so a timeout is only logged.
 fn commit_deletion_and_wait(
     client: &mut OvsdbClient,
     operations: &[Value],
     name: &IfName,
 ) -> Result<bool> {
-    let config = commit_and_bump_next_cfg(client, operations)?.map_err(|refusal| {
-        Error::failed(format!("cannot delete `{name}` from Open vSwitch"))
-            .with_cause(refusal)
-            .with_hint("something else changed it meanwhile: repeat the command")
-    })?;
-    if !client.wait_for_config_applied(config, DELETE_TIMEOUT)? {
+    let cfg_number =
+        commit_and_bump_next_cfg(client, operations)?.map_err(|transaction_error| {
+            Error::failed(format!("cannot delete `{name}` from Open vSwitch"))
+                .with_cause(transaction_error)
+                .with_hint("something else changed it meanwhile: repeat the command")
+        })?;
+
+    if !client.wait_for_config_applied(cfg_number, DELETE_TIMEOUT)? {
         tracing::info!(%name, "gone from the database, but ovs-vswitchd does not follow");
     }
     Ok(true)
 }
 
-/// Waits until the switch has done a configuration, and reads back what it says of an
-/// interface. If the switch cannot use the interface, the error has `cannot`, the reason and `hint`.
+/// Waits until ovs-vswitchd has applied configuration `cfg_number`, and then checks the status of
+/// the interface `name`. If the interface is unusable, the error contains `error_context`, the
+/// reason and `hint`.
 fn wait_applied_and_check_interface(
     client: &mut OvsdbClient,
-    config: i64,
+    cfg_number: i64,
     name: &str,
-    cannot: &str,
+    error_context: &str,
     hint: &str,
 ) -> Result<()> {
-    if !client.wait_for_config_applied(config, VSWITCHD_APPLY_TIMEOUT)? {
+    if !client.wait_for_config_applied(cfg_number, VSWITCHD_APPLY_TIMEOUT)? {
         return Err(Error::unreachable(format!(
             "ovs-vswitchd has not taken up `{name}` within {} s",
             VSWITCHD_APPLY_TIMEOUT.as_secs()
         ))
         .with_hint("see if ovs-vswitchd runs, and its log"));
     }
-    let why = match read::find_interface(client, name)?.map(|found| (found.error, found.ofport)) {
+
+    let reason = match read::find_interface(client, name)?
+        .map(|interface| (interface.error, interface.ofport))
+    {
         Some((Some(text), _)) => escape_and_truncate(&text),
         Some((None, Some(0..))) => return Ok(()),
         Some(_) => "ovs-vswitchd cannot use it".into(),
         None => "something else deleted it meanwhile".into(),
     };
-    Err(Error::failed(format!("{cannot}: {why}")).with_hint(hint))
+    Err(Error::failed(format!("{error_context}: {reason}")).with_hint(hint))
 }
 
-/// The error of a change that was then undone, with a hint if the deletion failed too.
-fn with_failed_undo_hint(error: Error, deleted: Result<bool>) -> Error {
-    match deleted {
+/// Returns the `error` of a failed change, with an added hint if rolling the change back also
+/// failed.
+fn with_failed_undo_hint(error: Error, undo_result: Result<bool>) -> Error {
+    match undo_result {
         Ok(_) => error,
-        Err(why) => error.with_hint(format!("it is still in the database: {why}")),
+        Err(undo_error) => error.with_hint(format!("it is still in the database: {undo_error}")),
     }
 }
 
@@ -406,13 +444,16 @@ fn port_exists_error(client: &mut OvsdbClient, name: &str) -> Error {
         .with_hint(format!("take it out first: ovs-vsctl del-port {name}"))
 }
 
-fn duplicate_name_or_failure_error(cannot: &str, refusal: OvsdbTransactionError) -> Error {
-    // Two rows of a table cannot have one name.
-    match refusal.name.as_str() {
-        "constraint violation" => Error::conflict(cannot.to_owned())
-            .with_cause(refusal)
+fn duplicate_name_or_failure_error(
+    error_context: &str,
+    transaction_error: OvsdbTransactionError,
+) -> Error {
+    // Names are unique within a table, so a constraint violation means that the name is in use.
+    match transaction_error.name.as_str() {
+        "constraint violation" => Error::conflict(error_context.to_owned())
+            .with_cause(transaction_error)
             .with_hint("`ovs-vsctl show` lists the object with that name"),
-        _ => Error::failed(cannot.to_owned()).with_cause(refusal),
+        _ => Error::failed(error_context.to_owned()).with_cause(transaction_error),
     }
 }
 
@@ -423,7 +464,8 @@ fn owner_mark_external_ids(mark: &str) -> Value {
     )]))
 }
 
-/// Fails the transaction at once unless the rows of that condition are these.
+/// Builds an operation that fails the transaction immediately unless `condition` selects exactly
+/// `rows`.
 fn build_assert_rows_op(table: &str, condition: &Value, column: &str, rows: &Value) -> Value {
     json!({
         "op": "wait", "table": table, "where": condition, "columns": [column],
@@ -431,7 +473,7 @@ fn build_assert_rows_op(table: &str, condition: &Value, column: &str, rows: &Val
     })
 }
 
-/// Fails the transaction at once if there is a row of that name.
+/// Builds an operation that fails the transaction immediately if `table` has a row with this name.
 fn build_assert_absent_op(table: &str, name: &str) -> Value {
     build_assert_rows_op(table, &json!([["name", "==", name]]), "name", &json!([]))
 }

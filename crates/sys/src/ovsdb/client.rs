@@ -1,4 +1,4 @@
-//! Requests and their answers (RFC 7047 section 4).
+//! Sends OVSDB requests and matches their responses (RFC 7047 section 4).
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -10,22 +10,24 @@ use crate::signal::Interrupt;
 use netpipe_base::{Error, Result};
 use netpipe_spec::{OvsdbRemote, escape_and_truncate};
 
-/// The database of every Open vSwitch (ovs-vswitchd.conf.db(5)).
+/// The name of the database that every Open vSwitch has (ovs-vswitchd.conf.db(5)).
 const DATABASE_NAME: &str = "Open_vSwitch";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the switch itself may take to do what the database says.
+/// How long ovs-vswitchd may take to apply a change in the database.
 pub const VSWITCHD_APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The name of the one thing that is monitored: how far the switch has come.
+/// The id of the OVSDB monitor for `cur_cfg`, which shows how far ovs-vswitchd has applied the
+/// configuration.
 const CUR_CFG_MONITOR_ID: &str = "netpipe-cfg";
 
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 
-/// The values of an object: the tables of an update, their rows, or the old and new form of a row.
+/// Iterates over the values of a JSON object, such as the tables of an update, a table's rows, or a
+/// row's old and new versions.
 fn json_object_values(object: &Value) -> impl Iterator<Item = &Value> {
-    object.as_object().into_iter().flat_map(|all| all.values())
+    object.as_object().into_iter().flat_map(|map| map.values())
 }
 
 #[derive(Debug)]
@@ -34,14 +36,15 @@ pub struct OvsdbClient {
     remote: OvsdbRemote,
     next_id: u64,
     monitored: bool,
-    /// `cur_cfg`, the last configuration that the switch has completed.
+    /// The number of the last configuration that ovs-vswitchd has applied, or -1 if not yet known.
     done: i64,
 }
 
-/// The database's error for a transaction that it refused, which changed nothing.
+/// The error for a transaction that the database rejected. Such a transaction changes nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OvsdbTransactionError {
-    /// Which operation it was, counted from zero; the number of all of them for the commit.
+    /// The zero-based index of the failed operation. Equals the number of operations if the commit
+    /// itself failed.
     pub operation: usize,
     /// The error's name, such as `constraint violation`.
     pub name: String,
@@ -84,12 +87,14 @@ impl OvsdbClient {
         &self.remote
     }
 
-    /// From now on a signal ends a wait, or with the default one, none does.
+    /// Sets the `Interrupt` whose signals abort later waits. With `Interrupt::default()`, waits
+    /// cannot be interrupted.
     pub fn set_interrupt(&mut self, interrupt: &Interrupt) {
         self.transport.interrupt = interrupt.clone();
     }
 
-    /// Runs operations as one transaction: their results, or why none of them was done.
+    /// Runs `operations` as one transaction. Returns their results, or the error that aborted the
+    /// whole transaction.
     pub(super) fn transact(
         &mut self,
         operations: &[Value],
@@ -101,16 +106,21 @@ impl OvsdbClient {
         let id = json!(self.next_id);
         let request = json!({ "method": "transact", "params": params, "id": id });
         self.transport.send(&request, deadline)?;
-        let answer = loop {
-            if let Some((_, answer)) = self.receive_message(deadline)?.filter(|(of, _)| *of == id) {
-                break answer;
+
+        let response = loop {
+            if let Some((_, response)) = self
+                .receive_message(deadline)?
+                .filter(|(response_id, _)| *response_id == id)
+            {
+                break response;
             }
         };
-        let Some(results) = answer.as_array() else {
+
+        let Some(results) = response.as_array() else {
             return Err(self.transport.protocol_error());
         };
-        if let Some(refusal) = find_transaction_error(results) {
-            return Ok(Err(refusal));
+        if let Some(transaction_error) = find_transaction_error(results) {
+            return Ok(Err(transaction_error));
         }
         if results.len() == operations.len() {
             Ok(Ok(results.clone()))
@@ -119,13 +129,14 @@ impl OvsdbClient {
         }
     }
 
-    /// Asks to be told how far the switch has come. The answer need not be waited for: it
-    /// comes before that of any later request.
+    /// Starts monitoring `cur_cfg`, unless that is already being done. Does not wait for the
+    /// response, which arrives before the response to any later request.
     pub(super) fn ensure_cur_cfg_monitor(&mut self) -> Result<()> {
         if self.monitored {
             return Ok(());
         }
         self.monitored = true;
+
         let tables = json!({ "Open_vSwitch": { "columns": ["cur_cfg"] } });
         let request = json!({
             "method": "monitor", "params": [DATABASE_NAME, CUR_CFG_MONITOR_ID, tables], "id": CUR_CFG_MONITOR_ID
@@ -134,18 +145,22 @@ impl OvsdbClient {
         self.transport.send(&request, deadline)
     }
 
-    /// Calls `changed` with the name of each bridge, port and interface: first of all, then of each that
-    /// comes, goes or changes. Returns when the connection ends.
-    pub fn watch_bridges_and_ports(&mut self, mut changed: impl FnMut(Vec<String>)) -> Result<()> {
-        let port = ["name", "tag", "trunks", "vlan_mode", "external_ids"];
+    /// Calls `on_change` with the names of bridges, ports and interfaces: first all existing names,
+    /// and then the names that are added, removed or changed. Returns when the connection ends.
+    pub fn watch_bridges_and_ports(
+        &mut self,
+        mut on_change: impl FnMut(Vec<String>),
+    ) -> Result<()> {
+        let port_columns = ["name", "tag", "trunks", "vlan_mode", "external_ids"];
         let tables = json!({
             "Bridge": { "columns": ["name", "stp_enable"] },
-            "Port": { "columns": port },
+            "Port": { "columns": port_columns },
             "Interface": { "columns": ["name", "error"] },
         });
         let request = json!({ "method": "monitor", "params": [DATABASE_NAME, 0, tables], "id": 0 });
-        let soon = || Instant::now() + REQUEST_TIMEOUT;
-        self.transport.send(&request, soon())?;
+
+        let send_deadline = || Instant::now() + REQUEST_TIMEOUT;
+        self.transport.send(&request, send_deadline())?;
         loop {
             let message = self
                 .transport
@@ -154,30 +169,31 @@ impl OvsdbClient {
                 Some("echo") => {
                     let params = &message["params"];
                     let id = &message["id"];
-                    let answer = json!({ "result": params, "error": null, "id": id });
-                    self.transport.send(&answer, soon())?;
+                    let response = json!({ "result": params, "error": null, "id": id });
+                    self.transport.send(&response, send_deadline())?;
                     continue;
                 }
                 Some(_) => &message["params"][1],
                 None => &message["result"],
             };
-            let rows = json_object_values(tables)
+            let names = json_object_values(tables)
                 .flat_map(json_object_values)
-                .flat_map(json_object_values);
-            let names = rows.filter_map(|row| Some(row["name"].as_str()?.to_owned()));
-            changed(names.collect());
+                .flat_map(json_object_values)
+                .filter_map(|row| Some(row["name"].as_str()?.to_owned()))
+                .collect();
+            on_change(names);
         }
     }
 
-    /// Sleeps on the server's events until the switch has completed that configuration;
-    /// whether it has by the deadline.
+    /// Waits until ovs-vswitchd has applied the configuration `cfg_number`. Returns false if
+    /// `timeout` passes first.
     pub(super) fn wait_for_config_applied(
         &mut self,
-        wanted: i64,
+        cfg_number: i64,
         timeout: Duration,
     ) -> Result<bool> {
         let deadline = Instant::now() + timeout;
-        while self.done < wanted {
+        while self.done < cfg_number {
             match self.receive_message(deadline) {
                 Ok(_) => {}
                 Err(_)
@@ -192,17 +208,19 @@ impl OvsdbClient {
         Ok(true)
     }
 
-    /// Takes one message: an answer with the id of its request, or none if it was the
-    /// server's own, which is dealt with.
+    /// Receives one message. Returns the request id and result of a response, or `None` after
+    /// handling an echo or monitor message.
     fn receive_message(&mut self, deadline: Instant) -> Result<Option<(Value, Value)>> {
         let mut message = self.transport.receive(deadline)?;
-        let mut take = |field: &str| message.get_mut(field).map(Value::take).unwrap_or_default();
-        let id = take("id");
-        let params = take("params");
+        let mut take_field =
+            |field: &str| message.get_mut(field).map(Value::take).unwrap_or_default();
+        let id = take_field("id");
+        let params = take_field("params");
+
         match message.get("method").and_then(Value::as_str) {
             Some("echo") => {
-                let answer = json!({ "result": params, "error": null, "id": id });
-                self.transport.send(&answer, deadline)?;
+                let response = json!({ "result": params, "error": null, "id": id });
+                self.transport.send(&response, deadline)?;
                 return Ok(None);
             }
             Some("update") if params.get(0) == Some(&json!(CUR_CFG_MONITOR_ID)) => {
@@ -212,6 +230,7 @@ impl OvsdbClient {
             Some(_) => return Ok(None),
             None => {}
         }
+
         let error = message.get("error").unwrap_or(&Value::Null);
         if !error.is_null() {
             return Err(self.request_refused_error(error));
@@ -229,8 +248,8 @@ impl OvsdbClient {
     fn track_cur_cfg_update(&mut self, tables: Option<&Value>) {
         let rows = tables.and_then(|tables| tables.get("Open_vSwitch")?.as_object());
         for row in rows.into_iter().flat_map(serde_json::Map::values) {
-            if let Some(done) = row.pointer("/new/cur_cfg").and_then(Value::as_i64) {
-                self.done = done;
+            if let Some(cur_cfg) = row.pointer("/new/cur_cfg").and_then(Value::as_i64) {
+                self.done = cur_cfg;
             }
         }
     }
@@ -249,21 +268,21 @@ impl OvsdbClient {
     }
 }
 
-/// The first error among the results of a transaction. Operations behind a failed one have
-/// no result, and the commit's own error stands behind them all (section 4.1.3).
+/// Returns the first error among a transaction's results. Operations after a failed one have no
+/// result, and a commit error comes after all operations' results (RFC 7047 section 4.1.3).
 fn find_transaction_error(results: &[Value]) -> Option<OvsdbTransactionError> {
-    let text = |value: &Value, field: &str| {
+    let string_field = |value: &Value, field: &str| {
         let text = value.get(field).and_then(Value::as_str);
         text.unwrap_or_default().to_owned()
     };
-    let mut each = results.iter().enumerate();
-    let (operation, found) = each.find(|(_, result)| {
+
+    let (operation, failed) = results.iter().enumerate().find(|(_, result)| {
         let error = result.get("error");
         error.is_some_and(|error| !error.is_null())
     })?;
     Some(OvsdbTransactionError {
         operation,
-        name: text(found, "error"),
-        details: text(found, "details"),
+        name: string_field(failed, "error"),
+        details: string_field(failed, "details"),
     })
 }

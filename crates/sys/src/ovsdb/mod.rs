@@ -1,6 +1,6 @@
-//! A client of the database that configures an Open vSwitch: OVSDB (RFC 7047), JSON-RPC over the
-//! server's socket. Everything is bounded: how long an answer may take, how long it may be, how
-//! deep. The functions that change the switch are in `change`, and only `exec` calls them.
+//! A client for Open vSwitch's configuration database: OVSDB (RFC 7047), which is JSON-RPC over the
+//! server's socket. The time, size and nesting depth of every response are limited. The functions
+//! that change the switch are in `change`, and only `exec` calls them.
 
 mod change;
 mod client;

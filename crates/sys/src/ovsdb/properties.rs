@@ -1,4 +1,4 @@
-//! What holds for everything that the switch's database can send.
+//! Property tests for parsing anything that an OVSDB server can send.
 
 use serde_json::{Value, json};
 
@@ -15,8 +15,8 @@ const SAMPLE_PORT_ROW: &str = r#"{"_uuid":["uuid","1"],"name":"p","tag":["set",[
 
 fn json_nesting_depth(value: &Value) -> usize {
     match value {
-        Value::Array(all) => 1 + all.iter().map(json_nesting_depth).max().unwrap_or(0),
-        Value::Object(all) => 1 + all.values().map(json_nesting_depth).max().unwrap_or(0),
+        Value::Array(children) => 1 + children.iter().map(json_nesting_depth).max().unwrap_or(0),
+        Value::Object(children) => 1 + children.values().map(json_nesting_depth).max().unwrap_or(0),
         _ => 0,
     }
 }
@@ -37,28 +37,32 @@ fn split_stream_into_messages(stream: &[u8], size: usize) -> Vec<Option<Value>> 
     messages
 }
 
-/// The messages are those that serde_json finds, in whatever pieces they arrive.
+/// The splitter finds the same messages as serde_json, however the stream is divided into chunks.
 #[test]
 fn splitter_agrees_with_serde_for_any_chunking() {
     netpipe_fuzz::fuzz_bytes(
         500,
         &[SAMPLE_JSON_RPC_STREAM.into(), b"{}\x0c{}".into()],
         &|stream| {
-            let theirs = serde_json::Deserializer::from_slice(stream).into_iter::<Value>();
             let is_message = |value: &Value| value.is_object() && json_nesting_depth(value) <= 64;
-            let theirs = theirs.map_while(Result::ok).take_while(is_message);
-            let theirs: Vec<_> = theirs.map(Some).collect();
-            let ours = split_stream_into_messages(stream, usize::MAX);
-            assert!(ours.starts_with(&theirs), "{ours:?}");
+            let expected: Vec<_> = serde_json::Deserializer::from_slice(stream)
+                .into_iter::<Value>()
+                .map_while(Result::ok)
+                .take_while(is_message)
+                .map(Some)
+                .collect();
+
+            let messages = split_stream_into_messages(stream, usize::MAX);
+            assert!(messages.starts_with(&expected), "{messages:?}");
             assert_eq!(
                 split_stream_into_messages(stream, 1 + stream.len() % 7),
-                ours
+                messages
             );
         },
     );
 }
 
-/// A port is in the VLANs that netpipe gave it, whatever else its row has.
+/// A port's row parses back to the VLANs that netpipe wrote, whatever else the row contains.
 #[test]
 fn port_vlans_round_trip_through_any_row() {
     let samples = ["10", "trunk:1,20-29", "trunk:10,native=5"]
@@ -68,10 +72,12 @@ fn port_vlans_round_trip_through_any_row() {
         let Ok(mut row) = serde_json::from_str::<Value>(row) else {
             return;
         };
+
         let interface = read::parse_interface_row(&row);
         let mut interfaces = [(interface.uuid.clone(), interface)].into();
         let port = read::parse_port_row(&row, &mut interfaces);
         assert_eq!(port.interfaces.len() + interfaces.len(), 1);
+
         if let (Ok(vlan), true) = (vlan.parse::<PortVlanMode>(), row.is_object()) {
             for column in ["tag", "trunks", "vlan_mode"] {
                 row[column] = json!(["set", []]);

@@ -1,4 +1,4 @@
-//! Reads the state of a switch from the database.
+//! Reads the state of Open vSwitch from its database.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,9 @@ pub const OWNER_MARK_EXTERNAL_ID: &str = "netpipe-mark";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OvsBridgeRow {
     pub uuid: String,
-    /// Its name, and that of the interface which is the host's end of it.
+    /// The name of the bridge, and of its internal interface on the host.
     pub name: String,
-    /// Where frames are switched: `system` (or nothing) in the kernel, `netdev` in the daemon.
+    /// The datapath: `system` or empty for the kernel, `netdev` for user-space switching.
     pub datapath_type: String,
     pub external_ids: BTreeMap<String, String>,
     pub stp: bool,
@@ -26,13 +26,15 @@ pub struct OvsBridgeRow {
 pub struct OvsPortRow {
     pub uuid: String,
     pub name: String,
-    /// The VLAN of its untagged frames.
+    /// The VLAN of the port's untagged frames.
     pub tag: Option<u16>,
-    /// The VLANs it carries tagged; with none of them and no tag, all.
+    /// The VLANs that the port carries tagged. If this is empty and there is no `tag`, the port
+    /// carries all VLANs.
     pub trunks: Vec<u16>,
-    /// `access`, `trunk`, `native-tagged`…, if the database says so.
+    /// The port's VLAN mode, such as `access`, `trunk` or `native-tagged`; `None` if the column is
+    /// unset.
     pub vlan_mode: Option<String>,
-    /// Whether it exchanges no frames with other protected ports.
+    /// Whether the port is isolated from other protected ports.
     pub protected: bool,
     pub external_ids: BTreeMap<String, String>,
     pub interfaces: Vec<OvsInterfaceRow>,
@@ -42,12 +44,13 @@ pub struct OvsPortRow {
 pub struct OvsInterfaceRow {
     pub uuid: String,
     pub name: String,
-    /// `internal`, `vxlan`…; nothing for a link of the host.
+    /// The interface type, such as `internal` or `vxlan`; empty for an existing link on the host.
     pub kind: String,
     pub options: BTreeMap<String, String>,
     pub external_ids: BTreeMap<String, String>,
     pub error: Option<String>,
-    /// Its number in the switch; -1 if it cannot use it, none if it has not tried.
+    /// The OpenFlow port number: -1 if ovs-vswitchd cannot use the interface, `None` if it has not
+    /// tried yet.
     pub ofport: Option<i64>,
 }
 
@@ -62,22 +65,30 @@ impl OvsBridgeRow {
             .map(String::as_str)
     }
 
-    /// Its ports but for the host's own.
+    /// Returns the bridge's ports, except its internal port on the host.
     pub fn ports_except_local(&self) -> impl Iterator<Item = &OvsPortRow> {
         self.ports.iter().filter(|port| port.name != self.name)
     }
 }
 
 impl OvsPortRow {
-    /// Whether it belongs to the owner of this mark. The port of a Docker network keeps the mark from before Docker
-    /// named the container, whose target is `docker-` and the endpoint's id.
+    /// Returns whether the port belongs to the owner of `mark`. A port in a Docker network is
+    /// marked before Docker has named the container, so its mark may have the provisional target
+    /// `docker-<ENDPOINT_ID>`.
     pub fn matches_owner_mark(&self, mark: &str) -> bool {
-        let is_id = |id: &str| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit());
-        let is_early = |(host, rest): (&str, &str)| {
-            mark.starts_with(&format!("{host}/")) && rest.split('/').next().is_some_and(is_id)
+        let is_endpoint_id =
+            |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_provisional_mark = |(host, rest): (&str, &str)| {
+            mark.starts_with(&format!("{host}/"))
+                && rest.split('/').next().is_some_and(is_endpoint_id)
         };
-        self.owner_mark()
-            .is_some_and(|own| own == mark || own.rsplit_once("/docker-").is_some_and(is_early))
+
+        self.owner_mark().is_some_and(|port_mark| {
+            port_mark == mark
+                || port_mark
+                    .rsplit_once("/docker-")
+                    .is_some_and(is_provisional_mark)
+        })
     }
 
     pub fn owner_mark(&self) -> Option<&str> {
@@ -114,48 +125,50 @@ const BRIDGE_COLUMNS: &str = "_uuid name datapath_type external_ids stp_enable";
 const BRIDGE_COLUMNS_WITH_PORTS: &str = "_uuid name datapath_type external_ids stp_enable ports";
 const INTERFACE_COLUMNS: &str = "_uuid name type options external_ids error ofport";
 
-/// The kinds of interface that lead to another host (ovs-vswitchd.conf.db(5)).
+/// The interface types that are tunnels to another host (ovs-vswitchd.conf.db(5)).
 const TUNNEL_INTERFACE_TYPES: [&str; 5] = ["gre", "vxlan", "geneve", "ip6gre", "erspan"];
 
-/// The bridge of that name, and what can be made. One question to the server.
+/// Reads the named bridge, the supported datapath types, and whether any tunnel exists, in one
+/// transaction.
 pub fn query_bridge_and_datapaths(
     client: &mut OvsdbClient,
     bridge: &str,
 ) -> Result<OvsBridgeAndDatapathTypes> {
-    let mut asked = vec![
+    let mut selects = vec![
         build_select_op("Open_vSwitch", &json!([]), "datapath_types"),
         build_select_op("Bridge", &json!([["name", "==", bridge]]), BRIDGE_COLUMNS),
     ];
-    asked.extend(
+    selects.extend(
         TUNNEL_INTERFACE_TYPES
             .map(|kind| build_select_op("Interface", &json!([["type", "==", kind]]), "_uuid")),
     );
-    let answers = run_selects(client, &asked)?;
-    let types = select_result_rows(&answers[0])
+    let results = run_selects(client, &selects)?;
+
+    let types = select_result_rows(&results[0])
         .next()
         .map(|row| &row["datapath_types"]);
-    let text = |value: &Value| value.as_str().map(str::to_owned);
+    let to_string = |value: &Value| value.as_str().map(str::to_owned);
     Ok(OvsBridgeAndDatapathTypes {
         datapath_types: types
             .map(|types| {
                 value::parse_set(types)
                     .into_iter()
-                    .filter_map(text)
+                    .filter_map(to_string)
                     .collect()
             })
             .unwrap_or_default(),
-        bridge: select_result_rows(&answers[1])
+        bridge: select_result_rows(&results[1])
             .next()
             .map(|row| parse_bridge_row(row, Vec::new())),
-        tunnels: answers[2..]
+        tunnels: results[2..]
             .iter()
-            .any(|answer| select_result_rows(answer).next().is_some()),
+            .any(|result| select_result_rows(result).next().is_some()),
     })
 }
 
-/// Every bridge with its ports, sorted by name. One question to the server.
+/// Lists all bridges with their ports, sorted by name, in one transaction.
 pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
-    let answers = run_selects(
+    let results = run_selects(
         client,
         &[
             build_select_op("Bridge", &json!([]), BRIDGE_COLUMNS_WITH_PORTS),
@@ -163,22 +176,27 @@ pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
             build_select_op("Interface", &json!([]), INTERFACE_COLUMNS),
         ],
     )?;
-    let mut interfaces: BTreeMap<String, OvsInterfaceRow> = select_result_rows(&answers[2])
+
+    let mut interfaces: BTreeMap<String, OvsInterfaceRow> = select_result_rows(&results[2])
         .map(|row| (row_uuid(row), parse_interface_row(row)))
         .collect();
-    let mut ports: BTreeMap<String, OvsPortRow> = select_result_rows(&answers[1])
+    let mut ports: BTreeMap<String, OvsPortRow> = select_result_rows(&results[1])
         .map(|row| (row_uuid(row), parse_port_row(row, &mut interfaces)))
         .collect();
-    let mut all: Vec<OvsBridgeRow> = select_result_rows(&answers[0])
+
+    let mut bridges: Vec<OvsBridgeRow> = select_result_rows(&results[0])
         .map(|row| {
-            let own = parse_uuid_set(&row["ports"]);
-            let mut own: Vec<_> = own.iter().filter_map(|uuid| ports.remove(uuid)).collect();
-            own.sort_by(|one, other| one.name.cmp(&other.name));
-            parse_bridge_row(row, own)
+            let port_uuids = parse_uuid_set(&row["ports"]);
+            let mut bridge_ports: Vec<_> = port_uuids
+                .iter()
+                .filter_map(|uuid| ports.remove(uuid))
+                .collect();
+            bridge_ports.sort_by(|a, b| a.name.cmp(&b.name));
+            parse_bridge_row(row, bridge_ports)
         })
         .collect();
-    all.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(all)
+    bridges.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(bridges)
 }
 
 pub fn find_port_and_bridge(
@@ -186,23 +204,25 @@ pub fn find_port_and_bridge(
     name: &str,
 ) -> Result<Option<(String, OvsPortRow)>> {
     let by_name = json!([["name", "==", name]]);
-    let answers = run_selects(
+    let results = run_selects(
         client,
         &[
             build_select_ports_op(&by_name),
             build_select_op("Interface", &by_name, INTERFACE_COLUMNS),
         ],
     )?;
-    let Some(row) = select_result_rows(&answers[0]).next() else {
+    let Some(row) = select_result_rows(&results[0]).next() else {
         return Ok(None);
     };
-    let mut interfaces = select_result_rows(&answers[1])
+
+    let mut interfaces = select_result_rows(&results[1])
         .map(|row| (row_uuid(row), parse_interface_row(row)))
         .collect();
     let port = parse_port_row(row, &mut interfaces);
+
     let includes = json!([["ports", "includes", value::encode_uuid(&port.uuid)]]);
-    let answers = run_selects(client, &[build_select_op("Bridge", &includes, "name")])?;
-    let bridge = select_result_rows(&answers[0])
+    let results = run_selects(client, &[build_select_op("Bridge", &includes, "name")])?;
+    let bridge = select_result_rows(&results[0])
         .next()
         .map(|row| string_or_empty(&row["name"]));
     Ok(bridge.map(|bridge| (bridge, port)))
@@ -213,7 +233,7 @@ pub(super) fn find_bridge_with_port_uuids(
     name: &str,
 ) -> Result<Option<(OvsBridgeRow, Vec<String>)>> {
     let by_name = json!([["name", "==", name]]);
-    let answers = run_selects(
+    let results = run_selects(
         client,
         &[build_select_op(
             "Bridge",
@@ -221,8 +241,8 @@ pub(super) fn find_bridge_with_port_uuids(
             BRIDGE_COLUMNS_WITH_PORTS,
         )],
     )?;
-    let found = select_result_rows(&answers[0]).next();
-    Ok(found.map(|row| {
+    let row = select_result_rows(&results[0]).next();
+    Ok(row.map(|row| {
         (
             parse_bridge_row(row, Vec::new()),
             parse_uuid_set(&row["ports"]),
@@ -235,11 +255,11 @@ pub(super) fn find_interface(
     name: &str,
 ) -> Result<Option<OvsInterfaceRow>> {
     let by_name = json!([["name", "==", name]]);
-    let answers = run_selects(
+    let results = run_selects(
         client,
         &[build_select_op("Interface", &by_name, INTERFACE_COLUMNS)],
     )?;
-    Ok(select_result_rows(&answers[0])
+    Ok(select_result_rows(&results[0])
         .next()
         .map(parse_interface_row))
 }
@@ -249,21 +269,22 @@ fn build_select_op(table: &str, condition: &Value, columns: &str) -> Value {
     json!({ "op": "select", "table": table, "where": condition, "columns": columns })
 }
 
-/// Asks for all columns, because a server before 2.7 refuses a request that names `protected`.
+/// Builds a select for all columns of the matching ports. Servers before 2.7 reject a request that
+/// names the column `protected`.
 fn build_select_ports_op(condition: &Value) -> Value {
     json!({ "op": "select", "table": "Port", "where": condition })
 }
 
 fn run_selects(client: &mut OvsdbClient, operations: &[Value]) -> Result<Vec<Value>> {
-    client.transact(operations)?.map_err(|refusal| {
+    client.transact(operations)?.map_err(|transaction_error| {
         Error::failed(format!("cannot read the database at `{}`", client.remote()))
-            .with_cause(refusal)
+            .with_cause(transaction_error)
             .with_hint("it may be older than Open vSwitch 2.4, or belong to another program")
     })
 }
 
-fn select_result_rows(answer: &Value) -> impl Iterator<Item = &Value> {
-    let rows = answer.get("rows").and_then(Value::as_array);
+fn select_result_rows(result: &Value) -> impl Iterator<Item = &Value> {
+    let rows = result.get("rows").and_then(Value::as_array);
     rows.into_iter().flatten()
 }
 

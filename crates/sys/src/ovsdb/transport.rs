@@ -1,4 +1,4 @@
-//! The connection to a server: bytes that go and come, never longer than until a deadline.
+//! The connection to an OVSDB server: sends and receives JSON messages, always with a deadline.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -13,7 +13,8 @@ use netpipe_spec::OvsdbRemote;
 
 #[derive(Debug)]
 pub struct OvsdbConnection {
-    /// A socket of either kind that does not block, to read and write as any file.
+    /// The non-blocking Unix or TCP socket, wrapped in a `File` so that both kinds are handled
+    /// alike.
     socket: File,
     splitter: JsonMessageSplitter,
     remote: OvsdbRemote,
@@ -27,16 +28,18 @@ impl OvsdbConnection {
                 connect_with_deadline(path, deadline, interrupt)?.map(OwnedFd::from)
             }
             OvsdbRemote::Tcp(address) => {
-                // The loopback interface answers at once, one way or the other.
-                let left = deadline.saturating_duration_since(Instant::now());
-                let left = left.max(Duration::from_millis(1));
-                TcpStream::connect_timeout(address, left).and_then(|stream| {
+                // A blocking connect is fine here: a loopback connection succeeds or fails
+                // immediately.
+                let remaining = deadline.saturating_duration_since(Instant::now());
+                let remaining = remaining.max(Duration::from_millis(1));
+                TcpStream::connect_timeout(address, remaining).and_then(|stream| {
                     stream.set_nonblocking(true)?;
                     stream.set_nodelay(true)?;
                     Ok(OwnedFd::from(stream))
                 })
             }
         };
+
         let socket = socket.map_err(|error| connect_failed_error(remote, error))?;
         Ok(Self {
             socket: socket.into(),
@@ -55,8 +58,8 @@ impl OvsdbConnection {
                 Ok(written) => rest = &rest[written..],
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    let left = deadline.saturating_duration_since(Instant::now());
-                    if !self.interrupt.wait_writable(&self.socket, left)? {
+                    let remaining = deadline.saturating_duration_since(Instant::now());
+                    if !self.interrupt.wait_writable(&self.socket, remaining)? {
                         return Err(self.timeout_error());
                     }
                 }
@@ -76,33 +79,35 @@ impl OvsdbConnection {
                 Ok(None) => {}
                 Err(JsonFramingError::NotJson) => return Err(self.protocol_error()),
                 Err(JsonFramingError::TooLong) => {
-                    let why = format!(
+                    let problem = format!(
                         "sends a message of more than {} MiB",
                         MAX_MESSAGE_BYTES >> 20
                     );
-                    return Err(self.wrong_server_error(&why));
+                    return Err(self.wrong_server_error(&problem));
                 }
             }
-            // A peer that never stops sending does not stop the clock either.
+
+            // Check signals and the deadline on every pass, in case the peer never stops sending.
             self.interrupt.fail_if_interrupted()?;
             if Instant::now() >= deadline {
                 return Err(self.timeout_error());
             }
+
             match self.socket.read(&mut buffer) {
                 Ok(0) => return Err(self.connection_closed_error()),
                 Ok(size) => self.splitter.push(&buffer[..size]),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    let left = deadline.saturating_duration_since(Instant::now());
-                    self.interrupt.wait_readable(&self.socket, left)?;
+                    let remaining = deadline.saturating_duration_since(Instant::now());
+                    self.interrupt.wait_readable(&self.socket, remaining)?;
                 }
                 Err(_) => return Err(self.connection_closed_error()),
             }
         }
     }
 
-    fn server_unreachable_error(&self, why: &str) -> Error {
-        Error::unreachable(format!("the OVSDB server at `{}` {why}", self.remote))
+    fn server_unreachable_error(&self, problem: &str) -> Error {
+        Error::unreachable(format!("the OVSDB server at `{}` {problem}", self.remote))
     }
 
     fn connection_closed_error(&self) -> Error {
@@ -115,8 +120,8 @@ impl OvsdbConnection {
             .with_hint("see if ovsdb-server hangs")
     }
 
-    fn wrong_server_error(&self, why: &str) -> Error {
-        self.server_unreachable_error(why).with_hint(
+    fn wrong_server_error(&self, problem: &str) -> Error {
+        self.server_unreachable_error(problem).with_hint(
             "the program there is not ovsdb-server: give the socket of ovsdb-server with --ovs-db \
              unix:/PATH",
         )
@@ -129,25 +134,26 @@ impl OvsdbConnection {
 
 fn connect_failed_error(remote: &OvsdbRemote, error: io::Error) -> Error {
     let kind = error.kind();
-    let what = Error::unreachable(format!("cannot reach the OVSDB server at `{remote}`"));
-    let what = what.with_cause(error);
+    let unreachable = Error::unreachable(format!("cannot reach the OVSDB server at `{remote}`"))
+        .with_cause(error);
     match kind {
-        ErrorKind::NotFound | ErrorKind::NotADirectory => what
+        ErrorKind::NotFound | ErrorKind::NotADirectory => unreachable
             .with_hint("start Open vSwitch (ovs-ctl start, or the package openvswitch-switch), or pass its socket with --ovs-db unix:/PATH"),
-        ErrorKind::PermissionDenied => what.with_hint("run as root, whose socket it is"),
-        ErrorKind::WouldBlock => what.with_hint("see if ovsdb-server hangs: its queue is full"),
-        _ => what.with_hint("no program listens there: start ovsdb-server, or pass its socket with \
+        ErrorKind::PermissionDenied => unreachable.with_hint("run as root, whose socket it is"),
+        ErrorKind::WouldBlock => unreachable.with_hint("see if ovsdb-server hangs: its queue is full"),
+        _ => unreachable.with_hint("no program listens there: start ovsdb-server, or pass its socket with \
                         --ovs-db unix:/PATH"),
     }
 }
 
-/// The most bytes of one message. All of a switch of four thousand ports is some 4 MiB.
+/// The maximum size of one message. The full state of a switch with four thousand ports is about 4
+/// MiB.
 pub const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
-/// The deepest nesting; OVSDB's own messages have about ten levels.
+/// The maximum JSON nesting depth. OVSDB's own messages have about ten levels.
 const MAX_JSON_DEPTH: u32 = 64;
 
-/// Finds the ends of JSON objects in bytes as they come, and looks at each byte once.
+/// Splits a byte stream into JSON objects incrementally, examining each byte only once.
 #[derive(Debug, Default)]
 pub struct JsonMessageSplitter {
     bytes: Vec<u8>,
@@ -159,7 +165,7 @@ pub struct JsonMessageSplitter {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JsonFramingError {
-    /// Something else than an object stands where one should begin, or it is nested too deep.
+    /// A message does not start with a JSON object, or is nested too deeply.
     NotJson,
     TooLong,
 }
@@ -178,8 +184,9 @@ impl JsonMessageSplitter {
                 return Ok(Some(std::mem::replace(&mut self.bytes, rest)));
             }
         }
+
         if self.depth == 0 {
-            // Nothing but the space between messages.
+            // The buffer holds only whitespace between messages.
             self.bytes.clear();
             self.seen = 0;
         }
@@ -200,6 +207,7 @@ impl JsonMessageSplitter {
             }
             return Ok(false);
         }
+
         match byte {
             b'{' | b'[' if self.depth > 0 || byte == b'{' => self.depth += 1,
             b'}' | b']' if self.depth > 0 => {
@@ -210,6 +218,7 @@ impl JsonMessageSplitter {
             _ if self.depth > 0 || b" \t\n\r".contains(&byte) => {}
             _ => return Err(JsonFramingError::NotJson),
         }
+
         if self.depth > MAX_JSON_DEPTH {
             Err(JsonFramingError::NotJson)
         } else {
@@ -224,29 +233,31 @@ mod tests {
 
     fn split_into_messages(pieces: &[&str]) -> Result<Vec<String>, JsonFramingError> {
         let mut splitter = JsonMessageSplitter::default();
-        let mut found = Vec::new();
+        let mut messages = Vec::new();
         for piece in pieces {
             splitter.push(piece.as_bytes());
             while let Some(message) = splitter.take_next_message()? {
-                found.push(String::from_utf8(message).unwrap().trim().to_owned());
+                messages.push(String::from_utf8(message).unwrap().trim().to_owned());
             }
         }
-        Ok(found)
+        Ok(messages)
     }
 
     #[test]
     fn messages_are_told_apart_wherever_they_are_cut() {
         let text = r#"{"a":[{"b":"}{\"\\"}]}  {"c":"["}"#;
-        let both = [r#"{"a":[{"b":"}{\"\\"}]}"#, r#"{"c":"["}"#];
-        assert_eq!(split_into_messages(&[text]).unwrap(), both);
-        for at in 0..text.len() {
-            let (one, two) = text.split_at(at);
+        let expected = [r#"{"a":[{"b":"}{\"\\"}]}"#, r#"{"c":"["}"#];
+        assert_eq!(split_into_messages(&[text]).unwrap(), expected);
+
+        for cut in 0..text.len() {
+            let (head, tail) = text.split_at(cut);
             assert_eq!(
-                split_into_messages(&[one, two]).unwrap(),
-                both,
-                "cut at {at}"
+                split_into_messages(&[head, tail]).unwrap(),
+                expected,
+                "cut at {cut}"
             );
         }
+
         assert!(
             split_into_messages(&[r#"{"never": ["ends""#])
                 .unwrap()
@@ -256,21 +267,22 @@ mod tests {
 
     #[test]
     fn what_is_no_message_is_refused_at_once() {
-        for bad in ["HTTP/1.1 400", "[1]", "null", "}", "\"x\""] {
+        for invalid in ["HTTP/1.1 400", "[1]", "null", "}", "\"x\""] {
             assert_eq!(
-                split_into_messages(&[bad]),
+                split_into_messages(&[invalid]),
                 Err(JsonFramingError::NotJson),
-                "{bad}"
+                "{invalid}"
             );
         }
-        let deep = format!("{{\"a\":{}", "[".repeat(1000));
+
+        let too_deep = format!("{{\"a\":{}", "[".repeat(1000));
         assert_eq!(
-            split_into_messages(&[&deep]),
+            split_into_messages(&[&too_deep]),
             Err(JsonFramingError::NotJson)
         );
-        let long = format!("{{\"a\":\"{}", "x".repeat(MAX_MESSAGE_BYTES));
+        let too_long = format!("{{\"a\":\"{}", "x".repeat(MAX_MESSAGE_BYTES));
         assert_eq!(
-            split_into_messages(&[&long]),
+            split_into_messages(&[&too_long]),
             Err(JsonFramingError::TooLong)
         );
     }

@@ -1,10 +1,10 @@
-//! OVSDB's own notation of values in JSON (RFC 7047 section 5.1).
+//! Converts to and from OVSDB's JSON notation for values (RFC 7047 section 5.1).
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-/// The elements of a set; an atom stands for the set that has only it.
+/// Returns the elements of an OVSDB set. A bare atom is a set with one element.
 pub fn parse_set(value: &Value) -> Vec<&Value> {
     match value.as_array().map(Vec::as_slice) {
         Some([Value::String(tag), Value::Array(items)]) if tag == "set" => items.iter().collect(),
@@ -16,15 +16,18 @@ pub fn parse_optional(value: &Value) -> Option<&Value> {
     parse_set(value).into_iter().next()
 }
 
-/// A map of strings; what is none is empty.
+/// Parses an OVSDB map of strings. Returns an empty map if `value` is not a map.
 pub fn parse_string_map(value: &Value) -> BTreeMap<String, String> {
     let pairs = match value.as_array().map(Vec::as_slice) {
         Some([Value::String(tag), Value::Array(pairs)]) if tag == "map" => pairs.as_slice(),
         _ => &[],
     };
-    let text = |value: &Value| value.as_str().map(str::to_owned);
-    let pair = |pair: &Value| Some((text(pair.get(0)?)?, text(pair.get(1)?)?));
-    pairs.iter().filter_map(pair).collect()
+
+    let to_string = |value: &Value| value.as_str().map(str::to_owned);
+    pairs
+        .iter()
+        .filter_map(|pair| Some((to_string(pair.get(0)?)?, to_string(pair.get(1)?)?)))
+        .collect()
 }
 
 pub fn parse_uuid(value: &Value) -> Option<String> {
@@ -67,6 +70,7 @@ mod tests {
         assert_eq!(parse_optional(&json!(-1)), Some(&json!(-1)));
         assert_eq!(parse_uuid(&json!(["uuid", "ab"])).as_deref(), Some("ab"));
         assert_eq!(parse_uuid(&json!("ab")), None);
+
         let pairs = parse_string_map(&json!(["map", [["a", "b"], ["c", 1], "x"]]));
         assert_eq!(pairs.get("a").map(String::as_str), Some("b"));
         assert_eq!(pairs.len(), 1);

@@ -1,4 +1,5 @@
-//! VLANs as a row of the table Port has them (ovs-vswitchd.conf.db(5), "VLAN Configuration").
+//! Converts between netpipe's VLAN modes and the VLAN columns of the Port table
+//! (ovs-vswitchd.conf.db(5), "VLAN Configuration").
 
 use serde_json::{Value, json};
 
@@ -6,7 +7,7 @@ use super::read::OvsPortRow;
 use super::value;
 use netpipe_spec::{PortVlanMode, PortVlans, VlanId, VlanSet};
 
-/// The mode of a trunk. Without a native VLAN, frames that have no tag are dropped.
+/// Returns the `vlan_mode` for a trunk. A trunk without a native VLAN drops untagged frames.
 fn trunk_vlan_mode(native: Option<VlanId>) -> &'static str {
     match native {
         None => "trunk",
@@ -20,10 +21,10 @@ pub fn vsctl_vlan_column_values(vlan: Option<&PortVlanMode>) -> Vec<(&'static st
         Some(PortVlanMode::Access(id)) => vec![("tag", id.to_string())],
         Some(PortVlanMode::Trunk(trunk)) => {
             let native = trunk.native();
-            let list: Vec<_> = trunk.tagged().ids().map(|id| id.to_string()).collect();
+            let tagged_ids: Vec<_> = trunk.tagged().ids().map(|id| id.to_string()).collect();
             let mut columns = vec![("vlan_mode", trunk_vlan_mode(native).to_owned())];
             columns.extend(native.map(|native| ("tag", native.to_string())));
-            columns.push(("trunks", list.join(",")));
+            columns.push(("trunks", tagged_ids.join(",")));
             columns
         }
     }
@@ -44,33 +45,43 @@ pub(super) fn fill_port_row_vlan_columns(vlan: Option<&PortVlanMode>, row: &mut 
 }
 
 impl OvsPortRow {
-    /// Its one VLAN, or its list; none if it carries all.
+    /// Returns the port's access VLAN or trunk list, or `None` if it carries all VLANs.
     pub fn access_or_trunk_vlan(&self) -> Option<PortVlanMode> {
         let mode = self.vlan_mode.as_deref().unwrap_or_default();
         let tag = self.tag.and_then(VlanId::new).filter(|_| mode != "trunk");
         if tag.is_some() && !mode.starts_with("native") {
             return tag.map(PortVlanMode::Access);
         }
+
         let mut vlans = PortVlans::from_default_pvid(tag);
-        let listed = self.trunks.iter().copied().filter_map(VlanId::new);
-        vlans.tagged = listed.filter(|id| Some(*id) != tag).collect();
+        vlans.tagged = self
+            .trunks
+            .iter()
+            .copied()
+            .filter_map(VlanId::new)
+            .filter(|id| Some(*id) != tag)
+            .collect();
         vlans.as_trunk().map(PortVlanMode::Trunk)
     }
 
-    /// The same in a Linux bridge's terms. Those lack VLAN 0, the untagged frames, so such a trunk has none.
+    /// Converts the port's VLANs to Linux bridge terms. Returns `None` for a trunk that includes
+    /// VLAN 0 (untagged frames), which a Linux bridge cannot express.
     pub fn to_linux_bridge_vlans(&self) -> Option<PortVlans> {
         let vlans = PortVlans::from(&self.access_or_trunk_vlan()?);
         (vlans.pvid.is_some() || !self.trunks.contains(&0)).then_some(vlans)
     }
 
     pub fn matches_vlan_config(&self, vlan: Option<&PortVlanMode>) -> bool {
-        let is_mode = |wanted: &[&str]| match self.vlan_mode.as_deref() {
+        let is_mode_unset_or = |allowed_modes: &[&str]| match self.vlan_mode.as_deref() {
             None => true,
-            Some(mode) => wanted.contains(&mode),
+            Some(mode) => allowed_modes.contains(&mode),
         };
+
         match vlan {
             None => self.tag.is_none() && self.trunks.is_empty(),
-            Some(PortVlanMode::Access(id)) => self.tag == Some(id.get()) && is_mode(&["access"]),
+            Some(PortVlanMode::Access(id)) => {
+                self.tag == Some(id.get()) && is_mode_unset_or(&["access"])
+            }
             Some(PortVlanMode::Trunk(trunk)) => {
                 let native = trunk.native();
                 let trunks: VlanSet = self
@@ -79,12 +90,15 @@ impl OvsPortRow {
                     .copied()
                     .filter_map(VlanId::new)
                     .collect();
-                // Without a mode, a port with a tag is an access port.
-                let as_made = match native {
-                    None => is_mode(&["trunk"]),
+                // A native VLAN needs an explicit mode, because a tagged port without a mode is an
+                // access port.
+                let has_expected_mode = match native {
+                    None => is_mode_unset_or(&["trunk"]),
                     Some(_) => self.vlan_mode.as_deref() == Some(trunk_vlan_mode(native)),
                 };
-                as_made && self.tag == native.map(VlanId::get) && trunks == *trunk.tagged()
+                has_expected_mode
+                    && self.tag == native.map(VlanId::get)
+                    && trunks == *trunk.tagged()
             }
         }
     }
@@ -106,22 +120,30 @@ mod tests {
 
     #[test]
     fn a_port_is_compared_with_what_was_asked_for() {
-        let is = |port: &OvsPortRow, text: &str| {
+        let matches_spec = |port: &OvsPortRow, text: &str| {
             let vlan: PortVlanMode = text.parse().unwrap();
             port.matches_vlan_config(Some(&vlan))
         };
+
         assert!(sample_port(None, &[], None).matches_vlan_config(None));
         assert!(!sample_port(Some(1), &[], None).matches_vlan_config(None));
-        assert!(is(&sample_port(Some(10), &[], None), "10"));
-        assert!(!is(
+        assert!(matches_spec(&sample_port(Some(10), &[], None), "10"));
+        assert!(!matches_spec(
             &sample_port(Some(10), &[], Some("native-tagged")),
             "10"
         ));
-        assert!(!is(&sample_port(Some(11), &[], None), "10"));
-        assert!(is(&sample_port(None, &[20, 10], None), "trunk:10,20"));
-        assert!(!is(&sample_port(None, &[20], None), "trunk:10,20"));
+        assert!(!matches_spec(&sample_port(Some(11), &[], None), "10"));
+
+        assert!(matches_spec(
+            &sample_port(None, &[20, 10], None),
+            "trunk:10,20"
+        ));
+        assert!(!matches_spec(
+            &sample_port(None, &[20], None),
+            "trunk:10,20"
+        ));
         let native = sample_port(Some(5), &[10], Some("native-untagged"));
-        assert!(is(&native, "trunk:10,native=5"));
-        assert!(!is(&native, "trunk:10"));
+        assert!(matches_spec(&native, "trunk:10,native=5"));
+        assert!(!matches_spec(&native, "trunk:10"));
     }
 }

@@ -1,5 +1,5 @@
-//! Addresses (linux/if_addr.h; `inet_rtm_newaddr` in net/ipv4/devinet.c,
-//! `inet6_rtm_newaddr` in net/ipv6/addrconf.c).
+//! Reads and restores IP addresses with all their attributes (linux/if_addr.h; `inet_rtm_newaddr`
+//! in net/ipv4/devinet.c, `inet6_rtm_newaddr` in net/ipv6/addrconf.c).
 
 use std::fmt;
 use std::net::IpAddr;
@@ -22,20 +22,21 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 /// The length of `struct ifaddrmsg`.
 const IFADDRMSG_BYTES: usize = 8;
 
-/// The metric of the route to its subnet.
+/// The attribute with the metric of the route to the address's subnet.
 const IFA_RT_PRIORITY: u16 = 9;
-/// IFA_BROADCAST, IFA_RT_PRIORITY and IFA_PROTO.
+/// The attributes that are restored without being interpreted: IFA_BROADCAST, IFA_RT_PRIORITY and
+/// IFA_PROTO.
 const PRESERVED_ATTRIBUTES: [u16; 3] = [4, IFA_RT_PRIORITY, 11];
 
-/// For an IPv6 address; for an IPv4 one the same bit is IFA_F_SECONDARY.
+/// The flag for a temporary IPv6 address. For IPv4, the same bit is IFA_F_SECONDARY.
 const IFA_F_TEMPORARY: u32 = 0x01;
-/// The flags that an address is given, and not those that say how it is: for IPv4
-/// IFA_F_NOPREFIXROUTE and IFA_F_MCAUTOJOIN, for IPv6 IFA_F_NODAD, IFA_F_OPTIMISTIC,
-/// IFA_F_HOMEADDRESS and IFA_F_MANAGETEMPADDR too.
+/// The flags that can be set when adding an address, as opposed to status flags. For IPv4, they are
+/// IFA_F_NOPREFIXROUTE and IFA_F_MCAUTOJOIN. IPv6 adds IFA_F_NODAD, IFA_F_OPTIMISTIC,
+/// IFA_F_HOMEADDRESS and IFA_F_MANAGETEMPADDR.
 const SETTABLE_IPV4_FLAGS: u32 = 0x600;
 const SETTABLE_IPV6_FLAGS: u32 = 0x716;
 
-/// A lifetime without an end (`INFINITY_LIFE_TIME` in net/addrconf.h).
+/// The lifetime value that means forever (`INFINITY_LIFE_TIME` in net/addrconf.h).
 const INFINITY_LIFE_TIME: u32 = u32::MAX;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,69 +45,75 @@ pub struct RawAddress {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub peer: Option<IpAddr>,
     pub scope: u8,
-    /// The flags it was given (IFA_F_*).
+    /// The address's settable flags (IFA_F_*).
     pub flags: u32,
     /// The label of an IPv4 address, which starts with the interface's name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub label: Option<String>,
-    /// For how many seconds it is preferred and valid, if not forever.
+    /// The preferred and valid lifetimes in seconds; `None` if the address never expires.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub lifetime: Option<(u32, u32)>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept: Vec<PreservedAttribute>,
-    /// Whether the kernel made it for a while, to be harder to recognize by (RFC 8981).
+    /// Whether this is a temporary privacy address that the kernel generated (RFC 8981).
     #[serde(skip, default)]
     pub passing: bool,
 }
 
 impl RawAddress {
-    /// Whether it is the same address: the kernel knows it by these.
+    /// Returns whether the kernel considers both to be the same address, which it identifies by IP,
+    /// prefix and peer.
     pub fn is_same(&self, other: &Self) -> bool {
         self.ip == other.ip && self.peer == other.peer
     }
 
-    /// Whether it is one that each interface has for itself: fe80::/10.
+    /// Returns whether this is an IPv6 link-local address (fe80::/10), of which each interface has
+    /// its own.
     pub fn is_ipv6_link_local(&self) -> bool {
         matches!(self.ip.ip(), IpAddr::V6(v6) if v6.is_unicast_link_local())
     }
 
-    /// Whether the kernel makes the route to its subnet with it.
+    /// Returns whether adding this address makes the kernel add the route to `subnet`.
     pub fn implies_prefix_route(&self, subnet: IpNetwork) -> bool {
-        let far = self.peer.unwrap_or(self.ip.ip());
-        let own = IpNetwork::new(far, self.ip.prefix());
-        let same = own
-            .is_ok_and(|own| own.network() == subnet.network() && own.prefix() == subnet.prefix());
-        same && self.flags & IFA_F_NOPREFIXROUTE == 0
+        let peer_or_local = self.peer.unwrap_or(self.ip.ip());
+        let own_subnet = IpNetwork::new(peer_or_local, self.ip.prefix());
+        let is_same_subnet = own_subnet.is_ok_and(|own_subnet| {
+            own_subnet.network() == subnet.network() && own_subnet.prefix() == subnet.prefix()
+        });
+        is_same_subnet && self.flags & IFA_F_NOPREFIXROUTE == 0
     }
 
-    /// The route to its subnet that the kernel made with it and forgets to take away with it:
-    /// of an IPv6 address that ends by itself (`check_cleanup_prefix_route` in
-    /// net/ipv6/addrconf.c).
+    /// Returns the subnet route that the kernel added with this address, but does not remove when
+    /// the address is deleted. This happens for an IPv6 address with a limited lifetime
+    /// (`check_cleanup_prefix_route` in net/ipv6/addrconf.c).
     pub fn prefix_route_left_on_delete(&self) -> Option<RawRoute> {
         /// `IP6_RT_PRIO_ADDRCONF` in net/ip6_route.h.
         const IP6_RT_PRIO_ADDRCONF: u32 = 256;
-        let own = self.flags & IFA_F_NOPREFIXROUTE == 0 && self.lifetime.is_some();
+        let is_left_behind = self.flags & IFA_F_NOPREFIXROUTE == 0 && self.lifetime.is_some();
         let subnet = IpNetwork::new(self.ip.network(), self.ip.prefix()).ok()?;
+
         let metric = self.kept.iter().find(|(kind, _)| *kind == IFA_RT_PRIORITY);
         let metric = metric.and_then(|(_, value)| parse_u32(&super::from_hex(value)?));
         let route = RawRoute::new_connected(subnet, metric.unwrap_or(IP6_RT_PRIO_ADDRCONF));
-        (own && self.ip.is_ipv6()).then_some(route)
+        (is_left_behind && self.ip.is_ipv6()).then_some(route)
     }
 
-    /// The same address for another interface: the label's first part is its name.
+    /// Returns a copy of this address for another interface, with the interface name in its label
+    /// replaced.
     #[must_use]
-    pub fn with_label_for_link(&self, from: &str, to: &str) -> Self {
-        /// IFNAMSIZ less the NUL.
+    pub fn with_label_for_link(&self, old_link: &str, new_link: &str) -> Self {
+        /// The maximum length of a label: IFNAMSIZ without the NUL.
         const MAX_LABEL_BYTES: usize = 15;
-        let rest = self
+        let suffix = self
             .label
             .as_deref()
-            .and_then(|label| label.strip_prefix(from));
-        let label = rest.map(|rest| format!("{to}{rest}"));
+            .and_then(|label| label.strip_prefix(old_link));
+        let label = suffix.map(|suffix| format!("{new_link}{suffix}"));
+
         Self {
             label: label.map(|label| match label.len() {
                 ..=MAX_LABEL_BYTES => label,
-                _ => to.to_owned(),
+                _ => new_link.to_owned(),
             }),
             ..self.clone()
         }
@@ -114,7 +121,7 @@ impl RawAddress {
 }
 
 impl fmt::Display for RawAddress {
-    /// As `ip address add` takes it.
+    /// Formats the address as arguments for `ip address add`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.peer {
             Some(peer) => write!(f, "{} peer {peer}/{}", self.ip.ip(), self.ip.prefix())?,
@@ -144,13 +151,16 @@ impl fmt::Display for RawAddress {
     }
 }
 
-/// Every address of the namespace, each with the index of its interface, in the kernel's
-/// order: the first of a subnet is its primary one.
+/// Lists all addresses in the namespace, each with its interface index. The kernel's order is kept,
+/// so the first address of a subnet is the primary address.
 pub fn list_addresses_of_all_links(
     netlink: &mut NetlinkSocket,
 ) -> KernelResult<Vec<(u32, RawAddress)>> {
-    let all = AddressMessage::default();
-    netlink.dump_with_parser(&RouteNetlinkMessage::GetAddress(all), parse_address_message)
+    let request = AddressMessage::default();
+    netlink.dump_with_parser(
+        &RouteNetlinkMessage::GetAddress(request),
+        parse_address_message,
+    )
 }
 
 pub(super) fn parse_address_message(body: &[u8]) -> Option<(u32, RawAddress)> {
@@ -160,7 +170,8 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<(u32, RawAddress)> {
     let mut flags = u32::from(*body.get(2)?);
     let mut label = None;
     let mut lifetime = None;
-    let mut kept = Vec::new();
+    let mut preserved = Vec::new();
+
     for (kind, value) in AttributeReader(body.get(IFADDRMSG_BYTES..)?) {
         match kind {
             IFA_ADDRESS => address = parse_ip(value),
@@ -173,25 +184,26 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<(u32, RawAddress)> {
                 lifetime = (valid != INFINITY_LIFE_TIME || preferred != INFINITY_LIFE_TIME)
                     .then_some((preferred, valid));
             }
-            kind if PRESERVED_ATTRIBUTES.contains(&kind) => kept.push((kind, to_hex(value))),
+            kind if PRESERVED_ATTRIBUTES.contains(&kind) => preserved.push((kind, to_hex(value))),
             _ => {}
         }
     }
-    let own = local.or(address)?;
-    let given = if own.is_ipv4() {
+
+    let local_ip = local.or(address)?;
+    let settable_flags = if local_ip.is_ipv4() {
         SETTABLE_IPV4_FLAGS
     } else {
         SETTABLE_IPV6_FLAGS
     };
     let address = RawAddress {
-        ip: IpNetwork::new(own, *body.get(1)?).ok()?,
-        peer: address.filter(|far| *far != own),
+        ip: IpNetwork::new(local_ip, *body.get(1)?).ok()?,
+        peer: address.filter(|peer| *peer != local_ip),
         scope: *body.get(3)?,
-        flags: flags & given,
+        flags: flags & settable_flags,
         label,
         lifetime,
-        kept,
-        passing: own.is_ipv6() && flags & IFA_F_TEMPORARY != 0,
+        kept: preserved,
+        passing: local_ip.is_ipv6() && flags & IFA_F_TEMPORARY != 0,
     };
     Some((link, address))
 }
@@ -202,37 +214,39 @@ pub(super) fn build_address_message(link: u32, address: &RawAddress) -> AddressM
     message.header.prefix_len = address.ip.prefix();
     message.header.scope = address.scope.into();
     message.header.index = link;
-    let own = address.ip.ip();
-    // Detection of duplicates would take the address out of use for a second or two, and
-    // the one who has it is this host itself (RFC 4862 section 5.4).
-    let flags = if own.is_ipv4() {
+
+    let local_ip = address.ip.ip();
+    // Skip duplicate address detection (RFC 4862 section 5.4): it would make the address unusable
+    // for a second or two, and this host already owns the address.
+    let flags = if local_ip.is_ipv4() {
         address.flags & SETTABLE_IPV4_FLAGS
     } else {
         address.flags & SETTABLE_IPV6_FLAGS | IFA_F_NODAD
     };
+
     let mut put = |kind, value: Vec<u8>| {
         let attribute = AddressAttribute::Other(DefaultNla::new(kind, value));
         message.attributes.push(attribute);
     };
-    put(IFA_LOCAL, ip_to_bytes(own));
-    put(IFA_ADDRESS, ip_to_bytes(address.peer.unwrap_or(own)));
+    put(IFA_LOCAL, ip_to_bytes(local_ip));
+    put(IFA_ADDRESS, ip_to_bytes(address.peer.unwrap_or(local_ip)));
     put(IFA_FLAGS, flags.to_ne_bytes().to_vec());
     if let Some(label) = &address.label {
         put(IFA_LABEL, [label.as_bytes(), &[0]].concat());
     }
     if let Some((preferred, valid)) = address.lifetime {
-        // Behind them are the times of making and of the last change, which the kernel
-        // does not read.
+        // The last two fields are the creation and update times, which the kernel ignores.
         let times = [preferred, valid, 0, 0].map(u32::to_ne_bytes);
         put(IFA_CACHEINFO, times.concat());
     }
-    let kept = preserved_attributes_to_nlas(&address.kept, &PRESERVED_ATTRIBUTES)
+
+    let preserved = preserved_attributes_to_nlas(&address.kept, &PRESERVED_ATTRIBUTES)
         .map(AddressAttribute::Other);
-    message.attributes.extend(kept);
+    message.attributes.extend(preserved);
     message
 }
 
-/// Gives an interface an address as it was; an IPv6 one is usable at once.
+/// Adds a saved address to an interface. An IPv6 address is usable immediately.
 pub fn add_address(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -243,7 +257,7 @@ pub fn add_address(
     )))
 }
 
-/// Gives an address new lifetimes. Its routes stay.
+/// Updates an existing address's lifetimes, without disturbing its routes.
 pub fn replace_address(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -259,14 +273,15 @@ pub fn delete_address(
     address: &RawAddress,
 ) -> KernelResult<bool> {
     let mut message = build_address_message(link, address);
-    // The label would be compared (`inet_rtm_deladdr`), and says nothing more.
-    let told = |attribute: &AddressAttribute| match attribute {
+    // Send only the address itself. The kernel would also compare a label (`inet_rtm_deladdr`),
+    // which adds nothing.
+    let identifies_address = |attribute: &AddressAttribute| match attribute {
         AddressAttribute::Other(nla) => {
             [IFA_LOCAL, IFA_ADDRESS].contains(&netlink_packet_core::Nla::kind(nla))
         }
         _ => false,
     };
-    message.attributes.retain(told);
+    message.attributes.retain(identifies_address);
     netlink.delete_object(&RouteNetlinkMessage::DelAddress(message))
 }
 
@@ -280,31 +295,35 @@ mod tests {
         let text = r#"{"ip":"10.0.0.2/24","scope":0,"flags":512,"label":"eth0:1",
             "lifetime":[60,120],"kept":[[4,"0a0000ff"],[9,"64000000"],[1,"00"]]}"#;
         let address: RawAddress = serde_json::from_str(text).unwrap();
-        let sent = build_address_message(7, &address);
-        let mut bytes = vec![0; sent.buffer_len()];
-        sent.emit(&mut bytes);
-        let (link, mut back) = parse_address_message(&bytes).unwrap();
+
+        let message = build_address_message(7, &address);
+        let mut bytes = vec![0; message.buffer_len()];
+        message.emit(&mut bytes);
+
+        let (link, mut parsed) = parse_address_message(&bytes).unwrap();
         assert_eq!(link, 7);
-        // An attribute of another kind was not sent.
-        back.kept.push((1, "00".into()));
-        assert_eq!(back, address);
+        // The attribute of type 1 is not a preserved type, so it was not sent.
+        parsed.kept.push((1, "00".into()));
+        assert_eq!(parsed, address);
         assert_eq!(
             address.to_string(),
             "10.0.0.2/24 brd 10.0.0.255 metric 100 label eth0:1 valid_lft 120 \
              preferred_lft 60 noprefixroute"
         );
-        let label = |to: &str| address.with_label_for_link("eth0", to).label.unwrap();
-        assert_eq!(label("br0"), "br0:1");
-        assert_eq!(label("abcdefghijklmno"), "abcdefghijklmno");
+
+        let label_on = |link: &str| address.with_label_for_link("eth0", link).label.unwrap();
+        assert_eq!(label_on("br0"), "br0:1");
+        assert_eq!(label_on("abcdefghijklmno"), "abcdefghijklmno");
     }
 
     #[test]
     fn what_is_cut_off_never_panics() {
         let text = r#"{"ip":"fd00::2/64","scope":0,"flags":0}"#;
         let address: RawAddress = serde_json::from_str(text).unwrap();
-        let sent = build_address_message(7, &address);
-        let mut bytes = vec![0; sent.buffer_len()];
-        sent.emit(&mut bytes);
+        let message = build_address_message(7, &address);
+        let mut bytes = vec![0; message.buffer_len()];
+        message.emit(&mut bytes);
+
         for end in 0..bytes.len() {
             let _ = parse_address_message(&bytes[..end]);
         }

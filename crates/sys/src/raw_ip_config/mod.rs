@@ -1,5 +1,5 @@
-//! Addresses and routes of an interface word for word as the kernel tells them, so that
-//! they can move to another one and come back as they were.
+//! Captures an interface's addresses and routes exactly as the kernel reports them, so that they
+//! can be moved to another interface and later restored unchanged.
 
 mod address;
 mod route;
@@ -12,7 +12,7 @@ pub use route::{RawRoute, add_route, delete_route, list_routes_of_all_links, pre
 
 use netlink_packet_core::DefaultNla;
 
-/// An attribute that netpipe hands on without reading it: its kind, and its value in
+/// A netlink attribute that netpipe passes on without interpreting it: its type, and its value in
 /// hexadecimal.
 pub type PreservedAttribute = (u16, String);
 
@@ -20,23 +20,27 @@ pub(super) fn to_hex(value: &[u8]) -> String {
     value.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// None of what is no hexadecimal: a record may be anybody's.
+/// Decodes a hexadecimal string. Returns `None` if it is invalid, because records are not trusted.
 pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let pair = |pair: &[u8]| {
-        let digits = pair.len() == 2 && pair.iter().all(u8::is_ascii_hexdigit);
-        let text = std::str::from_utf8(pair).ok().filter(|_| digits)?;
-        u8::from_str_radix(text, 16).ok()
+    let parse_pair = |pair: &[u8]| {
+        if pair.len() != 2 || !pair.iter().all(u8::is_ascii_hexdigit) {
+            return None;
+        }
+        u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()
     };
-    text.as_bytes().chunks(2).map(pair).collect()
+    text.as_bytes().chunks(2).map(parse_pair).collect()
 }
 
-/// The attributes to send; those of other kinds than `known` are left out.
+/// Converts preserved attributes back to netlink attributes, omitting any whose type is not in
+/// `allowed_kinds`.
 pub(super) fn preserved_attributes_to_nlas<'a>(
-    kept: &'a [PreservedAttribute],
-    known: &'a [u16],
+    preserved: &'a [PreservedAttribute],
+    allowed_kinds: &'a [u16],
 ) -> impl Iterator<Item = DefaultNla> + 'a {
-    let known = kept.iter().filter(|(kind, _)| known.contains(kind));
-    known.filter_map(|(kind, value)| Some(DefaultNla::new(*kind, from_hex(value)?)))
+    preserved
+        .iter()
+        .filter(|(kind, _)| allowed_kinds.contains(kind))
+        .filter_map(|(kind, value)| Some(DefaultNla::new(*kind, from_hex(value)?)))
 }
 
 #[cfg(test)]

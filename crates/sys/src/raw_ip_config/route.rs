@@ -1,5 +1,5 @@
-//! Routes of all tables (linux/rtnetlink.h; `fib_table_insert` in net/ipv4/fib_trie.c,
-//! `fib6_add_rt2node` in net/ipv6/ip6_fib.c).
+//! Reads and restores the routes of all tables, with all their attributes (linux/rtnetlink.h;
+//! `fib_table_insert` in net/ipv4/fib_trie.c, `fib6_add_rt2node` in net/ipv6/ip6_fib.c).
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -22,19 +22,19 @@ const RTMSG_BYTES: usize = 12;
 
 const RTA_EXPIRES: u16 = 23;
 const RTA_NH_ID: u16 = 30;
-/// RTA_SRC, RTA_METRICS, RTA_FLOW, RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP and
-/// RTA_TTL_PROPAGATE.
+/// The attributes that are restored without being interpreted: RTA_SRC, RTA_METRICS, RTA_FLOW,
+/// RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP and RTA_TTL_PROPAGATE.
 const PRESERVED_ATTRIBUTES: [u16; 8] = [2, RTA_METRICS, 11, 18, 20, 21, 22, 26];
 
 const RTNH_F_ONLINK: u32 = 4;
 pub const MAIN_TABLE: u32 = 254;
 const LOCAL_TABLE: u32 = 255;
-/// The kernel's clock ticks as it tells them to programs (`USER_HZ`).
+/// The number of clock ticks per second in times that the kernel reports (`USER_HZ`).
 const TICKS_PER_SECOND: u32 = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RawRoute {
-    /// Where it leads; a prefix length of 0 is a default route.
+    /// The destination subnet. A prefix length of 0 means a default route.
     pub destination: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub gateway: Option<IpAddr>,
@@ -42,7 +42,7 @@ pub struct RawRoute {
     pub source: Option<IpAddr>,
     pub metric: u32,
     pub table: u32,
-    /// The program that created it (RTPROT_*).
+    /// The route's protocol (RTPROT_*), which identifies the program that created it.
     pub protocol: u8,
     pub scope: u8,
     pub kind: u8,
@@ -50,20 +50,22 @@ pub struct RawRoute {
     pub tos: u8,
     #[serde(default)]
     pub source_prefix: u8,
-    /// Whether the next hop counts as on the link though no subnet says so.
+    /// Whether the gateway is treated as directly reachable, even though no subnet on the link
+    /// contains it.
     #[serde(default)]
     pub onlink: bool,
-    /// For how many more seconds it is there, if not forever.
+    /// The seconds until the route expires; `None` if it never does.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub expires: Option<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept: Vec<PreservedAttribute>,
-    /// Whether it is one of several next hops or has a next-hop object: such a route is not
-    /// an interface's own.
+    /// Whether the route has several next hops or a next-hop object, and so does not belong to a
+    /// single interface.
     #[serde(skip, default)]
     pub shared: bool,
-    /// The next-hop object of an advertised route. systemd-networkd gives each router one, which only that link's
-    /// routes use, so a copy with a plain gateway does the same. The kernel needs it to delete the route.
+    /// The next-hop object of a route from a router advertisement, which is needed to delete the
+    /// route. systemd-networkd creates one object per router, used only by that link's routes, so a
+    /// copy with a plain gateway is equivalent.
     #[serde(skip, default)]
     pub next_hop_id: Option<u32>,
 }
@@ -89,7 +91,7 @@ impl RawRoute {
         }
     }
 
-    /// The same route to a link's own subnet.
+    /// Converts a route to a link's own subnet into a `RawRoute`.
     pub fn from_connected_route(route: &crate::route::Route) -> Self {
         Self {
             source: route.source,
@@ -98,7 +100,7 @@ impl RawRoute {
         }
     }
 
-    /// The route to the subnet of an address, as the kernel makes it.
+    /// Creates the route that the kernel adds for an address's subnet.
     pub(super) fn new_connected(subnet: IpNetwork, metric: u32) -> Self {
         Self {
             gateway: None,
@@ -107,22 +109,23 @@ impl RawRoute {
         }
     }
 
-    /// Whether it is the same route: the kernel knows it by these.
+    /// Returns whether both are the same route, by the fields that the kernel identifies a route
+    /// by.
     pub fn is_same(&self, other: &Self) -> bool {
-        let key = |one: &Self| {
-            let place = (one.destination, one.gateway, one.table);
-            (place, one.metric, one.kind, one.tos)
+        let key = |route: &Self| {
+            let path = (route.destination, route.gateway, route.table);
+            (path, route.metric, route.kind, route.tos)
         };
         key(self) == key(other)
     }
 
-    /// Whether a DHCP client added it.
+    /// Returns whether a DHCP client added this route.
     pub fn is_proto_dhcp(&self) -> bool {
         const RTPROT_DHCP: u8 = 16;
         self.protocol == RTPROT_DHCP
     }
 
-    /// Whether a router has advertised it.
+    /// Returns whether this route came from a router advertisement.
     pub fn is_proto_ra(&self) -> bool {
         const RTPROT_RA: u8 = 9;
         self.protocol == RTPROT_RA
@@ -132,17 +135,18 @@ impl RawRoute {
         self.protocol == RTPROT_KERNEL
     }
 
-    /// Whether the kernel keeps it for an interface of its own: to its addresses, to
-    /// multicast groups, and to fe80::/10.
+    /// Returns whether the kernel maintains this route automatically for an interface: a route to
+    /// its local addresses, to multicast groups, or to fe80::/10.
     pub fn is_kernel_local_or_multicast(&self) -> bool {
-        let of_link = match self.destination.ip() {
+        let is_link_scoped = match self.destination.ip() {
             IpAddr::V4(v4) => v4.is_multicast(),
             IpAddr::V6(v6) => v6.is_unicast_link_local() || v6.is_multicast(),
         };
-        self.is_proto_kernel() && (of_link || self.table == LOCAL_TABLE)
+        self.is_proto_kernel() && (is_link_scoped || self.table == LOCAL_TABLE)
     }
 
-    /// Whether packets are sent by it, and neither delivered nor dropped.
+    /// Returns whether this route sends packets on, as opposed to delivering them locally or
+    /// dropping them.
     pub fn is_unicast(&self) -> bool {
         self.kind == RTN_UNICAST
     }
@@ -156,8 +160,8 @@ pub(crate) fn default_metric(destination: IpNetwork) -> u32 {
     if destination.is_ipv4() { 0 } else { 1024 }
 }
 
-/// The metrics of `struct rtattr`s in RTA_METRICS by iproute2's names (`mx_names` in
-/// ip/iproute.c); those of further kinds are left out.
+/// Formats the metrics in an RTA_METRICS attribute with iproute2's names (`mx_names` in
+/// ip/iproute.c). Only the common metrics are shown.
 fn fmt_rtax_metrics(f: &mut fmt::Formatter<'_>, value: &[u8]) -> fmt::Result {
     let names = [
         (2, "mtu"),
@@ -167,7 +171,7 @@ fn fmt_rtax_metrics(f: &mut fmt::Formatter<'_>, value: &[u8]) -> fmt::Result {
         (11, "initcwnd"),
     ];
     for (kind, value) in AttributeReader(value) {
-        let name = names.iter().find(|(known, _)| *known == kind);
+        let name = names.iter().find(|(named_kind, _)| *named_kind == kind);
         if let (Some((_, name)), Some(value)) = (name, parse_u32(value)) {
             write!(f, " {name} {value}")?;
         }
@@ -176,12 +180,12 @@ fn fmt_rtax_metrics(f: &mut fmt::Formatter<'_>, value: &[u8]) -> fmt::Result {
 }
 
 impl fmt::Display for RawRoute {
-    /// As `ip route add` takes it, less the interface.
+    /// Formats the route as arguments for `ip route add`, without the interface.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_default() {
-            f.write_str("default")?
+            f.write_str("default")?;
         } else {
-            write!(f, "{}", self.destination)?
+            write!(f, "{}", self.destination)?;
         }
         if let Some(gateway) = self.gateway {
             write!(f, " via {gateway}")?;
@@ -198,8 +202,9 @@ impl fmt::Display for RawRoute {
         if self.tos != 0 {
             write!(f, " tos {:#x}", self.tos)?;
         }
+
         match self.protocol {
-            // The defaults of iproute2.
+            // Protocol 3 (`boot`) is iproute2's default, so it is not shown.
             3 => {}
             RTPROT_KERNEL => f.write_str(" proto kernel")?,
             4 => f.write_str(" proto static")?,
@@ -207,6 +212,7 @@ impl fmt::Display for RawRoute {
             16 => f.write_str(" proto dhcp")?,
             other => write!(f, " proto {other}")?,
         }
+
         let metrics = self.kept.iter().find(|(kind, _)| *kind == RTA_METRICS);
         if let Some(value) = metrics.and_then(|(_, value)| from_hex(value)) {
             fmt_rtax_metrics(f, &value)?;
@@ -215,30 +221,32 @@ impl fmt::Display for RawRoute {
             f.write_str(" onlink")?;
         }
         self.expires
-            .map_or(Ok(()), |left| write!(f, " expires {left}"))
+            .map_or(Ok(()), |remaining| write!(f, " expires {remaining}"))
     }
 }
 
-/// Every route of the namespace with the index of the interface that it leaves by, or 0 if that is
-/// not known. One with several next hops is there once for each; those of IPv6 are routes of their
-/// own, which the kernel shows as one (`rt6_fill_node` in net/ipv6/route.c).
+/// Lists all routes in the namespace, each with the index of its output interface, or 0 if that is
+/// unknown. A multipath route is listed once per next hop. In IPv6 those are separate routes, which
+/// the kernel merely reports as one (`rt6_fill_node` in net/ipv6/route.c).
 pub fn list_routes_of_all_links(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, RawRoute)>> {
-    let all = RouteMessage::default();
-    let found = netlink.dump_with_parser(
-        &RouteNetlinkMessage::GetRoute(all),
+    let request = RouteMessage::default();
+    let routes = netlink.dump_with_parser(
+        &RouteNetlinkMessage::GetRoute(request),
         parse_kernel_route_per_next_hop,
     )?;
-    Ok(found.into_iter().flatten().collect())
+    Ok(routes.into_iter().flatten().collect())
 }
 
-/// The route in the header; its destination is everything yet.
+/// Parses the fixed header of a route message. The destination is a default route until the
+/// attributes are parsed.
 fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
-    let byte = |at: usize| body.get(at).copied();
-    let any: IpAddr = match i32::from(byte(0)?) {
+    let byte = |offset: usize| body.get(offset).copied();
+    let unspecified: IpAddr = match i32::from(byte(0)?) {
         libc::AF_INET => Ipv4Addr::UNSPECIFIED.into(),
         libc::AF_INET6 => Ipv6Addr::UNSPECIFIED.into(),
         _ => return None,
     };
+
     Some(RawRoute {
         table: byte(4)?.into(),
         protocol: byte(5)?,
@@ -247,7 +255,7 @@ fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
         tos: byte(3)?,
         source_prefix: byte(2)?,
         onlink: parse_u32(body.get(8..RTMSG_BYTES)?)? & RTNH_F_ONLINK != 0,
-        ..RawRoute::new_connected(IpNetwork::new(any, 0).ok()?, 0)
+        ..RawRoute::new_connected(IpNetwork::new(unspecified, 0).ok()?, 0)
     })
 }
 
@@ -255,7 +263,8 @@ pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<(u32, R
     let mut route = parse_route_header(body)?;
     let mut destination = route.destination.ip();
     let mut links = Vec::new();
-    let mut legs = Vec::new();
+    let mut hops = Vec::new();
+
     for (kind, value) in AttributeReader(body.get(RTMSG_BYTES..)?) {
         match kind {
             RTA_DST => destination = parse_ip(value)?,
@@ -265,35 +274,39 @@ pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<(u32, R
             RTA_PRIORITY => route.metric = parse_u32(value)?,
             RTA_TABLE => route.table = parse_u32(value)?,
             RTA_NH_ID => route.next_hop_id = parse_u32(value),
-            RTA_MULTIPATH => legs = parse_multipath_hops(value),
+            RTA_MULTIPATH => hops = parse_multipath_hops(value),
             RTA_CACHEINFO => {
-                // `rta_expires` of struct rta_cacheinfo; an IPv4 route has none.
-                let left = value.get(8..12).and_then(parse_u32);
-                let left = left.filter(|left| *left != 0 && destination.is_ipv6());
-                route.expires = left.map(|left| left / TICKS_PER_SECOND);
+                // Read `rta_expires` from `struct rta_cacheinfo`. Only IPv6 routes expire.
+                route.expires = value
+                    .get(8..12)
+                    .and_then(parse_u32)
+                    .filter(|ticks| *ticks != 0 && destination.is_ipv6())
+                    .map(|ticks| ticks / TICKS_PER_SECOND);
             }
             kind if PRESERVED_ATTRIBUTES.contains(&kind) => route.kept.push((kind, to_hex(value))),
             _ => {}
         }
     }
+
     route.destination = IpNetwork::new(destination, *body.get(1)?).ok()?;
     if route.next_hop_id.is_some() && !(route.is_proto_ra() && links.len() == 1) {
         route.next_hop_id = None;
         route.shared = true;
     }
-    if links.is_empty() && legs.is_empty() {
-        // One that drops packets, or whose next-hop object says where it leads.
+    if links.is_empty() && hops.is_empty() {
+        // The route has no interface: it drops packets, or uses a next-hop object.
         links.push(0);
     }
-    let of_link = links.into_iter().map(|link| (link, route.clone()));
-    let of_legs = legs.iter().map(|leg| {
-        let mut own = route.clone();
-        own.gateway = leg.gateway;
-        own.onlink = leg.onlink;
-        own.shared |= destination.is_ipv4() || !leg.is_plain;
-        (leg.link, own)
+
+    let single_hop_routes = links.into_iter().map(|link| (link, route.clone()));
+    let multipath_routes = hops.iter().map(|hop| {
+        let mut hop_route = route.clone();
+        hop_route.gateway = hop.gateway;
+        hop_route.onlink = hop.onlink;
+        hop_route.shared |= destination.is_ipv4() || !hop.is_plain;
+        (hop.link, hop_route)
     });
-    Some(of_link.chain(of_legs).collect())
+    Some(single_hop_routes.chain(multipath_routes).collect())
 }
 
 struct MultipathNextHop {
@@ -305,28 +318,31 @@ struct MultipathNextHop {
 
 fn parse_multipath_hops(mut rest: &[u8]) -> Vec<MultipathNextHop> {
     const RTNEXTHOP_BYTES: usize = 8;
-    let mut all = Vec::new();
+    let mut hops = Vec::new();
     while let (Some(length), Some(link)) = (rest.first_chunk::<2>(), rest.get(4..RTNEXTHOP_BYTES)) {
         let length = usize::from(u16::from_ne_bytes(*length));
-        let (Some(own), Some(link)) = (rest.get(RTNEXTHOP_BYTES..length), parse_u32(link)) else {
+        let (Some(hop_attributes), Some(link)) =
+            (rest.get(RTNEXTHOP_BYTES..length), parse_u32(link))
+        else {
             break;
         };
+
         let mut hop = MultipathNextHop {
             link,
             gateway: None,
             onlink: u32::from(rest[2]) & RTNH_F_ONLINK != 0,
             is_plain: rest[3] == 0,
         };
-        for (kind, value) in AttributeReader(own) {
+        for (kind, value) in AttributeReader(hop_attributes) {
             match kind {
                 RTA_GATEWAY => hop.gateway = parse_ip(value),
                 _ => hop.is_plain = false,
             }
         }
-        all.push(hop);
+        hops.push(hop);
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
     }
-    all
+    hops
 }
 
 pub(super) fn build_route_message(link: u32, route: &RawRoute) -> RouteMessage {
@@ -343,6 +359,7 @@ pub(super) fn build_route_message(link: u32, route: &RawRoute) -> RouteMessage {
     if route.onlink {
         header.flags |= RouteFlags::Onlink;
     }
+
     let mut put = |kind, value: Vec<u8>| {
         let attribute = RouteAttribute::Other(DefaultNla::new(kind, value));
         message.attributes.push(attribute);
@@ -361,9 +378,10 @@ pub(super) fn build_route_message(link: u32, route: &RawRoute) -> RouteMessage {
     }
     put(RTA_TABLE, route.table.to_ne_bytes().to_vec());
     put(RTA_OIF, link.to_ne_bytes().to_vec());
-    let kept =
+
+    let preserved =
         preserved_attributes_to_nlas(&route.kept, &PRESERVED_ATTRIBUTES).map(RouteAttribute::Other);
-    message.attributes.extend(kept);
+    message.attributes.extend(preserved);
     message
 }
 
@@ -371,9 +389,8 @@ pub fn add_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> Ke
     add_route_with_flags(netlink, link, route, NLM_F_CREATE | NLM_F_EXCL)
 }
 
-/// Adds a route by an interface, before those of the same destination and metric by others:
-/// so one can take over from another without a gap. In IPv6 it is one of several next hops
-/// beside them.
+/// Adds a route in front of other interfaces' routes with the same destination and metric, so that
+/// it can take over without a gap. In IPv6, the route becomes an additional next hop instead.
 pub fn prepend_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> KernelResult<()> {
     add_route_with_flags(netlink, link, route, NLM_F_CREATE)
 }
@@ -385,8 +402,8 @@ fn add_route_with_flags(
     flags: u16,
 ) -> KernelResult<()> {
     let mut message = build_route_message(link, route);
-    if let Some(left) = route.expires {
-        let value = DefaultNla::new(RTA_EXPIRES, left.to_ne_bytes().to_vec());
+    if let Some(remaining) = route.expires {
+        let value = DefaultNla::new(RTA_EXPIRES, remaining.to_ne_bytes().to_vec());
         message.attributes.push(RouteAttribute::Other(value));
     }
     netlink.send_change(&RouteNetlinkMessage::NewRoute(message), flags)
@@ -399,12 +416,13 @@ pub fn delete_route(
 ) -> KernelResult<bool> {
     let mut message = build_route_message(link, route);
     if let Some(id) = route.next_hop_id {
-        // The kernel refuses a next-hop object together with an interface or a gateway.
+        // The kernel rejects a next-hop object combined with an interface or a gateway.
         let attributes = &mut message.attributes;
-        attributes.retain(|it| ![RTA_OIF, RTA_GATEWAY].contains(&it.kind()));
+        attributes.retain(|attribute| ![RTA_OIF, RTA_GATEWAY].contains(&attribute.kind()));
         let id = DefaultNla::new(RTA_NH_ID, id.to_ne_bytes().to_vec());
         attributes.push(RouteAttribute::Other(id));
     }
+
     netlink.delete_object(&RouteNetlinkMessage::DelRoute(message))
 }
 
@@ -414,9 +432,9 @@ mod tests {
     use netlink_packet_core::Emitable;
 
     fn route_to_message_bytes(route: &RawRoute) -> Vec<u8> {
-        let sent = build_route_message(7, route);
-        let mut bytes = vec![0; sent.buffer_len()];
-        sent.emit(&mut bytes);
+        let message = build_route_message(7, route);
+        let mut bytes = vec![0; message.buffer_len()];
+        message.emit(&mut bytes);
         bytes
     }
 
@@ -426,8 +444,9 @@ mod tests {
             "metric":5,"table":1000,"protocol":16,"scope":0,"kind":1,"tos":16,"onlink":true,
             "kept":[[8,"0800020078050000"]]}"#;
         let route: RawRoute = serde_json::from_str(text).unwrap();
-        let mut found = parse_kernel_route_per_next_hop(&route_to_message_bytes(&route)).unwrap();
-        assert_eq!(found.pop(), Some((7, route.clone())));
+
+        let mut routes = parse_kernel_route_per_next_hop(&route_to_message_bytes(&route)).unwrap();
+        assert_eq!(routes.pop(), Some((7, route.clone())));
         assert_eq!(
             route.to_string(),
             "default via 10.0.0.1 metric 5 src 10.0.0.2 table 1000 tos 0x10 proto dhcp mtu 1400 \
@@ -442,12 +461,13 @@ mod tests {
             "fd00::1".parse().unwrap(),
             None,
         );
-        let whole = route_to_message_bytes(&route);
-        for end in 0..whole.len() {
-            let _ = parse_kernel_route_per_next_hop(&whole[..end]);
+        let encoded = route_to_message_bytes(&route);
+        for end in 0..encoded.len() {
+            let _ = parse_kernel_route_per_next_hop(&encoded[..end]);
         }
-        for bad in [&[][..], &[0; 3], &[0; 8], &[4, 0, 0, 0, 1, 0, 0, 0, 9]] {
-            let _ = super::parse_multipath_hops(bad);
+
+        for malformed in [&[][..], &[0; 3], &[0; 8], &[4, 0, 0, 0, 1, 0, 0, 0, 9]] {
+            let _ = super::parse_multipath_hops(malformed);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Routes for the packets with a mark. The mark is also the number of the route's table, which a rule selects.
+//! Routes for packets that carry an fwmark. Each mark has a routing table of the same number, and
+//! an IP rule that selects that table.
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -8,7 +9,8 @@ use crate::route::message_with_table_id;
 use crate::route::routing_rule::RoutingRule;
 use crate::route::static_route::{self, StaticRoute};
 
-/// Between the rules for the tables `local` and `main`. The kernel finds a rule again only if it has a priority.
+/// The priority of the fwmark rules, between the rules for the tables `local` and `main`. The
+/// kernel recognises a duplicate rule only if it has an explicit priority.
 const RULE_PRIORITY: u32 = 1000;
 
 fn build_fwmark_ip_rule(mark: u32, route: &StaticRoute<u32>) -> RoutingRule {
@@ -22,7 +24,8 @@ fn build_fwmark_ip_rule(mark: u32, route: &StaticRoute<u32>) -> RoutingRule {
     }
 }
 
-/// The routes that have their rule, each with its mark. Without such rules, no route is read.
+/// Lists the fwmark routes whose rule exists, each with its mark. Skips reading routes if there are
+/// no such rules.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, StaticRoute<u32>)>> {
     let rules = RoutingRule::list(netlink, |rule| {
         (rule.mark == rule.table).then_some((rule.mark?, rule.ipv6))
@@ -30,25 +33,28 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, StaticRoute<u
     if rules.is_empty() {
         return Ok(Vec::new());
     }
-    let mut all = static_route::list_in_all_tables(netlink, None)?;
-    all.retain(|(table, route)| rules.contains(&(*table, route.to.is_ipv6())));
-    Ok(all)
+
+    let mut routes = static_route::list_in_all_tables(netlink, None)?;
+    routes.retain(|(table, route)| rules.contains(&(*table, route.to.is_ipv6())));
+    Ok(routes)
 }
 
-/// Adds a route and its rule. The route replaces any other to its destination.
+/// Adds a route to the mark's table, replacing any route to the same destination, and adds the
+/// mark's rule.
 pub fn replace_route_and_add_rule(
     netlink: &mut NetlinkSocket,
     mark: u32,
     route: &StaticRoute<u32>,
 ) -> KernelResult<()> {
-    let new = RouteNetlinkMessage::NewRoute(message_with_table_id(
+    let request = RouteNetlinkMessage::NewRoute(message_with_table_id(
         static_route::build_route_message(route),
         mark,
     ));
-    netlink.send_change(&new, NLM_F_CREATE | NLM_F_REPLACE)?;
+    netlink.send_change(&request, NLM_F_CREATE | NLM_F_REPLACE)?;
+
     match build_fwmark_ip_rule(mark, route).add(netlink) {
         Err(error) if error.is_already_exists() => Ok(()),
-        done => done,
+        result => result,
     }
 }
 
@@ -58,9 +64,9 @@ pub fn delete_route_and_rule(
     route: &StaticRoute<u32>,
 ) -> KernelResult<bool> {
     let had_rule = build_fwmark_ip_rule(mark, route).delete(netlink)?;
-    let gone = RouteNetlinkMessage::DelRoute(message_with_table_id(
+    let request = RouteNetlinkMessage::DelRoute(message_with_table_id(
         static_route::build_route_message(route),
         mark,
     ));
-    Ok(had_rule | netlink.delete_object(&gone)?)
+    Ok(had_rule | netlink.delete_object(&request)?)
 }

@@ -1,4 +1,4 @@
-//! Routes of the main table (rtnetlink(7), ip-route(8)).
+//! Reads, adds and deletes routes in the main table (rtnetlink(7), ip-route(8)).
 
 pub mod fwmark_route;
 pub mod policy_routing;
@@ -29,48 +29,52 @@ use netpipe_spec::{IfName, RouteSpec};
 
 pub(super) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 
-/// A route by the name of its interface: the index may be another one by the time
-/// the route is put back.
+/// A route together with its interface's name. The name is needed because the interface's index may
+/// have changed by the time the route is restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteWithIfName {
     pub dev: IfName,
-    /// The route; its `link` is filled in when the step is done.
+    /// The route itself. Its `link` is resolved from `dev` when the step is executed.
     #[serde(flatten)]
     pub route: Route,
 }
 
-/// One unicast route of the main table, with what it takes to put it back as it was.
+/// A unicast route in the main table, with all the attributes needed to restore it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
-    /// Where it leads; a prefix length of 0 is a default route.
+    /// The destination subnet. A prefix length of 0 means a default route.
     pub destination: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub gateway: Option<IpAddr>,
     pub link: u32,
-    /// The metric; 0 in IPv4 and 1024 in IPv6 are the kernel's defaults.
+    /// The route's metric. The kernel's default is 0 for IPv4 and 1024 for IPv6.
     pub metric: u32,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub source: Option<IpAddr>,
-    /// The program that created it (RTPROT_* in linux/rtnetlink.h).
+    /// The route's protocol (RTPROT_* in linux/rtnetlink.h), which identifies the program that
+    /// created it.
     pub protocol: u8,
     pub scope: u8,
-    /// Whether the next hop counts as on the link though no subnet says so.
+    /// Whether the gateway is treated as directly reachable, even though no subnet on the link
+    /// contains it.
     #[serde(default)]
     pub onlink: bool,
-    /// Whether it has several next hops or a next-hop object, which netpipe does not rewrite.
+    /// Whether the route has several next hops or a next-hop object. netpipe does not rewrite such
+    /// routes.
     #[serde(default)]
     pub multipath: bool,
     #[serde(skip_serializing_if = "is_zero", default)]
     pub tos: u8,
     #[serde(skip_serializing_if = "is_zero", default)]
     pub source_prefix: u8,
-    /// The attributes of `PRESERVED_ATTRIBUTES` that it has: kind, and value in hexadecimal.
+    /// The route's attributes whose type is in `PRESERVED_ATTRIBUTES`, each as its type and its
+    /// value in hexadecimal.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept: Vec<PreservedAttribute>,
 }
 
-/// The attributes that netpipe has no use for but puts back as they were (RTA_* in
-/// linux/rtnetlink.h). The rest say nothing that a route is made with.
+/// The route attributes that netpipe restores without interpreting them (RTA_* in
+/// linux/rtnetlink.h). The remaining attributes play no part in creating a route.
 const PRESERVED_ATTRIBUTES: [u16; 7] = [
     2,  // RTA_SRC
     8,  // RTA_METRICS: mtu, initcwnd, advmss, hoplimit and so on
@@ -81,7 +85,8 @@ const PRESERVED_ATTRIBUTES: [u16; 7] = [
     26, // RTA_TTL_PROPAGATE
 ];
 
-/// The attribute with a route's metrics, and two of them (RTA_METRICS and RTAX_* in linux/rtnetlink.h).
+/// The attribute that holds a route's metrics, and two metric types inside it (RTA_METRICS and
+/// RTAX_* in linux/rtnetlink.h).
 const RTA_METRICS: u16 = 8;
 const RTAX_MTU: u16 = 2;
 const RTAX_ADVMSS: u16 = 8;
@@ -97,13 +102,14 @@ impl Route {
         link: u32,
         metric: Option<u32>,
     ) -> Self {
-        // A route without a next hop reaches only the link itself (ip-route(8), scope).
+        // An IPv4 route without a gateway has link scope (`scope` in ip-route(8)).
         let on_link = gateway.is_none() && destination.is_ipv4();
         let scope = if on_link {
             RouteScope::Link
         } else {
             RouteScope::Universe
         };
+
         Self {
             destination,
             gateway,
@@ -120,7 +126,8 @@ impl Route {
         }
     }
 
-    /// The route to an address's subnet as the kernel makes it; a host address has none.
+    /// Creates the route that the kernel adds for an address's subnet. Returns `None` for a host
+    /// address, which has no such route.
     fn new_connected(address: IpNetwork) -> Option<Self> {
         let subnet = IpNetwork::new(address.network(), address.prefix()).ok()?;
         let is_host = address.prefix() == if address.is_ipv4() { 32 } else { 128 };
@@ -135,14 +142,14 @@ impl Route {
         self.protocol == u8::from(RouteProtocol::Kernel)
     }
 
-    /// Compares what a user can specify of two routes.
+    /// Returns whether two routes agree in all the settings that a user can specify.
     pub fn is_same_as(&self, other: &Self) -> bool {
-        let key = |it: &Self| {
+        let key = |route: &Self| {
             (
-                it.destination,
-                it.gateway,
-                it.metric,
-                it.format_mtu_and_advmss(),
+                route.destination,
+                route.gateway,
+                route.metric,
+                route.format_mtu_and_advmss(),
             )
         };
         key(self) == key(other)
@@ -161,19 +168,23 @@ impl Route {
         self.rtax_metric_value(RTAX_MTU)
     }
 
-    /// Its MTU and segment size as `ip route` takes them, each after a space.
+    /// Formats the route's `mtu` and `advmss` options as `ip route` takes them, each with a leading
+    /// space.
     pub fn format_mtu_and_advmss(&self) -> String {
-        let word =
-            |(kind, word): (u16, &str)| Some(format!(" {word} {}", self.rtax_metric_value(kind)?));
-        let words = [(RTAX_MTU, "mtu"), (RTAX_ADVMSS, "advmss")].into_iter();
-        words.filter_map(word).collect()
+        [(RTAX_MTU, "mtu"), (RTAX_ADVMSS, "advmss")]
+            .into_iter()
+            .filter_map(|(kind, keyword)| {
+                Some(format!(" {keyword} {}", self.rtax_metric_value(kind)?))
+            })
+            .collect()
     }
 }
 
-/// The route on a link whose index is not known yet.
+/// Converts a route specification, leaving the link index 0 because it is not known yet.
 impl From<RouteSpec> for Route {
     fn from(spec: RouteSpec) -> Self {
         let mut route = Self::new(spec.destination, spec.via, 0, spec.metric);
+
         let mut metrics = AttributeWriter::default();
         for (kind, bytes) in [(RTAX_MTU, spec.mtu), (RTAX_ADVMSS, spec.advmss)] {
             if let Some(bytes) = bytes {
@@ -187,30 +198,31 @@ impl From<RouteSpec> for Route {
     }
 }
 
-/// The kernel's routes for these addresses of a link that is up, where no route leads to the subnet.
+/// Returns the subnet routes that the kernel adds for these addresses on a link that is up,
+/// omitting subnets that already have a route in `existing`.
 pub fn missing_connected_routes(
     addresses: impl Iterator<Item = IpNetwork>,
-    there: &[Route],
+    existing: &[Route],
 ) -> Vec<Route> {
-    let mut lost: Vec<Route> = Vec::new();
+    let mut missing: Vec<Route> = Vec::new();
     for route in addresses.filter_map(Route::new_connected) {
-        if there
+        if existing
             .iter()
-            .chain(&lost)
+            .chain(&missing)
             .all(|other| other.destination != route.destination)
         {
-            lost.push(route);
+            missing.push(route);
         }
     }
-    lost
+    missing
 }
 
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_default() {
-            f.write_str("default")?
+            f.write_str("default")?;
         } else {
-            write!(f, "{}", self.destination)?
+            write!(f, "{}", self.destination)?;
         }
         if let Some(gateway) = self.gateway {
             write!(f, " via {gateway}")?;
@@ -223,24 +235,24 @@ impl fmt::Display for Route {
 }
 
 pub fn list_main_table(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Route>> {
-    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
-    Ok(answers
+    let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
+    Ok(replies
         .into_iter()
         .filter_map(parse_main_table_route)
         .collect())
 }
 
-/// The destinations of the unicast routes in all tables.
+/// Lists the destinations of the unicast routes in all tables.
 pub fn list_destinations_in_all_tables(
     netlink: &mut NetlinkSocket,
 ) -> KernelResult<Vec<IpNetwork>> {
-    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
-    let routes = answers.into_iter().filter_map(parse_route_message);
+    let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
+    let routes = replies.into_iter().filter_map(parse_route_message);
     Ok(routes.map(|(_, route)| route.destination).collect())
 }
 
-/// Those of one family. The kernel leaves out the other tables, which have a route for each of the host's
-/// addresses.
+/// Lists the main table's routes of one family. The kernel is asked to omit the other tables, which
+/// have a route for each of the host's addresses.
 pub fn list_by_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<Route>> {
     let mut message = RouteMessage::default();
     message.header.table = RouteHeader::RT_TABLE_MAIN;
@@ -249,22 +261,24 @@ pub fn list_by_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<V
     } else {
         AddressFamily::Inet
     };
+
     netlink.set_strict_check(true);
-    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
+    let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
     netlink.set_strict_check(false);
-    let all = match answers {
-        // The table is made with its first route.
+    let routes = match replies {
+        // The kernel creates the table only when its first route is added.
         Err(error) if error.is_not_found() => return Ok(Vec::new()),
-        answers => answers?.into_iter().filter_map(parse_main_table_route),
+        replies => replies?.into_iter().filter_map(parse_main_table_route),
     };
-    // A kernel that lacks the family tells of all others.
-    Ok(all
-        .filter(|one| one.destination.is_ipv6() == ipv6)
+
+    // A kernel without support for the requested family returns the routes of all other families.
+    Ok(routes
+        .filter(|route| route.destination.is_ipv6() == ipv6)
         .collect())
 }
 
-fn parse_main_table_route(answer: RouteNetlinkMessage) -> Option<Route> {
-    let (table, route) = parse_route_message(answer)?;
+fn parse_main_table_route(reply: RouteNetlinkMessage) -> Option<Route> {
+    let (table, route) = parse_route_message(reply)?;
     (table == MAIN_TABLE).then_some(route)
 }
 
@@ -276,9 +290,10 @@ pub(super) fn route_address_to_ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-/// A unicast route that has no attributes yet: it leads everywhere.
+/// Converts a route message's header into a default route without attributes. Returns `None` unless
+/// it is an IPv4 or IPv6 unicast route.
 fn header_to_route(header: &RouteHeader) -> Option<Route> {
-    let everywhere: IpAddr = match header.address_family {
+    let unspecified: IpAddr = match header.address_family {
         _ if header.kind != RouteType::Unicast => return None,
         AddressFamily::Inet => std::net::Ipv4Addr::UNSPECIFIED.into(),
         AddressFamily::Inet6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
@@ -290,19 +305,21 @@ fn header_to_route(header: &RouteHeader) -> Option<Route> {
         onlink: header.flags.contains(RouteFlags::Onlink),
         tos: header.tos,
         source_prefix: header.source_prefix_length,
-        ..Route::new(IpNetwork::new(everywhere, 0).ok()?, None, 0, Some(0))
+        ..Route::new(IpNetwork::new(unspecified, 0).ok()?, None, 0, Some(0))
     })
 }
 
-/// A unicast route, and the table that it is in.
-pub(super) fn parse_route_message(answer: RouteNetlinkMessage) -> Option<(u32, Route)> {
-    let RouteNetlinkMessage::NewRoute(message) = answer else {
+/// Parses a unicast route, and returns it with the id of its table.
+pub(super) fn parse_route_message(reply: RouteNetlinkMessage) -> Option<(u32, Route)> {
+    let RouteNetlinkMessage::NewRoute(message) = reply else {
         return None;
     };
+
     let header = &message.header;
     let mut table = u32::from(header.table);
     let mut route = header_to_route(header)?;
     let mut destination = route.destination.ip();
+
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(address) => destination = route_address_to_ip(address)?,
@@ -313,7 +330,7 @@ pub(super) fn parse_route_message(answer: RouteNetlinkMessage) -> Option<(u32, R
             RouteAttribute::Priority(metric) => route.metric = *metric,
             RouteAttribute::Table(number) => table = *number,
             RouteAttribute::MultiPath(_) | RouteAttribute::NhId(_) => route.multipath = true,
-            // The default preference of an IPv6 route.
+            // Medium is the default preference of an IPv6 route, so it need not be preserved.
             RouteAttribute::Preference(RoutePreference::Medium) => {}
             other if PRESERVED_ATTRIBUTES.contains(&other.kind()) => {
                 let mut value = vec![0; other.value_len()];
@@ -323,6 +340,7 @@ pub(super) fn parse_route_message(answer: RouteNetlinkMessage) -> Option<(u32, R
             _ => {}
         }
     }
+
     route.destination = IpNetwork::new(destination, header.destination_prefix_length).ok()?;
     Some((table, route))
 }
@@ -348,13 +366,16 @@ fn build_route_header(route: &Route) -> RouteHeader {
 pub(super) fn build_route_message(route: &Route) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header = build_route_header(route);
-    let v4 = route.destination.is_ipv4();
+
+    let is_ipv4 = route.destination.is_ipv4();
     let attributes = &mut message.attributes;
     if !route.is_default() {
         attributes.push(RouteAttribute::Destination(route.destination.ip().into()));
     }
     match route.gateway {
-        Some(IpAddr::V6(v6)) if v4 => attributes.push(RouteAttribute::Via(RouteVia::Inet6(v6))),
+        Some(IpAddr::V6(v6)) if is_ipv4 => {
+            attributes.push(RouteAttribute::Via(RouteVia::Inet6(v6)));
+        }
         Some(ip) => attributes.push(RouteAttribute::Gateway(ip.into())),
         None => {}
     }
@@ -364,6 +385,7 @@ pub(super) fn build_route_message(route: &Route) -> RouteMessage {
     if route.metric != 0 {
         attributes.push(RouteAttribute::Priority(route.metric));
     }
+
     attributes.push(RouteAttribute::Oif(route.link));
     attributes.extend(
         preserved_attributes_to_nlas(&route.kept, &PRESERVED_ATTRIBUTES).map(RouteAttribute::Other),
@@ -371,7 +393,8 @@ pub(super) fn build_route_message(route: &Route) -> RouteMessage {
     message
 }
 
-/// Moves a route's message to another table, whose number may not fit into the header.
+/// Sets a route message's table. Uses an attribute, because the table id may not fit into the
+/// header's single byte.
 pub(super) fn message_with_table_id(mut message: RouteMessage, table: u32) -> RouteMessage {
     message.header.table = RouteHeader::RT_TABLE_UNSPEC;
     message.attributes.push(RouteAttribute::Table(table));
@@ -394,19 +417,20 @@ mod tests {
     #[test]
     fn of_a_record_only_what_a_route_has_is_sent() {
         let mut route = Route::new("0.0.0.0/0".parse().unwrap(), None, 1, None);
-        let plain = build_route_message(&route).attributes.len();
+        let base_attribute_count = build_route_message(&route).attributes.len();
         for (kind, value) in [(8, "zz"), (8, "+f"), (8, "\u{e9}"), (4, "01000000")] {
             route.kept = vec![(kind, value.into())];
             assert_eq!(
                 build_route_message(&route).attributes.len(),
-                plain,
+                base_attribute_count,
                 "{kind} {value}"
             );
         }
+
         route.kept = vec![(8, "0800020078050000".into())];
         let text = serde_json::to_string(&route).unwrap();
         assert_eq!(serde_json::from_str::<Route>(&text).unwrap(), route);
-        let sent = build_route_message(&route).attributes;
-        assert!(matches!(sent.last(), Some(RouteAttribute::Other(_))));
+        let attributes = build_route_message(&route).attributes;
+        assert!(matches!(attributes.last(), Some(RouteAttribute::Other(_))));
     }
 }

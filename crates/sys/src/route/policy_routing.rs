@@ -1,4 +1,4 @@
-//! Routing by source: the routes outside the main table, and the rules that select their tables.
+//! Source-based routing: routes outside the main table, and the rules that select their tables.
 
 use std::net::IpAddr;
 
@@ -10,17 +10,18 @@ use crate::route::routing_rule::RoutingRule;
 use crate::route::tenant_exit_rule;
 use crate::route::{self, MAIN_TABLE, Route};
 
-/// The table of the host's own addresses, which the kernel fills (linux/rtnetlink.h).
+/// The id of the `local` table, which the kernel fills with routes to the host's own addresses
+/// (linux/rtnetlink.h).
 const LOCAL_TABLE: u32 = 255;
 
-/// A route of another table than the main one.
+/// A route in a table other than the main table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NonMainTableRoute {
     pub table: u32,
     pub route: Route,
 }
 
-/// A rule that selects a table for the packets from an address.
+/// An IP rule that selects a routing table for packets from one source address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SourceRoutingRule {
     pub source: IpAddr,
@@ -33,17 +34,17 @@ pub struct PolicyRoutingState {
     pub rules: Vec<SourceRoutingRule>,
 }
 
-/// The routes of the main table, and those of all other tables except `local`. The rules are read only if the
-/// other tables have routes.
+/// Lists the main table's routes, and separately the routes of all other tables except `local`. The
+/// source rules are read only if those other tables have routes.
 pub fn list_routes_and_rules(
     netlink: &mut NetlinkSocket,
 ) -> KernelResult<(Vec<Route>, PolicyRoutingState)> {
-    let mut main = Vec::new();
+    let mut main_routes = Vec::new();
     let mut policy = PolicyRoutingState::default();
-    for answer in netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))? {
-        match route::parse_route_message(answer) {
+    for reply in netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))? {
+        match route::parse_route_message(reply) {
             Some((table, route)) if table == MAIN_TABLE => {
-                main.push(route);
+                main_routes.push(route);
             }
             Some((table, route)) if table != LOCAL_TABLE => {
                 policy.routes.push(NonMainTableRoute { table, route });
@@ -51,25 +52,26 @@ pub fn list_routes_and_rules(
             _ => {}
         }
     }
+
     if !policy.routes.is_empty() {
         policy.rules = list_source_ip_rules(netlink)?;
     }
-    Ok((main, policy))
+    Ok((main_routes, policy))
 }
 
-/// The rules whose only condition is a single source address.
+/// Lists the IP rules whose only condition is a single source address.
 fn list_source_ip_rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceRoutingRule>> {
-    RoutingRule::list(netlink, |mut found| {
-        let source = found.from?.ip();
-        let table = found.table.unwrap_or(0);
-        (found.priority, found.protocol) = (None, None);
-        found.table = Some(table);
-        let own = SourceRoutingRule { source, table };
-        (found == source_rule_to_generic_rule(own)).then_some(own)
+    RoutingRule::list(netlink, |mut rule| {
+        let source = rule.from?.ip();
+        let table = rule.table.unwrap_or(0);
+        (rule.priority, rule.protocol) = (None, None);
+        rule.table = Some(table);
+        let source_rule = SourceRoutingRule { source, table };
+        (rule == source_rule_to_generic_rule(source_rule)).then_some(source_rule)
     })
 }
 
-/// All rules except those of [exits](tenant_exit_rule).
+/// Lists all IP rules except those of [tenant exits](tenant_exit_rule).
 pub fn list_rules_except_tenant_exits(
     netlink: &mut NetlinkSocket,
 ) -> KernelResult<Vec<RoutingRule>> {
@@ -87,40 +89,48 @@ fn source_rule_to_generic_rule(rule: SourceRoutingRule) -> RoutingRule {
     }
 }
 
-fn build_route_message(wanted: &NonMainTableRoute) -> RouteMessage {
-    route::message_with_table_id(route::build_route_message(&wanted.route), wanted.table)
+fn build_route_message(table_route: &NonMainTableRoute) -> RouteMessage {
+    route::message_with_table_id(
+        route::build_route_message(&table_route.route),
+        table_route.table,
+    )
 }
 
 pub fn add_non_main_table_route(
     netlink: &mut NetlinkSocket,
-    wanted: &NonMainTableRoute,
+    table_route: &NonMainTableRoute,
 ) -> KernelResult<()> {
-    netlink.create_object(&RouteNetlinkMessage::NewRoute(build_route_message(wanted)))
+    netlink.create_object(&RouteNetlinkMessage::NewRoute(build_route_message(
+        table_route,
+    )))
 }
 
 pub fn delete_non_main_table_route(
     netlink: &mut NetlinkSocket,
-    gone: &NonMainTableRoute,
+    table_route: &NonMainTableRoute,
 ) -> KernelResult<bool> {
-    netlink.delete_object(&RouteNetlinkMessage::DelRoute(build_route_message(gone)))
+    netlink.delete_object(&RouteNetlinkMessage::DelRoute(build_route_message(
+        table_route,
+    )))
 }
 
-/// Returns whether the rule is new. The kernel would add a second copy, with the next free priority.
+/// Adds the rule unless it exists, and returns whether it was added. The kernel itself would add a
+/// duplicate with the next free priority.
 pub fn add_source_rule_if_absent(
     netlink: &mut NetlinkSocket,
-    wanted: SourceRoutingRule,
+    rule: SourceRoutingRule,
 ) -> KernelResult<bool> {
-    if list_source_ip_rules(netlink)?.contains(&wanted) {
+    if list_source_ip_rules(netlink)?.contains(&rule) {
         return Ok(false);
     }
-    source_rule_to_generic_rule(wanted)
+    source_rule_to_generic_rule(rule)
         .add(netlink)
         .map(|()| true)
 }
 
 pub fn delete_source_rule(
     netlink: &mut NetlinkSocket,
-    gone: SourceRoutingRule,
+    rule: SourceRoutingRule,
 ) -> KernelResult<bool> {
-    source_rule_to_generic_rule(gone).delete(netlink)
+    source_rule_to_generic_rule(rule).delete(netlink)
 }

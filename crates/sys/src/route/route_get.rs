@@ -1,4 +1,4 @@
-//! By which way a packet would leave this host (ip-route(8), `ip route get`).
+//! Asks the kernel which route a packet would take, like `ip route get` (ip-route(8)).
 
 use std::net::IpAddr;
 
@@ -12,51 +12,55 @@ use crate::route::route_address_to_ip;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RouteLookupResult {
     pub link: u32,
-    /// The address it leaves with, if nothing else is asked for.
+    /// The source address that the kernel would choose by default.
     pub source: Option<IpAddr>,
     pub gateway: Option<IpAddr>,
-    /// The MTU of the route itself, where it has one: set by hand, or learnt on the way.
+    /// The route's own MTU, if it has one: either configured, or learned by path MTU discovery.
     pub mtu: Option<u32>,
     pub is_own: bool,
 }
 
-/// The way to an address, by a given interface if one is named.
+/// Looks up the route to `destination`, restricted to the interface `link` if given.
 ///
 /// # Errors
-/// ENETUNREACH or EHOSTUNREACH if there is none, or another refusal.
+/// ENETUNREACH or EHOSTUNREACH if there is no route, or any other kernel error.
 pub fn lookup_route_to_ip(
     netlink: &mut NetlinkSocket,
-    to: IpAddr,
+    destination: IpAddr,
     link: Option<u32>,
 ) -> KernelResult<RouteLookupResult> {
     let mut message = RouteMessage::default();
-    message.header.address_family = to.into();
-    message.header.destination_prefix_length = if to.is_ipv4() { 32 } else { 128 };
-    message.attributes = vec![RouteAttribute::Destination(to.into())];
+    message.header.address_family = destination.into();
+    message.header.destination_prefix_length = if destination.is_ipv4() { 32 } else { 128 };
+    message.attributes = vec![RouteAttribute::Destination(destination.into())];
     message.attributes.extend(link.map(RouteAttribute::Oif));
-    let answers = netlink.get_object(&RouteNetlinkMessage::GetRoute(message))?;
-    let found = answers.into_iter().find_map(|answer| match answer {
+
+    let replies = netlink.get_object(&RouteNetlinkMessage::GetRoute(message))?;
+    let result = replies.into_iter().find_map(|reply| match reply {
         RouteNetlinkMessage::NewRoute(message) => Some(parse_route_reply(&message)),
         _ => None,
     });
-    found.flatten().ok_or_else(|| Errno::ENETUNREACH.into())
+    result.flatten().ok_or_else(|| Errno::ENETUNREACH.into())
 }
 
-/// None of a route that lets nothing pass: IPv6 answers with one of type unreachable.
+/// Parses the reply to a route lookup. Returns `None` for a route that drops packets, such as the
+/// `unreachable` route with which IPv6 replies.
 fn parse_route_reply(message: &RouteMessage) -> Option<RouteLookupResult> {
-    let own = [RouteType::Local, RouteType::Anycast].contains(&message.header.kind);
-    let passes = own || [RouteType::Unicast, RouteType::Multicast].contains(&message.header.kind);
-    let mut way = RouteLookupResult {
-        is_own: own,
+    let is_local = [RouteType::Local, RouteType::Anycast].contains(&message.header.kind);
+    let is_reachable =
+        is_local || [RouteType::Unicast, RouteType::Multicast].contains(&message.header.kind);
+    let mut result = RouteLookupResult {
+        is_own: is_local,
         ..RouteLookupResult::default()
     };
+
     for attribute in &message.attributes {
         match attribute {
-            RouteAttribute::Oif(index) => way.link = *index,
-            RouteAttribute::PrefSource(address) => way.source = route_address_to_ip(address),
-            RouteAttribute::Gateway(address) => way.gateway = route_address_to_ip(address),
+            RouteAttribute::Oif(index) => result.link = *index,
+            RouteAttribute::PrefSource(address) => result.source = route_address_to_ip(address),
+            RouteAttribute::Gateway(address) => result.gateway = route_address_to_ip(address),
             RouteAttribute::Metrics(metrics) => {
-                way.mtu = metrics.iter().find_map(|metric| match metric {
+                result.mtu = metrics.iter().find_map(|metric| match metric {
                     RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
                     _ => None,
                 });
@@ -64,5 +68,6 @@ fn parse_route_reply(message: &RouteMessage) -> Option<RouteLookupResult> {
             _ => {}
         }
     }
-    Some(way).filter(|way| passes && way.link != 0)
+
+    (is_reachable && result.link != 0).then_some(result)
 }

@@ -9,17 +9,18 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::netlink::{KernelResult, NetlinkSocket};
 
-/// The unit of a route's remaining lifetime (`USER_HZ`).
+/// The number of ticks per second in a route's remaining lifetime (`USER_HZ`).
 const TICKS_PER_SECOND: u32 = 100;
 
 #[derive(Debug)]
 pub struct SavedPrefsrcRoute {
     request: RouteMessage,
-    /// Whether it follows a route with the same destination and metric, which a replacement would hit instead.
+    /// Whether this route comes after another route with the same destination and metric.
+    /// NLM_F_REPLACE would then replace that other route.
     follows_twin: bool,
 }
 
-/// The routes of all tables that would lose this source.
+/// Lists the IPv6 routes, in all tables, whose preferred source is `source`.
 pub fn list_routes_with_source(
     netlink: &mut NetlinkSocket,
     source: IpAddr,
@@ -30,17 +31,17 @@ pub fn list_routes_with_source(
 
     let mut routes = Vec::new();
     let mut previous_key = None;
-    for answer in netlink.dump(&RouteNetlinkMessage::GetRoute(request))? {
-        let RouteNetlinkMessage::NewRoute(route) = answer else {
+    for reply in netlink.dump(&RouteNetlinkMessage::GetRoute(request))? {
+        let RouteNetlinkMessage::NewRoute(route) = reply else {
             continue;
         };
         let key = Some(route_identity_key(&route));
-        // The kernel leaves routes with a next-hop object alone.
-        let has_object = route
+        // The kernel does not clear the source of a route that has a next-hop object.
+        let has_next_hop_object = route
             .attributes
             .iter()
             .any(|attribute| matches!(attribute, RouteAttribute::NhId(_)));
-        if route.attributes.contains(&source) && !has_object {
+        if route.attributes.contains(&source) && !has_next_hop_object {
             routes.push(SavedPrefsrcRoute {
                 request: build_restore_request(route),
                 follows_twin: key == previous_key,
@@ -51,8 +52,11 @@ pub fn list_routes_with_source(
     Ok(routes)
 }
 
+/// Restores a saved route, including its preferred source.
+///
 /// # Errors
-/// `EINVAL` while the address is tentative; `EHOSTUNREACH` if the route's gateway is no longer on the link.
+/// `EINVAL` while the address is tentative; `EHOSTUNREACH` if the route's gateway is no longer on
+/// the link.
 pub fn restore_preferred_source(
     netlink: &mut NetlinkSocket,
     route: &SavedPrefsrcRoute,
@@ -65,7 +69,8 @@ pub fn restore_preferred_source(
     netlink.send_change(&request, NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-/// What the kernel finds the route to replace by (`fib6_add_rt2node` in net/ipv6/ip6_fib.c).
+/// Returns the fields by which the kernel finds the route to replace (`fib6_add_rt2node` in
+/// net/ipv6/ip6_fib.c).
 fn route_identity_key(route: &RouteMessage) -> (u8, Vec<RouteAttribute>) {
     use RouteAttribute::{Destination, Priority, Source, Table};
     let mut key = route.attributes.clone();
@@ -78,14 +83,16 @@ fn route_identity_key(route: &RouteMessage) -> (u8, Vec<RouteAttribute>) {
     (route.header.destination_prefix_length, key)
 }
 
-/// Drops the state that the kernel reports but does not accept, such as `linkdown`.
+/// Turns a dumped route into a request, by removing state that the kernel reports but does not
+/// accept, such as `linkdown`.
 fn build_restore_request(mut route: RouteMessage) -> RouteMessage {
     route.header.flags &= RouteFlags::Onlink;
     route.attributes.retain_mut(|attribute| {
         match attribute {
             RouteAttribute::CacheInfo(info) if info.expires == 0 => return false,
             RouteAttribute::CacheInfo(info) => {
-                // The field is signed: an expired route is listed until it is collected.
+                // The field is really signed: an expired route stays listed until it is
+                // garbage-collected.
                 let ticks = i32::try_from(info.expires).map_or(1, i32::unsigned_abs);
                 *attribute = RouteAttribute::Expires(ticks.div_ceil(TICKS_PER_SECOND));
             }

@@ -1,4 +1,4 @@
-//! Routing rules (ip-rule(8)), and their netlink messages.
+//! IP routing rules (ip-rule(8)), and their netlink encoding.
 
 use ipnetwork::IpNetwork;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
@@ -9,32 +9,35 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RoutingRule {
     pub ipv6: bool,
-    /// Without one, the kernel chooses the priority of a new rule. It reports none for the priority 0.
+    /// The rule's priority. For a new rule, `None` lets the kernel choose. In a listed rule, `None`
+    /// means priority 0, which the kernel does not report.
     pub priority: Option<u32>,
     pub from: Option<IpNetwork>,
     pub to: Option<IpNetwork>,
-    /// The link by which packets arrive. It is only read.
+    /// The name of the input link that the rule matches. This field is parsed, but never sent.
     pub input: Option<String>,
     pub(super) mark: Option<u32>,
     pub(super) mask: Option<u32>,
-    /// None if the rule leads to no table.
+    /// The table that the rule selects; `None` if the rule has another action.
     pub table: Option<u32>,
-    /// The number of the program that has added the rule.
+    /// The rule's protocol number, which identifies the program that added it.
     pub(super) protocol: Option<u8>,
-    /// Whether the kernel reports attributes that have no field here.
+    /// Whether the kernel reported attributes for which this struct has no field.
     pub(super) has_more: bool,
 }
 
 impl RoutingRule {
-    fn decode(answer: RouteNetlinkMessage) -> Option<Self> {
-        let RouteNetlinkMessage::NewRule(message) = answer else {
+    fn decode(reply: RouteNetlinkMessage) -> Option<Self> {
+        let RouteNetlinkMessage::NewRule(message) = reply else {
             return None;
         };
+
         let header = message.header;
         let mut rule = Self {
             ipv6: header.family == AddressFamily::Inet6,
             ..Self::default()
         };
+
         for attribute in message.attributes {
             match attribute {
                 RuleAttribute::Priority(number) => rule.priority = Some(number),
@@ -45,7 +48,7 @@ impl RoutingRule {
                 RuleAttribute::FwMask(mask) => rule.mask = Some(mask),
                 RuleAttribute::Table(number) => rule.table = (number != 0).then_some(number),
                 RuleAttribute::Protocol(protocol) => rule.protocol = Some(protocol.into()),
-                // The kernel's value for a rule that suppresses nothing.
+                // `u32::MAX` is the kernel's value for a rule that suppresses nothing.
                 RuleAttribute::SuppressPrefixLen(u32::MAX) => {}
                 _ => rule.has_more = true,
             }
@@ -63,11 +66,14 @@ impl RoutingRule {
         message.header.action = RuleAction::ToTable;
         message.header.src_len = self.from.map_or(0, |from| from.prefix());
         message.header.dst_len = self.to.map_or(0, |to| to.prefix());
-        // The order is that of the released versions, in which the table follows a protocol and is otherwise last.
+
+        // Keep the attribute order of earlier releases: the table comes right after the protocol if
+        // there is one, and otherwise last.
         let mut table = self.table.map(RuleAttribute::Table);
         let attributes = [
             self.priority.map(RuleAttribute::Priority),
-            self.protocol.map(|it| RuleAttribute::Protocol(it.into())),
+            self.protocol
+                .map(|protocol| RuleAttribute::Protocol(protocol.into())),
             table.take_if(|_| self.protocol.is_some()),
             self.from.map(|from| RuleAttribute::Source(from.ip())),
             self.to.map(|to| RuleAttribute::Destination(to.ip())),
@@ -75,6 +81,7 @@ impl RoutingRule {
             self.mask.map(RuleAttribute::FwMask),
             table,
         ];
+
         message.attributes.extend(attributes.into_iter().flatten());
         message
     }
@@ -87,16 +94,20 @@ impl RoutingRule {
         netlink.delete_object(&RouteNetlinkMessage::DelRule(self.encode()))
     }
 
-    /// The rules that `select` keeps. A kernel without policy routing has none.
+    /// Lists the IP rules, filtered and mapped by `select`. The list is empty on a kernel without
+    /// policy routing.
     pub(super) fn list<T>(
         netlink: &mut NetlinkSocket,
         select: fn(Self) -> Option<T>,
     ) -> KernelResult<Vec<T>> {
-        let all = match netlink.dump(&RouteNetlinkMessage::GetRule(RuleMessage::default())) {
+        let replies = match netlink.dump(&RouteNetlinkMessage::GetRule(RuleMessage::default())) {
             Err(error) if error.errno == libc::EOPNOTSUPP => Vec::new(),
-            all => all?,
+            replies => replies?,
         };
-        let rules = all.into_iter().filter_map(Self::decode);
-        Ok(rules.filter_map(select).collect())
+        Ok(replies
+            .into_iter()
+            .filter_map(Self::decode)
+            .filter_map(select)
+            .collect())
     }
 }

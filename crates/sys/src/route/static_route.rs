@@ -1,4 +1,4 @@
-//! The static routes of a namespace that is netpipe's own, unreachable ones included.
+//! Static routes, including `unreachable` routes, in a namespace that netpipe owns.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -13,20 +13,22 @@ use netlink_packet_route::route::{
 use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::route::{self, MAIN_TABLE, Route};
 
-/// A route of the main table. `L` names its link: an index, or a name.
+/// A static route in the main table. `L` identifies its link, by index or by name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StaticRoute<L> {
-    /// First, so that the route to a gateway is ordered before those through it.
+    /// The gateway. This field comes first so that the route to a gateway sorts before the routes
+    /// through it.
     pub via: Option<IpAddr>,
     pub to: IpNetwork,
-    /// None if the destination is unreachable.
+    /// The output link; `None` for an `unreachable` route.
     pub link: Option<L>,
-    /// If it is lower than that of the link.
+    /// The route's MTU, if it is lower than the link's.
     pub mtu: Option<u32>,
 }
 
 impl<L> StaticRoute<L> {
-    /// The same with its link named in another way.
+    /// Returns a copy of this route with its link identified differently, such as by index instead
+    /// of by name.
     pub fn with_link<M>(&self, link: Option<M>) -> StaticRoute<M> {
         let to = self.to;
         let via = self.via;
@@ -46,22 +48,23 @@ impl<L: fmt::Display> fmt::Display for StaticRoute<L> {
     }
 }
 
-/// Those of the protocol `static`. The kernel's own have another, and so have those of `ip route add`.
+/// Lists the main table's routes with protocol `static`. Routes added by the kernel, or by a plain
+/// `ip route add`, have other protocols.
 pub fn list_proto_static(netlink: &mut NetlinkSocket) -> KernelResult<Vec<StaticRoute<u32>>> {
     list_on_link(netlink, None)
 }
 
-/// The same, or only those of one link.
+/// Lists the main table's routes with protocol `static`, optionally only for one `link`.
 pub fn list_on_link(
     netlink: &mut NetlinkSocket,
     link: Option<u32>,
 ) -> KernelResult<Vec<StaticRoute<u32>>> {
-    let mut all = list_in_all_tables(netlink, link)?;
-    all.retain(|(table, route)| *table == MAIN_TABLE && (link.is_none() || route.link == link));
-    Ok(all.into_iter().map(|(_, route)| route).collect())
+    let mut routes = list_in_all_tables(netlink, link)?;
+    routes.retain(|(table, route)| *table == MAIN_TABLE && (link.is_none() || route.link == link));
+    Ok(routes.into_iter().map(|(_, route)| route).collect())
 }
 
-/// The same of all tables, each with its table.
+/// Lists the routes with protocol `static` in all tables, each with its table id.
 pub(super) fn list_in_all_tables(
     netlink: &mut NetlinkSocket,
     link: Option<u32>,
@@ -69,10 +72,11 @@ pub(super) fn list_in_all_tables(
     let mut message = RouteMessage::default();
     message.attributes.extend(link.map(RouteAttribute::Oif));
     netlink.set_strict_check(link.is_some());
-    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
+    let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
     netlink.set_strict_check(false);
-    let read = |answer| {
-        let RouteNetlinkMessage::NewRoute(mut message) = answer else {
+
+    let parse = |reply| {
+        let RouteNetlinkMessage::NewRoute(mut message) = reply else {
             return None;
         };
         let is_static = message.header.protocol == RouteProtocol::Static;
@@ -80,36 +84,39 @@ pub(super) fn list_in_all_tables(
         if is_unreachable {
             message.header.kind = RouteType::Unicast;
         }
-        let (table, found) = route::parse_route_message(RouteNetlinkMessage::NewRoute(message))?;
+
+        let (table, parsed) = route::parse_route_message(RouteNetlinkMessage::NewRoute(message))?;
         let route = StaticRoute {
-            to: found.destination,
-            link: Some(found.link).filter(|_| !is_unreachable),
-            via: found.gateway,
-            mtu: found.mtu(),
+            to: parsed.destination,
+            link: Some(parsed.link).filter(|_| !is_unreachable),
+            via: parsed.gateway,
+            mtu: parsed.mtu(),
         };
         is_static.then_some((table, route))
     };
-    Ok(answers?.into_iter().filter_map(read).collect())
+
+    Ok(replies?.into_iter().filter_map(parse).collect())
 }
 
-pub(super) fn build_route_message(wanted: &StaticRoute<u32>) -> RouteMessage {
-    let link = wanted.link.unwrap_or_default();
-    let mut message = route::build_route_message(&Route::new(wanted.to, wanted.via, link, None));
-    if wanted.link.is_none() {
+pub(super) fn build_route_message(route: &StaticRoute<u32>) -> RouteMessage {
+    let link = route.link.unwrap_or_default();
+    let mut message = route::build_route_message(&Route::new(route.to, route.via, link, None));
+    if route.link.is_none() {
         (message.header.kind, message.header.scope) =
             (RouteType::Unreachable, RouteScope::Universe);
         message
             .attributes
-            .retain(|one| !matches!(one, RouteAttribute::Oif(_)));
+            .retain(|attribute| !matches!(attribute, RouteAttribute::Oif(_)));
     }
-    let metrics = wanted.mtu.map(|mtu| vec![RouteMetric::Mtu(mtu)]);
+
+    let metrics = route.mtu.map(|mtu| vec![RouteMetric::Mtu(mtu)]);
     message
         .attributes
         .extend(metrics.map(RouteAttribute::Metrics));
     message
 }
 
-/// Adds a route in the place of any other to its destination.
+/// Adds a route, replacing any existing route to its destination.
 pub fn replace(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<()> {
     netlink.send_change(
         &RouteNetlinkMessage::NewRoute(build_route_message(route)),
@@ -117,11 +124,11 @@ pub fn replace(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelR
     )
 }
 
-/// Adds a route, unless its destination has one.
+/// Adds a route, unless a route to its destination already exists.
 pub fn add_if_absent(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<()> {
     match netlink.create_object(&RouteNetlinkMessage::NewRoute(build_route_message(route))) {
         Err(error) if error.is_already_exists() => Ok(()),
-        done => done,
+        result => result,
     }
 }
 
@@ -129,7 +136,7 @@ pub fn delete(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelRe
     netlink.delete_object(&RouteNetlinkMessage::DelRoute(build_route_message(route)))
 }
 
-/// Deletes the route to a destination if it leaves by that link, whatever its next hop.
+/// Deletes the route to `to` that uses `link`, regardless of its gateway.
 pub fn delete_by_dest_and_link(
     netlink: &mut NetlinkSocket,
     to: IpNetwork,
@@ -138,7 +145,7 @@ pub fn delete_by_dest_and_link(
     let via = None;
     let mtu = None;
     let mut message = build_route_message(&StaticRoute { via, to, link, mtu });
-    // It stands for any scope (`fib_table_delete` in net/ipv4/fib_trie.c).
+    // Scope `nowhere` matches a route of any scope (`fib_table_delete` in net/ipv4/fib_trie.c).
     message.header.scope = RouteScope::NoWhere;
     netlink.delete_object(&RouteNetlinkMessage::DelRoute(message))
 }

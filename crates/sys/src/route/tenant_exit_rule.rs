@@ -1,4 +1,4 @@
-//! The host's routing rules for tenants with an exit (ip-rule(8)).
+//! The host's IP rules for tenants that have an exit (ip-rule(8)).
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,23 +7,25 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::route::MAIN_TABLE;
 use crate::route::routing_rule::RoutingRule;
 
-/// The bit of a packet's mark that selects its tenant's table. Tailscale, Kubernetes and wg-quick use other bits.
+/// The fwmark bit that makes a packet use its tenant's routing table. Tailscale, Kubernetes and
+/// wg-quick use other bits.
 pub const EXIT_FWMARK: u32 = 0x1000;
 
-/// Tells these rules from all others. linux/rtnetlink.h assigns the number to no program.
+/// The protocol number that identifies netpipe's exit rules. linux/rtnetlink.h assigns it to no
+/// other program.
 pub(super) const NETPIPE_RTPROT: u8 = b'n';
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TenantExitRule {
     pub priority: u32,
-    /// The address under which the host sees the tenant.
+    /// The tenant's address, as the host sees it.
     pub address: IpAddr,
-    /// The table for the marked packets from that address. Without one, the rule selects the main table for packets
-    /// to that address.
+    /// The routing table for marked packets from `address`. If `None`, the rule instead selects the
+    /// main table for packets to `address`.
     pub table: Option<u32>,
 }
 
-/// As `ip rule add` takes it.
+/// Formats the rule as arguments for `ip rule add`.
 impl fmt::Display for TenantExitRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let priority = self.priority;

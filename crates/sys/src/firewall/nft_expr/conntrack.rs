@@ -1,4 +1,5 @@
-//! The matches and actions on a packet's connection. They hold for its packets in both directions.
+//! Matches and actions on a packet's tracked connection. They apply to the connection's packets in
+//! both directions.
 //!
 //! Source: net/netfilter/nft_ct.c; linux/netfilter/nf_conntrack_common.h.
 
@@ -16,31 +17,35 @@ use crate::netlink::attribute::{AttributeWriter, ip_to_bytes};
 
 const CT_STATE_UNTRACKED: u32 = 1 << 6;
 
-/// `IP_CT_DIR_ORIGINAL` and `IP_CT_DIR_REPLY`.
+/// The two directions of a tracked connection: client to server, and server to client.
 const IP_CT_DIR_ORIGINAL: u8 = 0;
 const IP_CT_DIR_REPLY: u8 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConntrackExpr {
-    /// The packet is an error about another connection, or the first one that a helper has expected.
+    /// Matches an ICMP error about another connection, or the first packet of a connection that a
+    /// helper expects.
     Related,
-    /// The packet belongs to the connection itself, which has had an answer.
+    /// Matches a packet of a connection that has had a reply. Related packets do not match.
     Answered,
-    /// Connection tracking ignores the packet, as it does some types of ICMPv6.
+    /// Matches packets that connection tracking ignores, such as some ICMPv6 types.
     Untracked,
-    /// The packet is sent by the client (`Source`) or by the server.
+    /// Matches packets sent by the connection's client (`Source`) or server (`Destination`).
     SentBy(PacketSide),
-    /// That [peer](super::SetKeyField::Peer) is in the subnet.
+    /// Matches if the [address](super::SetKeyField::Peer) of the connection's client (`Source`) or
+    /// server is in the subnet.
     Within(PacketSide, IpNetwork),
-    /// That peer is of the subnet's family, and not in it.
+    /// Matches if the address of the connection's client (`Source`) or server has the subnet's
+    /// family, but is outside the subnet.
     Outside(PacketSide, IpNetwork),
-    /// That peer's port is between these, both included.
+    /// Matches if the port of the connection's client (`Source`) or server is within this inclusive
+    /// range.
     Ports(PacketSide, u16, u16),
     HasMark(u32),
     SetMark(u32),
-    /// Its mark has one of these bits.
+    /// Matches if the connection's mark has any of these bits set.
     HasBits(u32),
-    /// Sets these bits of its mark, and keeps the others.
+    /// Sets these bits in the connection's mark, and keeps its other bits.
     AddBits(u32),
 }
 
@@ -50,19 +55,19 @@ impl ConntrackExpr {
             Self::Related => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_RELATED),
             Self::Answered => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_ESTABLISHED),
             Self::Untracked => emit_ct_bits_match(attrs, NFT_CT_STATE, CT_STATE_UNTRACKED),
-            Self::SentBy(end) => {
+            Self::SentBy(side) => {
                 emit_ct_load(attrs, NFT_CT_DIRECTION, None, 0);
-                emit_cmp(attrs, NFT_CMP_EQ, &[side_to_ct_direction(end)]);
+                emit_cmp(attrs, NFT_CMP_EQ, &[side_to_ct_direction(side)]);
             }
-            Self::Within(end, subnet) => emit_ct_subnet_match(attrs, end, NFT_CMP_EQ, subnet),
-            Self::Outside(end, subnet) => emit_ct_subnet_match(attrs, end, NFT_CMP_NEQ, subnet),
-            Self::Ports(end, first, last) if first == last => {
-                emit_ct_port_load(attrs, end, 0);
+            Self::Within(side, subnet) => emit_ct_subnet_match(attrs, side, NFT_CMP_EQ, subnet),
+            Self::Outside(side, subnet) => emit_ct_subnet_match(attrs, side, NFT_CMP_NEQ, subnet),
+            Self::Ports(side, first, last) if first == last => {
+                emit_ct_port_load(attrs, side, 0);
                 emit_cmp(attrs, NFT_CMP_EQ, &first.to_be_bytes());
             }
-            Self::Ports(end, first, last) => {
+            Self::Ports(side, first, last) => {
                 for (operation, bound) in [(NFT_CMP_GTE, first), (NFT_CMP_LTE, last)] {
-                    emit_ct_port_load(attrs, end, 0);
+                    emit_ct_port_load(attrs, side, 0);
                     emit_cmp(attrs, operation, &bound.to_be_bytes());
                 }
             }
@@ -90,9 +95,9 @@ impl ConntrackExpr {
     }
 }
 
-/// The direction in which that end sends.
-fn side_to_ct_direction(end: PacketSide) -> u8 {
-    match end {
+/// Returns the conntrack direction in which the client (`Source`) or the server sends.
+fn side_to_ct_direction(side: PacketSide) -> u8 {
+    match side {
         PacketSide::Source => IP_CT_DIR_ORIGINAL,
         PacketSide::Destination => IP_CT_DIR_REPLY,
     }
@@ -108,21 +113,22 @@ fn emit_ct_load(attrs: &mut AttributeWriter, key: u32, direction: Option<u8>, re
     });
 }
 
-/// Each end's real address is the source of the direction in which it sends.
+/// Loads the real address of the connection's client or server, which is the source address of the
+/// direction in which that side sends.
 pub(super) fn emit_ct_address_load(
     attrs: &mut AttributeWriter,
     family: IpFamily,
-    end: PacketSide,
+    side: PacketSide,
     register: u32,
 ) {
     let key = match family {
         IpFamily::V4 => NFT_CT_SRC_IP,
         IpFamily::V6 => NFT_CT_SRC_IP6,
     };
-    emit_ct_load(attrs, key, Some(side_to_ct_direction(end)), register);
+    emit_ct_load(attrs, key, Some(side_to_ct_direction(side)), register);
 }
 
-/// The address that the client has connected to, before any translation.
+/// Loads the address that the client connected to, before any DNAT.
 pub(super) fn emit_original_daddr_load(attrs: &mut AttributeWriter, family: IpFamily) {
     let key = match family {
         IpFamily::V4 => NFT_CT_DST_IP,
@@ -131,22 +137,22 @@ pub(super) fn emit_original_daddr_load(attrs: &mut AttributeWriter, family: IpFa
     emit_ct_load(attrs, key, Some(IP_CT_DIR_ORIGINAL), 0);
 }
 
-pub(super) fn emit_ct_port_load(attrs: &mut AttributeWriter, end: PacketSide, register: u32) {
+pub(super) fn emit_ct_port_load(attrs: &mut AttributeWriter, side: PacketSide, register: u32) {
     emit_ct_load(
         attrs,
         NFT_CT_PROTO_SRC,
-        Some(side_to_ct_direction(end)),
+        Some(side_to_ct_direction(side)),
         register,
     );
 }
 
 fn emit_ct_subnet_match(
     attrs: &mut AttributeWriter,
-    end: PacketSide,
+    side: PacketSide,
     operation: u32,
     subnet: IpNetwork,
 ) {
-    emit_ct_address_load(attrs, IpFamily::from_ip(subnet.ip()), end, 0);
+    emit_ct_address_load(attrs, IpFamily::from_ip(subnet.ip()), side, 0);
     let mask = ip_to_bytes(subnet.mask());
     if mask.last() != Some(&u8::MAX) {
         emit_bitwise_and(attrs, &mask);

@@ -1,4 +1,5 @@
-//! Writes the netlink attributes of nf_tables' loads, comparisons and statements, from which `encode` builds a rule.
+//! Writes the netlink attributes for individual nf_tables loads, comparisons and statements. The
+//! `encode` module combines them into rules.
 //!
 //! Source: linux/netfilter/nf_tables.h.
 
@@ -13,17 +14,17 @@ use crate::firewall::set::{NftDataType, NftVerdict};
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::{AttributeWriter, ip_to_bytes};
 
-/// The kind of TCP's option for the maximum segment size (RFC 9293 section 3.2).
+/// The TCP option kind for the maximum segment size (RFC 9293 section 3.2).
 const TCPOPT_MAXSEG: u8 = 2;
 
-/// The offsets of the sender's MAC and address in a packet of ARP over Ethernet (RFC 826).
+/// The offsets of the sender's MAC and IP address in an Ethernet ARP packet (RFC 826).
 pub(super) const ARP_SENDER_MAC_OFFSET: u32 = 8;
 const ARP_SENDER_IP_OFFSET: u32 = 14;
 
 pub(super) fn emit_address_load(
     attrs: &mut AttributeWriter,
     family: IpFamily,
-    end: PacketSide,
+    side: PacketSide,
     register: u32,
 ) {
     let length = 4 * NftDataType::Address(family).register_count();
@@ -32,7 +33,7 @@ pub(super) fn emit_address_load(
         put_payload_base_offset_len(
             data,
             NFT_PAYLOAD_NETWORK_HEADER,
-            end.ip_header_offset(family),
+            side.ip_header_offset(family),
             length,
         );
     });
@@ -45,7 +46,8 @@ pub(super) fn emit_icmp_reject(attrs: &mut AttributeWriter, code: u8) {
     });
 }
 
-/// nft has no syntax for a constant in a key, so this loads the packet's mark and replaces all its bits.
+/// Loads a constant into a register. nft has no syntax for a constant in a set key, so this loads
+/// the packet's mark and overwrites all its bits.
 fn emit_constant_load_via_bitwise(attrs: &mut AttributeWriter, number: u32, register: u32) {
     emit_meta_load(attrs, NFT_META_MARK, register);
     emit_bitwise(
@@ -61,6 +63,7 @@ pub(super) fn emit_set_key_load(attrs: &mut AttributeWriter, key: &[SetKeyField]
         emit_meta_load(attrs, NFT_META_IIFTYPE, 0);
         emit_cmp(attrs, NFT_CMP_EQ, &libc::ARPHRD_ETHER.to_ne_bytes());
     }
+
     let mut register = 0;
     for field in key {
         match *field {
@@ -82,27 +85,27 @@ pub(super) fn emit_set_key_load(attrs: &mut AttributeWriter, key: &[SetKeyField]
                 data.put_be32(NFTA_RT_DREG, NFT_REG32_00 + register);
                 data.put_be32(NFTA_RT_KEY, key);
             }),
-            SetKeyField::Address(family, end) => emit_address_load(attrs, family, end, register),
+            SetKeyField::Address(family, side) => emit_address_load(attrs, family, side, register),
             SetKeyField::Protocol => emit_meta_load(attrs, NFT_META_L4PROTO, register),
-            SetKeyField::Port(end) => {
-                emit_transport_header_load(attrs, 2 * end as u32, 2, register)
+            SetKeyField::Port(side) => {
+                emit_transport_header_load(attrs, 2 * side as u32, 2, register);
             }
-            SetKeyField::Link(end) => emit_ifname_load(attrs, end, register),
-            SetKeyField::Peer(family, end) => {
-                conntrack::emit_ct_address_load(attrs, family, end, register);
+            SetKeyField::Link(side) => emit_ifname_load(attrs, side, register),
+            SetKeyField::Peer(family, side) => {
+                conntrack::emit_ct_address_load(attrs, family, side, register);
             }
             SetKeyField::ServerPort => {
                 conntrack::emit_ct_port_load(attrs, PacketSide::Destination, register);
             }
             SetKeyField::Number(number) => emit_constant_load_via_bitwise(attrs, number, register),
-            SetKeyField::Random(below) => emit_numgen(attrs, NFT_NG_RANDOM, below, register),
+            SetKeyField::Random(modulus) => emit_numgen(attrs, NFT_NG_RANDOM, modulus, register),
             SetKeyField::Mark => emit_meta_load(attrs, NFT_META_MARK, register),
         }
         register += field.key_type().register_count();
     }
 }
 
-/// A map's value goes to the register `result`.
+/// Looks up `key` in a set or map. For a map, the value is stored in the register `result`.
 pub(super) fn emit_set_lookup(
     attrs: &mut AttributeWriter,
     set: &str,
@@ -121,10 +124,10 @@ pub(super) fn emit_set_lookup(
 
 pub(in crate::firewall) fn emit_ifname_load(
     attrs: &mut AttributeWriter,
-    end: PacketSide,
+    side: PacketSide,
     register: u32,
 ) {
-    let key = match end {
+    let key = match side {
         PacketSide::Source => NFT_META_IIFNAME,
         PacketSide::Destination => NFT_META_OIFNAME,
     };
@@ -133,11 +136,11 @@ pub(in crate::firewall) fn emit_ifname_load(
 
 pub(super) fn emit_ifname_match(
     attrs: &mut AttributeWriter,
-    end: PacketSide,
+    side: PacketSide,
     operation: u32,
     name: &str,
 ) {
-    emit_ifname_load(attrs, end, 0);
+    emit_ifname_load(attrs, side, 0);
     emit_cmp(attrs, operation, &ifname_pattern_to_bytes(name));
 }
 
@@ -150,7 +153,7 @@ pub(super) fn ifname_pattern_to_bytes(name: &str) -> Vec<u8> {
 }
 
 pub(super) fn emit_socket_exists_match(attrs: &mut AttributeWriter) {
-    // Without a socket, the load itself ends the rule.
+    // If no socket matches, the load itself stops the rule; the comparison is always true.
     emit_named_expr_element(attrs, "socket", |data| {
         data.put_be32(NFTA_SOCKET_KEY, NFT_SOCKET_TRANSPARENT);
         data.put_be32(NFTA_SOCKET_DREG, NFT_REG32_00);
@@ -158,7 +161,7 @@ pub(super) fn emit_socket_exists_match(attrs: &mut AttributeWriter) {
     emit_cmp(attrs, NFT_CMP_LTE, &[1]);
 }
 
-/// The offset of the TTL or the hop limit in the IP header.
+/// Returns the offset of the TTL or hop limit in the IP header.
 fn ttl_header_offset(family: IpFamily) -> u32 {
     match family {
         IpFamily::V4 => 8,
@@ -169,11 +172,11 @@ fn ttl_header_offset(family: IpFamily) -> u32 {
 pub(super) fn emit_ttl_range_match(
     attrs: &mut AttributeWriter,
     family: IpFamily,
-    least: u8,
-    most: u8,
+    min: u8,
+    max: u8,
 ) {
     NftExpr::IsFamily(family).encode(attrs);
-    for (operation, bound) in [(NFT_CMP_GTE, least), (NFT_CMP_LTE, most)] {
+    for (operation, bound) in [(NFT_CMP_GTE, min), (NFT_CMP_LTE, max)] {
         emit_payload_load(
             attrs,
             NFT_PAYLOAD_NETWORK_HEADER,
@@ -190,7 +193,8 @@ pub(super) fn emit_ttl_rewrite(attrs: &mut AttributeWriter, family: IpFamily, ho
     emit_network_header_rewrite(attrs, ttl_header_offset(family), &[hops], checksum);
 }
 
-/// Writes into the network header, which may have a checksum at that offset.
+/// Overwrites bytes of the network header at `offset`. `checksum` is the offset of the header
+/// checksum to update, if there is one.
 pub(super) fn emit_network_header_rewrite(
     attrs: &mut AttributeWriter,
     offset: u32,
@@ -201,9 +205,9 @@ pub(super) fn emit_network_header_rewrite(
     emit_named_expr_element(attrs, "payload", |data| {
         data.put_be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
         put_payload_base_offset_len(data, NFT_PAYLOAD_NETWORK_HEADER, offset, bytes.len() as u32);
-        if let Some(at) = checksum {
+        if let Some(checksum_offset) = checksum {
             data.put_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
-            data.put_be32(NFTA_PAYLOAD_CSUM_OFFSET, at);
+            data.put_be32(NFTA_PAYLOAD_CSUM_OFFSET, checksum_offset);
         }
     });
 }
@@ -225,10 +229,10 @@ pub(super) fn emit_arp_sender_match(attrs: &mut AttributeWriter, ip: Ipv4Addr, p
     emit_cmp(attrs, NFT_CMP_EQ, &(ip.to_bits() & mask).to_be_bytes());
 }
 
-fn emit_numgen(attrs: &mut AttributeWriter, kind: u32, below: u32, register: u32) {
+fn emit_numgen(attrs: &mut AttributeWriter, kind: u32, modulus: u32, register: u32) {
     emit_named_expr_element(attrs, "numgen", |data| {
         data.put_be32(NFTA_NG_DREG, NFT_REG32_00 + register);
-        data.put_be32(NFTA_NG_MODULUS, below);
+        data.put_be32(NFTA_NG_MODULUS, modulus);
         data.put_be32(NFTA_NG_TYPE, kind);
     });
 }
@@ -237,7 +241,7 @@ pub(super) fn emit_connlimit(
     attrs: &mut AttributeWriter,
     set: &str,
     group: ConnlimitGrouping,
-    most: u32,
+    max_connections: u32,
 ) {
     match group {
         ConnlimitGrouping::Client(family) => {
@@ -246,6 +250,7 @@ pub(super) fn emit_connlimit(
         }
         ConnlimitGrouping::InTurn(groups) => emit_numgen(attrs, NFT_NG_INCREMENTAL, groups, 0),
     }
+
     emit_named_expr_element(attrs, "dynset", |data| {
         data.put_str(NFTA_DYNSET_SET_NAME, set);
         data.put_be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_ADD);
@@ -253,14 +258,14 @@ pub(super) fn emit_connlimit(
         data.put_nested(NFTA_DYNSET_EXPR, |inner| {
             inner.put_str(NFTA_EXPR_NAME, "connlimit");
             inner.put_nested(NFTA_EXPR_DATA, |limit| {
-                limit.put_be32(NFTA_CONNLIMIT_COUNT, most);
+                limit.put_be32(NFTA_CONNLIMIT_COUNT, max_connections);
                 limit.put_be32(NFTA_CONNLIMIT_FLAGS, NFT_CONNLIMIT_F_INV);
             });
         });
     });
 }
 
-/// Whether the set lacks the key that was loaded.
+/// Matches if the set does not contain the key that has just been loaded.
 pub(super) fn emit_inverted_set_lookup(attrs: &mut AttributeWriter, set: &str) {
     emit_named_expr_element(attrs, "lookup", |data| {
         data.put_str(NFTA_LOOKUP_SET, set);
@@ -269,12 +274,13 @@ pub(super) fn emit_inverted_set_lookup(attrs: &mut AttributeWriter, set: &str) {
     });
 }
 
-/// Adds or renews the key that was loaded. `state` may write an expression that each element has for itself.
+/// Adds the loaded key to the set, or refreshes its timeout. `write_element_expression` may add a
+/// per-element expression, such as a counter.
 pub(super) fn emit_dynset_update(
     attrs: &mut AttributeWriter,
     set: &str,
     seconds: u32,
-    state: impl FnOnce(&mut AttributeWriter),
+    write_element_expression: impl FnOnce(&mut AttributeWriter),
 ) {
     emit_named_expr_element(attrs, "dynset", |data| {
         data.put_str(NFTA_DYNSET_SET_NAME, set);
@@ -284,7 +290,7 @@ pub(super) fn emit_dynset_update(
             NFTA_DYNSET_TIMEOUT,
             &(1000 * u64::from(seconds)).to_be_bytes(),
         );
-        state(data);
+        write_element_expression(data);
     });
 }
 
@@ -306,7 +312,7 @@ pub(super) fn emit_meta_set_to_constant(attrs: &mut AttributeWriter, key: u32, b
     emit_meta_set_from_register(attrs, key);
 }
 
-/// Sets it to what the first register has.
+/// Sets the packet's meta field `key` to the value in the first register.
 pub(super) fn emit_meta_set_from_register(attrs: &mut AttributeWriter, key: u32) {
     emit_named_expr_element(attrs, "meta", |data| {
         data.put_be32(NFTA_META_KEY, key);
@@ -321,13 +327,14 @@ pub(super) fn emit_payload_load(attrs: &mut AttributeWriter, base: u32, offset: 
     });
 }
 
-/// The packet has to be of the subnet's family.
+/// Matches the source or destination address against `subnet`. The rule must already be restricted
+/// to the subnet's family.
 pub(in crate::firewall) fn emit_subnet_match(
     attrs: &mut AttributeWriter,
-    end: PacketSide,
+    side: PacketSide,
     subnet: IpNetwork,
 ) {
-    emit_address_load(attrs, IpFamily::from_ip(subnet.ip()), end, 0);
+    emit_address_load(attrs, IpFamily::from_ip(subnet.ip()), side, 0);
     let mask = ip_to_bytes(subnet.mask());
     if mask.last() != Some(&u8::MAX) {
         emit_bitwise_and(attrs, &mask);
@@ -335,7 +342,7 @@ pub(in crate::firewall) fn emit_subnet_match(
     emit_cmp(attrs, NFT_CMP_EQ, &ip_to_bytes(subnet.network()));
 }
 
-/// Whether the connection has one of these bits in its state or status.
+/// Matches if any of `bits` is set in the conntrack field `key`, such as the state or status.
 pub(super) fn emit_ct_bits_match(attrs: &mut AttributeWriter, key: u32, bits: u32) {
     emit_named_expr_element(attrs, "ct", |data| {
         data.put_be32(NFTA_CT_DREG, NFT_REG32_00);
@@ -357,20 +364,21 @@ pub(super) fn emit_fib_match(attrs: &mut AttributeWriter, result: u32, flags: u3
 pub(super) fn emit_port_rewrite(
     attrs: &mut AttributeWriter,
     transport: L4Protocol,
-    end: PacketSide,
+    side: PacketSide,
     port: u16,
 ) {
     emit_immediate(attrs, &port.to_be_bytes());
     let checksum = if transport == L4Protocol::Tcp { 16 } else { 6 };
     emit_named_expr_element(attrs, "payload", |data| {
         data.put_be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
-        put_payload_base_offset_len(data, NFT_PAYLOAD_TRANSPORT_HEADER, 2 * end as u32, 2);
+        put_payload_base_offset_len(data, NFT_PAYLOAD_TRANSPORT_HEADER, 2 * side as u32, 2);
         data.put_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
         data.put_be32(NFTA_PAYLOAD_CSUM_OFFSET, checksum);
     });
 }
 
-/// Translates to the address in the first registers, and to the port behind it.
+/// Applies SNAT or DNAT to the address in the first registers, and optionally to the port in the
+/// following register.
 pub(super) fn emit_nat(attrs: &mut AttributeWriter, kind: u32, family: IpFamily, with_port: bool) {
     emit_named_expr_element(attrs, "nat", |data| {
         data.put_be32(NFTA_NAT_TYPE, kind);
@@ -390,12 +398,12 @@ pub(super) fn emit_verdict(attrs: &mut AttributeWriter, verdict: &NftVerdict) {
     });
 }
 
-/// Clears the other bits of what was loaded into the first register.
+/// Applies `mask` to the value in the first register.
 pub(super) fn emit_bitwise_and(attrs: &mut AttributeWriter, mask: &[u8]) {
     emit_bitwise(attrs, NFT_REG_1, mask, &vec![0; mask.len()]);
 }
 
-/// Sets these bits in the number that was loaded into the first register.
+/// Sets `bits` in the value in the first register.
 pub(super) fn emit_bitwise_or(attrs: &mut AttributeWriter, bits: u32) {
     emit_bitwise(
         attrs,
@@ -405,12 +413,14 @@ pub(super) fn emit_bitwise_or(attrs: &mut AttributeWriter, bits: u32) {
     );
 }
 
-/// nft's `tcp option maxseg size set rt mtu`. The kernel never raises the value (`nft_exthdr_tcp_set_eval`).
+/// Clamps the TCP MSS, like nft's `tcp option maxseg size set rt mtu`. The kernel never raises the
+/// value (`nft_exthdr_tcp_set_eval`).
 pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
     emit_named_expr_element(attrs, "rt", |data| {
         data.put_be32(NFTA_RT_DREG, NFT_REG_1);
         data.put_be32(NFTA_RT_KEY, NFT_RT_TCPMSS);
     });
+
     emit_named_expr_element(attrs, "byteorder", |data| {
         data.put_be32(NFTA_BYTEORDER_SREG, NFT_REG_1);
         data.put_be32(NFTA_BYTEORDER_DREG, NFT_REG_1);
@@ -418,6 +428,7 @@ pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
         data.put_be32(NFTA_BYTEORDER_LEN, 2);
         data.put_be32(NFTA_BYTEORDER_SIZE, 2);
     });
+
     emit_named_expr_element(attrs, "exthdr", |data| {
         data.put(NFTA_EXTHDR_TYPE, &[TCPOPT_MAXSEG]);
         data.put_be32(NFTA_EXTHDR_OFFSET, 2);
@@ -427,24 +438,24 @@ pub(super) fn emit_mss_clamp(attrs: &mut AttributeWriter) {
     });
 }
 
-pub(super) fn emit_fragment_nexthdr_match(attrs: &mut AttributeWriter, next: u8) {
+pub(super) fn emit_fragment_nexthdr_match(attrs: &mut AttributeWriter, next_header: u8) {
     emit_named_expr_element(attrs, "exthdr", |data| {
         data.put(NFTA_EXTHDR_TYPE, &[libc::IPPROTO_FRAGMENT as u8]);
         data.put_be32(NFTA_EXTHDR_OFFSET, 0);
         data.put_be32(NFTA_EXTHDR_LEN, 1);
         data.put_be32(NFTA_EXTHDR_DREG, NFT_REG_1);
     });
-    emit_cmp(attrs, NFT_CMP_EQ, &[next]);
+    emit_cmp(attrs, NFT_CMP_EQ, &[next_header]);
 }
 
-fn emit_bitwise(attrs: &mut AttributeWriter, register: u32, mask: &[u8], flipped: &[u8]) {
+fn emit_bitwise(attrs: &mut AttributeWriter, register: u32, mask: &[u8], xor: &[u8]) {
     emit_named_expr_element(attrs, "bitwise", |data| {
         data.put_be32(NFTA_BITWISE_SREG, register);
         data.put_be32(NFTA_BITWISE_DREG, register);
         data.put_be32(NFTA_BITWISE_LEN, mask.len() as u32);
         data.put_nested(NFTA_BITWISE_MASK, |value| value.put(NFTA_DATA_VALUE, mask));
         data.put_nested(NFTA_BITWISE_XOR, |value| {
-            value.put(NFTA_DATA_VALUE, flipped);
+            value.put(NFTA_DATA_VALUE, xor);
         });
     });
 }

@@ -1,4 +1,4 @@
-//! Writes terms as nf_tables' expressions.
+//! Encodes each `NftExpr` as nf_tables expressions.
 //!
 //! Source: linux/netfilter/nf_tables.h.
 
@@ -22,10 +22,10 @@ use crate::firewall::set::NftVerdict;
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::AttributeWriter;
 
-/// The most bytes that nft compares at once.
+/// The maximum number of bytes that one nf_tables comparison can handle.
 const MAX_CMP_BYTES: usize = 16;
 
-/// Bits of a connection's state and status (linux/netfilter/nf_conntrack_common.h).
+/// Conntrack state and status bits (linux/netfilter/nf_conntrack_common.h).
 const CT_STATE_INVALID: u32 = 1;
 pub(super) const CT_STATE_ESTABLISHED: u32 = 1 << 1;
 pub(super) const CT_STATE_RELATED: u32 = 1 << 2;
@@ -37,21 +37,25 @@ impl NftExpr {
     #[expect(clippy::too_many_lines, reason = "one arm for each term")]
     pub(in crate::firewall) fn encode(&self, attrs: &mut AttributeWriter) {
         match *self {
-            Self::Link(end, ref name) => emit_ifname_match(attrs, end, NFT_CMP_EQ, name),
-            Self::NotLink(end, ref name) => emit_ifname_match(attrs, end, NFT_CMP_NEQ, name),
-            Self::LinkKind(end, kind) => {
-                emit_meta_load(attrs, [NFT_META_IIFKIND, NFT_META_OIFKIND][end as usize], 0);
+            Self::Link(side, ref name) => emit_ifname_match(attrs, side, NFT_CMP_EQ, name),
+            Self::NotLink(side, ref name) => emit_ifname_match(attrs, side, NFT_CMP_NEQ, name),
+            Self::LinkKind(side, kind) => {
+                emit_meta_load(
+                    attrs,
+                    [NFT_META_IIFKIND, NFT_META_OIFKIND][side as usize],
+                    0,
+                );
                 emit_cmp(attrs, NFT_CMP_EQ, &ifname_pattern_to_bytes(kind));
             }
-            Self::Within(end, subnet) => {
+            Self::Within(side, subnet) => {
                 Self::IsFamily(IpFamily::from_ip(subnet.ip())).encode(attrs);
-                emit_subnet_match(attrs, end, subnet);
+                emit_subnet_match(attrs, side, subnet);
             }
-            Self::MayBeLoopback(end) => {
+            Self::MayBeLoopback(side) => {
                 emit_payload_load(
                     attrs,
                     NFT_PAYLOAD_NETWORK_HEADER,
-                    end.ip_header_offset(IpFamily::V4),
+                    side.ip_header_offset(IpFamily::V4),
                     1,
                 );
                 emit_cmp(attrs, NFT_CMP_EQ, &Ipv4Addr::LOCALHOST.octets()[..1]);
@@ -81,9 +85,9 @@ impl NftExpr {
                 emit_meta_byte_match(attrs, NFT_META_L4PROTO, libc::IPPROTO_ICMPV6 as u8);
                 emit_transport_header_match(attrs, 0, &[kind]);
             }
-            Self::Port(transport, end, port) => {
+            Self::Port(transport, side, port) => {
                 emit_meta_byte_match(attrs, NFT_META_L4PROTO, transport as u8);
-                emit_transport_header_match(attrs, 2 * end as u32, &port.to_be_bytes());
+                emit_transport_header_match(attrs, 2 * side as u32, &port.to_be_bytes());
             }
             Self::In(ref set, ref key) | Self::VerdictMap(ref set, ref key) => {
                 if let Some(family) = key.iter().find_map(|field| field.family()) {
@@ -106,7 +110,9 @@ impl NftExpr {
             Self::Note(ref set, ref key, seconds) => {
                 emit_set_key_load(attrs, key);
                 emit_dynset_update(attrs, set, seconds, |data| {
-                    data.put_nested(NFTA_DYNSET_EXPR, |it| it.put_str(NFTA_EXPR_NAME, "counter"));
+                    data.put_nested(NFTA_DYNSET_EXPR, |counter| {
+                        counter.put_str(NFTA_EXPR_NAME, "counter");
+                    });
                 });
             }
             Self::Renew(ref set, ref key, seconds) => {
@@ -141,29 +147,29 @@ impl NftExpr {
                 emit_bitwise_and(attrs, mask);
                 emit_cmp(attrs, NFT_CMP_EQ, value);
             }
-            Self::Frame(at, ref bytes) => {
-                emit_payload_match(attrs, NFT_PAYLOAD_LL_HEADER, at, bytes);
+            Self::Frame(offset, ref bytes) => {
+                emit_payload_match(attrs, NFT_PAYLOAD_LL_HEADER, offset, bytes);
             }
-            Self::Header(at, ref bytes) => {
-                emit_payload_match(attrs, NFT_PAYLOAD_NETWORK_HEADER, at, bytes);
+            Self::Header(offset, ref bytes) => {
+                emit_payload_match(attrs, NFT_PAYLOAD_NETWORK_HEADER, offset, bytes);
             }
-            Self::FragmentOf(next) => emit_fragment_nexthdr_match(attrs, next),
+            Self::FragmentOf(next_header) => emit_fragment_nexthdr_match(attrs, next_header),
             Self::AnyHeaderBit(offset, mask) => {
                 emit_payload_load(attrs, NFT_PAYLOAD_NETWORK_HEADER, offset, 2);
                 emit_bitwise_and(attrs, &mask.to_be_bytes());
                 emit_cmp(attrs, NFT_CMP_NEQ, &[0; 2]);
             }
             Self::Datagram(ref bytes) => {
-                for (at, part) in (UDP_HEADER_BYTES..)
+                for (offset, part) in (UDP_HEADER_BYTES..)
                     .step_by(MAX_CMP_BYTES)
                     .zip(bytes.chunks(MAX_CMP_BYTES))
                 {
-                    emit_transport_header_match(attrs, at, part);
+                    emit_transport_header_match(attrs, offset, part);
                 }
             }
             Self::Mark(mark) => mark.encode(attrs),
             Self::HasSocket => emit_socket_exists_match(attrs),
-            Self::Hops(family, least, most) => emit_ttl_range_match(attrs, family, least, most),
+            Self::Hops(family, min, max) => emit_ttl_range_match(attrs, family, min, max),
             Self::ToOwnMac => emit_meta_byte_match(attrs, NFT_META_PKTTYPE, libc::PACKET_HOST),
             Self::ToMac(mac) => emit_payload_match(attrs, NFT_PAYLOAD_LL_HEADER, 0, &mac.0),
             Self::ArpSender(ip, prefix) => emit_arp_sender_match(attrs, ip, prefix),
@@ -171,7 +177,7 @@ impl NftExpr {
                 emit_meta_load(attrs, NFT_META_PRIORITY, 0);
                 emit_cmp(attrs, NFT_CMP_NEQ, &priority.to_ne_bytes());
             }
-            Self::TooMany(ref set, group, most) => emit_connlimit(attrs, set, group, most),
+            Self::TooMany(ref set, group, max) => emit_connlimit(attrs, set, group, max),
             Self::TooFast { per_minute, burst } => {
                 emit_over_rate_limit_match(attrs, per_minute, burst);
             }
@@ -193,8 +199,8 @@ impl NftExpr {
                 emit_meta_set_to_constant(attrs, NFT_META_PKTTYPE, &[libc::PACKET_HOST]);
             }
             Self::Count => emit_named_expr_element(attrs, "counter", |_| {}),
-            Self::SetPort(transport, end, port) => emit_port_rewrite(attrs, transport, end, port),
-            Self::SetPortWithoutChecksum(end, port) => {
+            Self::SetPort(transport, side, port) => emit_port_rewrite(attrs, transport, side, port),
+            Self::SetPortWithoutChecksum(side, port) => {
                 emit_transport_header_match(attrs, 6, &[0, 0]);
                 emit_immediate(attrs, &port.to_be_bytes());
                 emit_named_expr_element(attrs, "payload", |data| {
@@ -202,7 +208,7 @@ impl NftExpr {
                     put_payload_base_offset_len(
                         data,
                         NFT_PAYLOAD_TRANSPORT_HEADER,
-                        2 * end as u32,
+                        2 * side as u32,
                         2,
                     );
                 });
@@ -258,7 +264,7 @@ impl NftExpr {
             }),
             Self::Prohibit => emit_icmp_reject(attrs, NFT_REJECT_ICMPX_ADMIN_PROHIBITED),
             Self::Refuse => emit_icmp_reject(attrs, NFT_REJECT_ICMPX_PORT_UNREACH),
-            Self::Verdict(ref own) => emit_verdict(attrs, own),
+            Self::Verdict(ref verdict) => emit_verdict(attrs, verdict),
             Self::Jump(chain) => emit_verdict(attrs, &NftVerdict::Jump(chain.into())),
         }
     }

@@ -1,4 +1,5 @@
-//! The matches and actions by which a router answers through the host that a connection came by.
+//! Matches and actions on packet and connection marks. A router uses them to send replies back
+//! through the host from which the connection arrived.
 //!
 //! Source: net/netfilter/nft_meta.c, nft_ct.c and nft_fib.c.
 
@@ -14,23 +15,25 @@ const NFT_FIB_RESULT_OIFNAME: u32 = 2;
 const NFT_CT_ZONE: u32 = 17;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
 
-/// The offset of the sender's MAC in an Ethernet header.
+/// The offset of the source MAC in an Ethernet header.
 pub(super) const SOURCE_MAC_OFFSET: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FwmarkExpr {
-    /// The route to the packet's source leads through this link. It works only in `prerouting`.
+    /// Matches if the route to the packet's source uses this link. Works only on the `prerouting`
+    /// hook.
     SourceBehind(&'static str),
-    /// The packet has this mark.
+    /// Matches if the packet's fwmark equals this value.
     Is(u32),
     Set(u32),
-    /// The upper half of the connection's mark is that of this one.
+    /// Matches if the upper 16 bits of the connection's mark equal the upper 16 bits of this value.
     ConnectionLike(u32),
-    /// The packet's frame was sent from this MAC.
+    /// Matches if the frame's source is this MAC.
     SentFrom(Mac),
-    /// Gives the packet the mark of its connection.
+    /// Copies the connection's mark to the packet's fwmark.
     FromConnection,
-    /// Tracks the client's packets in this zone. The server's answers need none.
+    /// Sets the conntrack zone for the client's direction only, so the server's replies need no
+    /// zone.
     ClientZone(u16),
 }
 
@@ -51,10 +54,10 @@ impl FwmarkExpr {
             }
             Self::Set(mark) => emit_meta_set_to_constant(attrs, NFT_META_MARK, &mark.to_ne_bytes()),
             Self::ConnectionLike(mark) => {
-                let upper = 0xffff_0000_u32;
+                let upper_half_mask = 0xffff_0000_u32;
                 emit_ct_mark_load(attrs);
-                emit_bitwise_and(attrs, &upper.to_ne_bytes());
-                emit_cmp(attrs, NFT_CMP_EQ, &(mark & upper).to_ne_bytes());
+                emit_bitwise_and(attrs, &upper_half_mask.to_ne_bytes());
+                emit_cmp(attrs, NFT_CMP_EQ, &(mark & upper_half_mask).to_ne_bytes());
             }
             Self::SentFrom(mac) => {
                 emit_payload_load(attrs, NFT_PAYLOAD_LL_HEADER, SOURCE_MAC_OFFSET, 6);

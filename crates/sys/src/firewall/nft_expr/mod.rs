@@ -26,7 +26,8 @@ pub enum PacketSide {
 }
 
 impl PacketSide {
-    /// The offset of its address in the IP header (RFC 791 section 3.1, RFC 8200 section 3).
+    /// Returns the offset of the source or destination address in the IP header (RFC 791 section
+    /// 3.1, RFC 8200 section 3).
     pub(super) fn ip_header_offset(self, family: IpFamily) -> u32 {
         match family {
             IpFamily::V4 => 12 + 4 * self as u32,
@@ -51,28 +52,29 @@ impl L4Protocol {
     }
 }
 
-/// The part of a packet that a rule looks up in a set.
+/// A packet field that a rule uses as part of a key when it looks up a set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetKeyField {
-    /// The rule then matches only packets of that family.
+    /// The source or destination address. Restricts the rule to packets of this family.
     Address(IpFamily, PacketSide),
     Protocol,
     Port(PacketSide),
     Link(PacketSide),
-    /// The address of the connection's client (`Source`) or server, behind any translation of the destination and
-    /// before any of the source. The rule then matches only connections of that family.
+    /// The real address of the connection's client (`Source`) or server: after any DNAT, and before
+    /// any SNAT. Restricts the rule to connections of this family.
     Peer(IpFamily, PacketSide),
-    /// That server's port. nft reads it back only behind [`NftExpr::Protocol`].
+    /// The real port of the connection's server, after any DNAT. The `nft` tool can read such a
+    /// rule back only if [`NftExpr::Protocol`] comes first.
     ServerPort,
-    /// The sender of its frame. The rule then matches only packets that came by Ethernet.
+    /// The frame's source MAC. Restricts the rule to packets that arrived over Ethernet.
     SenderMac,
-    /// The gateway of its route.
+    /// The gateway of the packet's route.
     NextHop(IpFamily),
-    /// A constant.
+    /// A constant number.
     Number(u32),
-    /// A random number below this one.
+    /// A random number that is less than the given bound.
     Random(u32),
-    /// The packet's mark.
+    /// The packet's fwmark.
     Mark,
 }
 
@@ -99,53 +101,59 @@ impl SetKeyField {
     }
 }
 
-/// How [`NftExpr::TooMany`] divides connections into groups.
+/// How `NftExpr::OverConnLimit` divides connections into groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnlimitGrouping {
-    /// One group for each source address. The rule then matches only packets of that family.
+    /// One group per source address. Restricts the rule to packets of this family.
     Client(IpFamily),
-    /// So many groups, which take the packets in turn.
+    /// A fixed number of groups, to which packets are assigned round-robin.
     InTurn(u32),
 }
 
-/// A part of a rule. The rule goes on while its matches hold.
+/// One match or action of an nftables rule. Evaluation of a rule stops at the first match that
+/// fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NftExpr {
-    /// The link by which the packet came in, or goes out. A `*` at the end stands for any end.
+    /// Matches the name of the input (`Source`) or output link. A trailing `*` matches any suffix.
     Link(PacketSide, String),
     NotLink(PacketSide, String),
-    /// That link is of this kind, such as `bridge`.
+    /// Matches the kind of the input (`Source`) or output link, such as `bridge`.
     LinkKind(PacketSide, &'static str),
     Within(PacketSide, IpNetwork),
-    /// Matches each address of IPv4's loopback, and some packets of IPv6. The kernel tests this without a call of a
-    /// function (`nft_payload_fast_eval`), so it is the cheapest way to keep other packets from a rule.
+    /// Matches every IPv4 loopback address, and some IPv6 packets as false positives. The kernel
+    /// evaluates this inline (`nft_payload_fast_eval`), so it is the cheapest way to make other
+    /// packets skip a rule.
     MayBeLoopback(PacketSide),
     IsFamily(IpFamily),
-    /// Its connection has had an answer, or is related to one that has.
+    /// Matches if the packet's connection has had a reply, or is related to such a connection.
     Established,
-    /// Connection tracking can make nothing of it.
+    /// Matches packets that connection tracking classifies as invalid.
     Invalid,
-    /// The destination of its connection has been translated.
+    /// Matches if DNAT has been applied to the packet's connection.
     Translated,
-    /// It is for an address of this host.
+    /// Matches if the destination is an address of this host.
     ToLocal,
-    /// Its source is an address of this host.
+    /// Matches if the source is an address of this host.
     FromLocal,
-    /// No route to its source leads through the link by which it came.
+    /// Matches if the reverse path check fails: no route to the packet's source uses the link on
+    /// which it arrived.
     WrongWay,
-    /// An ICMPv6 message of that type.
+    /// Matches an ICMPv6 message of this type.
     Icmp6(u8),
     Port(L4Protocol, PacketSide, u16),
-    /// The named set has these fields as a key.
+    /// Matches if the named set contains the key made of these fields.
     In(String, Vec<SetKeyField>),
-    /// The named set lacks this key, which has no [`SetKeyField::Address`].
+    /// Matches if the named set does not contain the key. The key must not include a
+    /// [`SetKeyField::Address`].
     NotIn(String, Vec<SetKeyField>),
-    /// Keeps this key in the named [set](super::NftSet::new_with_timeouts) for so many seconds from now, and counts its
-    /// packets. It matches unless the set is full.
+    /// Adds or refreshes the key in the named [set](super::NftSet::new_with_timeouts), with a
+    /// timeout in seconds, and counts the key's packets. Matches unless the set is full.
     Note(String, Vec<SetKeyField>, u32),
-    /// The same without counting.
+    /// Adds or refreshes the key in the named set, with a timeout in seconds, without counting
+    /// packets.
     Renew(String, Vec<SetKeyField>, u32),
-    /// Keeps this key in such a set, and matches if it comes more often than so many times a minute, after a burst.
+    /// Rate-limits per key: tracks the key in `set` for `seconds`, and matches if its packets
+    /// exceed `per_minute` after an initial `burst`.
     TooOften {
         set: String,
         key: Vec<SetKeyField>,
@@ -157,39 +165,42 @@ pub enum NftExpr {
     Mark(FwmarkExpr),
     /// Applies the verdict that the named map has for these fields, if any.
     VerdictMap(String, Vec<SetKeyField>),
-    /// Matches if the named map has these fields as a key, and gives the packet the value as its mark.
+    /// Matches if the named map contains the key, and sets the packet's fwmark to the mapped value.
     MarkMap(String, Vec<SetKeyField>),
-    /// It is of this IP protocol.
+    /// Matches this IP protocol number.
     Protocol(u8),
     NotProtocol(u8),
-    /// From this offset behind the IP header on, its bits in the first bytes are those of the second.
+    /// Matches masked bytes of the transport header. The fields are the offset, the mask and the
+    /// expected value.
     Bits(u32, Vec<u8>, Vec<u8>),
-    /// Its Ethernet header has these bytes at this offset. A VLAN tag counts as part of the header.
+    /// Matches these bytes at this offset of the Ethernet header, which includes any VLAN tag.
     Frame(u32, Vec<u8>),
-    /// The same for its header of IP or ARP.
+    /// Matches these bytes at this offset of the IP or ARP header.
     Header(u32, Vec<u8>),
-    /// Its IP header has any of these 16 bits set at this offset.
+    /// Matches if any bit of the 16-bit mask is set at this offset of the IP header.
     AnyHeaderBit(u32, u16),
-    /// It has an IPv6 fragment header with this next header.
+    /// Matches packets that have an IPv6 fragment header with this next header value.
     FragmentOf(u8),
-    /// The data of a UDP datagram begin with these bytes.
+    /// Matches a UDP datagram whose payload starts with these bytes.
     Datagram(Vec<u8>),
-    /// A socket of this host would take the packet.
+    /// Matches if a socket on this host would receive the packet.
     HasSocket,
-    /// Its TTL or hop limit is between these, both included.
+    /// Matches if the TTL or hop limit is within this inclusive range.
     Hops(IpFamily, u8, u8),
-    /// Its frame was sent to the MAC of the link that has received it, or of that link's bridge.
+    /// Matches if the frame is addressed to the MAC of the receiving link, or of that link's
+    /// bridge.
     ToOwnMac,
-    /// Its frame was sent to this MAC.
+    /// Matches if the frame's destination is this MAC.
     ToMac(Mac),
-    /// The sender's address in a packet of ARP is in this subnet.
+    /// Matches an ARP packet whose sender address is in this subnet.
     ArpSender(Ipv4Addr, u8),
-    /// The kernel's priority of the packet is not this one.
+    /// Matches if the packet's priority (`skb->priority`) differs from this value.
     NotPriority(u32),
-    /// Counts its connection in a group of the named [dynamic set](super::NftSet::new_dynamic), and matches if the
-    /// group then has more open connections than this.
+    /// Counts the packet's connection in a group of the named [dynamic
+    /// set](super::NftSet::new_dynamic). Matches if the group then has more open connections than
+    /// the limit.
     TooMany(String, ConnlimitGrouping, u32),
-    /// More packets come than so many in a minute, after a burst of this size.
+    /// Matches if packets exceed the rate `per_minute`, after an initial `burst`.
     TooFast {
         per_minute: u32,
         burst: u32,
@@ -198,56 +209,58 @@ pub enum NftExpr {
     SetArpSender(Mac),
     SetPriority(u32),
     ClearMark,
-    /// Sets these bits of the packet's mark, and keeps the others.
+    /// Sets these bits in the packet's fwmark, and keeps its other bits.
     AddMark(u32),
-    /// Lowers the maximum segment size in a TCP header to what the packet's route carries.
+    /// Lowers the TCP maximum segment size to fit the MTU of the packet's route.
     ClampMss,
-    /// Has the kernel treat a multicast frame as one that was sent to the link's own MAC.
+    /// Makes the kernel treat a multicast frame as if it were addressed to the link's own MAC.
     TakeAsOwn,
     Count,
-    /// Rewrites a port of this packet alone, unknown to connection tracking.
+    /// Rewrites a port statelessly: in this packet only, without connection tracking.
     SetPort(L4Protocol, PacketSide, u16),
-    /// Matches a UDP datagram without a checksum (RFC 768), and rewrites its port. [`Self::SetPort`] would
-    /// give it a wrong checksum.
+    /// Matches a UDP datagram that has no checksum (RFC 768), and rewrites its port.
+    /// [`Self::SetPort`] would give such a datagram a wrong checksum.
     SetPortWithoutChecksum(PacketSide, u16),
-    /// Translates the destination of the connection to itself, so that no later chain translates it.
+    /// Applies DNAT to the connection's existing destination, so that no later chain can translate
+    /// it.
     KeepDestination(IpFamily),
-    /// The same for its source.
+    /// Applies SNAT to the connection's existing source, so that no later chain can translate it.
     KeepSource(IpFamily),
     /// Translates the destination of an IPv4 connection to this address and port.
     Dnat(Ipv4Addr, u16),
-    /// Translates the destination of the connection to the address and port that the named map has for
-    /// these fields, if any.
+    /// Translates the connection's destination to the address and port that the named map has for
+    /// the key, if any.
     DnatMap(IpFamily, String, Vec<SetKeyField>),
-    /// The same with a map that has only addresses, so the port stays.
+    /// Translates the connection's destination to the address that the named map has for the key,
+    /// if any. The port is unchanged.
     DnatAddressMap(IpFamily, String, Vec<SetKeyField>),
     /// Translates the source of the connection to the address that its client has connected to.
     SnatToDestination(IpFamily),
     /// Translates the source of an IPv4 connection to this address.
     Snat(Ipv4Addr),
-    /// The same for IPv6.
+    /// Translates the source of an IPv6 connection to this address.
     Snat6(Ipv6Addr),
     Masquerade,
-    /// Has this helper follow the connection.
+    /// Assigns this conntrack helper to the connection.
     Help(ConntrackHelper),
     NoTrack,
     Accept,
     /// Counts the packet, and drops it.
     Drop,
-    /// Counts the packet, drops it, and tells the sender that the network is unreachable.
+    /// Counts the packet, and rejects it with ICMP "network unreachable".
     Reject,
-    /// Drops a segment of TCP, and answers it with a reset.
+    /// Rejects a TCP segment with a reset.
     Reset,
-    /// Drops the packet, and tells the sender that it is prohibited.
+    /// Rejects the packet with ICMP "administratively prohibited".
     Prohibit,
-    /// Drops the packet, and tells the sender that the port is unreachable.
+    /// Rejects the packet with ICMP "port unreachable".
     Refuse,
     Jump(&'static str),
     Verdict(NftVerdict),
 }
 
 impl NftExpr {
-    /// Whether it needs the module `nft_connlimit` or `nft_limit`.
+    /// Returns whether this expression needs the kernel module `nft_connlimit` or `nft_limit`.
     pub(super) fn is_rate_or_conn_limit(&self) -> bool {
         matches!(
             self,
@@ -255,7 +268,7 @@ impl NftExpr {
         )
     }
 
-    /// Whether it needs the module `nft_reject_inet`.
+    /// Returns whether this expression needs the kernel module `nft_reject_inet`.
     pub(super) fn is_reject(&self) -> bool {
         matches!(
             self,
@@ -263,7 +276,8 @@ impl NftExpr {
         )
     }
 
-    /// Whether it changes a header, which recent kernels refuse in a user namespace.
+    /// Returns whether this expression rewrites a packet header, which recent kernels refuse in a
+    /// user namespace.
     pub(super) fn is_header_rewrite(&self) -> bool {
         matches!(
             self,
@@ -271,7 +285,7 @@ impl NftExpr {
         )
     }
 
-    /// The helper that it needs.
+    /// Returns the conntrack helper that this expression needs, if any.
     pub(super) fn conntrack_helper(&self) -> Option<ConntrackHelper> {
         match self {
             Self::Help(helper) => Some(*helper),

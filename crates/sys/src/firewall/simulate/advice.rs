@@ -1,4 +1,5 @@
-//! What stops a flow, and the command that allows it in that firewall's own words.
+//! Describes what blocks a flow, and builds the command that allows it for the firewall in use:
+//! ufw, firewalld, iptables or nft.
 
 use std::{fmt, fs};
 
@@ -10,23 +11,26 @@ use crate::firewall::FirewallBackend;
 use crate::firewall::base_chains::BaseChain;
 use netpipe_spec::escape_and_truncate;
 
-/// What nftables.service loads on Debian and Arch, and on Fedora.
+/// The files that nftables.service loads: the first on Debian and Arch, the second on Fedora.
 const NFTABLES_CONFIG_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
 
-/// The table of Docker's nftables backend. Docker rewrites it, so no advice may change it.
+/// The table of Docker's nftables backend. Docker rewrites this table, so netpipe never suggests
+/// editing it.
 pub const DOCKER_NFT_TABLE: &str = "docker-bridges";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirewallBlockerAdvice {
     pub cause: DropCause,
-    /// Who drops what.
+    /// A sentence that says which firewall or chain drops which traffic.
     pub detail: String,
-    /// A shell command. It outlasts a reload and a reboot wherever netpipe can tell where the rules
-    /// come from, and ends with a comment otherwise.
+    /// The shell command that allows the flow. The change persists across reloads and reboots if
+    /// netpipe can determine where the rules come from; otherwise the command ends with a reminder
+    /// comment.
     pub fix: String,
-    /// If not, no command is narrow enough, and `fix` says in words what to do.
+    /// Whether `fix` is a shell command. If no command is specific enough, `fix` is a prose
+    /// instruction instead.
     pub is_command: bool,
-    /// The chain, and the number of the rule behind which the new rule belongs.
+    /// The chain, and the number of the rule after which the fix inserts its rule.
     position: Option<(String, usize)>,
 }
 
@@ -41,26 +45,29 @@ impl fmt::Display for FirewallBlockerAdvice {
 }
 
 impl FirewallBlockerAdvice {
-    /// `entered` are the chains that the packet has passed on its way to the `halt`.
+    /// Builds the advice for a flow that is dropped at `drop_location`. `visited_chains` are the
+    /// chains that the packet has passed through.
     pub(super) fn new(
         flow: &SimulatedFlow,
         backend: FirewallBackend,
         base: &BaseChain,
-        halt: &DropLocation,
-        entered: &[String],
+        drop_location: &DropLocation,
+        visited_chains: &[String],
     ) -> Self {
-        let chain = halt.chain.as_str();
-        let cause = halt.cause;
-        let at = (halt.remedy.0.as_str(), halt.remedy.1);
+        let chain = drop_location.chain.as_str();
+        let cause = drop_location.cause;
+        let position = (drop_location.remedy.0.as_str(), drop_location.remedy.1);
         if base.table == DOCKER_NFT_TABLE {
             return Self::from_docker_isolation(flow, chain);
         }
-        // Pings that are forwarded stand for all traffic, and a bridge is allowed as a whole. So are
-        // published ports: netpipe's own table lets nothing else in.
-        let is_whole = flow.is_bridged
+
+        // Suggest allowing all protocols for bridged traffic, and for forwarded pings, which
+        // represent all traffic. Do the same for published ports, because netpipe's own table lets
+        // nothing else in.
+        let allows_all_protocols = flow.is_bridged
             || flow.is_translated
             || (flow.hook, flow.service) == (FilterHook::Forward, FlowProtocol::Ping);
-        let service = if is_whole {
+        let service = if allows_all_protocols {
             FlowProtocol::Any
         } else {
             flow.service
@@ -69,14 +76,20 @@ impl FirewallBlockerAdvice {
             service,
             ..flow.clone()
         };
+
         let table = format!("{} {}", base.family_name(), base.table);
-        // A disabled ufw leaves its first chains behind, empty.
-        let is_ufws = |chain: &str| chain.starts_with("ufw") && chain.contains("-user-");
-        let is_ufw = entered.iter().any(|it| is_ufws(it))
+        // Look for ufw's user chains, because a disabled ufw leaves its top-level chains in place,
+        // empty.
+        let is_ufw_user_chain = |chain: &str| chain.starts_with("ufw") && chain.contains("-user-");
+        let is_ufw = visited_chains
+            .iter()
+            .any(|visited| is_ufw_user_chain(visited))
             && (chain == base.name || chain.starts_with("ufw"));
-        // In that family the interfaces are the ports, and not every kernel can name their bridge.
+        // In the bridge family, rules see ports as interfaces, and not every kernel can match on
+        // the ports' bridge.
         let is_command = base.family_name() != "bridge";
-        let (who, fix) = if !is_command {
+
+        let (blocker, fix) = if !is_command {
             let chain = escape_and_truncate(chain);
             let table = escape_and_truncate(&table);
             let bridge = &flow.input;
@@ -90,30 +103,30 @@ impl FirewallBlockerAdvice {
         } else if base.table == "firewalld" {
             (
                 format!("firewalld (chain `{}`)", base.name),
-                format_firewalld_allow_command(flow, entered, chain),
+                format_firewalld_allow_command(flow, visited_chains, chain),
             )
         } else if is_ufw {
             (
                 format!("ufw (chain `{}`)", base.name),
-                format_ufw_allow_command(flow, is_ufws(chain)),
+                format_ufw_allow_command(flow, is_ufw_user_chain(chain)),
             )
         } else {
             let (legacy, fix) = match backend {
                 FirewallBackend::Legacy => (
                     "the legacy ",
-                    format_iptables_allow_command(flow, "-legacy", at),
+                    format_iptables_allow_command(flow, "-legacy", position),
                 ),
                 FirewallBackend::Nft if base.is_iptables_filter_chain() => {
-                    ("", format_iptables_allow_command(flow, "", at))
+                    ("", format_iptables_allow_command(flow, "", position))
                 }
                 FirewallBackend::Nft => (
                     "",
                     format_nft_allow_command(
                         flow,
                         &table,
-                        at,
+                        position,
                         cause,
-                        find_nftables_conf_with_chain(&table, at.0),
+                        find_nftables_conf_with_chain(&table, position.0),
                     ),
                 ),
             };
@@ -121,28 +134,33 @@ impl FirewallBlockerAdvice {
             let table = escape_and_truncate(&table);
             (format!("chain `{chain}` of {legacy}`table {table}`"), fix)
         };
-        let how = if cause == DropCause::Policy {
+
+        let by_policy = if cause == DropCause::Policy {
             " by its policy"
         } else {
             ""
         };
-        let detail = format!("{who} drops {}{how}", flow.what);
+        let detail = format!("{blocker} drops {}{by_policy}", flow.what);
         Self {
             cause,
             detail,
             fix,
             is_command,
-            position: Some(halt.remedy.clone()),
+            position: Some(drop_location.remedy.clone()),
         }
     }
 
-    /// Whether this fix, if it is run first, renumbers the rules before the position of the other.
+    /// Returns whether running this fix first would change the rule number that `other`'s fix
+    /// refers to.
     pub fn would_shift_rule_index_of(&self, other: &Self) -> bool {
-        let both = self.position.as_ref().zip(other.position.as_ref());
-        both.is_some_and(|(own, other)| own.0 == other.0 && own.1 < other.1)
+        let positions = self.position.as_ref().zip(other.position.as_ref());
+        positions.is_some_and(|(own_position, other_position)| {
+            own_position.0 == other_position.0 && own_position.1 < other_position.1
+        })
     }
 
-    /// A rule in `chain` does not match `flow`, which leads to the `port` of a tenant.
+    /// Builds the advice for a rule in `chain` that guards Docker's published ports, but does not
+    /// match `flow` to a tenant's `port`.
     pub fn from_bypassed_rule(flow: &SimulatedFlow, chain: &str, port: u16) -> Self {
         let protocol = flow.protocol().1;
         let family = flow.family();
@@ -178,7 +196,7 @@ impl FirewallBlockerAdvice {
     }
 }
 
-/// A word for the shell.
+/// Quotes `text` as one shell word, if necessary.
 fn shell_quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
     if text.chars().all(is_plain) {
@@ -188,10 +206,10 @@ fn shell_quote(text: &str) -> String {
     }
 }
 
-/// A link or a prefix of names, as iptables and ufw spell it.
+/// Formats a link name or name prefix in the syntax of iptables and ufw.
 fn format_iptables_ifname(name: &str) -> String {
     match name.strip_suffix('*') {
-        Some(start) => format!("{}+", shell_quote(start)),
+        Some(prefix) => format!("{}+", shell_quote(prefix)),
         None => shell_quote(name),
     }
 }
@@ -204,23 +222,26 @@ fn format_ip_or_subnet(subnet: IpNetwork) -> String {
     }
 }
 
-/// The conditions of a scope, each behind its keyword: input, output, source, destination.
+/// Formats the conditions of `scope`. `keywords` are the words for input link, output link, source
+/// and destination.
 fn format_match_conditions(
     scope: &AllowRuleLinksAndSubnets,
     keywords: [&str; 4],
-    link: fn(&str) -> String,
+    format_link: fn(&str) -> String,
 ) -> String {
     let values = [
-        scope.input.as_deref().map(link),
-        scope.output.as_deref().map(link),
+        scope.input.as_deref().map(format_link),
+        scope.output.as_deref().map(format_link),
         scope.source.map(format_ip_or_subnet),
         scope.destination.map(format_ip_or_subnet),
     ];
-    let all = keywords.into_iter().zip(values);
-    let all: Vec<_> = all
-        .filter_map(|(key, value)| Some(format!(" {key} {}", value?)))
-        .collect();
-    all.concat()
+
+    keywords
+        .into_iter()
+        .zip(values)
+        .filter_map(|(keyword, value)| Some(format!(" {keyword} {}", value?)))
+        .collect::<Vec<_>>()
+        .concat()
 }
 
 fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
@@ -234,27 +255,29 @@ fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
     } else {
         ""
     };
+
     let scope = format_match_conditions(
         &flow.scope,
         ["in on", "out on", "from", "to"],
         format_iptables_ifname,
     );
-    let to = if flow.scope.destination.is_none() {
+    let destination = if flow.scope.destination.is_none() {
         " to any"
     } else {
         ""
     };
     let service = match flow.service {
         FlowProtocol::Any | FlowProtocol::Ping | FlowProtocol::Pong => String::new(),
-        FlowProtocol::Tcp(port) => format!("{to} port {port} proto tcp"),
-        FlowProtocol::Udp(port) => format!("{to} port {port} proto udp"),
-        FlowProtocol::Dns => format!("{to} port 53"),
-        FlowProtocol::Gre => format!("{to} proto gre"),
+        FlowProtocol::Tcp(port) => format!("{destination} port {port} proto tcp"),
+        FlowProtocol::Udp(port) => format!("{destination} port {port} proto udp"),
+        FlowProtocol::Dns => format!("{destination} port 53"),
+        FlowProtocol::Gre => format!("{destination} proto gre"),
     };
+
     let rule = format!("allow{out}{scope}{service}");
     if is_denied {
-        // ufw prepends no rule if it has one for the same traffic, wherever that stands and whatever it does. Only
-        // a plain `allow` replaces such a rule.
+        // ufw refuses to prepend a rule if it already has any rule for the same traffic, and only a
+        // plain `allow` replaces such a rule. So allow, delete, and then prepend.
         format!("ufw{route} {rule}; ufw{route} delete {rule}; ufw{route} prepend {rule}")
     } else {
         format!("ufw{route} {rule}")
@@ -264,7 +287,7 @@ fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
 fn format_iptables_allow_command(
     flow: &SimulatedFlow,
     flavour: &str,
-    (chain, behind): (&str, usize),
+    (chain, after_rule): (&str, usize),
 ) -> String {
     let scope = format_match_conditions(
         &flow.scope,
@@ -280,57 +303,64 @@ fn format_iptables_allow_command(
         FlowProtocol::Udp(port) => vec![format!(" -p udp --dport {port}")],
         FlowProtocol::Dns => vec![" -p udp --dport 53".into(), " -p tcp --dport 53".into()],
     };
+
     let program = flow.family().iptables_program();
     let mut chain = shell_quote(chain);
-    chain.extend((behind > 0).then(|| format!(" {}", behind + 1)));
-    let command = |service| format!("{program}{flavour} -I {chain}{scope}{service} -j ACCEPT");
-    let commands: Vec<_> = services.iter().map(command).collect();
+    if after_rule > 0 {
+        chain = format!("{chain} {}", after_rule + 1);
+    }
+
+    let format_command =
+        |service| format!("{program}{flavour} -I {chain}{scope}{service} -j ACCEPT");
+    let commands: Vec<_> = services.iter().map(format_command).collect();
     format!(
         "{} # and save it with your other rules",
         commands.join(" && ")
     )
 }
 
-/// The file of nftables.service, if it defines the chain. A rule for another chain would keep the
-/// whole file from loading.
+/// Returns the configuration file of nftables.service if it defines the chain. Appending a rule for
+/// an undefined chain would make the whole file fail to load.
 fn find_nftables_conf_with_chain(table: &str, chain: &str) -> Option<&'static str> {
-    let has = |file: &&str| {
-        fs::read_to_string(file).is_ok_and(|it| script_defines_chain(&it, table, chain))
+    let defines_chain = |file: &&str| {
+        fs::read_to_string(file).is_ok_and(|script| script_defines_chain(&script, table, chain))
     };
-    NFTABLES_CONFIG_FILES.into_iter().find(has)
+    NFTABLES_CONFIG_FILES.into_iter().find(defines_chain)
 }
 
-/// Whether a script for nft(8) has the block of a chain within that of a table.
+/// Returns whether an nft(8) script defines `chain` inside the block of `table`.
 fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
-    let wanted = [format!("table {table}"), format!("chain {chain}")];
+    let target_blocks = [format!("table {table}"), format!("chain {chain}")];
     let mut blocks = Vec::new();
-    let mut head = String::new();
+    let mut statement = String::new();
     let mut rest = script.chars();
-    while let Some(next) = rest.next() {
-        match next {
-            '{' => blocks.push(head.split_whitespace().collect::<Vec<_>>().join(" ")),
+
+    while let Some(character) = rest.next() {
+        match character {
+            '{' => blocks.push(statement.split_whitespace().collect::<Vec<_>>().join(" ")),
             '}' => drop(blocks.pop()),
             '#' => _ = rest.find(|c| *c == '\n'),
             '"' => _ = rest.find(|c| *c == '"'),
             ';' | '\n' => {}
             _ => {
-                head.push(next);
+                statement.push(character);
                 continue;
             }
         }
-        if blocks == wanted {
+        if blocks == target_blocks {
             return true;
         }
-        head.clear();
+        statement.clear();
     }
     false
 }
 
-/// The rule is added to the kernel too, for a reload would flush the rules of the engines.
+/// Formats the nft command that allows the flow. The rule is added to the running ruleset directly,
+/// because reloading the file would flush the container engines' rules.
 fn format_nft_allow_command(
     flow: &SimulatedFlow,
     table: &str,
-    (chain, behind): (&str, usize),
+    (chain, after_rule): (&str, usize),
     cause: DropCause,
     file: Option<&str>,
 ) -> String {
@@ -339,6 +369,7 @@ fn format_nft_allow_command(
     let destination = format!("{ip} daddr");
     let keywords = ["iifname", "oifname", &source, &destination];
     let scope = format_match_conditions(&flow.scope, keywords, |name| format!("\"{name}\""));
+
     let service = match flow.service {
         FlowProtocol::Any if flow.is_translated => " ct status dnat".to_owned(),
         FlowProtocol::Any => String::new(),
@@ -348,38 +379,48 @@ fn format_nft_allow_command(
         FlowProtocol::Udp(port) => format!(" udp dport {port}"),
         FlowProtocol::Dns => " meta l4proto { tcp, udp } th dport 53".to_owned(),
     };
-    let rule = match behind.checked_sub(1) {
+
+    let rule = match after_rule.checked_sub(1) {
         Some(_) if cause == DropCause::Policy => {
             format!("add rule {table} {chain}{scope}{service} accept")
         }
         Some(index) => format!("add rule {table} {chain} index {index}{scope}{service} accept"),
         None => format!("insert rule {table} {chain}{scope}{service} accept"),
     };
-    let now = format!("nft {}", shell_quote(&rule));
-    let edit = shell_quote(&format!("$a {rule}"));
-    // With an index, a later edit could keep the whole file from loading.
-    match file.filter(|_| behind == 0 || cause == DropCause::Policy) {
-        Some(file) => format!("{now} && sed -i {edit} {file}"),
-        None => format!("{now} # and add it to the file that defines the chain"),
+
+    let nft_command = format!("nft {}", shell_quote(&rule));
+    let sed_script = shell_quote(&format!("$a {rule}"));
+    // Do not save a rule that has an index: a later edit could invalidate the index, and make the
+    // whole file fail to load.
+    match file.filter(|_| after_rule == 0 || cause == DropCause::Policy) {
+        Some(file) => format!("{nft_command} && sed -i {sed_script} {file}"),
+        None => format!("{nft_command} # and add it to the file that defines the chain"),
     }
 }
 
-/// The zone that a packet has met, by the names of firewalld's chains.
-fn find_firewalld_zone(entered: &[String]) -> Option<&str> {
-    entered.iter().find_map(|chain| {
+/// Finds the firewalld zone that the packet passed through, from the names of the visited chains.
+fn find_firewalld_zone(visited_chains: &[String]) -> Option<&str> {
+    visited_chains.iter().find_map(|chain| {
         let (_direction, rest) = chain.strip_prefix("filter_")?.split_once('_')?;
         (rest.strip_suffix("_deny").or(rest.strip_suffix("_allow")))
             .filter(|zone| !zone.starts_with("policy_"))
     })
 }
 
-fn format_firewalld_allow_command(flow: &SimulatedFlow, entered: &[String], chain: &str) -> String {
+fn format_firewalld_allow_command(
+    flow: &SimulatedFlow,
+    visited_chains: &[String],
+    chain: &str,
+) -> String {
     const FIREWALL_CMD_PERMANENT: &str = "firewall-cmd --permanent";
     let is_denied = chain.ends_with("_deny");
-    let zone = find_firewalld_zone(entered).map(|zone| format!(" --zone={}", shell_quote(zone)));
+    let zone =
+        find_firewalld_zone(visited_chains).map(|zone| format!(" --zone={}", shell_quote(zone)));
     let zone = format!("{FIREWALL_CMD_PERMANENT}{}", zone.unwrap_or_default());
+
     let commands = match flow.hook {
-        // The bridge stays in the zone that it is in by default, so the host is as open to it as before.
+        // Add the bridge to its current default zone, so that its access to the host does not
+        // change.
         FilterHook::Forward if flow.is_bridged => {
             let bridge = shell_quote(&flow.input);
             format!("{zone} --add-interface={bridge} && {zone} --add-forward")
@@ -388,46 +429,49 @@ fn format_firewalld_allow_command(flow: &SimulatedFlow, entered: &[String], chai
             "{zone} --add-rich-rule={}",
             format_firewalld_rich_rule(flow, is_denied)
         ),
-        // Zones filter only what comes to the host. The policy may exist already.
+        // Zones filter only traffic to the host, so use a policy, which may already exist.
         FilterHook::Forward | FilterHook::Output => {
-            let (name, from, priority) = match flow.hook {
+            let (name, ingress_zone, priority) = match flow.hook {
                 FilterHook::Output => ("netpipe-out", "HOST", -1),
                 _ if is_denied || chain.contains("_policy_") => ("netpipe", "ANY", -1),
-                // Only the zone's default is in the way, so all other policies come first.
+                // Only the zone's default blocks the flow, so let all other policies run first.
                 _ => ("netpipe-last", "ANY", 32767),
             };
             let policy = format!("{FIREWALL_CMD_PERMANENT} --policy={name}");
             format!(
                 "{FIREWALL_CMD_PERMANENT} -q --new-policy={name} || true; {policy} --set-priority={priority} && \
-                 {policy} --add-ingress-zone={from} && \
+                 {policy} --add-ingress-zone={ingress_zone} && \
                  {policy} --add-egress-zone=ANY && {policy} --add-rich-rule={}",
                 format_firewalld_rich_rule(flow, is_denied)
             )
         }
     };
-    // A rich rule cannot name an interface.
-    let wider = match (flow.hook, &flow.scope.input, &flow.scope.output) {
+
+    // A rich rule cannot match an interface, so warn that the rule is wider than needed.
+    let scope_warning = match (flow.hook, &flow.scope.input, &flow.scope.output) {
         (FilterHook::Input, Some(_), _) => " # this opens it on every interface of the zone",
         (FilterHook::Output, _, Some(_)) => " # this opens it on every interface",
         _ => "",
     };
-    format!("{commands} && firewall-cmd --reload{wider}")
+    format!("{commands} && firewall-cmd --reload{scope_warning}")
 }
 
-/// A rich rule cannot name an interface, so one for forwarding gets the sample's addresses.
+/// Formats a firewalld rich rule that accepts the flow. A rich rule cannot match an interface, so a
+/// forwarding rule without addresses uses the sample packet's addresses.
 fn format_firewalld_rich_rule(flow: &SimulatedFlow, is_denied: bool) -> String {
     let mut scope = flow.scope.clone();
     if scope.source.or(scope.destination).is_none() && flow.hook == FilterHook::Forward {
         scope.source = Some(flow.source.into());
         scope.destination = Some(flow.destination.into());
     }
-    let part = |key: &str, subnet: Option<IpNetwork>| {
+
+    let format_address = |key: &str, subnet: Option<IpNetwork>| {
         subnet.map_or_else(String::new, |subnet| {
             format!(" {key} address={}", format_ip_or_subnet(subnet))
         })
     };
-    let source = part("source", scope.source);
-    let destination = part("destination", scope.destination);
+    let source = format_address("source", scope.source);
+    let destination = format_address("destination", scope.destination);
     let service = match flow.service {
         FlowProtocol::Any => String::new(),
         FlowProtocol::Ping | FlowProtocol::Pong | FlowProtocol::Gre => {
@@ -437,12 +481,13 @@ fn format_firewalld_rich_rule(flow: &SimulatedFlow, is_denied: bool) -> String {
         FlowProtocol::Udp(port) => format!(" port port={port} protocol=udp"),
         FlowProtocol::Dns => " service name=dns".to_owned(),
     };
+
     let family = if flow.source.is_ipv4() {
         "ipv4"
     } else {
         "ipv6"
     };
-    // Without a priority, denials come first.
+    // Without an explicit priority, firewalld evaluates deny rules before allow rules.
     let priority = if is_denied { " priority=-1" } else { "" };
     shell_quote(&format!(
         "rule{priority} family={family}{source}{destination}{service} accept"
@@ -455,20 +500,29 @@ mod tests {
 
     #[test]
     fn each_firewall_is_told_in_its_own_words() {
-        let from = "10.0.0.5".parse().unwrap();
-        let to = "10.0.0.1".parse().unwrap();
-        let flow = SimulatedFlow::new_to_host(String::new(), "br$0", from, to, FlowProtocol::Dns);
+        let source = "10.0.0.5".parse().unwrap();
+        let destination = "10.0.0.1".parse().unwrap();
+        let flow = SimulatedFlow::new_to_host(
+            String::new(),
+            "br$0",
+            source,
+            destination,
+            FlowProtocol::Dns,
+        );
         assert_eq!(
             format_ufw_allow_command(&flow, false),
             "ufw allow in on 'br$0' to 10.0.0.1 port 53"
         );
-        let entered = ["filter_IN_policy_a_allow", "filter_IN_my_lan_allow"].map(String::from);
+
+        let visited_chains =
+            ["filter_IN_policy_a_allow", "filter_IN_my_lan_allow"].map(String::from);
         assert_eq!(
-            format_firewalld_allow_command(&flow, &entered, "filter_INPUT"),
+            format_firewalld_allow_command(&flow, &visited_chains, "filter_INPUT"),
             "firewall-cmd --permanent --zone=my_lan --add-rich-rule='rule family=ipv4 destination \
              address=10.0.0.1 service name=dns accept' && firewall-cmd --reload \
              # this opens it on every interface of the zone"
         );
+
         let rule = "insert rule inet f in iifname \"br$0\" ip daddr 10.0.0.1 \
                     meta l4proto { tcp, udp } th dport 53 accept";
         assert_eq!(
@@ -481,8 +535,8 @@ mod tests {
     fn a_file_has_to_define_the_chain_in_the_table() {
         let script = "table inet filter { # }\n chain input { log prefix \"}\"; tcp dport { 22 } accept; }\n\
                       # chain old {\n\tchain  output{\n}\n}\ntable ip nat { chain late { }; }";
-        let found = ["input", "output", "old", "late", "in"];
-        let found = found.map(|chain| script_defines_chain(script, "inet filter", chain));
-        assert_eq!(found, [true, true, false, false, false]);
+        let chains = ["input", "output", "old", "late", "in"];
+        let is_defined = chains.map(|chain| script_defines_chain(script, "inet filter", chain));
+        assert_eq!(is_defined, [true, true, false, false, false]);
     }
 }

@@ -1,14 +1,15 @@
 //! Follows a packet through the chains of one table.
 //!
-//! A condition that cannot be decided is followed both ways, and a packet counts as stopped only if
-//! no way lets it pass. So an unknown kind of rule costs a warning at worst, and never causes one.
+//! If a condition cannot be decided, both outcomes are followed, and the packet counts as dropped
+//! only if no path accepts it. An unknown kind of rule can therefore hide a warning, but never
+//! causes a false one.
 
 use std::collections::BTreeMap;
 
 use crate::firewall::NftVerdict;
 use netpipe_base::Result;
 
-/// The matches of iptables that read a packet's connection (iptables-extensions(8)).
+/// The iptables match modules that depend on connection tracking (iptables-extensions(8)).
 pub(super) const STATEFUL_MATCHES: [&str; 7] = [
     "conntrack",
     "state",
@@ -19,22 +20,25 @@ pub(super) const STATEFUL_MATCHES: [&str; 7] = [
     "helper",
 ];
 
-/// The matches that read a header of a datagram, which later fragments lack.
+/// The iptables match modules that read the transport header, which only a datagram's first
+/// fragment has.
 pub(super) const TRANSPORT_HEADER_MATCHES: [&str; 5] = ["tcp", "udp", "multiport", "icmp", "icmp6"];
 
-/// The target of a stateful rule without a verdict, which may mark a packet for a later rule.
+/// The placeholder jump target for a stateful rule without a verdict. Such a rule matters because
+/// it may mark a packet for a later rule.
 pub(super) const NO_VERDICT_JUMP_TARGET: &str = "";
 
-/// A rule with a verdict that the packet may match.
+/// The verdict of a rule that the simulated packet may match, and whether the match is certain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RuleVerdictWithCertainty {
     pub(super) verdict: NftVerdict,
     pub(super) is_certain: bool,
     pub(super) has_condition: bool,
-    /// Whether a condition reads the packet's connection.
+    /// Whether any of the rule's conditions depends on connection tracking.
     pub(super) is_stateful: bool,
     pub(super) reads_transport_header: bool,
-    /// The number of the last earlier rule of its chain that may stop any packet, or 0.
+    /// The 1-based number of the last earlier rule in this chain that may drop any packet, or 0 if
+    /// there is none.
     pub(super) behind: usize,
 }
 
@@ -50,75 +54,85 @@ impl RuleVerdictWithCertainty {
         }
     }
 
-    /// Those of a chain, and its end. Each rule comes with whether it may stop any packet.
+    /// Collects a chain's matching rules, followed by its implicit final `return`. Each item of
+    /// `rules` is a rule's verdict, if it may match, and whether the rule may drop any packet at
+    /// all.
     pub(super) fn collect_for_chain(
         rules: impl Iterator<Item = (Option<Self>, bool)>,
     ) -> Vec<Self> {
-        let mut all = Vec::new();
-        let mut behind = 0;
+        let mut matching_rules = Vec::new();
+        let mut last_drop_rule = 0;
         let end = (Some(Self::new_unconditional(NftVerdict::Return)), false);
-        for ((met, may_stop), number) in rules.chain([end]).zip(1..) {
-            all.extend(met.map(|met| Self { behind, ..met }));
-            behind = if may_stop { number } else { behind };
+
+        for ((matched, may_drop), number) in rules.chain([end]).zip(1..) {
+            matching_rules.extend(matched.map(|matched| Self {
+                behind: last_drop_rule,
+                ..matched
+            }));
+            last_drop_rule = if may_drop { number } else { last_drop_rule };
         }
-        all
+        matching_rules
     }
 
-    /// Adds a condition, of which `holds` is none if it cannot be decided. Returns none if it fails.
-    pub(super) fn add_condition(&mut self, holds: Option<bool>) -> Option<()> {
+    /// Records one condition of the rule; `matches` is `None` if the condition cannot be decided.
+    /// Returns `None` if the condition is certainly false.
+    pub(super) fn add_condition(&mut self, matches: Option<bool>) -> Option<()> {
         self.has_condition = true;
-        self.is_certain &= holds.is_some();
-        (holds != Some(false)).then_some(())
+        self.is_certain &= matches.is_some();
+        (matches != Some(false)).then_some(())
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DropCause {
     Policy,
-    /// A rule for all packets that get this far.
+    /// An unconditional rule, which drops every packet that reaches it.
     LastRule,
     Rule,
     /// A rule by which Docker isolates its networks.
     Docker,
-    /// No rule stops it, although one would if the container were on Docker's bridge.
+    /// No rule drops the flow, although a rule would if the container were on Docker's bridge.
     Missed,
 }
 
-/// Where a packet is stopped.
+/// The chain in which a packet is dropped, and why.
 #[derive(Clone)]
 pub(super) struct DropLocation {
     pub(super) chain: String,
     pub(super) cause: DropCause,
-    /// The chain, and the number of the rule, behind which an `accept` undoes this and no earlier rule.
+    /// The chain and rule number after which an `accept` rule would prevent this drop, without
+    /// overriding any earlier rule.
     pub(super) remedy: (String, usize),
 }
 
 impl DropLocation {
-    fn new(chain: &str, cause: DropCause, behind: usize) -> Self {
+    fn new(chain: &str, cause: DropCause, last_drop_rule: usize) -> Self {
         Self {
             chain: chain.to_owned(),
             cause,
-            remedy: (chain.to_owned(), behind),
+            remedy: (chain.to_owned(), last_drop_rule),
         }
     }
 }
 
-/// What can become of the packet in a chain.
+/// The possible outcomes for the simulated packet in one chain.
 #[derive(Clone, Default)]
 struct ChainOutcome {
     may_pass: bool,
-    /// [`RuleVerdictWithCertainty::behind`] of the first rule at which it may return.
+    /// The `last_drop_rule` value of the first rule at which the packet may
+    /// return from the chain; `None` if it cannot return.
     returns: Option<usize>,
     stop: Option<DropLocation>,
 }
 
-/// The kernel's `NFT_JUMP_STACK_SIZE` is 16, and a `goto` does not count there.
+/// The recursion limit for chains. The kernel allows only 16 nested jumps (`NFT_JUMP_STACK_SIZE`),
+/// but does not count `goto`.
 const MAX_JUMP_DEPTH: usize = 64;
 
 pub(super) struct ChainWalker<F> {
-    /// The rules of a chain that the packet may match.
+    /// A function that returns the rules of the named chain that the packet may match.
     pub(super) rules: F,
-    /// The chains that were entered.
+    /// The outcome of each chain visited so far.
     seen: BTreeMap<String, ChainOutcome>,
 }
 
@@ -132,31 +146,33 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         self.seen.into_keys().collect()
     }
 
-    /// The chain that stops the packet, if it enters at `base`.
+    /// Returns where a packet that enters at the chain `base` is dropped, or `None` if it may pass.
     pub(super) fn find_drop_location(
         &mut self,
         base: &str,
-        drops: bool,
+        policy_drops: bool,
     ) -> Result<Option<DropLocation>> {
-        let fate = self.evaluate_chain(base, 0)?;
-        Ok(match (fate.may_pass, fate.returns) {
+        let outcome = self.evaluate_chain(base, 0)?;
+        Ok(match (outcome.may_pass, outcome.returns) {
             (true, _) => None,
-            (false, Some(behind)) => {
-                drops.then(|| DropLocation::new(base, DropCause::Policy, behind))
+            (false, Some(last_drop_rule)) => {
+                policy_drops.then(|| DropLocation::new(base, DropCause::Policy, last_drop_rule))
             }
-            (false, None) => fate.stop,
+            (false, None) => outcome.stop,
         })
     }
 
-    /// The chain of each rule that may stop the packet, on any of its ways from `base`, if no other has.
+    /// Returns the chain name of each drop rule that the packet may reach from `base` on any path,
+    /// assuming that no earlier rule has dropped it.
     pub(super) fn find_chains_that_may_drop(
         &mut self,
         base: &str,
         past_accepts: bool,
     ) -> Result<Vec<String>> {
-        let mut due = vec![base.to_owned()];
-        let mut found = Vec::new();
-        while let Some(chain) = due.pop() {
+        let mut pending = vec![base.to_owned()];
+        let mut dropping_chains = Vec::new();
+
+        while let Some(chain) = pending.pop() {
             if self
                 .seen
                 .insert(chain.clone(), ChainOutcome::default())
@@ -164,6 +180,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             {
                 continue;
             }
+
             for rule in (self.rules)(&chain)? {
                 let is_last = match rule.verdict {
                     NftVerdict::Drop | NftVerdict::Jump(_) => false,
@@ -171,8 +188,8 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
                     _ => rule.is_certain,
                 };
                 match rule.verdict {
-                    NftVerdict::Drop => found.push(chain.clone()),
-                    NftVerdict::Jump(other) | NftVerdict::Goto(other) => due.push(other),
+                    NftVerdict::Drop => dropping_chains.push(chain.clone()),
+                    NftVerdict::Jump(target) | NftVerdict::Goto(target) => pending.push(target),
                     NftVerdict::Accept | NftVerdict::Return => {}
                 }
                 if is_last {
@@ -180,51 +197,60 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
                 }
             }
         }
-        Ok(found)
+        Ok(dropping_chains)
     }
 
     fn evaluate_chain(&mut self, chain: &str, depth: usize) -> Result<ChainOutcome> {
-        if let Some(known) = self.seen.get(chain) {
-            return Ok(known.clone());
+        if let Some(cached) = self.seen.get(chain) {
+            return Ok(cached.clone());
         }
-        let mut fate = ChainOutcome {
+
+        let mut outcome = ChainOutcome {
             may_pass: depth > MAX_JUMP_DEPTH,
             ..ChainOutcome::default()
         };
-        let mut goes_on = !fate.may_pass;
+        let mut continues = !outcome.may_pass;
+
         for rule in (self.rules)(chain)? {
-            if !goes_on || fate.may_pass {
+            if !continues || outcome.may_pass {
                 break;
             }
-            goes_on = !rule.is_certain;
+            continues = !rule.is_certain;
             match &rule.verdict {
-                NftVerdict::Accept => fate.may_pass = true,
-                NftVerdict::Return => fate.returns = fate.returns.or(Some(rule.behind)),
+                NftVerdict::Accept => outcome.may_pass = true,
+                NftVerdict::Return => outcome.returns = outcome.returns.or(Some(rule.behind)),
                 NftVerdict::Drop if rule.has_condition => {
-                    fate.stop = Some(DropLocation::new(chain, DropCause::Rule, rule.behind));
+                    outcome.stop = Some(DropLocation::new(chain, DropCause::Rule, rule.behind));
                 }
                 NftVerdict::Drop => {
-                    fate.stop = Some(DropLocation::new(chain, DropCause::LastRule, rule.behind));
+                    outcome.stop = Some(DropLocation::new(chain, DropCause::LastRule, rule.behind));
                 }
-                NftVerdict::Jump(other) | NftVerdict::Goto(other) => {
-                    let mut inner = self.evaluate_chain(other, depth + 1)?;
-                    // Other rules may use a chain that only logs and drops.
-                    if let Some(halt) = &mut inner.stop
-                        && (halt.cause, halt.remedy.1) == (DropCause::LastRule, 0)
+                NftVerdict::Jump(target) | NftVerdict::Goto(target) => {
+                    let mut target_outcome = self.evaluate_chain(target, depth + 1)?;
+                    // Put the accept rule in the calling chain: a chain that only logs and drops
+                    // may be shared by other rules.
+                    if let Some(drop_location) = &mut target_outcome.stop
+                        && (drop_location.cause, drop_location.remedy.1) == (DropCause::LastRule, 0)
                     {
-                        halt.remedy = (chain.to_owned(), rule.behind);
+                        drop_location.remedy = (chain.to_owned(), rule.behind);
                     }
-                    fate.may_pass |= inner.may_pass;
-                    fate.stop = inner.stop.or(fate.stop);
+
+                    outcome.may_pass |= target_outcome.may_pass;
+                    outcome.stop = target_outcome.stop.or(outcome.stop);
                     match rule.verdict {
-                        NftVerdict::Jump(_) => goes_on |= inner.returns.is_some(),
-                        _ => fate.returns = fate.returns.or(inner.returns.and(Some(rule.behind))),
+                        NftVerdict::Jump(_) => continues |= target_outcome.returns.is_some(),
+                        _ => {
+                            outcome.returns = outcome
+                                .returns
+                                .or(target_outcome.returns.and(Some(rule.behind)));
+                        }
                     }
                 }
             }
         }
-        self.seen.insert(chain.to_owned(), fate.clone());
-        Ok(fate)
+
+        self.seen.insert(chain.to_owned(), outcome.clone());
+        Ok(outcome)
     }
 }
 
@@ -236,29 +262,30 @@ mod tests {
     fn find_drop_location(
         base: &[RuleVerdictWithCertainty],
         inner: &[RuleVerdictWithCertainty],
-        drops: bool,
+        policy_drops: bool,
     ) -> Option<(String, DropCause)> {
-        let of = |all: &[RuleVerdictWithCertainty]| {
+        let collect_chain = |rules: &[RuleVerdictWithCertainty]| {
             RuleVerdictWithCertainty::collect_for_chain(
-                all.iter().map(|it| (Some(it.clone()), true)),
+                rules.iter().map(|rule| (Some(rule.clone()), true)),
             )
         };
-        let rules = |chain: &str| Ok(of(if chain == "base" { base } else { inner }));
-        let halt = ChainWalker::new(rules)
-            .find_drop_location("base", drops)
+        let rules = |chain: &str| Ok(collect_chain(if chain == "base" { base } else { inner }));
+        let drop_location = ChainWalker::new(rules)
+            .find_drop_location("base", policy_drops)
             .unwrap()?;
-        Some((halt.chain, halt.cause))
+        Some((drop_location.chain, drop_location.cause))
     }
 
     #[test]
     fn every_rule_that_may_stop_a_packet_is_a_hazard() {
-        let sure = RuleVerdictWithCertainty::new_unconditional;
-        let mut maybe = sure(Accept);
+        let certain = RuleVerdictWithCertainty::new_unconditional;
+        let mut maybe = certain(Accept);
         maybe.add_condition(None);
-        let jump = sure(Jump("inner".into()));
-        let base = [maybe, jump.clone(), jump, sure(Return), sure(Drop)];
-        let inner = [sure(Drop), sure(Accept), sure(Drop)];
+        let jump = certain(Jump("inner".into()));
+        let base = [maybe, jump.clone(), jump, certain(Return), certain(Drop)];
+        let inner = [certain(Drop), certain(Accept), certain(Drop)];
         let rules = |chain: &str| Ok(if chain == "base" { &base[..] } else { &inner }.to_vec());
+
         assert_eq!(
             ChainWalker::new(rules)
                 .find_chains_that_may_drop("base", false)
@@ -276,33 +303,34 @@ mod tests {
 
     #[test]
     fn a_packet_is_stopped_only_if_no_way_lets_it_pass() {
-        let sure = RuleVerdictWithCertainty::new_unconditional;
+        let certain = RuleVerdictWithCertainty::new_unconditional;
         let maybe = |verdict| {
-            let mut rule = sure(verdict);
+            let mut rule = certain(verdict);
             rule.add_condition(None);
             rule
         };
-        let at = |chain: &str, cause| Some((chain.to_owned(), cause));
-        let jump = sure(Jump("inner".into()));
-        let goto = sure(Goto("inner".into()));
+        let dropped_at = |chain: &str, cause| Some((chain.to_owned(), cause));
+        let jump = certain(Jump("inner".into()));
+        let goto = certain(Goto("inner".into()));
+
         assert_eq!(
             find_drop_location(&[], &[], true),
-            at("base", DropCause::Policy)
+            dropped_at("base", DropCause::Policy)
         );
         assert_eq!(find_drop_location(&[maybe(Accept)], &[], true), None);
         assert_eq!(find_drop_location(&[maybe(Drop)], &[], false), None);
-        let calls = [jump.clone(), sure(Accept)];
+        let calls = [jump.clone(), certain(Accept)];
         assert_eq!(
-            find_drop_location(&calls, &[sure(Return), sure(Drop)], true),
+            find_drop_location(&calls, &[certain(Return), certain(Drop)], true),
             None
         );
         assert_eq!(
-            find_drop_location(&calls, &[sure(Drop)], false),
-            at("inner", DropCause::LastRule)
+            find_drop_location(&calls, &[certain(Drop)], false),
+            dropped_at("inner", DropCause::LastRule)
         );
         assert_eq!(
-            find_drop_location(&[goto, sure(Accept)], &[], true),
-            at("base", DropCause::Policy)
+            find_drop_location(&[goto, certain(Accept)], &[], true),
+            dropped_at("base", DropCause::Policy)
         );
         assert_eq!(find_drop_location(&calls, &[jump], true), None);
     }

@@ -1,5 +1,5 @@
-//! Finds out whether a table needs connection tracking to judge a packet: whether it may drop the packet in a
-//! stateful rule, or behind one.
+//! Determines whether a table needs connection tracking to filter a packet correctly: that is,
+//! whether it may drop the packet in a stateful rule, or after one.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use super::chain_walk::{NO_VERDICT_JUMP_TARGET, RuleVerdictWithCertainty};
 use crate::firewall::NftVerdict;
 use netpipe_base::Result;
 
-/// What a packet may meet in a chain, and in the chains that it calls.
+/// What may happen to a packet in a chain, including the chains that it jumps to.
 #[derive(Clone, Copy, Default)]
 struct StatefulDropSummary {
     has_stateful_rule: bool,
@@ -30,6 +30,7 @@ pub(super) fn drops_depend_on_conntrack(
         base,
         &mut [(NO_VERDICT_JUMP_TARGET.into(), empty)].into(),
     )?;
+
     Ok(
         summary.may_drop_by_state
             || policy_drops && summary.may_return && summary.has_stateful_rule,
@@ -39,19 +40,21 @@ pub(super) fn drops_depend_on_conntrack(
 fn scan_chain_for_ct_state_drops(
     read_rules: &mut impl FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>,
     chain: &str,
-    known: &mut BTreeMap<String, StatefulDropSummary>,
+    summaries: &mut BTreeMap<String, StatefulDropSummary>,
 ) -> Result<StatefulDropSummary> {
-    if let Some(summary) = known.get(chain) {
+    if let Some(summary) = summaries.get(chain) {
         return Ok(*summary);
     }
-    // Chains that change while they are read may seem to form a loop.
+
+    // Insert a placeholder to end the recursion: chains that change while being read may appear to
+    // form a loop.
     let mut summary = StatefulDropSummary::default();
-    known.insert(chain.to_owned(), summary);
+    summaries.insert(chain.to_owned(), summary);
 
     for rule in read_rules(chain)? {
         let target = match &rule.verdict {
-            NftVerdict::Jump(other) | NftVerdict::Goto(other) => {
-                scan_chain_for_ct_state_drops(read_rules, other, known)?
+            NftVerdict::Jump(target_chain) | NftVerdict::Goto(target_chain) => {
+                scan_chain_for_ct_state_drops(read_rules, target_chain, summaries)?
             }
             verdict => StatefulDropSummary {
                 may_drop: *verdict == NftVerdict::Drop,
@@ -59,11 +62,13 @@ fn scan_chain_for_ct_state_drops(
                 ..StatefulDropSummary::default()
             },
         };
+
         summary.has_stateful_rule |= rule.is_stateful;
         summary.may_drop_by_state |=
             target.may_drop_by_state || summary.has_stateful_rule && target.may_drop;
         summary.has_stateful_rule |= target.has_stateful_rule;
-        // An exception for a port covers a datagram's later fragments only if connection tracking has reassembled it.
+        // A rule that exempts a port applies to a datagram's later fragments only if connection
+        // tracking has reassembled it.
         summary.has_stateful_rule |= rule.reads_transport_header && !target.may_drop;
         summary.may_drop |= target.may_drop;
 
@@ -76,6 +81,6 @@ fn scan_chain_for_ct_state_drops(
         }
     }
 
-    known.insert(chain.to_owned(), summary);
+    summaries.insert(chain.to_owned(), summary);
     Ok(summary)
 }

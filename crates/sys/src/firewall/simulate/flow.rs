@@ -1,4 +1,5 @@
-//! Traffic that netpipe's links need: a sample of its packets, and what a rule for it has to name.
+//! Describes the traffic that netpipe's links need: a sample packet to simulate, and the conditions
+//! for a rule that would allow it.
 
 use std::net::IpAddr;
 
@@ -6,7 +7,8 @@ use ipnetwork::IpNetwork;
 
 use crate::firewall::IpFamily;
 
-/// The values are netfilter's hook numbers, for IP and for bridges alike.
+/// The netfilter hook at which a flow is filtered. The values are the kernel's hook numbers, which
+/// are the same for IP and bridges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FilterHook {
     Input = 1,
@@ -16,22 +18,24 @@ pub enum FilterHook {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlowProtocol {
-    /// All protocols. The sample is TCP to a port that nobody opens on purpose.
+    /// All protocols. The sample packet is TCP to the discard port, which firewalls do not open on
+    /// purpose.
     Any,
     Ping,
-    /// The answers to pings, which belong to an established connection.
+    /// Replies to pings, which belong to an established connection.
     Pong,
     Tcp(u16),
     Udp(u16),
-    /// Port 53 of UDP and TCP.
+    /// Port 53, over both UDP and TCP.
     Dns,
     Gre,
 }
 
-/// The discard port.
+/// The port of the discard service, used as an arbitrary closed port.
 const DISCARD_PORT: u16 = 9;
 
-/// The conditions of a rule that allows a flow, beside its service. A `*` ends a prefix of names.
+/// The link and address conditions of a rule that allows a flow. A link name that ends in `*` is a
+/// prefix.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AllowRuleLinksAndSubnets {
     pub input: Option<String>,
@@ -40,35 +44,38 @@ pub struct AllowRuleLinksAndSubnets {
     pub destination: Option<IpNetwork>,
 }
 
-/// The first packet of a connection, or its answer.
+/// A sample packet for the firewall simulator: the first packet of a connection, or its reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SimulatedFlow {
-    /// Its name in messages.
+    /// The description of the flow in messages to the user.
     pub what: String,
     pub hook: FilterHook,
-    /// The interfaces; empty where the hook has none.
+    /// The input interface's name, or empty if the hook has none. The same applies to `output`.
     pub input: String,
     pub output: String,
     pub source: IpAddr,
     pub destination: IpAddr,
     pub service: FlowProtocol,
     pub scope: AllowRuleLinksAndSubnets,
-    /// Whether it stays in one bridge, and so meets the filters of IP only through br_netfilter.
+    /// Whether the flow stays within one bridge, and so reaches the IP firewall only through
+    /// br_netfilter.
     pub is_bridged: bool,
-    /// Whether netpipe adds a rule for it if the policy of iptables' FORWARD drops.
+    /// Whether netpipe adds an accept rule for this flow when the iptables FORWARD policy is DROP.
     pub gets_rule: bool,
-    /// Whether the host has translated its destination, as for a published port.
+    /// Whether the host has applied DNAT to the flow, as it does for a published port.
     pub is_translated: bool,
-    /// Whether it stands for all clients, so that a rule for any source address may match.
+    /// Whether the flow represents all clients, so that a rule for any source address may match.
     pub has_any_source: bool,
-    /// Whether it stands for all packets between its interfaces, whatever their addresses, protocols and ports.
+    /// Whether the flow represents all packets between its interfaces, regardless of address,
+    /// protocol and port.
     pub is_any_packet: bool,
-    /// Whether netpipe exempts it from connection tracking, so that no rule for new connections matches.
+    /// Whether netpipe exempts the flow from connection tracking, so that rules for new connections
+    /// do not match.
     pub is_untracked: bool,
 }
 
 impl SimulatedFlow {
-    /// Traffic between two ports of a bridge.
+    /// Creates a flow between two ports of a bridge.
     pub fn new_bridged(bridge: &str, source: IpAddr, destination: IpAddr) -> Self {
         Self {
             what: format!("traffic between the ports of `{bridge}`"),
@@ -78,28 +85,28 @@ impl SimulatedFlow {
         }
     }
 
-    /// Traffic that arrives on `link` for the host itself.
+    /// Creates a flow that arrives on `link` and is addressed to the host itself.
     pub fn new_to_host(
-        what: String,
+        description: String,
         link: &str,
-        from: IpAddr,
-        to: IpAddr,
+        source: IpAddr,
+        destination: IpAddr,
         service: FlowProtocol,
     ) -> Self {
         Self {
-            what,
+            what: description,
             hook: FilterHook::Input,
             service,
             scope: AllowRuleLinksAndSubnets {
                 input: Some(link.to_owned()),
-                destination: Some(to.into()),
+                destination: Some(destination.into()),
                 ..AllowRuleLinksAndSubnets::default()
             },
-            ..Self::new_routed(link, from, "", to)
+            ..Self::new_routed(link, source, "", destination)
         }
     }
 
-    /// Traffic that the host routes from one interface to another.
+    /// Creates a flow that the host routes from one interface to another.
     pub fn new_routed(input: &str, source: IpAddr, output: &str, destination: IpAddr) -> Self {
         Self {
             what: format!("traffic that is routed from `{input}` to `{output}`"),
@@ -123,7 +130,7 @@ impl SimulatedFlow {
         }
     }
 
-    /// The answers to this flow's pings.
+    /// Returns the reverse flow, which represents replies to this flow's pings.
     #[must_use]
     pub fn reply_flow(&self) -> Self {
         Self {
@@ -148,7 +155,8 @@ impl SimulatedFlow {
         }
     }
 
-    /// The sample's state in connection tracking: `NF_CT_STATE_BIT`, and its name in iptables.
+    /// Returns the sample packet's conntrack state, as its `NF_CT_STATE_BIT` value and its iptables
+    /// name.
     pub(super) fn conntrack_state(&self) -> (u16, &'static str) {
         match self.service {
             _ if self.is_untracked => (64, "UNTRACKED"),
@@ -161,7 +169,7 @@ impl SimulatedFlow {
         IpFamily::from_ip(self.source)
     }
 
-    /// The sample's IP protocol, with its name.
+    /// Returns the number and name of the sample packet's IP protocol.
     pub(super) fn protocol(&self) -> (u8, &'static str) {
         match self.service {
             FlowProtocol::Any | FlowProtocol::Tcp(_) => (6, "tcp"),
@@ -181,7 +189,8 @@ impl SimulatedFlow {
         }
     }
 
-    /// DHCP clients have a port of their own; all others use one of the dynamic range.
+    /// Returns the sample packet's source port: 68 for a DHCP client, and otherwise a port from the
+    /// dynamic range.
     pub(super) fn source_port(&self) -> u16 {
         if self.service == FlowProtocol::Udp(67) {
             68
@@ -190,7 +199,7 @@ impl SimulatedFlow {
         }
     }
 
-    /// The ICMP type of an echo request or reply.
+    /// Returns the ICMP type of the sample echo request or reply.
     pub(super) fn icmp_echo_type(&self) -> u8 {
         match (self.service, self.family()) {
             (FlowProtocol::Pong, IpFamily::V4) => 0,
@@ -200,7 +209,8 @@ impl SimulatedFlow {
         }
     }
 
-    /// The kind of the destination: `RTN_*` of linux/rtnetlink.h, and its name in iptables.
+    /// Returns the destination's address type, as an `RTN_*` value (linux/rtnetlink.h) and its
+    /// iptables name.
     pub(super) fn destination_addr_type(&self) -> (u8, &'static str) {
         match self.destination {
             IpAddr::V4(v4) if v4.is_broadcast() => (libc::RTN_BROADCAST, "BROADCAST"),

@@ -1,4 +1,4 @@
-//! Applies a rule, as `iptables-save` prints it, to a flow's sample packet.
+//! Evaluates a legacy iptables rule, as `iptables-save` prints it, against a flow's sample packet.
 
 use ipnetwork::IpNetwork;
 
@@ -7,49 +7,54 @@ use super::flow::SimulatedFlow;
 use crate::firewall::NftVerdict;
 use crate::firewall::foreign_rules::matches_ifname_pattern;
 
-/// `rule` is the line behind the chain. None if it has no verdict for the packet.
+/// Evaluates `rule`, the part of a listed line after the chain name. Returns `None` if the rule
+/// does not match the flow, or has no verdict.
 pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<RuleVerdictWithCertainty> {
     let words = shlex::split(rule)?;
     let mut words = words.iter().map(String::as_str).peekable();
-    let mut met = RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept);
+    let mut matched = RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept);
+
     loop {
         let is_inverted = words.next_if_eq(&"!").is_some();
         let option = words.next()?;
         let value = words.next_if(|word| option == "--comment" || !word.starts_with(['-', '!']));
+
         let verdict = match (option, value.unwrap_or_default()) {
             ("-m", name) => {
-                met.is_stateful |= STATEFUL_MATCHES.contains(&name);
-                met.reads_transport_header |= TRANSPORT_HEADER_MATCHES.contains(&name);
+                matched.is_stateful |= STATEFUL_MATCHES.contains(&name);
+                matched.reads_transport_header |= TRANSPORT_HEADER_MATCHES.contains(&name);
                 continue;
             }
             ("--comment", _) => continue,
             ("-j", "ACCEPT" | "NFQUEUE") => NftVerdict::Accept,
             ("-j", "DROP" | "REJECT") => NftVerdict::Drop,
             ("-j", "RETURN") => NftVerdict::Return,
-            // A target such as LOG is like a chain without rules.
+            // Treat a target such as LOG as a jump to an empty chain.
             ("-j", chain) => NftVerdict::Jump(chain.to_owned()),
             ("-g", chain) => NftVerdict::Goto(chain.to_owned()),
             (_, value) => {
-                met.add_condition(
-                    evaluate_match_option(option, value, flow).map(|holds| holds != is_inverted),
+                matched.add_condition(
+                    evaluate_match_option(option, value, flow)
+                        .map(|matches| matches != is_inverted),
                 )?;
                 continue;
             }
         };
-        return Some(RuleVerdictWithCertainty { verdict, ..met });
+        return Some(RuleVerdictWithCertainty { verdict, ..matched });
     }
 }
 
-/// Whether the rule may do more than accept or log, for any packet.
+/// Returns whether the rule may do anything other than accept or log, for any packet.
 pub(super) fn rule_may_drop_packets(rule: &str) -> bool {
     let target = rule.split(' ').skip_while(|word| *word != "-j").nth(1);
     !matches!(target, Some("ACCEPT" | "LOG" | "NFLOG"))
 }
 
-/// None if it cannot be decided.
+/// Returns whether the flow satisfies one iptables match option, or `None` if that cannot be
+/// decided.
 fn evaluate_match_option(option: &str, value: &str, flow: &SimulatedFlow) -> Option<bool> {
-    let is_link = |name: &str| matches_ifname_pattern(Some(value), name);
-    let has = |word: &str| value.split(',').any(|one| one == word);
+    let matches_link = |name: &str| matches_ifname_pattern(Some(value), name);
+    let is_listed = |word: &str| value.split(',').any(|listed| listed == word);
     let has_port = |port: u16| {
         let is_within = |range: &str| {
             let (first, last) = range.split_once(':').unwrap_or((range, range));
@@ -57,22 +62,23 @@ fn evaluate_match_option(option: &str, value: &str, flow: &SimulatedFlow) -> Opt
         };
         value.split(',').any(|range| is_within(range) == Some(true))
     };
+
     Some(match option {
-        "-i" => is_link(&flow.input),
-        "-o" => is_link(&flow.output),
+        "-i" => matches_link(&flow.input),
+        "-o" => matches_link(&flow.output),
         "--ctstate" | "--state" => {
-            has(flow.conntrack_state().1) || (flow.is_translated && has("DNAT"))
+            is_listed(flow.conntrack_state().1) || (flow.is_translated && is_listed("DNAT"))
         }
         _ if flow.is_any_packet => return None,
         "-s" if flow.has_any_source => return None,
         "-s" => value.parse::<IpNetwork>().ok()?.contains(flow.source),
         "-d" => value.parse::<IpNetwork>().ok()?.contains(flow.destination),
-        "-p" => has(flow.protocol().1) || has(&flow.protocol().0.to_string()),
+        "-p" => is_listed(flow.protocol().1) || is_listed(&flow.protocol().0.to_string()),
         "--sport" | "--sports" => has_port(flow.source_port()),
         "--dport" | "--dports" => has_port(flow.destination_port()?),
-        "--dst-type" => has(flow.destination_addr_type().1),
+        "--dst-type" => is_listed(flow.destination_addr_type().1),
         "--icmp-type" | "--icmpv6-type" => {
-            has("any") || value.split('/').next()?.parse() == Ok(flow.icmp_echo_type())
+            is_listed("any") || value.split('/').next()?.parse() == Ok(flow.icmp_echo_type())
         }
         _ => return None,
     })
@@ -85,9 +91,16 @@ mod tests {
 
     #[test]
     fn a_rule_is_met_surely_perhaps_or_not() {
-        let from = "10.0.0.5".parse().unwrap();
-        let to = "10.0.0.1".parse().unwrap();
-        let flow = SimulatedFlow::new_to_host(String::new(), "br0", from, to, FlowProtocol::Dns);
+        let source = "10.0.0.5".parse().unwrap();
+        let destination = "10.0.0.1".parse().unwrap();
+        let flow = SimulatedFlow::new_to_host(
+            String::new(),
+            "br0",
+            source,
+            destination,
+            FlowProtocol::Dns,
+        );
+
         for (rule, is_certain) in [
             ("-m comment --comment \"-j DROP\" -j ACCEPT", Some(true)),
             (
@@ -101,8 +114,13 @@ mod tests {
             ("-p tcp -m tcp --dport 53 -j ACCEPT", None),
             ("-i br0", None),
         ] {
-            let met = evaluate_rule(rule, &flow).map(|met| (met.verdict, met.is_certain));
-            assert_eq!(met, is_certain.map(|it| (NftVerdict::Accept, it)), "{rule}");
+            let matched =
+                evaluate_rule(rule, &flow).map(|matched| (matched.verdict, matched.is_certain));
+            assert_eq!(
+                matched,
+                is_certain.map(|is_certain| (NftVerdict::Accept, is_certain)),
+                "{rule}"
+            );
         }
     }
 }

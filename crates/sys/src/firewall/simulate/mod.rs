@@ -1,9 +1,9 @@
-//! Finds the chains that would stop a flow, from the rules alone: it sends no packet, and so works
-//! before a link exists and without a second host.
+//! Simulates the firewall to find the chains that would block a flow. It only reads rules and sends
+//! no packets, so it works before a link exists and without a second host.
 //!
-//! The kernel runs the base chains of a hook one after another, and each of them has to accept a
-//! packet (nft(8), "Verdict statement"). So no rule of netpipe's can make up for another table's,
-//! and netpipe says what to allow there.
+//! The kernel runs all base chains of a hook in turn, and each must accept a packet (nft(8),
+//! "Verdict statement"). A netpipe rule therefore cannot override a drop in another table, so
+//! netpipe tells the user what to allow in that table.
 
 mod advice;
 mod chain_walk;
@@ -31,20 +31,21 @@ pub use advice::{DOCKER_NFT_TABLE, FirewallBlockerAdvice};
 pub use chain_walk::DropCause;
 pub use flow::{AllowRuleLinksAndSubnets, FilterHook, FlowProtocol, SimulatedFlow};
 
-/// The firewall of the calling thread's network namespace. Each part is read once, when a flow
-/// first meets it.
+/// Simulates the firewall of the calling thread's network namespace. Each chain is read from the
+/// kernel once, when a flow first reaches it.
 pub struct FirewallSimulator {
     nft: NftBackend,
     bases: Vec<BaseChain>,
-    /// The rules by family, table and chain.
+    /// The raw nf_tables rules read so far, by family, table and chain.
     chains: BTreeMap<(u8, String, String), Vec<Vec<u8>>>,
     legacy: BTreeMap<IpFamily, String>,
 }
 
-/// Reads the rules of a chain that a flow may match.
+/// A function that evaluates the named chain's rules for a flow, and returns the rules that may
+/// match.
 type ChainRulesFn<'a> = &'a mut dyn FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>;
 
-/// Takes a walk through one table, from its base chain.
+/// A callback that receives a base chain, and a walker over that chain's table.
 trait BaseChainVisitor:
     FnMut(FirewallBackend, &BaseChain, ChainWalker<ChainRulesFn<'_>>) -> Result<()>
 {
@@ -69,132 +70,146 @@ impl FirewallSimulator {
         })
     }
 
-    /// What stops the flow. `own` is the setting of its bridge, if it is bridged.
+    /// Finds the chains that would drop `flow`. For a bridged flow, `bridge_flags` are the bridge's
+    /// `nf_call_*` options.
     pub fn find_blockers(
         &mut self,
         flow: &SimulatedFlow,
-        own: BridgeNfCallFlags,
+        bridge_flags: BridgeNfCallFlags,
     ) -> Result<Vec<FirewallBlockerAdvice>> {
-        let mut found = Vec::new();
-        self.visit_base_chains(flow, own, |backend, base, mut walk| {
-            if let Some(halt) =
-                walk.find_drop_location(&base.name, is_dropped_by_policy(base, flow))?
+        let mut blockers = Vec::new();
+        self.visit_base_chains(flow, bridge_flags, |backend, base, mut walker| {
+            if let Some(drop_location) =
+                walker.find_drop_location(&base.name, is_dropped_by_policy(base, flow))?
             {
-                found.push(FirewallBlockerAdvice::new(
+                blockers.push(FirewallBlockerAdvice::new(
                     flow,
                     backend,
                     base,
-                    &halt,
-                    &walk.into_visited_chains(),
+                    &drop_location,
+                    &walker.into_visited_chains(),
                 ));
             }
             Ok(())
         })?;
-        Ok(found)
+        Ok(blockers)
     }
 
-    /// The chain of each rule that may stop a routed flow. `past_accepts` adds those behind a rule that accepts it.
+    /// Returns the chain name of each rule that may drop a routed flow. With `past_accepts`, also
+    /// includes rules that come after a rule that accepts the flow.
     pub fn find_chains_that_may_drop(
         &mut self,
         flow: &SimulatedFlow,
         past_accepts: bool,
     ) -> Result<Vec<String>> {
-        let mut found = Vec::new();
-        self.visit_base_chains(flow, BridgeNfCallFlags::default(), |_, base, mut walk| {
-            walk.find_chains_that_may_drop(&base.name, past_accepts)
-                .map(|all| found.extend(all))
+        let mut chains = Vec::new();
+        self.visit_base_chains(flow, BridgeNfCallFlags::default(), |_, base, mut walker| {
+            walker
+                .find_chains_that_may_drop(&base.name, past_accepts)
+                .map(|dropping| chains.extend(dropping))
         })?;
-        Ok(found)
+        Ok(chains)
     }
 
-    /// The verdicts that one chain certainly has for a routed flow, in either backend.
+    /// Returns the verdicts of the rules in one chain that certainly match a routed flow, in both
+    /// backends.
     pub fn certain_verdicts_in_chain(
         &mut self,
         flow: &SimulatedFlow,
         table: &str,
         chain: &str,
     ) -> Result<Vec<NftVerdict>> {
-        let mut found = Vec::new();
-        self.visit_base_chains(flow, BridgeNfCallFlags::default(), |_, base, walk| {
+        let mut verdicts = Vec::new();
+        self.visit_base_chains(flow, BridgeNfCallFlags::default(), |_, base, walker| {
             if base.table == table {
-                let certain = (walk.rules)(chain)?.into_iter().filter(|it| it.is_certain);
-                found.extend(certain.map(|it| it.verdict));
+                verdicts.extend(
+                    (walker.rules)(chain)?
+                        .into_iter()
+                        .filter(|rule| rule.is_certain)
+                        .map(|rule| rule.verdict),
+                );
             }
             Ok(())
         })?;
-        Ok(found)
+        Ok(verdicts)
     }
 
-    /// Whether br_netfilter, if it were on, would need connection tracking to filter between the ports of a bridge as
-    /// the rules say. A rule only for invalid packets does not count, because nearly every firewall has one.
+    /// Returns whether the firewall would need connection tracking to filter traffic between the
+    /// bridge's ports correctly, if br_netfilter were on. A rule that matches only invalid packets
+    /// does not count, because nearly every firewall has one.
     pub fn has_stateful_rules(&mut self, bridge: &str, family: IpFamily) -> Result<bool> {
-        let anybody: IpAddr = match family {
+        let any_address: IpAddr = match family {
             IpFamily::V4 => Ipv4Addr::UNSPECIFIED.into(),
             IpFamily::V6 => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let new = SimulatedFlow {
+        let new_flow = SimulatedFlow {
             is_any_packet: true,
-            ..SimulatedFlow::new_routed(bridge, anybody, bridge, anybody)
+            ..SimulatedFlow::new_routed(bridge, any_address, bridge, any_address)
         };
         let untracked = SimulatedFlow {
             is_untracked: true,
-            ..new.clone()
+            ..new_flow.clone()
         };
 
-        if let Entry::Vacant(place) = self.legacy.entry(family) {
-            // Rules that cannot be read may be stateful.
+        if let Entry::Vacant(entry) = self.legacy.entry(family) {
+            // If the rules cannot be read, assume that they are stateful.
             let Ok(listing) = iptables_legacy::dump_filter_table(family) else {
                 return Ok(true);
             };
-            place.insert(listing.unwrap_or_default());
+            entry.insert(listing.unwrap_or_default());
         }
+
         let mut bases = self.bases.clone();
         bases.retain(|base| {
             [NFPROTO_INET, family.nfproto()].contains(&base.family)
                 && [NfHook::Prerouting, NfHook::Forward, NfHook::Postrouting]
-                    .map(|at| at as u32)
+                    .map(|hook| hook as u32)
                     .contains(&base.hook)
         });
 
-        let mut is_found = false;
+        let mut needs_conntrack = false;
         let mut visit = |_: FirewallBackend,
                          base: &BaseChain,
-                         walk: ChainWalker<ChainRulesFn<'_>>|
+                         walker: ChainWalker<ChainRulesFn<'_>>|
          -> Result<()> {
-            is_found |=
-                conntrack_need::drops_depend_on_conntrack(walk.rules, &base.name, base.drops)?;
+            needs_conntrack |=
+                conntrack_need::drops_depend_on_conntrack(walker.rules, &base.name, base.drops)?;
             Ok(())
         };
-        for flow in [new.reply_flow(), new, untracked] {
+
+        for flow in [new_flow.reply_flow(), new_flow, untracked] {
             for base in &bases {
                 self.visit_nft_chain(base, &flow, &mut visit)?;
             }
             self.visit_legacy_chain(&flow, &mut visit)?;
         }
-        Ok(is_found)
+        Ok(needs_conntrack)
     }
 
-    /// Gives `visit` a walk through each table that the flow meets.
+    /// Calls `visit` for each base chain that the flow traverses.
     fn visit_base_chains(
         &mut self,
         flow: &SimulatedFlow,
-        own: BridgeNfCallFlags,
+        bridge_flags: BridgeNfCallFlags,
         mut visit: impl BaseChainVisitor,
     ) -> Result<()> {
         let family = flow.family();
-        let meets_ip = !flow.is_bridged
-            || forward_state::read_bridge_nf_call_sysctl(family)?
-                .is_some_and(|all| all || family.is_bridge_nf_call_enabled(own));
-        let is_met = |base: &&BaseChain| match base.family_name() {
+        let reaches_ip_filters = !flow.is_bridged
+            || forward_state::read_bridge_nf_call_sysctl(family)?.is_some_and(|for_all_bridges| {
+                for_all_bridges || family.is_bridge_nf_call_enabled(bridge_flags)
+            });
+
+        let is_traversed = |base: &&BaseChain| match base.family_name() {
             _ if base.hook != flow.hook as u32 => false,
             "bridge" => flow.is_bridged,
-            "inet" => meets_ip,
-            _ => meets_ip && base.family == family.nfproto(),
+            "inet" => reaches_ip_filters,
+            _ => reaches_ip_filters && base.family == family.nfproto(),
         };
-        for base in Vec::from_iter(self.bases.iter().filter(is_met).cloned()) {
+
+        for base in Vec::from_iter(self.bases.iter().filter(is_traversed).cloned()) {
             self.visit_nft_chain(&base, flow, &mut visit)?;
         }
-        if meets_ip {
+        if reaches_ip_filters {
             self.visit_legacy_chain(flow, &mut visit)?;
         }
         Ok(())
@@ -207,10 +222,10 @@ impl FirewallSimulator {
         visit: &mut impl BaseChainVisitor,
     ) -> Result<()> {
         let Self { nft, chains, .. } = self;
-        let mut rules = |chain: &str| -> Result<Vec<RuleVerdictWithCertainty>> {
+        let mut read_rules = |chain: &str| -> Result<Vec<RuleVerdictWithCertainty>> {
             let rules = match chains.entry((base.family, base.table.clone(), chain.to_owned())) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(place) => place.insert(nft.query_or_default(
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => entry.insert(nft.query_or_default(
                     "cannot list the nf_tables rules",
                     |nf| {
                         let mut table = nf.table_reader(base.family, &base.table);
@@ -218,19 +233,22 @@ impl FirewallSimulator {
                     },
                 )?),
             };
-            let mut sets =
+
+            let mut lookup_set =
                 |set: &str, key: &[Option<u8>]| lookup_key_in_kernel_set(nft, base, set, key);
             let sees_ports = base.family_name() == "bridge";
-            let mut meet = |rule: &[u8]| nft_rule::evaluate_rule(rule, flow, sees_ports, &mut sets);
-            let all = rules
+            let mut evaluate =
+                |rule: &[u8]| nft_rule::evaluate_rule(rule, flow, sees_ports, &mut lookup_set);
+            let evaluated = rules
                 .iter()
-                .map(|it| (meet(it), nft_rule::rule_may_drop_packets(it)));
-            Ok(RuleVerdictWithCertainty::collect_for_chain(all))
+                .map(|rule| (evaluate(rule), nft_rule::rule_may_drop_packets(rule)));
+            Ok(RuleVerdictWithCertainty::collect_for_chain(evaluated))
         };
+
         visit(
             FirewallBackend::Nft,
             base,
-            ChainWalker::new(&mut rules as ChainRulesFn<'_>),
+            ChainWalker::new(&mut read_rules as ChainRulesFn<'_>),
         )
     }
 
@@ -241,80 +259,89 @@ impl FirewallSimulator {
     ) -> Result<()> {
         let family = flow.family();
         let listing = match self.legacy.entry(family) {
-            Entry::Occupied(known) => known.into_mut(),
-            // `doctor` reports a table that cannot be read.
-            Entry::Vacant(place) => place.insert(
+            Entry::Occupied(entry) => entry.into_mut(),
+            // Treat an unreadable table as empty; `netpipe doctor` reports it separately.
+            Entry::Vacant(entry) => entry.insert(
                 iptables_legacy::dump_filter_table(family)
                     .ok()
                     .flatten()
                     .unwrap_or_default(),
             ),
         };
+
         let name = match flow.hook {
             FilterHook::Input => "INPUT",
             FilterHook::Forward => "FORWARD",
             FilterHook::Output => "OUTPUT",
         };
         let policies = [format!(":{name} DROP"), format!("-P {name} DROP")];
-        let is_drop = |line: &str| policies.iter().any(|policy| line.starts_with(policy));
+        let is_drop_policy = |line: &str| policies.iter().any(|policy| line.starts_with(policy));
         let base = BaseChain {
             family: family.nfproto(),
             table: "filter".to_owned(),
             name: name.to_owned(),
             hook: flow.hook as u32,
-            drops: listing.lines().any(is_drop),
+            drops: listing.lines().any(is_drop_policy),
         };
-        let mut rules = |chain: &str| -> Result<Vec<RuleVerdictWithCertainty>> {
-            let start = format!("-A {chain} ");
-            let rules = listing.lines().filter_map(|line| line.strip_prefix(&start));
-            let all = rules.map(|it| {
+
+        let mut read_rules = |chain: &str| -> Result<Vec<RuleVerdictWithCertainty>> {
+            let prefix = format!("-A {chain} ");
+            let rules = listing
+                .lines()
+                .filter_map(|line| line.strip_prefix(&prefix));
+            let evaluated = rules.map(|rule| {
                 (
-                    legacy_rule::evaluate_rule(it, flow),
-                    legacy_rule::rule_may_drop_packets(it),
+                    legacy_rule::evaluate_rule(rule, flow),
+                    legacy_rule::rule_may_drop_packets(rule),
                 )
             });
-            Ok(RuleVerdictWithCertainty::collect_for_chain(all))
+            Ok(RuleVerdictWithCertainty::collect_for_chain(evaluated))
         };
+
         visit(
             FirewallBackend::Legacy,
             &base,
-            ChainWalker::new(&mut rules as ChainRulesFn<'_>),
+            ChainWalker::new(&mut read_rules as ChainRulesFn<'_>),
         )
     }
 }
 
-/// Whether the chain's policy drops the flow, once netpipe has added its own rule.
+/// Returns whether the chain's policy would still drop the flow after netpipe has added its own
+/// accept rule.
 fn is_dropped_by_policy(base: &BaseChain, flow: &SimulatedFlow) -> bool {
     base.drops && !(flow.gets_rule && base.is_iptables_filter_chain())
 }
 
-/// The kernel does the search, since a set may hold ranges, or a million addresses.
+/// Looks up `key` in an nf_tables set. The kernel does the lookup, because a set may contain ranges
+/// or a million addresses.
 fn lookup_key_in_kernel_set(
     nft: &mut NftBackend,
     base: &BaseChain,
     set: &str,
     key: &[Option<u8>],
 ) -> SetLookupResult {
-    let found = nft.query_or_default("cannot read an nf_tables set", |nf| {
+    let result = nft.query_or_default("cannot read an nf_tables set", |nf| {
         let mut table = nf.table_reader(base.family, &base.table);
         let length = table.get_set(set, &|set| set.find_be32(NFTA_SET_KEY_LEN))?;
         let key = length.and_then(|length| key.get(..length as usize));
         let Some(key) = key.and_then(|key| key.iter().copied().collect::<Option<Vec<_>>>()) else {
             return Ok(None);
         };
+
         let key = |value: &mut AttributeWriter| value.put(NFTA_DATA_VALUE, &key);
-        let found = table.get_set_element(set, key, &|found| {
+        let element = table.get_set_element(set, key, &|element| {
             Some(
-                found
+                element
                     .find_nested(NFTA_SET_ELEM_DATA)
                     .and_then(nft_rule::parse_verdict),
             )
         })?;
         Ok(Some(
-            found.map_or(SetLookupResult::Absent, SetLookupResult::Present),
+            element.map_or(SetLookupResult::Absent, SetLookupResult::Present),
         ))
     });
-    found.ok().flatten().unwrap_or(SetLookupResult::Unknown)
+
+    result.ok().flatten().unwrap_or(SetLookupResult::Unknown)
 }
 
 #[cfg(test)]

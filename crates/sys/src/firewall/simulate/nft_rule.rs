@@ -1,4 +1,4 @@
-//! Runs the expressions of an nf_tables rule on a flow's sample packet.
+//! Evaluates the expressions of an nf_tables rule against a flow's sample packet.
 //!
 //! Source: linux/netfilter/nf_tables.h, where each expression has an enum of its attributes;
 //! net/netfilter/nft_*.c.
@@ -15,24 +15,25 @@ use crate::firewall::nft_expr::IPS_DST_NAT;
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::{AttributeReader, ip_to_bytes};
 
-/// The bytes of the data registers (`NFT_REG32_COUNT`).
+/// The total size of the nf_tables data registers (`NFT_REG32_COUNT` registers of four bytes).
 const DATA_REGISTER_BYTES: usize = 64;
 
-/// Bytes, each none if it is not known.
+/// A byte string in which `None` marks a byte whose value is unknown.
 type PartlyKnownBytes = Vec<Option<u8>>;
 
-/// A set's answer to a key.
+/// The result of looking up a key in an nf_tables set.
 pub(super) enum SetLookupResult {
     Unknown,
     Absent,
-    /// With the verdict, if the set is a map to verdicts.
+    /// The set contains the key. For a verdict map, this holds the mapped verdict.
     Present(Option<NftVerdict>),
 }
 
-/// Looks up a key, which is the start of these bytes, in the set of that name.
+/// A function that looks up a key in the named set. The key is a prefix of the given register
+/// bytes.
 pub(super) type SetLookupFn<'a> = &'a mut dyn FnMut(&str, &[Option<u8>]) -> SetLookupResult;
 
-/// None for `continue`.
+/// Parses a verdict. Returns `None` for `continue` and `break`, which do not end the chain.
 pub(super) fn parse_verdict(attrs: AttributeReader<'_>) -> Option<NftVerdict> {
     let code = attrs
         .find_nested(NFTA_DATA_VERDICT)?
@@ -46,24 +47,27 @@ pub(super) fn parse_verdict(attrs: AttributeReader<'_>) -> Option<NftVerdict> {
     }
 }
 
-/// None if the rule has no verdict for the packet. In a table of the bridge family the interfaces
-/// are ports, which a flow does not name.
+/// Evaluates one raw rule. Returns `None` if the rule does not match the flow, or has no verdict.
+/// `sees_ports` is set for bridge-family tables, where the interfaces are bridge ports, which a
+/// flow does not specify.
 pub(super) fn evaluate_rule(
     rule: &[u8],
     flow: &SimulatedFlow,
     sees_ports: bool,
-    sets: SetLookupFn<'_>,
+    lookup_set: SetLookupFn<'_>,
 ) -> Option<RuleVerdictWithCertainty> {
     let mut registers = NftRegisters(vec![None; DATA_REGISTER_BYTES]);
-    let mut met = RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept);
+    let mut matched = RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept);
+
     for (_, element) in AttributeReader(rule).find_nested(NFTA_RULE_EXPRESSIONS)? {
         let element = AttributeReader(element);
         let data = element
             .find_nested(NFTA_EXPR_DATA)
             .unwrap_or(AttributeReader(&[]));
-        met.is_stateful |= reads_conntrack_state(element);
-        met.reads_transport_header |= reads_transport_header(element);
-        let mut ends = None;
+        matched.is_stateful |= reads_conntrack_state(element);
+        matched.reads_transport_header |= reads_transport_header(element);
+
+        let mut final_verdict = None;
         match element.find_str(NFTA_EXPR_NAME)? {
             "counter" | "log" => {}
             "meta" => {
@@ -82,53 +86,61 @@ pub(super) fn evaluate_rule(
             "bitwise" => {
                 registers.set_register(data.find_be32(2), registers.evaluate_bitwise(data));
             }
-            "cmp" => met.add_condition(registers.evaluate_cmp(data))?,
-            "range" => met.add_condition(registers.evaluate_range(data))?,
+            "cmp" => matched.add_condition(registers.evaluate_cmp(data))?,
+            "range" => matched.add_condition(registers.evaluate_range(data))?,
             "match" if data.find_str(1) == Some("comment") => {}
-            "match" => met.add_condition(xt_match::evaluate_match(data, flow))?,
+            "match" => matched.add_condition(xt_match::evaluate_match(data, flow))?,
             "lookup" => {
                 let is_inverted = data.find_be32(5) == Some(1);
-                match sets(
+                match lookup_set(
                     data.find_str(1)?,
                     registers.bytes_from_register(data.find_be32(2)),
                 ) {
-                    SetLookupResult::Absent => met.add_condition(Some(is_inverted))?,
+                    SetLookupResult::Absent => matched.add_condition(Some(is_inverted))?,
                     SetLookupResult::Present(verdict) => {
-                        met.add_condition(Some(!is_inverted))?;
-                        ends = verdict;
+                        matched.add_condition(Some(!is_inverted))?;
+                        final_verdict = verdict;
                     }
                     SetLookupResult::Unknown => {
-                        met.add_condition(None)?;
-                        // Among all packets, a map of verdicts may drop some.
+                        matched.add_condition(None)?;
+                        // If the flow represents all packets, assume that a verdict map drops some
+                        // of them.
                         let assumed = if flow.is_any_packet {
                             NftVerdict::Drop
                         } else {
                             NftVerdict::Accept
                         };
-                        ends = (data.find_be32(3) == Some(0)).then_some(assumed);
+                        final_verdict = (data.find_be32(3) == Some(0)).then_some(assumed);
                     }
                 }
                 registers.set_register(data.find_be32(3), None);
             }
             "immediate" if data.find_be32(1) == Some(0) => {
-                ends = parse_verdict(data.find_nested(2)?);
+                final_verdict = parse_verdict(data.find_nested(2)?);
             }
-            "reject" => ends = Some(NftVerdict::Drop),
-            "target" if data.find_str(1) == Some("REJECT") => ends = Some(NftVerdict::Drop),
-            // A program decides.
-            "queue" => ends = Some(NftVerdict::Accept),
-            "target" if data.find_str(1) == Some("NFQUEUE") => ends = Some(NftVerdict::Accept),
+            "reject" => final_verdict = Some(NftVerdict::Drop),
+            "target" if data.find_str(1) == Some("REJECT") => {
+                final_verdict = Some(NftVerdict::Drop);
+            }
+            // A user-space program decides on queued packets; assume that it accepts them.
+            "queue" => final_verdict = Some(NftVerdict::Accept),
+            "target" if data.find_str(1) == Some("NFQUEUE") => {
+                final_verdict = Some(NftVerdict::Accept);
+            }
             _ => {
                 registers.0.fill(None);
-                met.add_condition(None)?;
+                matched.add_condition(None)?;
             }
         }
-        if let Some(verdict) = ends {
-            return Some(RuleVerdictWithCertainty { verdict, ..met });
+
+        if let Some(verdict) = final_verdict {
+            return Some(RuleVerdictWithCertainty { verdict, ..matched });
         }
     }
+
     let verdict = NftVerdict::Jump(NO_VERDICT_JUMP_TARGET.into());
-    (flow.is_any_packet && met.is_stateful).then_some(RuleVerdictWithCertainty { verdict, ..met })
+    (flow.is_any_packet && matched.is_stateful)
+        .then_some(RuleVerdictWithCertainty { verdict, ..matched })
 }
 
 fn reads_transport_header(expression: AttributeReader<'_>) -> bool {
@@ -144,7 +156,7 @@ fn reads_transport_header(expression: AttributeReader<'_>) -> bool {
     }
 }
 
-/// Whether an expression reads the packet's connection.
+/// Returns whether the expression depends on connection tracking.
 fn reads_conntrack_state(expression: AttributeReader<'_>) -> bool {
     let data = expression
         .find_nested(NFTA_EXPR_DATA)
@@ -160,13 +172,13 @@ fn reads_conntrack_state(expression: AttributeReader<'_>) -> bool {
     }
 }
 
-/// Whether the rule has a verdict other than `accept`, for any packet.
+/// Returns whether the rule may have a verdict other than `accept`, for any packet.
 pub(super) fn rule_may_drop_packets(rule: &[u8]) -> bool {
-    let all = AttributeReader(rule)
+    AttributeReader(rule)
         .find_nested(NFTA_RULE_EXPRESSIONS)
-        .into_iter();
-    all.flatten()
-        .map(|(_, it)| AttributeReader(it))
+        .into_iter()
+        .flatten()
+        .map(|(_, element)| AttributeReader(element))
         .any(|element| {
             let data = element
                 .find_nested(NFTA_EXPR_DATA)
@@ -185,7 +197,8 @@ pub(super) fn rule_may_drop_packets(rule: &[u8]) -> bool {
 struct NftRegisters(PartlyKnownBytes);
 
 impl NftRegisters {
-    /// Registers 1 to 4 have 16 bytes; those from 8 on are the same memory in parts of 4.
+    /// Returns a register's byte offset. Registers 1 to 4 have 16 bytes each; registers from 8 on
+    /// address the same memory in units of 4 bytes.
     fn byte_offset(register: Option<u32>) -> usize {
         match register.map(|register| register as usize) {
             Some(wide @ 1..=4) => (wide - 1) * 16,
@@ -198,33 +211,37 @@ impl NftRegisters {
         &self.0[Self::byte_offset(register)..]
     }
 
-    /// The kernel pads a value with zeros to whole registers. An unknown value has no known length,
-    /// but a rule loads its registers in ascending order.
+    /// Stores `value` in a register, padded with zeros to whole registers as the kernel does. An
+    /// unknown value has no known length, so it marks all later registers unknown too. That is safe
+    /// because a rule loads its registers in ascending order.
     fn set_register(&mut self, register: Option<u32>, value: Option<PartlyKnownBytes>) {
-        let place = &mut self.0[Self::byte_offset(register)..];
+        let destination = &mut self.0[Self::byte_offset(register)..];
         let Some(mut value) = value else {
-            return place.fill(None);
+            return destination.fill(None);
         };
+
         value.resize(value.len().next_multiple_of(4), Some(0));
-        place
-            .iter_mut()
-            .zip(value)
-            .for_each(|(to, byte)| *to = byte);
+        for (slot, byte) in destination.iter_mut().zip(value) {
+            *slot = byte;
+        }
     }
 
     fn evaluate_bitwise(&self, attrs: AttributeReader<'_>) -> Option<PartlyKnownBytes> {
-        // Operations other than 0 shift, or combine two registers.
+        // Only operation 0 (mask and xor) is simulated. The others shift, or combine two registers.
         let mask =
             find_nfta_data_value(attrs, 4).filter(|_| attrs.find_be32(6).unwrap_or(0) == 0)?;
-        let all = self
+        let operands = self
             .bytes_from_register(attrs.find_be32(1))
             .iter()
             .zip(mask)
             .zip(find_nfta_data_value(attrs, 5)?);
-        let one =
-            |byte: Option<u8>, mask: u8| byte.or((mask == 0).then_some(0)).map(|it| it & mask);
+
+        let apply_mask = |byte: Option<u8>, mask: u8| {
+            byte.or((mask == 0).then_some(0)).map(|known| known & mask)
+        };
         Some(
-            all.map(|((byte, mask), xor)| Some(one(*byte, *mask)? ^ xor))
+            operands
+                .map(|((byte, mask), xor)| Some(apply_mask(*byte, *mask)? ^ xor))
                 .collect(),
         )
     }
@@ -257,9 +274,9 @@ impl NftRegisters {
     }
 
     fn evaluate_range(&self, attrs: AttributeReader<'_>) -> Option<bool> {
-        let order =
+        let compare_with =
             |bound| self.compare_register(attrs.find_be32(1), find_nfta_data_value(attrs, bound)?);
-        let is_within = order(3)?.is_ge() && order(4)?.is_le();
+        let is_within = compare_with(3)?.is_ge() && compare_with(4)?.is_le();
         Some(is_within == (attrs.find_be32(2)?.cast_signed() == libc::NFT_RANGE_EQ))
     }
 }
@@ -287,30 +304,31 @@ fn simulate_meta_load(
 ) -> Option<PartlyKnownBytes> {
     const NFT_META_BRI_IIFNAME: i32 = 17;
     const NFT_META_BRI_OIFNAME: i32 = 18;
-    let name = |name: &str| {
-        let mut bytes = wrap_each_byte_as_known(name.as_bytes());
+    let name_bytes = |name_bytes: &str| {
+        let mut bytes = wrap_each_byte_as_known(name_bytes.as_bytes());
         bytes.resize(libc::IFNAMSIZ, Some(0));
         bytes
     };
-    // No rule can have the index of a bridge that is yet to be made.
-    let index = |name: &str| {
+    // A bridge that does not exist yet gets index 0, because no rule can refer to its index.
+    let index_bytes = |name: &str| {
         wrap_each_byte_as_known(
             &nix::net::if_::if_nametoindex(name)
                 .unwrap_or(0)
                 .to_ne_bytes(),
         )
     };
+
     Some(match attrs.find_be32(2)?.cast_signed() {
         libc::NFT_META_PROTOCOL => wrap_each_byte_as_known(&flow_ether_type(flow)),
         libc::NFT_META_L4PROTO | libc::NFT_META_PKTTYPE if flow.is_any_packet => return None,
         libc::NFT_META_L4PROTO => wrap_each_byte_as_known(&[flow.protocol().0]),
-        NFT_META_BRI_IIFNAME | NFT_META_BRI_OIFNAME => name(&flow.input),
+        NFT_META_BRI_IIFNAME | NFT_META_BRI_OIFNAME => name_bytes(&flow.input),
         _ if sees_ports => return None,
         libc::NFT_META_NFPROTO => wrap_each_byte_as_known(&[flow.family().nfproto()]),
-        libc::NFT_META_IIFNAME => name(&flow.input),
-        libc::NFT_META_OIFNAME => name(&flow.output),
-        libc::NFT_META_IIF => index(&flow.input),
-        libc::NFT_META_OIF => index(&flow.output),
+        libc::NFT_META_IIFNAME => name_bytes(&flow.input),
+        libc::NFT_META_OIFNAME => name_bytes(&flow.output),
+        libc::NFT_META_IIF => index_bytes(&flow.input),
+        libc::NFT_META_OIF => index_bytes(&flow.output),
         libc::NFT_META_PKTTYPE => {
             wrap_each_byte_as_known(&[match flow.destination_addr_type().0 {
                 libc::RTN_BROADCAST => libc::PACKET_BROADCAST,
@@ -327,24 +345,25 @@ fn simulate_payload_load(
     flow: &SimulatedFlow,
 ) -> Option<PartlyKnownBytes> {
     let mut header: PartlyKnownBytes = vec![None; 40];
-    let mut put = |at: usize, bytes: &[u8]| {
-        header[at..at + bytes.len()].copy_from_slice(&wrap_each_byte_as_known(bytes));
+    let mut put = |offset: usize, bytes: &[u8]| {
+        header[offset..offset + bytes.len()].copy_from_slice(&wrap_each_byte_as_known(bytes));
     };
+
     match (attrs.find_be32(2)?.cast_signed(), flow.destination_port()) {
         (libc::NFT_PAYLOAD_LL_HEADER, _) => put(12, &flow_ether_type(flow)),
         _ if flow.is_any_packet => return None,
         (libc::NFT_PAYLOAD_NETWORK_HEADER, _) => {
-            // RFC 791 section 3.1, RFC 8200 section 3.
-            let (protocol, source) = if flow.source.is_ipv4() {
+            // The header offsets are from RFC 791 section 3.1 and RFC 8200 section 3.
+            let (protocol_offset, source_offset) = if flow.source.is_ipv4() {
                 (9, 12)
             } else {
                 (6, 8)
             };
-            put(protocol, &[flow.protocol().0]);
+            put(protocol_offset, &[flow.protocol().0]);
             let destination = ip_to_bytes(flow.destination);
-            put(source + destination.len(), &destination);
+            put(source_offset + destination.len(), &destination);
             if !flow.has_any_source {
-                put(source, &ip_to_bytes(flow.source));
+                put(source_offset, &ip_to_bytes(flow.source));
             }
         }
         (libc::NFT_PAYLOAD_TRANSPORT_HEADER, Some(port)) => {
@@ -360,6 +379,7 @@ fn simulate_payload_load(
         }
         _ => return None,
     }
+
     let rest = header.get(attrs.find_be32(3)? as usize..)?;
     Some(rest.get(..attrs.find_be32(4)? as usize)?.to_vec())
 }
@@ -385,8 +405,8 @@ fn simulate_fib_addrtype_load(
 ) -> Option<PartlyKnownBytes> {
     const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
     const NFTA_FIB_F_DADDR: u32 = 2;
-    let is_kind = attrs.find_be32(2)? == NFT_FIB_RESULT_ADDRTYPE
+    let loads_destination_type = attrs.find_be32(2)? == NFT_FIB_RESULT_ADDRTYPE
         && attrs.find_be32(3)? & NFTA_FIB_F_DADDR != 0;
-    (is_kind && !flow.is_any_packet)
+    (loads_destination_type && !flow.is_any_packet)
         .then(|| wrap_each_byte_as_known(&u32::from(flow.destination_addr_type().0).to_ne_bytes()))
 }

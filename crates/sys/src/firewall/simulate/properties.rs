@@ -1,4 +1,4 @@
-//! What holds for every rule, as nf_tables sends it and as iptables lists it.
+//! Property tests for firewall rules, in both their nf_tables encoding and their iptables listing.
 
 use std::net::IpAddr;
 
@@ -37,7 +37,8 @@ fn evaluate_nft_rule(rule: &[u8], flow: &SimulatedFlow) -> Option<RuleVerdictWit
     nft_rule::evaluate_rule(rule, flow, false, &mut |_, _| SetLookupResult::Unknown)
 }
 
-/// An expression with numbers, and with values of the type `nft_data`.
+/// Encodes an expression with the 32-bit attributes `numbers` and the `nft_data` attributes
+/// `values`.
 fn encode_expression(
     attrs: &mut AttributeWriter,
     name: &str,
@@ -57,40 +58,45 @@ fn encode_expression(
     });
 }
 
-/// Adds a condition as iptables-nft writes it, and returns its words.
+/// Appends a random condition as iptables-nft encodes it, and returns the same condition in
+/// iptables syntax.
 fn append_random_match(
     attrs: &mut AttributeWriter,
     flow: &SimulatedFlow,
     generator: &mut ValueGenerator<'_>,
 ) -> String {
-    let payload = |attrs: &mut AttributeWriter, base, offset, length| {
+    let encode_payload_load = |attrs: &mut AttributeWriter, base, offset, length| {
         let numbers = [(1, 1), (2, base), (3, offset), (4, length)];
         encode_expression(attrs, "payload", &numbers, &[]);
     };
-    let (words, value): (String, Vec<u8>) = match generator.gen_below(4) {
+
+    let (condition, value): (String, Vec<u8>) = match generator.gen_below(4) {
         0 => {
             let (option, key) = generator.pick_one(&[("-i", 6), ("-o", 7)]);
-            let (sign, end) = generator.pick_one(&[("", "\0"), ("+", "")]);
+            let (sign, terminator) = generator.pick_one(&[("", "\0"), ("+", "")]);
             let name = generator.gen_string(2, "ab");
             encode_expression(attrs, "meta", &[(1, 1), (2, key)], &[]);
-            (format!("{option} {name}{sign}"), (name + end).into())
+            (format!("{option} {name}{sign}"), (name + terminator).into())
         }
         1 => {
-            let way = generator.pick_one(&MatchDirection::BOTH);
-            let near = generator.gen_bool();
-            let subnet =
-                generator.gen_subnet_around(if near { flow.source } else { flow.destination });
+            let direction = generator.pick_one(&MatchDirection::BOTH);
+            let matches_source = generator.gen_bool();
+            let subnet = generator.gen_subnet_around(if matches_source {
+                flow.source
+            } else {
+                flow.destination
+            });
             let mask = ip_to_bytes(subnet.mask());
-            payload(
+            encode_payload_load(
                 attrs,
                 1,
-                way.packet_side().ip_header_offset(flow.family()),
+                direction.packet_side().ip_header_offset(flow.family()),
                 mask.len() as u32,
             );
             let values = [(4, &mask[..]), (5, &[0; 16][..mask.len()])];
             encode_expression(attrs, "bitwise", &[(1, 1), (2, 1)], &values);
             (
-                format!("{} {subnet}", way.iptables_address_flag()),
+                format!("{} {subnet}", direction.iptables_address_flag()),
                 ip_to_bytes(subnet.ip()),
             )
         }
@@ -102,28 +108,30 @@ fn append_random_match(
         _ => {
             let port: u16 = generator.pick_one(&[53, 67, 80]);
             let protocol = generator.pick_one(&["tcp", "udp"]);
-            payload(attrs, 2, 2, 2);
+            encode_payload_load(attrs, 2, 2, 2);
             (
                 format!("--dport {port} -m {protocol}"),
                 port.to_be_bytes().into(),
             )
         }
     };
+
     let (sign, operation) = generator.pick_one(&[("", 0), ("! ", 1)]);
     encode_expression(attrs, "cmp", &[(1, 1), (2, operation)], &[(3, &value)]);
-    format!("{sign}{words} ")
+    format!("{sign}{condition} ")
 }
 
-/// One rule in both forms.
+/// Generates a foreign rule, as nf_tables attributes and in iptables syntax.
 fn gen_foreign_rule(flow: &SimulatedFlow, generator: &mut ValueGenerator<'_>) -> (Vec<u8>, String) {
     let mut rule = AttributeWriter::default();
-    let mut words = String::new();
+    let mut listed_rule = String::new();
     rule.put_str(1, "filter");
     rule.put_str(2, "FORWARD");
     rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
+
     rule.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
-        words = generator
-            .gen_vec(3, |draw| append_random_match(list, flow, draw))
+        listed_rule = generator
+            .gen_vec(3, |generator| append_random_match(list, flow, generator))
             .concat();
         let (target, code) = generator.pick_one(&[
             ("-j ACCEPT", libc::NF_ACCEPT),
@@ -132,7 +140,7 @@ fn gen_foreign_rule(flow: &SimulatedFlow, generator: &mut ValueGenerator<'_>) ->
             ("-j other", libc::NFT_JUMP),
             ("-g other", libc::NFT_GOTO),
         ]);
-        words += target;
+        listed_rule += target;
         list.put_nested(1, |counter| {
             counter.put_str(1, "counter");
             counter.put_nested(2, |data| data.put(2, &9u64.to_be_bytes()));
@@ -148,43 +156,53 @@ fn gen_foreign_rule(flow: &SimulatedFlow, generator: &mut ValueGenerator<'_>) ->
             });
         });
     });
-    (rule.0, words)
+
+    (rule.0, listed_rule)
 }
 
-/// Both backends give a packet the same fate, and find the same rules in the way of netpipe's.
+/// Both backends give a packet the same verdict, and agree on which foreign rules may block
+/// netpipe's traffic.
 #[test]
 fn nft_and_legacy_rules_evaluate_alike() {
-    netpipe_fuzz::fuzz_generated(500, &|draw| {
-        let flow = gen_flow(draw);
-        let (rule, words) = gen_foreign_rule(&flow, draw);
+    netpipe_fuzz::fuzz_generated(500, &|generator| {
+        let flow = gen_flow(generator);
+        let (rule, listed_rule) = gen_foreign_rule(&flow, generator);
         assert_eq!(
             evaluate_nft_rule(&rule, &flow),
-            legacy_rule::evaluate_rule(&words, &flow),
-            "{words}"
+            legacy_rule::evaluate_rule(&listed_rule, &flow),
+            "{listed_rule}"
         );
-        let counted =
+
+        let dropped_packets =
             drop_counters::parse_drop_rule(2, AttributeReader(&rule)).map(|rule| rule.packets);
-        assert_eq!(counted, words.ends_with("DROP").then_some(9));
+        assert_eq!(dropped_packets, listed_rule.ends_with("DROP").then_some(9));
         assert_eq!(
             accept_rule_codec::parse_own_rule(AttributeReader(&rule)),
             None
         );
-        let listed = iptables_legacy::parse_forward_policy_and_rules(
+
+        let entries = iptables_legacy::parse_forward_policy_and_rules(
             flow.family(),
-            &format!("-A FORWARD {words}"),
+            &format!("-A FORWARD {listed_rule}"),
         )
         .listed;
-        let other = foreign_rules::parse_rule_if_it_may_block(AttributeReader(&rule));
-        assert_eq!(other.is_some(), !listed.is_empty(), "{words}");
+        let foreign_entry = foreign_rules::parse_rule_if_it_may_block(AttributeReader(&rule));
+        assert_eq!(
+            foreign_entry.is_some(),
+            !entries.is_empty(),
+            "{listed_rule}"
+        );
     });
 }
 
-/// A rule of netpipe's for a flow, in both forms.
+/// Generates a flow and netpipe's accept rule for it, as nf_tables attributes and in iptables
+/// syntax.
 fn gen_own_rule(
     generator: &mut ValueGenerator<'_>,
 ) -> (SimulatedFlow, AcceptRuleMatch, Vec<u8>, String) {
     let mut flow = gen_flow(generator);
     let name = format!("b{}0", generator.gen_string(13, "br-.@+!#"));
+
     let (subject, condition) =
         match generator.pick_one(&[None, Some(MatchDirection::From), Some(MatchDirection::To)]) {
             None => {
@@ -195,58 +213,62 @@ fn gen_own_rule(
                     format!("-i {name} -o {name}"),
                 )
             }
-            Some(way) => {
-                let is_from = way == MatchDirection::From;
-                let end: IpAddr = if is_from {
+            Some(direction) => {
+                let is_from = direction == MatchDirection::From;
+                let address: IpAddr = if is_from {
                     flow.source
                 } else {
                     flow.destination
                 };
-                let subnet = RuleSubnet::new(generator.gen_subnet_around(end)).unwrap();
-                let condition = format!("{} {subnet}", way.iptables_address_flag());
+                let subnet = RuleSubnet::new(generator.gen_subnet_around(address)).unwrap();
+                let condition = format!("{} {subnet}", direction.iptables_address_flag());
                 match generator.pick_one(&[None, Some(("", "")), Some(("*", "+"))]) {
-                    None => (AcceptRuleMatch::Route(subnet, way), condition),
+                    None => (AcceptRuleMatch::Route(subnet, direction), condition),
                     Some((star, plus)) => {
                         let link = if is_from { &flow.input } else { &flow.output };
                         let nat = LinkAndSubnetMatch::try_new(
                             &format!("{link}{star}"),
                             subnet.get(),
-                            way,
+                            direction,
                         );
-                        let condition =
-                            format!("{condition} {} {link}{plus}", way.iptables_interface_flag());
+                        let condition = format!(
+                            "{condition} {} {link}{plus}",
+                            direction.iptables_interface_flag()
+                        );
                         (AcceptRuleMatch::Nat(nat.unwrap()), condition)
                     }
                 }
             }
         };
+
     let mut rule = AttributeWriter::default();
     rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
     accept_rule_codec::encode_nft_accept_rule(&mut rule, &subject);
     let mark = subject.owner_comment();
-    let words = format!("{condition} -m comment --comment \"{mark}\" -j ACCEPT");
-    (flow, subject, rule.0, words)
+    let listed_rule = format!("{condition} -m comment --comment \"{mark}\" -j ACCEPT");
+    (flow, subject, rule.0, listed_rule)
 }
 
 #[test]
 fn own_rules_accept_and_are_recognised() {
-    netpipe_fuzz::fuzz_generated(300, &|draw| {
-        let (flow, subject, rule, words) = gen_own_rule(draw);
-        for met in [
+    netpipe_fuzz::fuzz_generated(300, &|generator| {
+        let (flow, subject, rule, listed_rule) = gen_own_rule(generator);
+        for matched in [
             evaluate_nft_rule(&rule, &flow),
-            legacy_rule::evaluate_rule(&words, &flow),
+            legacy_rule::evaluate_rule(&listed_rule, &flow),
         ] {
-            let met = met.map(|met| (met.verdict, met.is_certain));
-            assert_eq!(met, Some((NftVerdict::Accept, true)), "{words}");
+            let matched = matched.map(|matched| (matched.verdict, matched.is_certain));
+            assert_eq!(matched, Some((NftVerdict::Accept, true)), "{listed_rule}");
         }
-        let listed = iptables_legacy::parse_forward_policy_and_rules(
+
+        let entries = iptables_legacy::parse_forward_policy_and_rules(
             flow.family(),
-            &format!("-A FORWARD {words}"),
+            &format!("-A FORWARD {listed_rule}"),
         )
         .listed;
         assert!(
-            foreign_rules::is_own_rule_after_blockers(&listed, &subject),
-            "{words}"
+            foreign_rules::is_own_rule_after_blockers(&entries, &subject),
+            "{listed_rule}"
         );
         assert_eq!(
             accept_rule_codec::parse_own_rule(AttributeReader(&rule)),
@@ -255,26 +277,28 @@ fn own_rules_accept_and_are_recognised() {
     });
 }
 
-/// Rules with the expressions and the matches of xtables that the generated ones lack.
+/// Returns rules with the expressions and xtables matches that the generated rules lack.
 fn uncommon_rule_samples() -> Vec<Vec<u8>> {
-    let mut all = Vec::new();
-    let mut add = |write: &dyn Fn(&mut AttributeWriter)| {
+    let mut samples = Vec::new();
+    let mut add_rule = |write_expressions: &dyn Fn(&mut AttributeWriter)| {
         let mut rule = AttributeWriter::default();
-        rule.put_nested(NFTA_RULE_EXPRESSIONS, write);
-        all.push(rule.0);
+        rule.put_nested(NFTA_RULE_EXPRESSIONS, write_expressions);
+        samples.push(rule.0);
     };
+
     for name in ["ct", "fib", "lookup", "target", "queue", "reject"] {
-        add(&|list| {
+        add_rule(&|list| {
             encode_expression(list, name, &[(1, 1), (2, 0), (3, 2)], &[]);
             encode_expression(list, "range", &[(1, 1), (2, 0)], &[(3, &[1]), (4, &[9])]);
         });
     }
+
     let matches = [("conntrack", 3), ("addrtype", 1), ("multiport", 1)];
     for (name, revision) in matches
         .into_iter()
         .chain([("tcp", 0), ("udp", 0), ("icmp", 0)])
     {
-        add(&|list| {
+        add_rule(&|list| {
             list.put_nested(1, |element| {
                 element.put_str(1, "match");
                 element.put_nested(2, |data| {
@@ -285,7 +309,7 @@ fn uncommon_rule_samples() -> Vec<Vec<u8>> {
             });
         });
     }
-    all
+    samples
 }
 
 fn sample_flows() -> [SimulatedFlow; 2] {
@@ -301,47 +325,51 @@ fn bytes_contain_str(bytes: &[u8], text: &str) -> bool {
         .any(|part| part == text.as_bytes())
 }
 
-/// netpipe deletes what it takes for its own, so no rule may pass for that without the mark.
+/// netpipe deletes the rules that it recognises as its own, so a rule without the owner mark must
+/// never be recognised.
 #[test]
 fn nft_rule_is_own_only_with_owner_comment() {
     let mut samples = uncommon_rule_samples();
-    samples.extend(netpipe_fuzz::generate_samples(12, &|draw| {
-        gen_foreign_rule(&gen_flow(draw), draw).0
+    samples.extend(netpipe_fuzz::generate_samples(12, &|generator| {
+        gen_foreign_rule(&gen_flow(generator), generator).0
     }));
-    samples.extend(netpipe_fuzz::generate_samples(12, &|draw| {
-        gen_own_rule(draw).2
+    samples.extend(netpipe_fuzz::generate_samples(12, &|generator| {
+        gen_own_rule(generator).2
     }));
     let flows = sample_flows();
+
     netpipe_fuzz::fuzz_bytes(1500, &samples, &|rule| {
         if let Some((_, subject)) = accept_rule_codec::parse_own_rule(AttributeReader(rule)) {
             assert!(bytes_contain_str(rule, &subject.owner_comment()));
         }
         foreign_rules::parse_rule_if_it_may_block(AttributeReader(rule));
         drop_counters::parse_drop_rule(2, AttributeReader(rule));
-        for met in flows
+        for matched in flows
             .iter()
             .filter_map(|flow| evaluate_nft_rule(rule, flow))
         {
-            assert!(met.is_certain || met.has_condition);
+            assert!(matched.is_certain || matched.has_condition);
         }
     });
 }
 
 #[test]
 fn legacy_rule_is_own_only_with_owner_comment() {
-    let samples = netpipe_fuzz::generate_samples(12, &|draw| {
-        let own = gen_own_rule(draw).3;
-        let other = gen_foreign_rule(&gen_flow(draw), draw).1;
-        let rare = "-m multiport --dports 1:9,53 --ctstate NEW --icmp-type 8/0 -j REJECT";
-        let head = ":FORWARD DROP [0:0]\n-N DOCKER-USER";
-        format!("{head}\n-A FORWARD {own}\n-A FORWARD {other}\n-A DOCKER-USER {rare}\n").into()
+    let samples = netpipe_fuzz::generate_samples(12, &|generator| {
+        let own_rule = gen_own_rule(generator).3;
+        let foreign_rule = gen_foreign_rule(&gen_flow(generator), generator).1;
+        let uncommon_rule = "-m multiport --dports 1:9,53 --ctstate NEW --icmp-type 8/0 -j REJECT";
+        let header = ":FORWARD DROP [0:0]\n-N DOCKER-USER";
+        format!("{header}\n-A FORWARD {own_rule}\n-A FORWARD {foreign_rule}\n-A DOCKER-USER {uncommon_rule}\n").into()
     });
     let flows = sample_flows();
+
     netpipe_fuzz::fuzz_bytes(500, &samples, &|listing| {
         let listing = String::from_utf8_lossy(listing);
-        let listed = iptables_legacy::parse_forward_policy_and_rules(IpFamily::V4, &listing).listed;
-        assert!(listed.len() <= listing.matches("-A ").count());
-        for rule in listed {
+        let entries =
+            iptables_legacy::parse_forward_policy_and_rules(IpFamily::V4, &listing).listed;
+        assert!(entries.len() <= listing.matches("-A ").count());
+        for rule in entries {
             if let ForwardChainEntry::Own { subject, .. } = rule {
                 let mark = subject.owner_comment().replace('\\', "");
                 assert!(listing.replace('\\', "").contains(&mark));
@@ -351,11 +379,11 @@ fn legacy_rule_is_own_only_with_owner_comment() {
             .lines()
             .filter_map(|line| line.splitn(3, ' ').nth(2))
         {
-            for met in flows
+            for matched in flows
                 .iter()
                 .filter_map(|flow| legacy_rule::evaluate_rule(rule, flow))
             {
-                assert!(met.is_certain || met.has_condition);
+                assert!(matched.is_certain || matched.has_condition);
             }
         }
     });

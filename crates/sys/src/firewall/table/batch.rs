@@ -1,4 +1,4 @@
-//! The netlink messages that change a table.
+//! Builds the netlink messages that change an nftables table.
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
@@ -15,11 +15,12 @@ use crate::firewall::uapi::*;
 use crate::netlink::attribute::AttributeWriter;
 use crate::netlink::{KernelResult, NetlinkRequest};
 
-/// The elements of one message, whose list must stay below 64 KiB. The longest possible element, a key of
-/// 64 bytes with a jump to a chain of the longest name, has 356 bytes.
+/// The maximum number of set elements per message, whose element list must stay below 64 KiB. The
+/// largest possible element, a 64-byte key with a jump to a chain of the longest name, takes 356
+/// bytes.
 const MAX_ELEMENTS_PER_MESSAGE: usize = 180;
 
-/// Changes to one table, which the kernel applies as a whole or not at all.
+/// A batch of changes to one table, which the kernel applies atomically.
 pub(super) struct TableBatch<'a> {
     layer: NftFamily,
     table: &'a str,
@@ -35,12 +36,14 @@ impl<'a> TableBatch<'a> {
         }
     }
 
-    /// Other programs' changes do not matter to netpipe's tables, and generation 0 stands for any.
+    /// Commits the batch with generation 0, which matches any ruleset generation: other programs'
+    /// changes do not affect netpipe's tables.
     pub(super) fn commit(self, nf: &mut NfnetlinkSocket) -> KernelResult<()> {
         nf.commit_batch(0, self.requests.into_iter())
     }
 
-    /// `owner` is the table's comment. Without one, the table belongs to the socket that creates it.
+    /// Creates the table, with `owner` as its comment. If `owner` is `None`, the table belongs to
+    /// the socket that creates it.
     pub(super) fn add_table(&mut self, owner: Option<&str>) {
         let flags = NLM_F_CREATE | NLM_F_EXCL;
         self.push_request(NFT_MSG_NEWTABLE, flags, |body| match owner {
@@ -49,7 +52,8 @@ impl<'a> TableBatch<'a> {
         });
     }
 
-    /// Deletes the table with its contents. The table is created first, in case somebody has just deleted it.
+    /// Deletes the table and its contents. Creates the table first, so that the deletion succeeds
+    /// even if another process has just deleted it.
     pub(super) fn delete_table(&mut self) {
         self.push_request(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
         self.push_request(NFT_MSG_DELTABLE, 0, |_| {});
@@ -62,8 +66,10 @@ impl<'a> TableBatch<'a> {
     }
 
     pub(super) fn flush_set(&mut self, set: &str) {
-        // Without a list of elements, the message deletes all.
-        self.push_request(NFT_MSG_DELSETELEM, 0, |it| it.put_str(NFTA_SET_NAME, set));
+        // Without an element list, this message deletes all elements.
+        self.push_request(NFT_MSG_DELSETELEM, 0, |body| {
+            body.put_str(NFTA_SET_NAME, set);
+        });
     }
 
     pub(super) fn add_elements(&mut self, elements: &[SetElement], timeout: Option<Duration>) {
@@ -76,51 +82,63 @@ impl<'a> TableBatch<'a> {
 
     fn push_element_requests(
         &mut self,
-        adds: bool,
+        is_addition: bool,
         elements: &[SetElement],
         timeout: Option<Duration>,
     ) {
-        let (kind, flags) = if adds {
+        let (kind, flags) = if is_addition {
             (NFT_MSG_NEWSETELEM, NLM_F_CREATE)
         } else {
             (NFT_MSG_DELSETELEM, 0)
         };
-        let sets = elements.chunk_by(|left, right| left.set == right.set);
-        for part in sets.flat_map(|set| set.chunks(MAX_ELEMENTS_PER_MESSAGE)) {
+
+        let sets = elements.chunk_by(|a, b| a.set == b.set);
+        for chunk in sets.flat_map(|set| set.chunks(MAX_ELEMENTS_PER_MESSAGE)) {
             self.push_request(kind, flags, |body| {
-                body.put_str(NFTA_SET_NAME, &part[0].set);
+                body.put_str(NFTA_SET_NAME, &chunk[0].set);
                 body.put_nested(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
-                    part.iter().for_each(|it| it.encode(list, adds, timeout));
+                    for element in chunk {
+                        element.encode(list, is_addition, timeout);
+                    }
                 });
             });
         }
     }
 
-    /// Creates an empty chain, with the hook of `like` if that has one. A hook at a `port` drops by default.
-    pub(super) fn add_chain(&mut self, name: &str, like: Option<&NftChain>, port: Option<&str>) {
-        let layer = self.layer;
+    /// Creates an empty chain, with the hook of `template` if it has one. A chain hooked to a
+    /// `port` gets policy drop.
+    pub(super) fn add_chain(
+        &mut self,
+        name: &str,
+        template: Option<&NftChain>,
+        port: Option<&str>,
+    ) {
+        let family = self.layer;
         self.push_request(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
             body.put_str(NFTA_CHAIN_NAME, name);
-            let Some((at, priority)) = like.and_then(|chain| chain.hook) else {
+            let Some((hook_point, priority)) = template.and_then(|chain| chain.hook) else {
                 return;
             };
-            let kind = match (at, priority) {
-                _ if like.is_some_and(|chain| chain.is_nat) => "nat",
-                // As in iptables, a packet whose mark changes there is routed again.
+
+            let kind = match (hook_point, priority) {
+                _ if template.is_some_and(|chain| chain.is_nat) => "nat",
+                // Use type `route`, so that a packet whose mark changes here is rerouted, as in the
+                // iptables mangle table.
                 (NfHook::Output, libc::NF_IP_PRI_MANGLE) => "route",
                 _ => "filter",
             };
-            let number = match layer {
-                // ARP has its own numbers for the hooks (linux/netfilter_arp.h).
-                NftFamily::Arp => u32::from(at == NfHook::Output),
-                _ => at as u32,
+            let hook_number = match family {
+                // The ARP family numbers its hooks differently (linux/netfilter_arp.h).
+                NftFamily::Arp => u32::from(hook_point == NfHook::Output),
+                _ => hook_point as u32,
             };
+
             body.put_str(NFTA_CHAIN_TYPE, kind);
             if port.is_some() {
                 body.put_be32(NFTA_CHAIN_POLICY, NF_DROP);
             }
             body.put_nested(NFTA_CHAIN_HOOK, |hook| {
-                hook.put_be32(NFTA_HOOK_HOOKNUM, number);
+                hook.put_be32(NFTA_HOOK_HOOKNUM, hook_number);
                 hook.put_be32(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
                 if let Some(port) = port {
                     hook.put_str(NFTA_HOOK_DEV, port);
@@ -130,22 +148,28 @@ impl<'a> TableBatch<'a> {
     }
 
     pub(super) fn flush_chain(&mut self, chain: &str) {
-        // Without a rule's handle, the message deletes all rules.
-        self.push_request(NFT_MSG_DELRULE, 0, |it| it.put_str(NFTA_RULE_CHAIN, chain));
+        // Without a rule handle, this message deletes all of the chain's rules.
+        self.push_request(NFT_MSG_DELRULE, 0, |body| {
+            body.put_str(NFTA_RULE_CHAIN, chain);
+        });
     }
 
     pub(super) fn delete_chain(&mut self, chain: &str) {
-        self.push_request(NFT_MSG_DELCHAIN, 0, |it| it.put_str(NFTA_CHAIN_NAME, chain));
+        self.push_request(NFT_MSG_DELCHAIN, 0, |body| {
+            body.put_str(NFTA_CHAIN_NAME, chain);
+        });
     }
 
-    pub(super) fn add_rule(&mut self, chain: &str, terms: &[NftExpr], remark: Option<&str>) {
+    pub(super) fn add_rule(&mut self, chain: &str, terms: &[NftExpr], comment: Option<&str>) {
         self.push_request(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |body| {
             body.put_str(NFTA_RULE_CHAIN, chain);
             body.put_nested(NFTA_RULE_EXPRESSIONS, |list| {
-                terms.iter().for_each(|term| term.encode(list));
+                for term in terms {
+                    term.encode(list);
+                }
             });
-            if let Some(remark) = remark {
-                body.put(NFTA_RULE_USERDATA, &encode_userdata_comment(remark));
+            if let Some(comment) = comment {
+                body.put(NFTA_RULE_USERDATA, &encode_userdata_comment(comment));
             }
         });
     }
@@ -154,11 +178,11 @@ impl<'a> TableBatch<'a> {
         &mut self,
         kind: u16,
         flags: u16,
-        rest: impl FnOnce(&mut AttributeWriter),
+        write_attributes: impl FnOnce(&mut AttributeWriter),
     ) {
         let request = nfnetlink::build_acked_nft_request(kind, flags, self.layer as u8, |body| {
             body.put_str(NFTA_TABLE, self.table);
-            rest(body);
+            write_attributes(body);
         });
         self.requests.push(request);
     }

@@ -1,4 +1,4 @@
-//! Compares what was read of a table with what is wanted.
+//! Compares a snapshot of an nftables table with its desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,111 +8,136 @@ use super::read::NftTableSnapshot;
 use super::{NftRule, NftTable};
 use crate::firewall::set::{SetElement, SetElementChanges};
 
-/// How a small table in the kernel differs from the wanted one.
+/// How an unpatched table in the kernel differs from its desired state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NftTableDiff {
-    /// The table is dormant, or has other rules or sets, so it has to be replaced.
+    /// The table is dormant, or its rules or sets differ, so it must be replaced.
     Definition,
     Elements(SetElementChanges),
 }
 
 impl NftTableSnapshot {
-    /// Compares as much of a small table as was read. The owner does not count.
-    pub fn diff_against_desired(&self, wanted: &NftTable) -> Option<NftTableDiff> {
-        let mut chains = wanted.chains.iter().filter(|it| !it.rules.is_empty());
+    /// Compares the parts of an unpatched table that were read with `desired`, ignoring the owner
+    /// mark. Returns `None` if they are equal.
+    pub fn diff_against_desired(&self, desired: &NftTable) -> Option<NftTableDiff> {
+        let mut chains = desired
+            .chains
+            .iter()
+            .filter(|chain| !chain.rules.is_empty());
         let has_rules = chains.clone().count() == self.chains.len()
-            && chains.all(|chain| self.has_chain_with_rules(wanted, chain.name, &chain.rules));
-        let sets = wanted
+            && chains.all(|chain| self.has_chain_with_rules(desired, chain.name, &chain.rules));
+        let sets = desired
             .sets
             .iter()
             .filter(|set| !set.is_dynamic && !set.expires);
         if self.is_dormant || !has_rules || *self.sets.as_ref()? != sets.cloned().collect() {
             return Some(NftTableDiff::Definition);
         }
-        let edit = self.diff_elements(&wanted.elements);
-        (edit != SetElementChanges::default()).then_some(NftTableDiff::Elements(edit))
+
+        let element_changes = self.diff_elements(&desired.elements);
+        (element_changes != SetElementChanges::default())
+            .then_some(NftTableDiff::Elements(element_changes))
     }
 
     fn has_chain_with_rules(&self, table: &NftTable, name: &str, rules: &[NftRule]) -> bool {
-        let found = self.chains.get(name);
-        found.is_some_and(|found| *found == table.rule_comments_with_digest(name, rules))
+        let comments = self.chains.get(name);
+        comments.is_some_and(|comments| *comments == table.rule_comments_with_digest(name, rules))
     }
 
-    fn diff_elements(&self, wanted: &BTreeSet<SetElement>) -> SetElementChanges {
+    fn diff_elements(&self, desired: &BTreeSet<SetElement>) -> SetElementChanges {
         SetElementChanges {
-            gone: self.elements.difference(wanted).cloned().collect(),
-            new: wanted.difference(&self.elements).cloned().collect(),
+            gone: self.elements.difference(desired).cloned().collect(),
+            new: desired.difference(&self.elements).cloned().collect(),
         }
     }
 }
 
-/// Some wanted chains and elements of a large table.
+/// The desired state of some of a patched table's chains and set elements.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DesiredChainsAndElements {
     pub chains: BTreeMap<String, Vec<NftRule>>,
     pub elements: BTreeSet<SetElement>,
 }
 
-/// One batch of changes to a table.
+/// A set of changes to an nftables table, which is applied as one batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NftTablePatch {
-    /// The table's layout.
+    /// The table's layout: its name, sets and base chains.
     pub(super) table: NftTable,
     /// Whether the patch creates or replaces the table.
     pub is_anew: bool,
-    /// The chains to create, or to give other rules.
+    /// The chains to create or rewrite, each with its new rules.
     pub(super) written: Vec<(String, Vec<NftRule>)>,
     pub(super) deleted: BTreeSet<String>,
-    /// The existing chains that are written or deleted.
+    /// The existing chains that must be emptied first, because they are rewritten or deleted.
     pub(super) flushed: BTreeSet<String>,
-    /// The sets of ranges that are emptied first. The kernel refuses bounds that overlap, even for a moment.
+    /// The interval sets that are emptied and then refilled, because the kernel rejects overlapping
+    /// ranges even for a moment.
     pub(super) refilled: BTreeSet<String>,
     pub edit: SetElementChanges,
-    /// The mark of the connections that the table [allows from now on](super::build_skip_if_allowed_nft_rules).
+    /// The connection mark for connections that the table [allows from now
+    /// on](super::build_skip_if_allowed_nft_rules).
     pub(super) generation: u32,
 }
 
 impl NftTablePatch {
-    /// Creates or replaces a small table.
+    /// Builds a patch that creates or replaces an unpatched table as a whole.
     pub(super) fn from_whole_table(table: NftTable) -> Self {
         let mut patch = Self::new_replacement(table, DesiredChainsAndElements::default());
         let chains = patch.table.chains.iter_mut();
-        patch.written = Vec::from_iter(chains.map(|it| (it.name.into(), take(&mut it.rules))));
+        patch.written =
+            Vec::from_iter(chains.map(|chain| (chain.name.into(), take(&mut chain.rules))));
         patch.edit.new.extend(take(&mut patch.table.elements));
         patch
     }
 
-    /// Creates or replaces a large table.
-    pub fn new_replacement(layout: NftTable, wanted: DesiredChainsAndElements) -> Self {
+    /// Builds a patch that creates or replaces a patched table, from its layout and desired
+    /// contents.
+    pub fn new_replacement(layout: NftTable, desired: DesiredChainsAndElements) -> Self {
         Self {
             is_anew: true,
-            ..Self::from_diff(layout, &NftTableSnapshot::default(), wanted)
+            ..Self::from_diff(layout, &NftTableSnapshot::default(), desired)
         }
     }
 
-    /// Turns the pieces that were seen into the wanted ones, and leaves the rest of the table alone.
+    /// Builds the patch that turns the chains and elements in `snapshot` into `desired`. The rest
+    /// of the table is not touched.
     pub fn from_diff(
         layout: NftTable,
         snapshot: &NftTableSnapshot,
-        mut wanted: DesiredChainsAndElements,
+        mut desired: DesiredChainsAndElements,
     ) -> Self {
         let mut deleted = BTreeSet::from_iter(snapshot.chains.keys().cloned());
-        deleted.retain(|name| !wanted.chains.contains_key(name));
-        let mut written = Vec::from_iter(take(&mut wanted.chains));
+        deleted.retain(|name| !desired.chains.contains_key(name));
+        let mut written = Vec::from_iter(take(&mut desired.chains));
         written.retain(|(name, rules)| !snapshot.has_chain_with_rules(&layout, name, rules));
         let changed = written.iter().map(|(name, _)| name).chain(&deleted);
         let flushed = changed.filter(|name| snapshot.chains.contains_key(*name));
 
-        let mut edit = snapshot.diff_elements(&wanted.elements);
-        let differs = |set: &String| edit.gone.iter().chain(&edit.new).any(|it| it.set == *set);
-        let ranges = layout.sets.iter().filter(|set| set.has_ranges);
-        let refilled = BTreeSet::from_iter(ranges.map(|set| set.name.clone()).filter(differs));
+        let mut element_changes = snapshot.diff_elements(&desired.elements);
+        let has_changes = |set: &String| {
+            element_changes
+                .gone
+                .iter()
+                .chain(&element_changes.new)
+                .any(|element| element.set == *set)
+        };
+        let interval_sets = layout.sets.iter().filter(|set| set.has_ranges);
+        let refilled = BTreeSet::from_iter(
+            interval_sets
+                .map(|set| set.name.clone())
+                .filter(has_changes),
+        );
         if !refilled.is_empty() {
-            edit.gone.retain(|it| !refilled.contains(&it.set));
-            let is_new =
-                |it: &SetElement| refilled.contains(&it.set) || !snapshot.elements.contains(it);
-            edit.new = wanted.elements.into_iter().filter(is_new).collect();
+            element_changes
+                .gone
+                .retain(|element| !refilled.contains(&element.set));
+            let is_new = |element: &SetElement| {
+                refilled.contains(&element.set) || !snapshot.elements.contains(element)
+            };
+            element_changes.new = desired.elements.into_iter().filter(is_new).collect();
         }
+
         Self {
             table: layout,
             is_anew: false,
@@ -120,12 +145,11 @@ impl NftTablePatch {
             written,
             deleted,
             refilled,
-            edit,
+            edit: element_changes,
             generation: 0,
         }
     }
 
-    /// The name of its table.
     pub fn table_name(&self) -> &'static str {
         self.table.name
     }
@@ -134,10 +158,12 @@ impl NftTablePatch {
         self.written.is_empty() && self.edit.new.is_empty() && !self.has_deletions()
     }
 
-    /// The chains that the patch writes or deletes.
+    /// Returns the names of the chains that the patch writes or deletes.
     pub fn changed_chain_names(&self) -> impl Iterator<Item = &String> {
-        let written = self.written.iter().map(|(name, _)| name);
-        written.chain(&self.deleted)
+        self.written
+            .iter()
+            .map(|(name, _)| name)
+            .chain(&self.deleted)
     }
 
     pub(super) fn has_deletions(&self) -> bool {
@@ -155,6 +181,7 @@ impl fmt::Display for NftTablePatch {
         if self.is_anew {
             return write!(f, "write {table}");
         }
+
         let chains = self.changed_chain_names().count();
         let elements = self.edit.new.len() + self.edit.gone.len();
         write!(
@@ -207,34 +234,40 @@ mod tests {
     fn only_the_elements_that_were_read_and_differ_are_edited() {
         let before = sample_table(NftExpr::Accept, &[(1, "a"), (2, "b"), (3, "c")]);
         let after = sample_table(NftExpr::Accept, &[(1, "a"), (2, "x"), (4, "d")]);
-        let gone = port_to_link_elements(&[(2, "b"), (3, "c")]);
-        let new = port_to_link_elements(&[(2, "x"), (4, "d")]);
-        let edit = NftTableDiff::Elements(SetElementChanges { gone, new });
-        let mut found = table_to_snapshot(&before);
-        assert_eq!(found.diff_against_desired(&before), None);
-        assert_eq!(found.diff_against_desired(&after), Some(edit));
-        found.sets = None;
-        assert_eq!(found.diff_against_desired(&after), None);
+        let removed = port_to_link_elements(&[(2, "b"), (3, "c")]);
+        let added = port_to_link_elements(&[(2, "x"), (4, "d")]);
+        let element_changes = NftTableDiff::Elements(SetElementChanges {
+            gone: removed,
+            new: added,
+        });
+        let mut snapshot = table_to_snapshot(&before);
+
+        assert_eq!(snapshot.diff_against_desired(&before), None);
+        assert_eq!(snapshot.diff_against_desired(&after), Some(element_changes));
+        snapshot.sets = None;
+        assert_eq!(snapshot.diff_against_desired(&after), None);
     }
 
     #[test]
     fn other_rules_or_sets_need_a_new_table() {
-        let wanted = sample_table(NftExpr::Accept, &[]);
-        let mut others = [&wanted; 5].map(table_to_snapshot);
-        others[0] = table_to_snapshot(&sample_table(NftExpr::Drop, &[]));
-        others[1].is_dormant = true;
-        others[2].sets = Some([].into());
-        others[3].sets = Some([NftSet::new("links", &[NftDataType::Port], &[])].into());
-        (others[4].sets, others[4].chains) = Default::default();
-        for other in others {
+        let desired = sample_table(NftExpr::Accept, &[]);
+        let mut snapshots = [&desired; 5].map(table_to_snapshot);
+        snapshots[0] = table_to_snapshot(&sample_table(NftExpr::Drop, &[]));
+        snapshots[1].is_dormant = true;
+        snapshots[2].sets = Some([].into());
+        snapshots[3].sets = Some([NftSet::new("links", &[NftDataType::Port], &[])].into());
+        (snapshots[4].sets, snapshots[4].chains) = Default::default();
+
+        for snapshot in snapshots {
             assert_eq!(
-                other.diff_against_desired(&wanted),
+                snapshot.diff_against_desired(&desired),
                 Some(NftTableDiff::Definition)
             );
         }
     }
 
-    /// A rule without terms has the digest of its chain's hook alone, or of no bytes in a large table.
+    /// The digest of an empty rule covers only its chain's hook, or no bytes at all in a patched
+    /// table.
     #[test]
     fn the_digests_are_those_of_the_released_versions() {
         let mut table = sample_table(NftExpr::Accept, &[]);

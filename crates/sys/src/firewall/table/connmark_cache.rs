@@ -1,8 +1,10 @@
-//! Lets a connection that a large table has allowed skip the table, until a patch could forbid it.
+//! Uses connection marks to let an allowed connection skip a patched table, until a patch might
+//! forbid the connection.
 //!
-//! The base chain gives an allowed connection the table's generation as its mark. Each patch that could forbid a
-//! connection rewrites that chain with a new generation, in the same batch, so no caller can forget it. The number is
-//! in the rules and not in a set: a packet passes the rules of one moment, but may meet the elements of a later one.
+//! The base chain marks each allowed connection with the table's current generation. Every patch
+//! that might forbid a connection rewrites that chain with a new generation in the same batch, so
+//! callers cannot forget to. The generation is stored in the rules rather than in a set, because a
+//! packet sees one consistent version of the rules, but may see newer set elements.
 
 use super::{DesiredChainsAndElements, NftRule, NftTable, NftTablePatch, NftTableSnapshot};
 use crate::firewall::accept_rule_codec::parse_userdata_comment;
@@ -13,36 +15,47 @@ use crate::firewall::set::NftValue;
 use crate::firewall::uapi::NFTA_RULE_USERDATA;
 use crate::netlink::KernelResult;
 
-/// Set in each generation, whose number has the lower bits. Alone, it stands for any generation in the wanted rules.
+/// The bit that is set in every generation mark; the lower bits hold the generation number. In
+/// desired rules, this bit alone is a placeholder for the current generation.
 const GENERATION_FLAG_BIT: u32 = 1 << 27;
-/// A mark with one of these bits has another use. Its connection keeps it, and is judged at each packet.
+/// Connection mark bits that are used for other purposes. A connection with any of these bits keeps
+/// its mark, so each of its packets goes through the full table.
 const RESERVED_CONNMARK_BITS: u32 = 0xf000_0000;
 
-/// The rules of the base chain, which belong in the table's layout. The chain `judge` returns for a connection that
-/// is allowed for all its packets that match `only`. It gives a verdict to any other packet.
-pub fn build_skip_if_allowed_nft_rules(judge: &'static str, only: NftExpr) -> Vec<NftRule> {
-    // A connection that a helper has expected starts with the mark of the connection that announced it.
-    let [is_allowed, is_answered, is_taken, allow] = [
+/// Builds the base chain's rules for a patched table's layout. `filter_chain` must return if all of
+/// the connection's packets that match `condition` are allowed, and must give a verdict for any
+/// other packet.
+pub fn build_skip_if_allowed_nft_rules(
+    filter_chain: &'static str,
+    condition: NftExpr,
+) -> Vec<NftRule> {
+    // Require a reply too: a connection that a helper expects inherits the mark of the connection
+    // that announced it.
+    let [is_allowed, is_answered, has_reserved_bits, allow] = [
         HasMark(GENERATION_FLAG_BIT),
         Answered,
         HasBits(RESERVED_CONNMARK_BITS),
         SetMark(GENERATION_FLAG_BIT),
     ]
     .map(NftExpr::Connection);
+
     let rules = [
         (
             "allowed since the last change",
-            vec![is_allowed, is_answered, only, NftExpr::Accept],
+            vec![is_allowed, is_answered, condition, NftExpr::Accept],
         ),
-        ("all others", vec![NftExpr::Jump(judge)]),
-        ("its mark has another use", vec![is_taken, NftExpr::Accept]),
+        ("all others", vec![NftExpr::Jump(filter_chain)]),
+        (
+            "its mark has another use",
+            vec![has_reserved_bits, NftExpr::Accept],
+        ),
         ("allowed until the next change", vec![allow]),
     ];
     rules.map(|(why, terms)| NftRule { why, terms }).into()
 }
 
 impl NftTablePatch {
-    /// Changes nothing but the generation, so that each connection is judged again.
+    /// Builds a patch that changes only the generation, so that every connection is filtered again.
     pub fn new_generation_bump(layout: NftTable) -> Self {
         Self::from_diff(
             layout,
@@ -51,27 +64,36 @@ impl NftTablePatch {
         )
     }
 
-    /// A new key in a set must only ever allow more. Sets of ranges may forbid, and are emptied by each change.
+    /// Returns whether this patch might forbid a connection that was allowed. Adding a key to a set
+    /// must only ever allow more. Interval sets may forbid traffic, but every change empties them,
+    /// which counts as a deletion.
     fn may_deny_allowed_flows(&self) -> bool {
-        let mut values = self.edit.new.iter().flat_map(|it| &it.value);
+        let mut values = self.edit.new.iter().flat_map(|element| &element.value);
         self.is_empty()
             || self.has_deletions()
             || !self.written.is_empty()
-            || values.any(|it| matches!(it, NftValue::Verdict(_)))
+            || values.any(|value| matches!(value, NftValue::Verdict(_)))
     }
 
-    /// The same patch with the next generation, if it needs one.
+    /// Returns a copy of this patch that also advances the generation, or `None` if that is
+    /// unnecessary.
     pub(super) fn with_next_generation(
         &self,
         nf: &mut NfnetlinkSocket,
     ) -> KernelResult<Option<Self>> {
-        let base = self.table.chains.iter().find(|it| !it.rules.is_empty());
+        let base = self
+            .table
+            .chains
+            .iter()
+            .find(|chain| !chain.rules.is_empty());
         let Some(base) = base.filter(|_| self.may_deny_allowed_flows()) else {
             return Ok(None);
         };
+
         let mut patch = self.clone();
         if !self.written.iter().any(|(name, _)| name == base.name) {
-            // The table of an earlier release skips nothing, and lacks the chain that these rules jump to.
+            // A table written by an earlier release has no skip rules, and lacks the chain that
+            // they jump to.
             if !self
                 .table
                 .has_rule_in_kernel(nf, base.name, &base.rules[0])?
@@ -81,13 +103,15 @@ impl NftTablePatch {
             patch.flushed.insert(base.name.into());
             patch.written.push((base.name.into(), base.rules.clone()));
         }
-        // The kernel counts all batches for as long as the namespace and its connections exist, unlike the table.
+
+        // Use the kernel's ruleset generation. Unlike the table, that counter lasts as long as the
+        // namespace and its connections.
         patch.generation =
             GENERATION_FLAG_BIT | (nf.get_ruleset_generation()? % GENERATION_FLAG_BIT);
         Ok(Some(patch))
     }
 
-    /// A term as the kernel gets it.
+    /// Returns `term` with the generation placeholder replaced by this patch's generation.
     pub(super) fn expr_with_generation_mark(&self, term: &NftExpr) -> NftExpr {
         match term {
             NftExpr::Connection(HasMark(GENERATION_FLAG_BIT)) => {
@@ -108,13 +132,15 @@ impl NftTable {
         chain: &str,
         rule: &NftRule,
     ) -> KernelResult<bool> {
-        let wanted = self.rule_comments_with_digest(chain, std::slice::from_ref(rule));
-        let found = nf
-            .table_reader(self.layer as u8, self.name)
-            .list_rules(chain, &|it| {
-                let comment = it.find(NFTA_RULE_USERDATA).and_then(parse_userdata_comment);
-                (comment? == wanted[0]).then_some(())
-            });
-        Ok(!found?.is_empty())
+        let expected = self.rule_comments_with_digest(chain, std::slice::from_ref(rule));
+        let matching_rules =
+            nf.table_reader(self.layer as u8, self.name)
+                .list_rules(chain, &|kernel_rule| {
+                    let comment = kernel_rule
+                        .find(NFTA_RULE_USERDATA)
+                        .and_then(parse_userdata_comment);
+                    (comment? == expected[0]).then_some(())
+                });
+        Ok(!matching_rules?.is_empty())
     }
 }

@@ -1,5 +1,6 @@
-//! The NAT rules that lead port 53 to Docker's DNS server, in the network namespace of the calling thread. They turn
-//! connection tracking on for all of a container's packets.
+//! Removes and restores the NAT rules that redirect port 53 to Docker's embedded DNS server, in the
+//! calling thread's network namespace. These rules turn on connection tracking for all of a
+//! container's packets.
 //!
 //! Source: `setupIPTable` in Docker's libnetwork/resolver_unix.go; linux/netfilter/nf_nat.h.
 
@@ -19,51 +20,52 @@ use crate::netlink::{KernelResult, NetlinkRequest};
 
 const DOCKER_DNS_CHAINS: [&str; 2] = ["DOCKER_OUTPUT", "DOCKER_POSTROUTING"];
 
-/// The base chains that jump to those, each with its hook and priority.
+/// The base chains that jump to Docker's DNS chains, each with its hook and priority.
 const NAT_BASE_CHAINS: [(&str, NfHook, i32); 2] = [
     ("OUTPUT", NfHook::Output, -100),
     ("POSTROUTING", NfHook::Postrouting, 100),
 ];
 
-/// An empty table that says that netpipe has deleted the rules.
+/// The name of an empty table that records that netpipe has deleted Docker's DNS rules.
 const RULES_REMOVED_MARKER_TABLE: &str = "netpipe-docker-dns";
 
-/// The rules of a namespace, apart from netpipe's.
+/// The state of Docker's DNS NAT rules in a namespace, ignoring netpipe's own tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DockerDnsNatRemovalState {
-    /// It has them in nf_tables, and no others.
+    /// The namespace has Docker's DNS rules in nf_tables, and no other rules.
     Alone,
     Removed,
-    /// They are removed, but the container has got other rules, which may need them.
+    /// netpipe has removed the rules, but the container has since added other rules, which may
+    /// depend on them.
     Missed,
     Unknown,
 }
 
 pub fn read_nat_removal_state() -> KernelResult<DockerDnsNatRemovalState> {
     let mut nf = NfnetlinkSocket::open()?;
-    (
-        read_nat_removal_state_on_socket(&mut nf),
-        nf.close_in_background(),
-    )
-        .0
+    let state = read_nat_removal_state_on_socket(&mut nf);
+    nf.close_in_background();
+    state
 }
 
 fn read_nat_removal_state_on_socket(
     nf: &mut NfnetlinkSocket,
 ) -> KernelResult<DockerDnsNatRemovalState> {
-    let is_dockers = |rule: AttributeReader<'_>| {
+    let is_docker_rule = |rule: AttributeReader<'_>| {
         Some(DOCKER_DNS_CHAINS.contains(&rule.find_str(NFTA_RULE_CHAIN)?))
     };
     let rules = nf
         .table_reader(NFPROTO_IPV4, "nat")
-        .list_objects(NFT_MSG_GETRULE, &is_dockers)?;
-    let is_plain = rules.len() == 6 && rules.iter().filter(|it| **it).count() == 4;
+        .list_objects(NFT_MSG_GETRULE, &is_docker_rule)?;
+    let has_only_docker_rules =
+        rules.len() == 6 && rules.iter().filter(|is_docker| **is_docker).count() == 4;
+
     Ok(
         match (
             base_chains::list_foreign_tables(nf)?.len(),
             has_inet_table_named(nf, RULES_REMOVED_MARKER_TABLE)?,
         ) {
-            (1, _) if is_plain => DockerDnsNatRemovalState::Alone,
+            (1, _) if has_only_docker_rules => DockerDnsNatRemovalState::Alone,
             (0, true) => DockerDnsNatRemovalState::Removed,
             (_, true) => DockerDnsNatRemovalState::Missed,
             (_, false) => DockerDnsNatRemovalState::Unknown,
@@ -71,20 +73,23 @@ fn read_nat_removal_state_on_socket(
     )
 }
 
-/// Deletes the rules if they are alone. Without them, netpipe's table `guard` goes too.
+/// Deletes Docker's DNS rules if the namespace has no other rules. Once they are removed, also
+/// deletes netpipe's table `guard`.
 pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
     let generation = nf.get_ruleset_generation()?;
-    let found = read_nat_removal_state_on_socket(&mut nf)?;
+    let state = read_nat_removal_state_on_socket(&mut nf)?;
+
     let mut deleted =
-        Vec::from_iter((found == DockerDnsNatRemovalState::Alone).then_some((NFPROTO_IPV4, "nat")));
-    let is_gone = matches!(
-        found,
+        Vec::from_iter((state == DockerDnsNatRemovalState::Alone).then_some((NFPROTO_IPV4, "nat")));
+    let will_be_removed = matches!(
+        state,
         DockerDnsNatRemovalState::Alone | DockerDnsNatRemovalState::Removed
     );
     deleted.extend(
-        (is_gone && has_inet_table_named(&mut nf, guard)?).then_some((NFPROTO_INET, guard)),
+        (will_be_removed && has_inet_table_named(&mut nf, guard)?).then_some((NFPROTO_INET, guard)),
     );
+
     let changes = deleted
         .iter()
         .map(|(family, name)| build_new_or_del_table_request(NFT_MSG_DELTABLE, *family, name));
@@ -93,45 +98,52 @@ pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
         NFPROTO_INET,
         RULES_REMOVED_MARKER_TABLE,
     )]);
-    let done = (!deleted.is_empty()).then(|| nf.commit_batch(generation, changes));
+
+    let result = (!deleted.is_empty()).then(|| nf.commit_batch(generation, changes));
     nf.close_in_background();
-    done.unwrap_or(Ok(()))
+    result.unwrap_or(Ok(()))
 }
 
-/// Puts the rules back, for a server with these ports of UDP and TCP.
+/// Restores Docker's DNS rules, for a DNS server that listens on these UDP and TCP `ports`.
 pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
     if !has_inet_table_named(&mut nf, RULES_REMOVED_MARKER_TABLE)? {
         return Ok(());
     }
+
     let address = std::net::IpAddr::from(server).into();
-    let both = |(transport, port)| {
-        let rule = |chain, end, from, (target, revision, range): XtTarget| {
+    let build_rules_for = |(transport, port)| {
+        let build_rule = |chain, side, matched_port, (target, revision, range): XtTarget| {
             let expressions = |attrs: &mut AttributeWriter| {
-                nft_expr::emit_subnet_match(attrs, end, address);
-                NftExpr::Port(transport, end, from).encode(attrs);
+                nft_expr::emit_subnet_match(attrs, side, address);
+                NftExpr::Port(transport, side, matched_port).encode(attrs);
                 NftExpr::Count.encode(attrs);
-                // A target has the attributes of a match.
+                // A target expression uses the same attribute numbers as a match.
                 nft_expr::emit_named_expr_element(attrs, "target", |data| {
                     data.put_str(NFTA_TARGET_NAME, target);
                     data.put_be32(NFTA_MATCH_REV, revision);
                     data.put(NFTA_MATCH_INFO, &range);
                 });
             };
-            nfnetlink::build_acked_nft_request(NFT_MSG_NEWRULE, NLM_F_CREATE, NFPROTO_IPV4, |it| {
-                it.put_str(NFTA_TABLE, "nat");
-                it.put_str(NFTA_RULE_CHAIN, chain);
-                it.put_nested(NFTA_RULE_EXPRESSIONS, expressions);
-            })
+            nfnetlink::build_acked_nft_request(
+                NFT_MSG_NEWRULE,
+                NLM_F_CREATE,
+                NFPROTO_IPV4,
+                |body| {
+                    body.put_str(NFTA_TABLE, "nat");
+                    body.put_str(NFTA_RULE_CHAIN, chain);
+                    body.put_nested(NFTA_RULE_EXPRESSIONS, expressions);
+                },
+            )
         };
         [
-            rule(
+            build_rule(
                 DOCKER_DNS_CHAINS[0],
                 PacketSide::Destination,
                 53,
                 build_dnat_target(server, port),
             ),
-            rule(
+            build_rule(
                 DOCKER_DNS_CHAINS[1],
                 PacketSide::Source,
                 port,
@@ -139,12 +151,13 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
             ),
         ]
     };
+
     let mut changes = vec![build_new_or_del_table_request(
         NFT_MSG_DELTABLE,
         NFPROTO_INET,
         RULES_REMOVED_MARKER_TABLE,
     )];
-    // Docker writes new rules when it restarts.
+    // Docker recreates the rules when it restarts, so add them only if they are still missing.
     if nf
         .table_reader(NFPROTO_IPV4, "nat")
         .get_chain(DOCKER_DNS_CHAINS[0], &|_| Some(()))?
@@ -155,14 +168,14 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
             NFPROTO_IPV4,
             "nat",
         ));
-        for (chain, (base, at, priority)) in DOCKER_DNS_CHAINS.into_iter().zip(NAT_BASE_CHAINS) {
+        for (chain, (base, hook, priority)) in DOCKER_DNS_CHAINS.into_iter().zip(NAT_BASE_CHAINS) {
             let mut batch = TableBatch::new(NftFamily::Ip, "nat");
-            let like = NftChain {
+            let template = NftChain {
                 is_nat: true,
-                ..NftChain::new_base(base, at, priority, Vec::new())
+                ..NftChain::new_base(base, hook, priority, Vec::new())
             };
             batch.add_chain(chain, None, None);
-            batch.add_chain(base, Some(&like), None);
+            batch.add_chain(base, Some(&template), None);
             let to_server = NftExpr::Header(
                 PacketSide::Destination.ip_header_offset(IpFamily::V4),
                 server.octets().into(),
@@ -178,18 +191,21 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
             [L4Protocol::Udp, L4Protocol::Tcp]
                 .into_iter()
                 .zip(ports)
-                .flat_map(both),
+                .flat_map(build_rules_for),
         );
     }
-    let done = nf.commit_batch(0, changes.into_iter());
+
+    let result = nf.commit_batch(0, changes.into_iter());
     nf.close_in_background();
-    done
+    result
 }
 
-/// A target's name, revision and data. iptables can list only the revisions that it writes.
+/// An xtables target's name, revision and data. iptables can list only the revisions that it writes
+/// itself.
 type XtTarget = (&'static str, u32, Vec<u8>);
 
-/// With a `struct nf_nat_range2` whose flags say that it has an address and a port.
+/// Builds a DNAT target, whose data is a `struct nf_nat_range2` flagged as having an address and a
+/// port.
 fn build_dnat_target(address: Ipv4Addr, port: u16) -> XtTarget {
     let address = [&address.octets()[..], &[0; 12]].concat();
     let ports = port.to_be_bytes().repeat(2);
@@ -207,13 +223,14 @@ fn build_dnat_target(address: Ipv4Addr, port: u16) -> XtTarget {
     )
 }
 
-/// With a `struct nf_nat_ipv4_multi_range_compat` of one range that has only a port.
+/// Builds an SNAT target, whose data is a `struct nf_nat_ipv4_multi_range_compat` with one range
+/// that has only a port.
 fn build_snat_target(port: u16) -> XtTarget {
-    let head = [1, 2, 0, 0].map(u32::to_ne_bytes).concat();
+    let header = [1, 2, 0, 0].map(u32::to_ne_bytes).concat();
     (
         "SNAT",
         0,
-        [head, port.to_be_bytes().repeat(2), vec![0; 4]].concat(),
+        [header, port.to_be_bytes().repeat(2), vec![0; 4]].concat(),
     )
 }
 

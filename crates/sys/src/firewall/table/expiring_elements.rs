@@ -1,4 +1,5 @@
-//! The elements of sets with timeouts: those that netpipe adds, and those that rules add and count.
+//! Set elements that expire: the elements that netpipe adds itself, and the elements that rules add
+//! and count.
 
 use std::slice::from_ref;
 use std::time::Duration;
@@ -10,15 +11,16 @@ use crate::firewall::uapi::*;
 use crate::netlink::KernelResult;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
 
-/// An element gets this much more time than was asked for, so that it is renewed at most so often.
+/// Extra time added to each element's timeout, so that an element needs renewing at most once per
+/// this interval.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(60);
 
-/// An element with a timeout. It has packets only if a rule has added it.
+/// A set element with a timeout. `packets` is counted only for elements that a rule has added.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpiringSetElement {
     pub key: Vec<NftValue>,
     pub packets: u64,
-    /// The time until it expires.
+    /// The time until the element expires.
     pub left: Duration,
 }
 
@@ -29,7 +31,7 @@ fn parse_time_to_expiry(element: AttributeReader<'_>) -> Option<Duration> {
 
 impl OpenNftTable {
     pub fn read_element_counters(&mut self, set: &NftSet) -> KernelResult<Vec<ExpiringSetElement>> {
-        let mut all = self.reader().list_set_elements(&set.name, &|element| {
+        let mut elements = self.reader().list_set_elements(&set.name, &|element| {
             Some(ExpiringSetElement {
                 key: set.parse_element(element)?.key,
                 packets: element
@@ -39,64 +41,71 @@ impl OpenNftTable {
                 left: parse_time_to_expiry(element)?,
             })
         })?;
-        // A set that grows during the dump may show an element twice.
-        all.sort_by(|one, other| one.key.cmp(&other.key));
-        all.dedup_by(|one, other| one.key == other.key);
-        Ok(all)
+
+        // If the set grows during the dump, an element may be listed twice.
+        elements.sort_by(|a, b| a.key.cmp(&b.key));
+        elements.dedup_by(|a, b| a.key == b.key);
+        Ok(elements)
     }
 
-    /// The time until an element expires; none if it is missing.
+    /// Returns the time until `element` expires, or `None` if it is not in the set.
     pub fn time_until_expiry(&mut self, element: &SetElement) -> KernelResult<Option<Duration>> {
         let key = |attrs: &mut AttributeWriter| encode_concatenated_values(&element.key, attrs);
         self.reader()
             .get_set_element(&element.set, key, &parse_time_to_expiry)
     }
 
-    /// Whether an element has more time than [`Self::renew_and_delete_elements`] gives for `time`, because a rule has
-    /// renewed it.
+    /// Returns whether `element` expires later than [`Self::renew_and_delete_elements`] would set
+    /// for `lifetime`, which means that a rule has renewed it.
     pub fn expires_later_than(
         &mut self,
         element: &SetElement,
-        time: Duration,
+        lifetime: Duration,
     ) -> KernelResult<bool> {
-        Ok(self.time_until_expiry(element)? > Some(time + TIMEOUT_MARGIN))
+        Ok(self.time_until_expiry(element)? > Some(lifetime + TIMEOUT_MARGIN))
     }
 
-    /// Keeps `new` for at least `time` from now, and deletes `gone`, in one batch.
+    /// Ensures that the elements `to_renew` last at least `lifetime` from now, and deletes
+    /// `to_delete`, in one batch.
     ///
-    /// Linux 6.1 does not update the timeout of an existing element, so that element is deleted and added again. It
-    /// may expire at any moment, and the kernel refuses to delete a missing one, so each deletion follows an addition.
+    /// Linux 6.1 does not update an existing element's timeout, so the element is deleted and added
+    /// again. Each deletion is preceded by an addition, because the element may expire at any
+    /// moment and the kernel refuses to delete a missing element.
     pub fn renew_and_delete_elements(
         mut self,
-        new: &[SetElement],
-        gone: &[SetElement],
-        time: Duration,
+        to_renew: &[SetElement],
+        to_delete: &[SetElement],
+        lifetime: Duration,
     ) -> KernelResult<()> {
         let mut batch = TableBatch::new(self.layer, self.name);
-        let timeout = Some(time + TIMEOUT_MARGIN);
-        let mut deletes = false;
-        for element in gone.iter().chain(new) {
-            let is_wanted = new.contains(element);
-            let left = self.time_until_expiry(element)?;
-            if is_wanted && left.is_some_and(|left| left >= time) {
+        let timeout = Some(lifetime + TIMEOUT_MARGIN);
+        let mut has_deletions = false;
+
+        for element in to_delete.iter().chain(to_renew) {
+            let should_renew = to_renew.contains(element);
+            let remaining = self.time_until_expiry(element)?;
+            if should_renew && remaining.is_some_and(|remaining| remaining >= lifetime) {
                 continue;
             }
-            if left.is_some() {
+
+            if remaining.is_some() {
                 batch.add_elements(from_ref(element), timeout);
                 batch.delete_elements(from_ref(element));
-                deletes = true;
+                has_deletions = true;
             }
-            if is_wanted {
+            if should_renew {
                 batch.add_elements(from_ref(element), timeout);
             }
         }
+
         if batch.requests.is_empty() {
             return Ok(());
         }
-        let done = batch.commit(&mut self.nf);
-        if deletes {
+
+        let result = batch.commit(&mut self.nf);
+        if has_deletions {
             self.nf.close_in_background();
         }
-        done
+        result
     }
 }

@@ -1,4 +1,5 @@
-//! netpipe's own tables of nftables, in the calling thread's network namespace.
+//! Reads, compares and writes netpipe's own nftables tables, in the calling thread's network
+//! namespace.
 //!
 //! | Table | Is read by | Is compared by | Is written by |
 //! |---|---|---|---|
@@ -7,8 +8,9 @@
 //! | owned by a socket | | | [`SocketOwnedTable`] |
 //! | of one port | | [`PortIngressTable::has_exact_rules`] | [`PortIngressTable::create_or_replace`] |
 //!
-//! Others can flush a table, or save and restore it, and nft then writes other expressions for the same rule. So a
-//! rule is identified by its comment, which ends with a digest of what netpipe wrote.
+//! Other programs can flush a table, or save and restore it, after which nft may have written
+//! different expressions for the same rule. A rule is therefore identified by its comment, which
+//! ends with a digest of the expressions that netpipe wrote.
 
 mod batch;
 mod compare;
@@ -37,20 +39,21 @@ pub use port_ingress::PortIngressTable;
 pub use read::{NftTableSnapshot, OpenNftTable};
 pub use socket_owned::SocketOwnedTable;
 
-/// The start of the names of netpipe's tables. A search for obstacles skips these tables, because they stop only what
-/// netpipe wants stopped.
+/// The name prefix of netpipe's tables. The search for blocking rules skips these tables, because
+/// they drop only what netpipe intends to drop.
 pub(super) const TABLE_NAME_PREFIX: &str = "netpipe-";
 
-/// With the digest, a comment stays below the 128 bytes that nft reads back.
+/// The maximum length of a rule's description. With the digest appended, the comment stays below
+/// the 128 bytes that nft can read back.
 const MAX_RULE_COMMENT_CHARS: usize = 110;
 
-/// The family of a table, which selects the packets that it sees.
+/// The family of an nftables table, which determines the packets that the table sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum NftFamily {
     Inet = NFPROTO_INET,
     Ip = NFPROTO_IPV4,
-    /// Has only the hooks for input and output.
+    /// The ARP family, which has only the input and output hooks.
     Arp = NFPROTO_ARP,
     Bridge = NFPROTO_BRIDGE,
     Netdev = NFPROTO_NETDEV,
@@ -62,7 +65,7 @@ impl fmt::Display for NftFamily {
     }
 }
 
-/// nft's word for one of `NFPROTO_*`.
+/// Returns nft's name for an `NFPROTO_*` value.
 pub(super) fn nfproto_to_nft_family_name(family: u8) -> &'static str {
     match family {
         NFPROTO_INET => "inet",
@@ -74,7 +77,7 @@ pub(super) fn nfproto_to_nft_family_name(family: u8) -> &'static str {
     }
 }
 
-/// A hook: `NF_INET_*` of linux/netfilter.h.
+/// A netfilter hook (`NF_INET_*` in linux/netfilter.h).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NfHook {
     Prerouting = 0,
@@ -86,24 +89,28 @@ pub enum NfHook {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NftRule {
-    /// For the reader of `nft list ruleset`; ASCII without double quotes.
+    /// The rule's purpose, shown as its comment in `nft list ruleset`. Must be ASCII without double
+    /// quotes.
     pub why: &'static str,
     pub terms: Vec<NftExpr>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NftChain {
-    /// Must not be a keyword such as `dnat`, or nft cannot load its own listing.
+    /// The chain's name. It must not be an nft keyword such as `dnat`, or nft cannot load its own
+    /// listing.
     pub name: &'static str,
-    /// The hook and priority of a base chain, whose policy is to accept. None for a chain that is jumped to.
+    /// The hook and priority of a base chain, whose policy is accept. `None` for a regular chain,
+    /// which is reached by a jump.
     pub hook: Option<(NfHook, i32)>,
-    /// Whether the chain translates addresses, and so sees only the first packet of a connection.
+    /// Whether this is a NAT chain, which sees only the first packet of each connection.
     pub is_nat: bool,
     pub rules: Vec<NftRule>,
 }
 
 impl NftChain {
-    /// A chain that is jumped to. Its rules give no reasons, as in an [`SocketOwnedTable`].
+    /// Creates a regular chain, which is reached by a jump. Its rules have no descriptions, as in a
+    /// [`SocketOwnedTable`].
     pub fn new_regular(name: &'static str, rules: Vec<Vec<NftExpr>>) -> Self {
         Self {
             hook: None,
@@ -111,19 +118,20 @@ impl NftChain {
         }
     }
 
-    /// A base chain that filters. Its rules give no reasons, as in an [`SocketOwnedTable`].
+    /// Creates a base chain of type `filter`. Its rules have no descriptions, as in a
+    /// [`SocketOwnedTable`].
     pub fn new_base(
         name: &'static str,
-        at: NfHook,
+        hook: NfHook,
         priority: i32,
         rules: Vec<Vec<NftExpr>>,
     ) -> Self {
-        let rule = |terms| NftRule { why: "", terms };
+        let to_rule = |terms| NftRule { why: "", terms };
         Self {
             name,
-            hook: Some((at, priority)),
+            hook: Some((hook, priority)),
             is_nat: false,
-            rules: rules.into_iter().map(rule).collect(),
+            rules: rules.into_iter().map(to_rule).collect(),
         }
     }
 }
@@ -132,20 +140,20 @@ impl NftChain {
 pub struct NftTable {
     pub layer: NftFamily,
     pub name: &'static str,
-    /// The table's comment.
+    /// The owner mark, which is stored as the table's comment.
     pub owner: String,
-    /// Whether the table is too large to be replaced at each change. Then this value is only its layout: the sets,
-    /// and the base chains, which have no rules but those of [`build_skip_if_allowed_nft_rules`].
-    /// [`DesiredChainsAndElements`] have all rules.
+    /// Whether the table is too large to replace on every change, and is patched instead. If so,
+    /// this value holds only the table's layout: its sets, and base chains with just the rules of
+    /// [`build_skip_if_allowed_nft_rules`]. The full rules are in [`DesiredChainsAndElements`].
     pub is_patched: bool,
     pub chains: Vec<NftChain>,
     pub sets: Vec<NftSet>,
-    /// The elements of all its sets.
+    /// The elements of all of the table's sets.
     pub elements: BTreeSet<SetElement>,
 }
 
 impl NftTable {
-    /// A small table of the family `inet`, without sets.
+    /// Creates an unpatched table of the family `inet`, without sets.
     pub fn new(name: &'static str, owner: String, chains: Vec<NftChain>) -> Self {
         Self {
             layer: NftFamily::Inet,
@@ -162,26 +170,34 @@ impl NftTable {
         self.chains.iter().find(|chain| chain.name == name)
     }
 
-    /// The comments for these rules of a chain. If a digest changes, each upgraded host rewrites the chain.
+    /// Returns the comment for each of a chain's rules: its description and a digest of its
+    /// expressions. If a release changes a digest, every upgraded host rewrites the chain.
     ///
-    /// The hooks of a small table are never read, so its digests cover the chain's hook too.
+    /// For an unpatched table, the digest also covers the chain's hook, because the hook is never
+    /// read back from the kernel.
     fn rule_comments_with_digest(&self, chain: &str, rules: &[NftRule]) -> Vec<String> {
-        let mut place = Vec::new();
-        if let Some(chain) = self.find_chain(chain).filter(|_| !self.is_patched) {
-            place.push(u8::from(chain.is_nat));
-            if let Some((at, priority)) = chain.hook {
-                place.push(at as u8);
-                place.extend(priority.to_be_bytes());
+        let mut hook_bytes = Vec::new();
+        if !self.is_patched
+            && let Some(chain) = self.find_chain(chain)
+        {
+            hook_bytes.push(u8::from(chain.is_nat));
+            if let Some((hook, priority)) = chain.hook {
+                hook_bytes.push(hook as u8);
+                hook_bytes.extend(priority.to_be_bytes());
             }
         }
-        let comment = |rule: &NftRule| {
-            let mut written = AttributeWriter::default();
-            rule.terms.iter().for_each(|term| term.encode(&mut written));
-            written.0.extend(&place);
-            let hash = Sha256::digest(&written.0);
+
+        let comment_with_digest = |rule: &NftRule| {
+            let mut encoded = AttributeWriter::default();
+            for term in &rule.terms {
+                term.encode(&mut encoded);
+            }
+            encoded.0.extend(&hook_bytes);
+
+            let hash = Sha256::digest(&encoded.0);
             let digest = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
             format!("{:.MAX_RULE_COMMENT_CHARS$} #{digest:08x}", rule.why)
         };
-        rules.iter().map(comment).collect()
+        rules.iter().map(comment_with_digest).collect()
     }
 }

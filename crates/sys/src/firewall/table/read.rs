@@ -1,4 +1,4 @@
-//! Reads one of netpipe's tables from the kernel, as a whole or in parts.
+//! Reads one of netpipe's nftables tables from the kernel, whole or in parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,22 +11,23 @@ use crate::firewall::uapi::*;
 use crate::netlink::KernelResult;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
 
-/// As much of a table in the kernel as was read.
+/// The parts of an nftables table that were read from the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NftTableSnapshot {
-    /// The table's comment.
+    /// The owner mark, which is stored as the table's comment.
     pub owner: Option<String>,
     pub is_dormant: bool,
-    /// The comments of each chain's rules.
+    /// The comments of each chain's rules, by chain name.
     pub chains: BTreeMap<String, Vec<String>>,
-    /// None if they were not read. Dynamic sets, and those of types that netpipe does not know, are left out.
+    /// The table's sets, or `None` if they were not read. Omits dynamic sets, and sets of types
+    /// that netpipe does not know.
     pub sets: Option<BTreeSet<NftSet>>,
     pub elements: BTreeSet<SetElement>,
 }
 
 impl NftTableSnapshot {
-    /// Reads the chains of a small table that have rules, and on request its sets and their elements. None if the
-    /// table is missing, or the kernel has no nf_tables.
+    /// Reads the non-empty chains of an unpatched table, and its sets and elements if `with_sets`
+    /// is set. Returns `None` if the table is missing or the kernel lacks nf_tables.
     pub fn read(
         family: NftFamily,
         name: &'static str,
@@ -35,45 +36,54 @@ impl NftTableSnapshot {
         let Some(mut table) = OpenNftTable::open_in_family(family, name, false)? else {
             return Ok(None);
         };
-        let mut seen = Self::default();
-        let rule = |it: AttributeReader<'_>| {
-            Some((it.find_str(NFTA_RULE_CHAIN)?.into(), parse_rule_comment(it)))
+
+        let mut snapshot = Self::default();
+        let parse_rule = |rule: AttributeReader<'_>| {
+            Some((
+                rule.find_str(NFTA_RULE_CHAIN)?.into(),
+                parse_rule_comment(rule),
+            ))
         };
-        for (chain, comment) in table.reader().list_objects(NFT_MSG_GETRULE, &rule)? {
-            seen.chains.entry(chain).or_default().push(comment);
+        for (chain, comment) in table.reader().list_objects(NFT_MSG_GETRULE, &parse_rule)? {
+            snapshot.chains.entry(chain).or_default().push(comment);
         }
+
         if with_sets {
             let sets = table
                 .reader()
                 .list_objects(NFT_MSG_GETSET, &NftSet::parse)?;
             for set in &sets {
-                seen.elements.extend(table.read_set_elements(set)?);
+                snapshot.elements.extend(table.read_set_elements(set)?);
             }
-            seen.sets = Some(sets.into_iter().collect());
+            snapshot.sets = Some(sets.into_iter().collect());
         }
-        (seen.owner, seen.is_dormant) = (table.owner, table.is_dormant);
-        Ok(Some(seen))
+
+        (snapshot.owner, snapshot.is_dormant) = (table.owner, table.is_dormant);
+        Ok(Some(snapshot))
     }
 
-    /// Whether the table's comment names another owner.
+    /// Returns whether the table has an owner mark that differs from `owner`.
     pub fn has_other_owner(&self, owner: &str) -> bool {
-        self.owner.as_ref().is_some_and(|found| found != owner)
+        self.owner
+            .as_ref()
+            .is_some_and(|table_owner| table_owner != owner)
     }
 }
 
-/// An existing table, in the network namespace of the thread that opened it.
+/// A handle to an existing nftables table, in the network namespace of the thread that opened it.
 pub struct OpenNftTable {
     pub(super) nf: NfnetlinkSocket,
     pub(super) layer: NftFamily,
     pub(super) name: &'static str,
     owner: Option<String>,
     pub is_dormant: bool,
-    /// The number of its chains and sets.
+    /// The number of chains and sets in the table.
     pub size: usize,
 }
 
 impl OpenNftTable {
-    /// Opens a table of the family `inet`. None if the table is missing, or the kernel has no nf_tables.
+    /// Opens a table of the family `inet`. Returns `None` if the table is missing or the kernel
+    /// lacks nf_tables.
     pub fn open(name: &'static str) -> KernelResult<Option<Self>> {
         Self::open_in_family(NftFamily::Inet, name, true)
     }
@@ -81,11 +91,11 @@ impl OpenNftTable {
     pub(super) fn open_in_family(
         family: NftFamily,
         name: &'static str,
-        is_quiet: bool,
+        ignored_by_agent: bool,
     ) -> KernelResult<Option<Self>> {
-        let found =
-            NfnetlinkSocket::open_optionally_ignored_by_agent(is_quiet).and_then(|mut nf| {
-                let head = nf.table_reader(family as u8, name).get_table(&|table| {
+        let result = NfnetlinkSocket::open_optionally_ignored_by_agent(ignored_by_agent).and_then(
+            |mut nf| {
+                let header = nf.table_reader(family as u8, name).get_table(&|table| {
                     let owner = table
                         .find(NFTA_TABLE_USERDATA)
                         .and_then(parse_userdata_comment);
@@ -93,7 +103,7 @@ impl OpenNftTable {
                     let size = table.find_be32(NFTA_TABLE_USE)?;
                     Some((owner.map(str::to_owned), flags, size))
                 })?;
-                Ok(head.map(|(owner, flags, size)| Self {
+                Ok(header.map(|(owner, flags, size)| Self {
                     nf,
                     layer: family,
                     name,
@@ -101,10 +111,12 @@ impl OpenNftTable {
                     is_dormant: flags & NFT_TABLE_F_DORMANT != 0,
                     size: size as usize,
                 }))
-            });
-        match found {
+            },
+        );
+
+        match result {
             Err(error) if is_nftables_unsupported(&error) => Ok(None),
-            found => found,
+            result => result,
         }
     }
 
@@ -112,47 +124,58 @@ impl OpenNftTable {
         self.nf.table_reader(self.layer as u8, self.name)
     }
 
-    /// All chains of a large table, and the elements that have no timeout. None if the table is dormant, or its sets
-    /// or hooks differ from the layout.
+    /// Reads all chains of a patched table, and the set elements that have no timeout. Returns
+    /// `None` if the table is dormant, or its sets or hooks differ from `layout`.
     pub fn read_snapshot(&mut self, layout: &NftTable) -> KernelResult<Option<NftTableSnapshot>> {
-        let known = |found: AttributeReader<'_>| {
-            layout.sets.iter().find(|set| set.matches_kernel_set(found))
+        let find_in_layout = |kernel_set: AttributeReader<'_>| {
+            layout
+                .sets
+                .iter()
+                .find(|set| set.matches_kernel_set(kernel_set))
         };
-        let sets = self.reader().list_objects(NFT_MSG_GETSET, &known)?;
+        let sets = self
+            .reader()
+            .list_objects(NFT_MSG_GETSET, &find_in_layout)?;
         let chains = self.reader().list_objects(NFT_MSG_GETCHAIN, &|chain| {
             let name = chain.find_str(NFTA_CHAIN_NAME)?;
-            let found = chain.find_nested(NFTA_CHAIN_HOOK).and_then(|hook| {
-                let at = hook.find_be32(NFTA_HOOK_HOOKNUM)?;
+            let actual_hook = chain.find_nested(NFTA_CHAIN_HOOK).and_then(|hook| {
+                let hook_number = hook.find_be32(NFTA_HOOK_HOOKNUM)?;
                 let priority = hook.find_be32(NFTA_HOOK_PRIORITY)?;
                 Some((
-                    at,
+                    hook_number,
                     priority.cast_signed(),
                     chain.find_be32(NFTA_CHAIN_POLICY)?,
                 ))
             });
-            let wanted = layout.find_chain(name).and_then(|base| base.hook);
-            let wanted = wanted.map(|(at, priority)| (at as u32, priority, NF_ACCEPT));
-            Some((name.to_owned(), found == wanted))
+            let expected_hook = layout
+                .find_chain(name)
+                .and_then(|base| base.hook)
+                .map(|(hook, priority)| (hook as u32, priority, NF_ACCEPT));
+            Some((name.to_owned(), actual_hook == expected_hook))
         })?;
-        let has_hooks = chains.iter().all(|(_, is_as_wanted)| *is_as_wanted);
+
+        let has_hooks = chains.iter().all(|(_, is_as_expected)| *is_as_expected);
         if self.is_dormant || sets.len() != layout.sets.len() || !has_hooks {
             return Ok(None);
         }
-        let mut seen = NftTableSnapshot::default();
-        // A change of any table interrupts a dump of several datagrams, so each chain is read on its own.
+
+        let mut snapshot = NftTableSnapshot::default();
+        // Read each chain separately, because a change to any table interrupts a dump that spans
+        // several datagrams.
         for (chain, _) in chains {
             let comments = self
                 .reader()
                 .list_rules(&chain, &|rule| Some(parse_rule_comment(rule)))?;
-            seen.chains.insert(chain, comments);
+            snapshot.chains.insert(chain, comments);
         }
+
         for set in sets.into_iter().filter(|set| !set.expires) {
-            seen.elements.extend(self.read_set_elements(set)?);
+            snapshot.elements.extend(self.read_set_elements(set)?);
         }
-        Ok(Some(seen))
+        Ok(Some(snapshot))
     }
 
-    /// The comments of a chain's rules, if the chain exists.
+    /// Reads the comments of a chain's rules. Returns `None` if the chain does not exist.
     pub fn read_rule_comments(&mut self, chain: &str) -> KernelResult<Option<Vec<String>>> {
         let comments = self
             .reader()
@@ -177,17 +200,18 @@ impl OpenNftTable {
         self.reader().get_set_element(&set.name, key, &decode)
     }
 
-    /// The packets that a chain's first rule with a counter has counted.
+    /// Returns the packet count of the chain's first rule that has a counter.
     pub fn read_chain_packet_count(&mut self, chain: &str) -> KernelResult<u64> {
         let counts = self.reader().list_rules(chain, &|rule| {
-            let mut all = rule.find_nested(NFTA_RULE_EXPRESSIONS)?;
-            all.find_map(|(_, expression)| parse_counter_packets(AttributeReader(expression)))
+            let mut expressions = rule.find_nested(NFTA_RULE_EXPRESSIONS)?;
+            expressions
+                .find_map(|(_, expression)| parse_counter_packets(AttributeReader(expression)))
         })?;
         Ok(counts.first().copied().unwrap_or(0))
     }
 }
 
-/// A rule's comment, which is empty if it has none.
+/// Returns a rule's comment, or an empty string if it has none.
 pub(super) fn parse_rule_comment(rule: AttributeReader<'_>) -> String {
     let comment = rule
         .find(NFTA_RULE_USERDATA)
@@ -195,9 +219,12 @@ pub(super) fn parse_rule_comment(rule: AttributeReader<'_>) -> String {
     comment.unwrap_or_default().to_owned()
 }
 
-/// The packets of an expression that is a counter.
+/// Returns the packet count of a `counter` expression, or `None` for any other expression.
 pub(super) fn parse_counter_packets(expression: AttributeReader<'_>) -> Option<u64> {
-    let data = expression.find_nested(NFTA_EXPR_DATA);
-    let data = data.filter(|_| expression.find_str(NFTA_EXPR_NAME) == Some("counter"));
-    data?.find_be64(NFTA_COUNTER_PACKETS)
+    if expression.find_str(NFTA_EXPR_NAME) != Some("counter") {
+        return None;
+    }
+    expression
+        .find_nested(NFTA_EXPR_DATA)?
+        .find_be64(NFTA_COUNTER_PACKETS)
 }
