@@ -352,7 +352,7 @@ fn retry_on_address_conflict<T>(
         match attempt(open_target) {
             Ok(ReservationOutcome::Reserved(outcome)) => return Ok(outcome),
             Ok(ReservationOutcome::AddressInUse(conflict)) => {
-                free_conflicting_ip_or_fail(ctx, request, *conflict)?
+                free_conflicting_ip_or_fail(ctx, request, *conflict)?;
             }
             Err(_) if neighbour_probe::send_queued_address_probes(ctx)? => continue,
             Err(_)

@@ -83,7 +83,7 @@ fn point_container_at_netpipe_dns(
     let _lock = ctx.lock_targets([&record.owner.target])?;
     // Update the record first: netpipe needs the file's path to find the engine's own DNS server.
     let Some(updated) = update_record_and_access_rules(ctx, record, |record| {
-        record.resolv_conf = Some(file.clone())
+        record.resolv_conf = Some(file.clone());
     })?
     else {
         return Ok(());

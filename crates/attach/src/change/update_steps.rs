@@ -129,7 +129,7 @@ pub fn plan_in_place_link_update(
                     ([plan.steps, netns_plan.steps].concat(), netns_plan.heirs);
             }
             Ok(netns_plan) => {
-                (plan.optional_steps, plan.heirs) = (netns_plan.steps, netns_plan.heirs)
+                (plan.optional_steps, plan.heirs) = (netns_plan.steps, netns_plan.heirs);
             }
             Err(error) if is_requested || error.kind() == ErrorKind::Unreachable => {
                 return Err(error);

@@ -60,9 +60,9 @@ pub fn attach_starting_container(
         })
         .and_then(|records| {
             if requests.is_empty() && records.is_empty() {
-                access_lists::check_enforceable(ctx, &resolved_target, &label_lists)?
+                access_lists::check_enforceable(ctx, &resolved_target, &label_lists)?;
             } else {
-                access_lists::warn_about_engine_networks(ctx, &resolved_target, &label_lists)
+                access_lists::warn_about_engine_networks(ctx, &resolved_target, &label_lists);
             }
             attach_all_or_roll_back(ctx, &resolved_target, requests, &records)
         });
