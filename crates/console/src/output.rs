@@ -269,9 +269,9 @@ impl ConsolePrinter {
     /// [`Self::print_compose_message`].
     pub fn print_outcome(&self, kind: &str, text: &str) {
         if self.json {
-            self.print_compose_message(kind, text)
+            self.print_compose_message(kind, text);
         } else {
-            self.print_line(text)
+            self.print_line(text);
         }
     }
 
@@ -444,9 +444,9 @@ impl ConsolePrinter {
     /// a terminal.
     pub fn print_bytes(&self, bytes: &[u8]) {
         if Self::is_terminal() {
-            self.write_raw(escape_control_chars(&String::from_utf8_lossy(bytes), false).as_bytes())
+            self.write_raw(escape_control_chars(&String::from_utf8_lossy(bytes), false).as_bytes());
         } else {
-            self.write_raw(bytes)
+            self.write_raw(bytes);
         }
     }
 
