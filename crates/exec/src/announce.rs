@@ -84,7 +84,7 @@ impl Executor<'_> {
                     events = Some(
                         self.subscribe_link_events(side)?
                             .or_fail_with(error_message)?,
-                    )
+                    );
                 }
                 Some(events) => {
                     LinkMonitor::wait_for_change(events, interrupt, Some(deadline))
