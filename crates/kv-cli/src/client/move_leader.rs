@@ -34,7 +34,7 @@ impl MoveLeaderArgs {
                     Ok(Some(message)) => return printer.print(&message),
                     // Skip an unreachable endpoint, because another endpoint may be the leader.
                     Err(error) if error.kind() == ErrorKind::Unreachable => {
-                        unreachable_error = Some(error)
+                        unreachable_error = Some(error);
                     }
                     Err(error) => return Err(error),
                 }

@@ -80,9 +80,9 @@ impl OutputBuffer {
 
     fn push_raw_or_hex_line(&mut self, bytes: &[u8]) {
         if self.hex {
-            self.push_line(format_hex_escaped(bytes))
+            self.push_line(format_hex_escaped(bytes));
         } else {
-            self.push_line(bytes)
+            self.push_line(bytes);
         }
     }
 
@@ -93,18 +93,18 @@ impl OutputBuffer {
     /// Adds a field with a member id or cluster id.
     pub fn push_id_field(&mut self, name: &str, id: u64) {
         if self.hex {
-            self.push_field(name, format_args!("{id:x}"))
+            self.push_field(name, format_args!("{id:x}"));
         } else {
-            self.push_field(name, id)
+            self.push_field(name, id);
         }
     }
 
     /// Adds a field with a lease id.
     pub fn push_lease_field(&mut self, name: &str, id: i64) {
         if self.hex {
-            self.push_field(name, format_args!("{id:016x}"))
+            self.push_field(name, format_args!("{id:016x}"));
         } else {
-            self.push_field(name, id)
+            self.push_field(name, id);
         }
     }
 
@@ -152,9 +152,9 @@ impl ResponsePrinter<'_> {
     /// Prints one response of a stream. With `--json`, each response is one line.
     pub fn print_stream_item(&self, response: &dyn PrintableResponse) -> Result<()> {
         if self.out.is_json() {
-            self.print_json_line(&response.to_json())?
+            self.print_json_line(&response.to_json())?;
         } else {
-            self.print_etcdctl_format(response)?
+            self.print_etcdctl_format(response)?;
         }
         self.out.check_stdout_open()
     }

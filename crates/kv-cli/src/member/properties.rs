@@ -87,7 +87,7 @@ fn bolt_file_round_trips_despite_a_torn_meta_page() {
         buckets.entry(b"meta".into()).or_default();
         let file = write_bolt_file(&buckets, directory.path());
         let overwrite = |offset: usize, bytes: &[u8]| {
-            file.as_file().write_all_at(bytes, offset as u64).unwrap()
+            file.as_file().write_all_at(bytes, offset as u64).unwrap();
         };
         assert!(read_bolt_file(file.path()).unwrap() == buckets);
 
