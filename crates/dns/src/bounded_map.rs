@@ -1,4 +1,4 @@
-//! A map that drops the entries which were written longest ago.
+//! A map with a maximum size, which evicts the least recently written entry.
 
 use std::collections::BTreeMap;
 
@@ -18,14 +18,18 @@ impl<K, V> Default for BoundedMap<K, V> {
 }
 
 impl<K: Ord + Clone, V> BoundedMap<K, V> {
-    /// Writes an entry, and returns the key that had to go to keep `most` entries.
-    pub fn insert(&mut self, key: K, value: V, most: usize) -> Option<K> {
+    /// Inserts or replaces an entry. If the map then exceeds `capacity`, evicts the oldest entry
+    /// and returns its key.
+    pub fn insert(&mut self, key: K, value: V, capacity: usize) -> Option<K> {
         self.remove(&key);
-        let turn = self.by_age.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.by_age.insert(turn, key.clone());
-        self.entries.insert(key, (turn, value));
-        let oldest = self.by_age.first_key_value();
-        let oldest = oldest.filter(|_| self.entries.len() > most)?.1.clone();
+        let sequence = self.by_age.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.by_age.insert(sequence, key.clone());
+        self.entries.insert(key, (sequence, value));
+
+        if self.entries.len() <= capacity {
+            return None;
+        }
+        let oldest = self.oldest_key()?.clone();
         self.remove(&oldest);
         Some(oldest)
     }
@@ -43,17 +47,17 @@ impl<K: Ord + Clone, V> BoundedMap<K, V> {
     }
 
     pub fn remove(&mut self, key: &K) -> Option<V> {
-        let (turn, value) = self.entries.remove(key)?;
-        self.by_age.remove(&turn);
+        let (sequence, value) = self.entries.remove(key)?;
+        self.by_age.remove(&sequence);
         Some(value)
     }
 
-    /// The keys in their order, beginning with this one.
+    /// Returns the keys in sorted order, starting at `first`.
     pub fn keys_from(&self, first: K) -> impl Iterator<Item = &K> {
         self.entries.range(first..).map(|(key, _)| key)
     }
 
-    /// The entries, the newest first.
+    /// Returns the entries, most recently written first.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         let keys = self.by_age.values().rev();
         keys.filter_map(|key| Some((key, self.get(key)?)))
@@ -66,8 +70,8 @@ mod tests {
 
     #[test]
     fn the_entry_that_was_written_longest_ago_goes() {
-        let mut all = BoundedMap::default();
-        let gone = ["a", "b", "a", "c", "d"].map(|key| all.insert(key, (), 2));
-        assert_eq!(gone, [None, None, None, Some("b"), Some("a")]);
+        let mut map = BoundedMap::default();
+        let evicted = ["a", "b", "a", "c", "d"].map(|key| map.insert(key, (), 2));
+        assert_eq!(evicted, [None, None, None, Some("b"), Some("a")]);
     }
 }

@@ -1,5 +1,6 @@
-//! This host's containers as DNS clients. A container is its network namespace, identified by the cookie, so
-//! it has the links of all its tenants and engines, and includes the containers that share the namespace.
+//! This host's containers as DNS clients. A container is identified by the cookie of its network
+//! namespace. It therefore has the links of all its tenants and engines, and includes other
+//! containers that share the namespace.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,46 +17,49 @@ use netpipe_base::lock_ignoring_poison;
 use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::{IfName, NetworkName, OutboundList, Target, TenantName};
 
-/// What DNS needs to know of an attachment of this host.
+/// The part of a local attachment's record that the DNS server needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsAttachment {
     pub(super) target: Target,
     pub(super) tenant: Option<TenantName>,
     pub(super) network: Option<NetworkName>,
-    /// The Compose project of its container.
+    /// The Compose project of the attachment's container, if any.
     pub(super) project: Option<String>,
-    /// The engine's name for the network.
+    /// The container engine's name for the network. `None` if no engine has connected the
+    /// attachment.
     pub(super) engines_name: Option<String>,
     pub(super) bridge: IfName,
     pub(super) seat: Option<SegmentId>,
     pub(super) addresses: Vec<IpNetwork>,
     gateways: Vec<IpAddr>,
     has_leases: bool,
-    /// The id of its container, if Podman or a CNI runtime has connected it.
+    /// The container's ID, if Podman or a CNI runtime has connected it.
     pub(super) plugin_id: Option<String>,
-    /// Whether the engine keeps the network from the outside.
+    /// Whether the engine's network is internal, without access to the outside.
     pub(super) is_internal: bool,
-    /// Its `gw_priority` in Docker.
+    /// The endpoint's `gw_priority` in Docker.
     pub(super) priority: i64,
-    /// Whether it is on one of Docker's networks, so that Docker's server knows the neighbours on this host.
+    /// Whether the attachment is an endpoint of a Docker network, so that Docker's DNS server knows
+    /// its neighbours on this host.
     pub(super) is_dockers: bool,
-    /// Whether it is a container's, and not that of a named namespace or of the host.
+    /// Whether the attachment belongs to a container, as opposed to a named namespace or the host.
     is_containers: bool,
-    /// Its own list `out`.
+    /// The attachment's own outbound access list. `None` means that the network's default applies.
     pub(super) outbound: Option<OutboundList>,
     foreign: ForeignSubnetCache,
     forward: Option<ForwardingTarget>,
-    /// The container's own servers (`--dns`).
+    /// The DNS servers that the container was given with `--dns`.
     servers: Vec<IpAddr>,
-    /// Whether netpipe takes the place of Docker's server.
+    /// Whether netpipe's DNS server replaces Docker's embedded server for this container.
     replaces_docker: bool,
 }
 
-/// How long a list of [foreign subnets](ContainerDnsAttachments::read_foreign_docker_subnets) is used. Reading it takes longer
-/// than an answer.
+/// How long a container's [foreign subnets](ContainerDnsAttachments::read_foreign_docker_subnets)
+/// are cached. Reading them takes longer than answering a query.
 const FOREIGN_SUBNET_CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// The last such list of the link's container, and when it was read. It is no part of the link's identity.
+/// A container's cached foreign subnets, and when they were read. Always compares as equal, so that
+/// it does not affect the comparison of attachments.
 #[derive(Debug, Clone, Default)]
 struct ForeignSubnetCache(Arc<Mutex<Option<TimestampedSubnets>>>);
 
@@ -69,7 +73,7 @@ impl PartialEq for ForeignSubnetCache {
 
 impl Eq for ForeignSubnetCache {}
 
-/// Where the container's other names go.
+/// Where to forward a container's queries for names that netpipe does not serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ForwardingTarget {
     To(ServersQueriedInsideNetns),
@@ -78,13 +82,15 @@ enum ForwardingTarget {
 
 impl DnsAttachment {
     pub(super) fn from_record(record: &AttachmentRecord) -> Self {
-        let engines = record.engine_network.as_ref();
+        let engine_network = record.engine_network.as_ref();
         let dns = record.dns.as_ref();
-        let name = engines.and_then(|it| it.engine_and_name());
-        let listed = || EngineDnsServerLocator::from_record(record).map(ForwardingTarget::Listed);
+        let name = engine_network.and_then(|network| network.engine_and_name());
+        let from_resolv_conf =
+            || EngineDnsServerLocator::from_record(record).map(ForwardingTarget::Listed);
         let forward = ServersQueriedInsideNetns::from_record(record)
             .map(ForwardingTarget::To)
-            .or_else(listed);
+            .or_else(from_resolv_conf);
+
         Self {
             target: record.owner.target.clone(),
             tenant: record.tenant.clone(),
@@ -98,13 +104,13 @@ impl DnsAttachment {
             addresses: record.static_and_leased_addresses(),
             gateways: record.gateways.clone(),
             has_leases: !record.leasing.asks.is_empty(),
-            plugin_id: engines
+            plugin_id: engine_network
                 .filter(|_| !record.is_docker_endpoint())
-                .map(|it| it.container.clone()),
-            is_internal: engines.is_some_and(|it| it.internal),
+                .map(|network| network.container.clone()),
+            is_internal: engine_network.is_some_and(|network| network.internal),
             priority: dns.and_then(|dns| dns.priority).unwrap_or_default(),
             is_dockers: record.is_docker_endpoint(),
-            is_containers: record.container.is_some() || engines.is_some(),
+            is_containers: record.container.is_some() || engine_network.is_some(),
             foreign: ForeignSubnetCache::default(),
             outbound: record.outbound.clone(),
             servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
@@ -116,39 +122,43 @@ impl DnsAttachment {
         }
     }
 
-    /// A link that Docker has just moved into a sandbox, and whose record does not name the container yet.
-    /// `dns` is none if the container's settings are not known.
+    /// Creates the attachment for an endpoint that Docker has just moved into a sandbox, and whose
+    /// record does not name the container yet. `dns` is `None` if the container's DNS settings are
+    /// unknown.
     pub(super) fn from_joined_endpoint(
         record: &AttachmentRecord,
-        sandbox: ServersQueriedInsideNetns,
+        upstreams: ServersQueriedInsideNetns,
         dns: Option<&ContainerDnsNamesAndServers>,
     ) -> Self {
         let compose = dns.and_then(|dns| dns.compose.as_ref());
         Self {
             project: compose.map(|(project, _)| project.to_string()),
-            forward: Some(ForwardingTarget::To(sandbox)),
+            forward: Some(ForwardingTarget::To(upstreams)),
             servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
             replaces_docker: dns.is_some_and(|dns| !dns.refused),
             ..Self::from_record(record)
         }
     }
 
-    /// Whether another machine than this host is its router or DHCP server. `servers` has the host's addresses.
+    /// Returns whether the attachment's router or DHCP server is a machine other than this host.
+    /// `servers` has the host's addresses.
     pub(super) fn has_external_router_or_dhcp(&self, servers: &[(IfName, IpNetwork)]) -> bool {
-        let is_hosts = |gateway: &IpAddr| servers.iter().any(|(_, own)| own.ip() == *gateway);
-        let has_other_router = !self.gateways.is_empty() && !self.gateways.iter().any(is_hosts);
+        let is_host_address =
+            |gateway: &IpAddr| servers.iter().any(|(_, address)| address.ip() == *gateway);
+        let has_other_router =
+            !self.gateways.is_empty() && !self.gateways.iter().any(is_host_address);
         self.tenant.is_none() && (self.has_leases || has_other_router)
     }
 
     fn netns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
         match self.forward.as_ref()? {
-            ForwardingTarget::To(sandbox) => Some(sandbox.clone()),
-            ForwardingTarget::Listed(started) => started.find_engine_dns_upstream(),
+            ForwardingTarget::To(upstreams) => Some(upstreams.clone()),
+            ForwardingTarget::Listed(locator) => locator.find_engine_dns_upstream(),
         }
     }
 }
 
-/// The recorded links of this boot, by the cookie of their namespace.
+/// The attachments recorded in this boot, by the cookie of their network namespace.
 #[derive(Debug, Default)]
 pub struct AttachmentsByNetns(MultiMap<u64, Arc<DnsAttachment>>);
 
@@ -187,22 +197,24 @@ impl AttachmentsByNetns {
     }
 }
 
-/// A container's links. The recorded ones come first, because they know its settings best.
+/// A container's attachments. Those with a record come first, because they have the most reliable
+/// DNS settings.
 #[derive(Debug, Default)]
 pub struct ContainerDnsAttachments {
     pub(super) links: Vec<Arc<DnsAttachment>>,
-    /// Whether its engine's server knows names that the client must not get.
+    /// Whether the engine's DNS server must not be used, because it knows names of another tenant
+    /// that the client must not see.
     hides_engine: bool,
 }
 
 impl ContainerDnsAttachments {
-    /// Adds the links that Docker has joined, unless they are recorded by now.
+    /// Adds the endpoints that Docker has `joined`, except those that have a record by now.
     pub(super) fn merge_attachments(&mut self, joined: Self) {
         for link in joined.links {
-            let is_same = |it: &Arc<DnsAttachment>| {
-                it.bridge == link.bridge
-                    && it.addresses == link.addresses
-                    && it.tenant == link.tenant
+            let is_same = |other: &Arc<DnsAttachment>| {
+                other.bridge == link.bridge
+                    && other.addresses == link.addresses
+                    && other.tenant == link.tenant
             };
             if !self.links.iter().any(is_same) {
                 self.links.push(link);
@@ -210,32 +222,41 @@ impl ContainerDnsAttachments {
         }
     }
 
-    /// Leaves only its links in one tenant, or those without a tenant.
+    /// Keeps only the container's attachments in `tenant`, or those without a tenant if it is
+    /// `None`.
     #[must_use]
     pub fn restricted_to_tenant(mut self, tenant: Option<&TenantName>) -> Self {
-        let mut others = self.links.iter().filter(|it| it.tenant.as_ref() != tenant);
-        self.hides_engine = others.any(|it| it.tenant.is_some() && it.engines_name.is_some());
-        self.links.retain(|it| it.tenant.as_ref() == tenant);
+        let mut others = self
+            .links
+            .iter()
+            .filter(|link| link.tenant.as_ref() != tenant);
+        self.hides_engine = others.any(|link| link.tenant.is_some() && link.engines_name.is_some());
+        self.links.retain(|link| link.tenant.as_ref() == tenant);
         self
     }
 
-    /// Whether it has an address in a tenant, or without one.
+    /// Returns whether the container has `address` in `tenant`, or outside any tenant if that is
+    /// `None`.
     pub fn has_address(&self, tenant: Option<&TenantName>, address: IpAddr) -> bool {
-        let links = self.links.iter().filter(|it| it.tenant.as_ref() == tenant);
-        let mut addresses = links.flat_map(|link| &link.addresses);
-        addresses.any(|own| own.ip() == address)
+        self.links
+            .iter()
+            .filter(|link| link.tenant.as_ref() == tenant)
+            .flat_map(|link| &link.addresses)
+            .any(|link_address| link_address.ip() == address)
     }
 
-    /// Where its own servers, or its engine's, are asked.
+    /// Returns the container's own DNS servers, or its engine's, with the namespace from which to
+    /// query them.
     pub fn netns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
-        let sandbox = self.links.iter().find_map(|link| link.netns_upstreams());
-        sandbox.filter(|it| {
-            !self.hides_engine || self.has_custom_dns_servers() && !it.uses_docker_dns()
+        let upstreams = self.links.iter().find_map(|link| link.netns_upstreams());
+        upstreams.filter(|upstreams| {
+            !self.hides_engine || self.has_custom_dns_servers() && !upstreams.uses_docker_dns()
         })
     }
 
-    /// The subnets of its networks that are not netpipe's, and whose names Docker's server may know. Docker tells a
-    /// driver nothing about other networks, so this looks for interfaces with only unknown IPv4 addresses.
+    /// Returns the subnets of the container's networks that are not netpipe's, and whose names
+    /// Docker's DNS server may know. Docker tells a driver nothing about other networks, so this
+    /// looks for interfaces whose IPv4 addresses netpipe does not know.
     pub(super) fn read_foreign_docker_subnets(&self) -> Vec<IpNetwork> {
         self.read_foreign_subnets_in_netns(
             self.netns_upstreams()
@@ -243,87 +264,106 @@ impl ContainerDnsAttachments {
         )
     }
 
-    /// The same with any engine, and perhaps with the subnets of netpipe's networks.
-    pub(super) fn read_connected_subnets(&self, with_own: bool) -> Vec<IpNetwork> {
-        let mut all = self.read_foreign_subnets_in_netns(self.netns_upstreams());
-        all.extend(
-            self.links
-                .iter()
-                .filter(|_| with_own)
-                .flat_map(|link| &link.addresses),
-        );
-        all
+    /// Returns the subnets of the container's non-netpipe networks, with any engine. With
+    /// `include_netpipe`, adds the subnets of its netpipe networks.
+    pub(super) fn read_connected_subnets(&self, include_netpipe: bool) -> Vec<IpNetwork> {
+        let mut subnets = self.read_foreign_subnets_in_netns(self.netns_upstreams());
+        if include_netpipe {
+            subnets.extend(self.links.iter().flat_map(|link| &link.addresses));
+        }
+        subnets
     }
 
     fn read_foreign_subnets_in_netns(
         &self,
-        sandbox: Option<ServersQueriedInsideNetns>,
+        upstreams: Option<ServersQueriedInsideNetns>,
     ) -> Vec<IpNetwork> {
-        let held = |it: InterfaceAddress| {
-            let [ip, mask] = [it.address?, it.netmask?].map(|it| Some(it.as_sockaddr_in()?.ip()));
-            let own = IpNetwork::with_netmask(ip?.into(), mask?.into()).ok()?;
-            Some((own, it.interface_name))
+        let to_subnet_and_ifname = |interface: InterfaceAddress| {
+            let [ip, mask] = [interface.address?, interface.netmask?]
+                .map(|sockaddr| Some(sockaddr.as_sockaddr_in()?.ip()));
+            let address = IpNetwork::with_netmask(ip?.into(), mask?.into()).ok()?;
+            Some((address, interface.interface_name))
         };
-        let read = || Vec::from_iter(getifaddrs().into_iter().flatten().filter_map(held));
-        let all = sandbox
-            .and_then(|it| it.run_in_netns(read))
+        let read_addresses = || {
+            Vec::from_iter(
+                getifaddrs()
+                    .into_iter()
+                    .flatten()
+                    .filter_map(to_subnet_and_ifname),
+            )
+        };
+        let addresses = upstreams
+            .and_then(|upstreams| upstreams.run_in_netns(read_addresses))
             .unwrap_or_default();
+
         let is_known = |ip: IpAddr| {
-            let mut own = self.links.iter().flat_map(|link| &link.addresses);
-            ip.is_loopback() || own.any(|own| own.ip() == ip)
+            ip.is_loopback()
+                || self
+                    .links
+                    .iter()
+                    .flat_map(|link| &link.addresses)
+                    .any(|address| address.ip() == ip)
         };
-        let known = all.iter().filter(|(own, _)| is_known(own.ip()));
-        let known = BTreeSet::from_iter(known.map(|(_, name)| name));
-        let foreign = all.iter().filter(|(_, name)| !known.contains(name));
-        foreign.map(|(subnet, _)| *subnet).collect()
+        let known_interfaces: BTreeSet<_> = addresses
+            .iter()
+            .filter(|(address, _)| is_known(address.ip()))
+            .map(|(_, name)| name)
+            .collect();
+        addresses
+            .iter()
+            .filter(|(_, name)| !known_interfaces.contains(name))
+            .map(|(subnet, _)| *subnet)
+            .collect()
     }
 
-    /// Its foreign subnets, as they were at most a second ago.
+    /// Returns the container's foreign Docker subnets, from a cache that is at most a second old.
     pub fn cached_foreign_subnets(&self) -> Vec<IpNetwork> {
         let Some(link) = self.links.first() else {
             return Vec::new();
         };
-        let mut last = lock_ignoring_poison(&link.foreign.0);
-        last.take_if(|(time, _)| time.elapsed() > FOREIGN_SUBNET_CACHE_TTL);
+
+        let mut cache = lock_ignoring_poison(&link.foreign.0);
+        cache.take_if(|(time, _)| time.elapsed() > FOREIGN_SUBNET_CACHE_TTL);
         let (_, subnets) =
-            last.get_or_insert_with(|| (Instant::now(), self.read_foreign_docker_subnets()));
+            cache.get_or_insert_with(|| (Instant::now(), self.read_foreign_docker_subnets()));
         subnets.clone()
     }
 
-    /// Whether it was given servers (`--dns`), so that the host's are not for it.
+    /// Returns whether the container was given DNS servers with `--dns`, so that the host's servers
+    /// must not be used for it.
     pub fn has_custom_dns_servers(&self) -> bool {
         self.custom_dns_upstreams().is_some()
     }
 
-    /// Those servers, to be asked from its namespace without Docker's server in between.
+    /// Returns the container's `--dns` servers, to be queried from its namespace without going
+    /// through Docker's DNS server.
     pub fn custom_dns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
-        let (sandbox, servers) = self.links.iter().find_map(|link| match &link.forward {
-            Some(ForwardingTarget::To(sandbox)) => Some((sandbox, &link.servers)),
+        let (upstreams, servers) = self.links.iter().find_map(|link| match &link.forward {
+            Some(ForwardingTarget::To(upstreams)) => Some((upstreams, &link.servers)),
             _ => None,
         })?;
         (!servers.is_empty()).then(|| ServersQueriedInsideNetns {
             servers: servers.clone(),
-            ..sandbox.clone()
+            ..upstreams.clone()
         })
     }
 
-    /// Its sandbox, if netpipe is to answer there in the place of Docker's server. With `is_needed`, which a
-    /// list `out` causes, `netpipe.dns=false` does not count.
+    /// Returns the container's upstream if netpipe should replace Docker's DNS server in its
+    /// namespace. `is_needed`, which an outbound access list sets, overrides `netpipe.dns=false`.
     pub fn docker_upstream_to_replace(&self, is_needed: bool) -> Option<ServersQueriedInsideNetns> {
-        let wanted = self
-            .links
+        self.links
             .iter()
-            .filter(|link| link.replaces_docker || is_needed);
-        wanted
+            .filter(|link| link.replaces_docker || is_needed)
             .filter_map(|link| link.netns_upstreams())
             .find(ServersQueriedInsideNetns::uses_docker_dns)
     }
 
-    /// Its resolv.conf, if netpipe lists its server there. [`Self::docker_upstream_to_replace`] depends on that file,
-    /// which is written after the record.
+    /// Returns the container's resolv.conf if netpipe lists its DNS server there.
+    /// [`Self::docker_upstream_to_replace`] depends on that file, which is written after the
+    /// record.
     pub fn managed_resolv_conf(&self) -> Option<&EngineDnsServerLocator> {
         self.links.iter().find_map(|link| match &link.forward {
-            Some(ForwardingTarget::Listed(started)) => Some(started),
+            Some(ForwardingTarget::Listed(locator)) => Some(locator),
             _ => None,
         })
     }

@@ -1,4 +1,4 @@
-//! The names of all tenants, each apart from the others and from those of networks without a tenant.
+//! Keeps a separate table of DNS names for each tenant, and one for the networks without a tenant.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,34 +14,38 @@ use netpipe_spec::{NetworkName, NetworkSpec, TenantName};
 
 #[derive(Debug, Default)]
 pub struct NameTablesByTenant {
-    /// The names of the networks without a tenant.
+    /// The names in the networks that have no tenant.
     pub plain: NameTable,
     tenants: BTreeMap<TenantName, NameTable>,
+    /// The hosts whose service backends are left out of answers.
     pub withheld: ExcludedBackendHosts,
 }
 
 impl NameTablesByTenant {
     /// Reads all networks, services and attachments of the store.
     pub fn read(ctx: &Context) -> Result<Self> {
-        let mut all = Self::default();
+        let mut tables = Self::default();
         let registry = ctx.registry()?;
-        all.withheld = ExcludedBackendHosts::new(ctx);
-        all.withheld
+        tables.withheld = ExcludedBackendHosts::new(ctx);
+        tables
+            .withheld
             .drained
             .extend(registry.drained_hosts()?.into_keys());
+
         for (name, network) in registry.networks()? {
-            all.add_or_remove_network(MapEditKind::Add, name, network);
+            tables.add_or_remove_network(MapEditKind::Add, name, network);
         }
         for (id, record) in registry.services()? {
-            all.add_or_remove_service(MapEditKind::Add, &id, &record);
+            tables.add_or_remove_service(MapEditKind::Add, &id, &record);
         }
         for record in registry.read_all_hosts_records()?.attachments.records {
-            all.add_or_remove_attachment(MapEditKind::Add, &record, &ctx.host);
+            tables.add_or_remove_attachment(MapEditKind::Add, &record, &ctx.host);
         }
-        Ok(all)
+        Ok(tables)
     }
 
-    /// The names of a tenant, or those without one; none if there is no such tenant.
+    /// Returns the names of `tenant`, or those of the networks without a tenant if it is `None`.
+    /// Returns `None` for an unknown tenant.
     pub fn names_for_tenant(&self, tenant: Option<&TenantName>) -> Option<&NameTable> {
         tenant.map_or(Some(&self.plain), |tenant| self.tenants.get(tenant))
     }
@@ -50,24 +54,28 @@ impl NameTablesByTenant {
         [&self.plain].into_iter().chain(self.tenants.values())
     }
 
-    /// Whether an address of a routed network has no attachment on this host. Nobody else can send from there, so
-    /// the record of such a client has yet to arrive.
+    /// Returns whether `client` is in a routed network but has no local attachment. Only a local
+    /// container can send from such an address, so its record has yet to arrive.
     pub fn is_client_record_missing(&self, tenant: Option<&TenantName>, client: IpAddr) -> bool {
         self.names_for_tenant(tenant).is_none_or(|names| {
             let network = names.network_containing(client);
-            network.is_some_and(|it| it.is_routed() && !it.layer2)
+            network.is_some_and(|network| network.is_routed() && !network.layer2)
                 && names.local_attachment_by_address(client).is_none()
         })
     }
 
-    /// The addresses at which a tenant's router is asked.
+    /// Returns the gateway addresses at which a tenant's router receives DNS queries.
     pub fn tenant_gateways(&self, tenant: &TenantName) -> Vec<IpAddr> {
-        let names = self.tenants.get(tenant).into_iter();
-        let networks = names.flat_map(|names| names.networks.values());
-        networks.flat_map(|it| &it.gateways).copied().collect()
+        self.tenants
+            .get(tenant)
+            .into_iter()
+            .flat_map(|names| names.networks.values())
+            .flat_map(|network| &network.gateways)
+            .copied()
+            .collect()
     }
 
-    /// Adds or removes the names of an attachment; `host` is this host.
+    /// Adds or removes the names of an attachment. `host` is the name of this host.
     pub fn add_or_remove_attachment(
         &mut self,
         edit: MapEditKind,
@@ -93,7 +101,7 @@ impl NameTablesByTenant {
         });
     }
 
-    /// Adds or removes a network. Only those of tenants matter.
+    /// Adds or removes a network. Networks without a tenant are ignored.
     pub fn add_or_remove_network(
         &mut self,
         edit: MapEditKind,

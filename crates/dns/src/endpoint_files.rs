@@ -1,5 +1,6 @@
-//! What Docker's driver notes about each endpoint, for its own later calls and for the DNS server. A record names its
-//! container only once that runs, which is too late for the container's first instruction.
+//! State files in which the Docker driver records each endpoint, for its own later calls and for
+//! the DNS server. An attachment's record names its container only once the container runs, which
+//! is too late for the container's first DNS query.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,11 +17,13 @@ use netpipe_sys::netns::Netns;
 pub(crate) struct EndpointStateFile {
     pub path: PathBuf,
     pub cookie: u64,
-    /// None until [`DockerEndpointFiles::write_attachment`].
+    /// The endpoint's attachment and the container's DNS settings. `None` until
+    /// [`DockerEndpointFiles::write_attachment`] is called.
     pub link: Option<(AttachmentRecord, Option<ContainerDnsNamesAndServers>)>,
 }
 
-/// The sandbox that Docker has named for each endpoint. The notes are files, so that they outlast both processes.
+/// The sandbox that Docker has named for each endpoint. Kept in files, so that the state survives a
+/// restart of the driver or the DNS server.
 pub struct DockerEndpointFiles {
     directory: PathBuf,
     state_dir: PathBuf,
@@ -41,24 +44,26 @@ impl DockerEndpointFiles {
     }
 
     pub(crate) fn list_endpoint_ids(&self) -> impl Iterator<Item = String> {
-        let all = fs::read_dir(&self.directory)
+        let entries = fs::read_dir(&self.directory)
             .into_iter()
             .flatten()
             .flatten();
-        all.flat_map(|it| it.file_name().into_string())
+        entries.flat_map(|entry| entry.file_name().into_string())
     }
 
     pub(crate) fn read(&self, endpoint: &str) -> Option<EndpointStateFile> {
         serde_json::from_slice(&fs::read(self.file_path(endpoint)?).ok()?).ok()
     }
 
-    /// Without a note, the repair after the container's start does the work.
-    fn write(&self, endpoint: &str, note: &EndpointStateFile) -> Option<()> {
+    /// Writes an endpoint's state file. A failure is harmless: the repair after the container's
+    /// start then registers the names.
+    fn write(&self, endpoint: &str, state: &EndpointStateFile) -> Option<()> {
         create_private_dir(&self.directory).ok()?;
-        fs::write(self.file_path(endpoint)?, serde_json::to_vec(note).ok()?).ok()
+        fs::write(self.file_path(endpoint)?, serde_json::to_vec(state).ok()?).ok()
     }
 
-    /// Adds an endpoint's sandbox. Before Docker 28, that of a starting container does not exist yet.
+    /// Records an endpoint's sandbox, if it exists. Before Docker 28, the sandbox of a starting
+    /// container does not exist yet.
     pub fn write_netns_path(&self, endpoint: &str, path: &str) {
         self.remove(endpoint);
         if let Ok(cookie) = Netns::open(path.as_ref()).and_then(|netns| netns.cookie()) {
@@ -68,33 +73,39 @@ impl DockerEndpointFiles {
         }
     }
 
-    /// The file of an endpoint's network namespace.
+    /// Returns the path of an endpoint's network namespace.
     pub fn read_netns_path(&self, endpoint: &str) -> Option<PathBuf> {
         Some(self.read(endpoint)?.path)
     }
 
-    /// The same between [`Self::write_netns_path`] and [`Self::write_attachment`].
+    /// Returns the path of an endpoint's network namespace, but only between
+    /// [`Self::write_netns_path`] and [`Self::write_attachment`].
     pub fn netns_path_if_unconnected(&self, endpoint: &str) -> Option<PathBuf> {
-        Some(self.read(endpoint).filter(|it| it.link.is_none())?.path)
+        Some(
+            self.read(endpoint)
+                .filter(|state| state.link.is_none())?
+                .path,
+        )
     }
 
-    /// Gives a sandbox the names of an endpoint's network.
+    /// Records an endpoint's attachment, so that its sandbox can resolve the names in the
+    /// endpoint's network.
     pub fn write_attachment(
         &self,
         endpoint: &str,
         record: &AttachmentRecord,
         dns: Option<ContainerDnsNamesAndServers>,
     ) {
-        if let Some(note) = self.read(endpoint) {
+        if let Some(state) = self.read(endpoint) {
             let link = Some((record.clone(), dns));
-            self.write(endpoint, &EndpointStateFile { link, ..note });
+            self.write(endpoint, &EndpointStateFile { link, ..state });
         }
     }
 
     pub fn remove(&self, endpoint: &str) {
         if self
             .file_path(endpoint)
-            .is_some_and(|it| fs::remove_file(it).is_ok())
+            .is_some_and(|path| fs::remove_file(path).is_ok())
         {
             agent::connect_and_write_dns_request(
                 &self.state_dir,

@@ -1,19 +1,20 @@
-//! Which hosts count as dead, judged by the keys that their agents hold under a lease.
+//! Decides which hosts count as dead, from the store keys that their agents hold under a lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// How long an agent's key may be missing, as during a restart. The lease adds 10 s after a power cut.
+/// How long an agent's key may be missing, for example during a restart, before its host counts as
+/// dead. After a power cut, the key's lease adds another 10 s.
 const AGENT_ABSENCE_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Default, Clone)]
 pub struct HostLiveness {
     host: String,
     agents: BTreeSet<String>,
-    /// The hosts whose key has recently gone, and when.
+    /// The hosts whose agent's key has recently disappeared, and when it did.
     left: BTreeMap<String, Instant>,
-    /// When this host's own key appeared. If it is missing, the store is not shared or has let all leases
-    /// expire, and a missing key says nothing about its host.
+    /// When this host's own agent key appeared. `None` means that the store is not shared or has
+    /// let all leases expire, so a missing key says nothing about its host.
     since: Option<Instant>,
 }
 
@@ -25,11 +26,12 @@ impl HostLiveness {
         }
     }
 
-    /// Notes that a host's agent has its key, or has lost it.
+    /// Records that the key of a host's agent has appeared or disappeared.
     pub fn set_agent_present(&mut self, host: &str, has_key: bool, now: Instant) {
         if host == self.host {
             self.since = has_key.then(|| self.since.unwrap_or(now));
         }
+
         self.left
             .retain(|_, since| now < *since + AGENT_ABSENCE_GRACE_PERIOD);
         if has_key {
@@ -39,21 +41,21 @@ impl HostLiveness {
         }
     }
 
-    /// Replaces the list of hosts with a key.
+    /// Replaces the set of hosts whose agent has a key.
     pub fn set_present_agents(&mut self, hosts: &BTreeSet<String>, now: Instant) {
         for host in self.agents.clone().symmetric_difference(hosts) {
             self.set_agent_present(host, hosts.contains(host), now);
         }
     }
 
-    /// The time after which a host may count as dead although no key has changed.
+    /// Returns the time until a host may count as dead without any key changing, or `None` if no
+    /// grace period is running.
     pub fn time_until_next_grace_expiry(&self, now: Instant) -> Option<Duration> {
-        let ends = self
-            .left
+        self.left
             .values()
             .chain(&self.since)
-            .map(|it| *it + AGENT_ABSENCE_GRACE_PERIOD);
-        ends.filter_map(|it| it.checked_duration_since(now)).min()
+            .filter_map(|since| (*since + AGENT_ABSENCE_GRACE_PERIOD).checked_duration_since(now))
+            .min()
     }
 
     pub fn is_dead(&self, host: &str, now: Instant) -> bool {
@@ -74,11 +76,14 @@ mod tests {
         let start = Instant::now();
         let at = |graces: u32| start + AGENT_ABSENCE_GRACE_PERIOD * graces;
         assert!(!hosts.is_dead("h2", at(9)), "no key at all");
+
         hosts.set_present_agents(&["h1".into(), "h2".into()].into(), at(0));
         assert!(!hosts.is_dead("h2", at(9)));
         assert!(!hosts.is_dead("h3", at(0)) && hosts.is_dead("h3", at(1)));
+
         hosts.set_agent_present("h2", false, at(2));
         assert!(!hosts.is_dead("h2", at(2)) && hosts.is_dead("h2", at(3)));
+
         hosts.set_agent_present("h2", true, at(4));
         assert!(!hosts.is_dead("h2", at(9)));
     }
@@ -90,6 +95,7 @@ mod tests {
         let at = |graces: u32| start + AGENT_ABSENCE_GRACE_PERIOD * graces;
         hosts.set_present_agents(&["h1".into(), "h2".into()].into(), at(0));
         hosts.set_present_agents(&[].into(), at(2));
+
         assert!(!hosts.is_dead("h1", at(9)) && !hosts.is_dead("h2", at(9)));
         hosts.set_agent_present("h1", true, at(9));
         assert!(!hosts.is_dead("h2", at(9)) && hosts.is_dead("h2", at(10)));

@@ -1,4 +1,4 @@
-//! The names in the host's hosts(5).
+//! Reads and caches the names in the host's /etc/hosts, see hosts(5).
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -8,30 +8,39 @@ use std::os::unix::fs::MetadataExt as _;
 
 const HOSTS_FILE: &str = "/etc/hosts";
 
-/// The most bytes that are read of the file. Lists of blocked names have some millions.
+/// The maximum number of bytes read from /etc/hosts. Ad-blocking lists make the file several
+/// megabytes large.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// The device, inode, size and time of change of a file.
+/// The device, inode, size, and ctime in seconds and nanoseconds of a file.
 type FileChangeStamp = (u64, u64, u64, i64, i64);
 
 #[derive(Debug, Default)]
 pub struct HostsFileCache {
     version: Option<FileChangeStamp>,
-    /// By the name in lower case.
+    /// The addresses of each name, keyed by the name in lower case.
     addresses: HashMap<String, Vec<IpAddr>>,
     names: HashMap<IpAddr, String>,
 }
 
 impl HostsFileCache {
-    /// Reads the file if it has changed.
+    /// Rereads /etc/hosts if it has changed since the last read.
     pub fn reload_if_changed(&mut self) {
-        let version = fs::metadata(HOSTS_FILE).ok();
-        let version = version.map(|it| (it.dev(), it.ino(), it.len(), it.ctime(), it.ctime_nsec()));
+        let version = fs::metadata(HOSTS_FILE).ok().map(|meta| {
+            (
+                meta.dev(),
+                meta.ino(),
+                meta.len(),
+                meta.ctime(),
+                meta.ctime_nsec(),
+            )
+        });
         if version == self.version {
             return;
         }
+
         *self = Self::default();
-        // Without a version, the next question tries again.
+        // If the file cannot be opened, `version` stays `None`, so the next query tries again.
         let Ok(file) = File::open(HOSTS_FILE) else {
             return;
         };
@@ -45,33 +54,37 @@ impl HostsFileCache {
     fn load_line(&mut self, line: &str) {
         let before_comment = line.split('#').next().unwrap_or_default();
         let mut words = before_comment.split_ascii_whitespace();
-        let address = words.next().and_then(|word| word.parse::<IpAddr>().ok());
-        let address = address.map(|address| address.to_canonical());
+        let address = words
+            .next()
+            .and_then(|word| word.parse::<IpAddr>().ok())
+            .map(|address| address.to_canonical());
         let Some(address) = address.filter(is_address_usable_in_containers) else {
             return;
         };
+
         for name in words.map(|name| name.trim_end_matches('.')) {
             self.names.entry(address).or_insert_with(|| name.into());
-            let all = self.addresses.entry(name.to_ascii_lowercase()).or_default();
-            if !all.contains(&address) {
-                all.push(address);
+            let addresses = self.addresses.entry(name.to_ascii_lowercase()).or_default();
+            if !addresses.contains(&address) {
+                addresses.push(address);
             }
         }
     }
 
     pub(super) fn addresses_for_name(&self, name: &str) -> Option<&[IpAddr]> {
-        let all = self.addresses.get(&name.to_ascii_lowercase());
-        all.map(Vec::as_slice)
+        self.addresses
+            .get(&name.to_ascii_lowercase())
+            .map(Vec::as_slice)
     }
 
-    /// The first name of the first line with this address.
+    /// Returns the first name on the first line of /etc/hosts that has this address.
     pub(super) fn name_for_address(&self, address: IpAddr) -> Option<&str> {
         self.names.get(&address).map(String::as_str)
     }
 }
 
-/// Whether an address means in a container what it means on the host.
+/// Returns whether an address refers to the same machine in a container as on the host.
 fn is_address_usable_in_containers(address: &IpAddr) -> bool {
-    let is_of_link = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    !(address.is_loopback() || address.is_unspecified() || is_of_link)
+    let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    !(address.is_loopback() || address.is_unspecified() || is_link_local)
 }

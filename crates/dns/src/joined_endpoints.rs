@@ -1,4 +1,5 @@
-//! The links that Docker has moved into containers, as the DNS server knows them from the driver's notes.
+//! Tracks the endpoints that Docker has moved into containers, as the DNS server learns them from
+//! the driver's state files.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,21 +15,24 @@ use crate::netns_upstreams::ServersQueriedInsideNetns;
 use netpipe_base::lock_ignoring_poison;
 use netpipe_registry::record::AttachmentRecord;
 
-/// The most containers that are remembered after their end.
+/// The maximum number of stopped containers that are remembered.
 pub(crate) const MAX_REMEMBERED_STOPPED: usize = 256;
 
-/// Tells the DNS server that a container has changed.
+/// A message to the DNS server that a container's attachments have changed.
 pub struct ContainerChangeNotice {
     pub cookie: u64,
-    /// Receives whether netpipe now answers in the container.
+    /// Receives whether netpipe's DNS server now listens in the container. `None` if no reply is
+    /// needed.
     pub reply: Option<oneshot::Sender<bool>>,
 }
 
 #[derive(Default)]
 struct JoinedEndpointsState {
-    /// Each endpoint's link, with its container's cookie.
+    /// The netns cookie of the container and the attachment of each joined endpoint, by endpoint
+    /// ID.
     endpoints: BTreeMap<String, (u64, Arc<DnsAttachment>)>,
-    /// The cookies of the last endpoints that have left.
+    /// The netns cookies of the endpoints that have most recently left their containers, by
+    /// endpoint ID.
     left: BoundedMap<String, u64>,
     containers: AttachmentsByNetns,
     server: Option<UnboundedSender<ContainerChangeNotice>>,
@@ -42,16 +46,17 @@ impl JoinedEndpointsState {
     }
 }
 
-/// Clones share the entries.
+/// The Docker endpoints that have joined a container. Clones share the same state.
 #[derive(Default, Clone)]
 pub struct JoinedDockerEndpoints(Arc<Mutex<JoinedEndpointsState>>);
 
 impl JoinedDockerEndpoints {
-    /// Follows an endpoint's note, and returns its container's cookie.
+    /// Updates an endpoint from its state `file`, where `None` removes it. Returns the netns cookie
+    /// of the endpoint's container if the endpoint is joined.
     pub(crate) fn update_endpoint(
         &self,
         endpoint: &str,
-        note: Option<EndpointStateFile>,
+        file: Option<EndpointStateFile>,
     ) -> Option<u64> {
         let mut state = lock_ignoring_poison(&self.0);
         if let Some((cookie, link)) = state.endpoints.remove(endpoint) {
@@ -63,14 +68,16 @@ impl JoinedDockerEndpoints {
                 .add_or_remove_attachment(MapEditKind::Remove, cookie, link);
             state.notify_container_changed(cookie, None);
         }
-        let EndpointStateFile { path, cookie, link } = note?;
+
+        let EndpointStateFile { path, cookie, link } = file?;
         let (record, dns) = link?;
-        let sandbox = ServersQueriedInsideNetns::with_docker_dns(path, cookie);
+        let upstreams = ServersQueriedInsideNetns::with_docker_dns(path, cookie);
         let link = Arc::new(DnsAttachment::from_joined_endpoint(
             &record,
-            sandbox,
+            upstreams,
             dns.as_ref(),
         ));
+
         state
             .containers
             .add_or_remove_attachment(MapEditKind::Add, cookie, link.clone());
@@ -82,19 +89,20 @@ impl JoinedDockerEndpoints {
         Some(lock_ignoring_poison(&self.0).endpoints.get(endpoint)?.0)
     }
 
-    /// The cookie of a container that has ended. Its record lacks that if Docker had not reported the start yet.
+    /// Returns the netns cookie of a stopped container. Its record lacks the cookie if Docker had
+    /// not yet reported the container's start.
     pub(super) fn last_known_netns_cookie(&self, record: &AttachmentRecord) -> u64 {
-        let joined = record.engine_network.as_ref();
-        let left = joined.and_then(|it| {
+        let engine_network = record.engine_network.as_ref();
+        let remembered = engine_network.and_then(|network| {
             lock_ignoring_poison(&self.0)
                 .left
-                .get(&it.container)
+                .get(&network.container)
                 .copied()
         });
-        left.unwrap_or(record.netns_cookie)
+        remembered.unwrap_or(record.netns_cookie)
     }
 
-    /// A container with its recorded links and with those that Docker has joined.
+    /// Returns a container's attachments: those with a record, and those that Docker has joined.
     pub fn merged_container_view(
         &self,
         recorded: &AttachmentsByNetns,
@@ -109,7 +117,8 @@ impl JoinedDockerEndpoints {
         container
     }
 
-    /// Gives the DNS server its notices, beginning with the containers that Docker has joined so far.
+    /// Returns the channel on which the DNS server receives change notices. It starts with a notice
+    /// for each container that Docker has joined so far.
     pub fn subscribe(&self) -> UnboundedReceiver<ContainerChangeNotice> {
         let (server, notices) = unbounded_channel();
         let mut state = lock_ignoring_poison(&self.0);
@@ -124,10 +133,11 @@ impl JoinedDockerEndpoints {
         lock_ignoring_poison(&self.0).notify_container_changed(cookie, None);
     }
 
-    /// Has the DNS server look at a container, and returns whether it answers there.
+    /// Makes the DNS server update its listener in a container, and returns whether it now listens
+    /// there.
     pub async fn request_container_listener(&self, cookie: u64) -> bool {
-        let (reply, replied) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         lock_ignoring_poison(&self.0).notify_container_changed(cookie, Some(reply));
-        replied.await.unwrap_or_default()
+        receiver.await.unwrap_or_default()
     }
 }

@@ -1,8 +1,10 @@
-//! The DNS server, and the names of containers and services that it serves (RFC 1035). It must not know the
-//! agent's queue, or how containers are attached.
+//! The DNS server (RFC 1035), and the names of containers and services that it serves. This crate
+//! must not know about the agent's queue, or how containers are attached.
 //!
-//! All hosts that share a store know the same names. A name is `CONTAINER` or `CONTAINER.NETWORK`.
-//! Each tenant has names of its own, and all networks without a tenant have theirs together.
+//! All hosts that share a store serve the same names. A name is `CONTAINER` or `CONTAINER.NETWORK`.
+//! Each tenant has a separate set of names, and all networks without a tenant share one set.
+//!
+//! Start reading at the `server` module, and at `name_table::NameTable` for the names.
 
 mod bounded_map;
 mod container;
@@ -65,30 +67,40 @@ use service_tasks::ExcludedBackendHosts;
 use throttled_cache::CpuCostBasedTtlCache;
 use view::NamesVisibleToClient;
 
-/// Whether a socket of this host has port 53 at one of netpipe's addresses, or at all addresses.
+/// Returns whether a UDP socket on this host is bound to port 53 at `server`, or at the wildcard
+/// address.
 fn is_port_53_bound_on_host(server: IpAddr) -> bool {
-    // proc_net(5) has an address as words in the machine's order.
+    // /proc/net/udp prints an address as 32-bit words in native byte order (proc_net(5)).
     let bytes = ip_to_bytes(server);
-    let words = bytes.as_chunks().0.iter();
-    let own = words.map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
-    let own = own.collect::<Vec<_>>().concat();
-    let is_it = |local: &String| *local == own || local.bytes().all(|digit| digit == b'0');
+    let words = bytes
+        .as_chunks()
+        .0
+        .iter()
+        .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
+    let server_hex = words.collect::<Vec<_>>().concat();
+
+    let matches_server =
+        |local: &String| *local == server_hex || local.bytes().all(|digit| digit == b'0');
     PORT_53_LISTENER_CACHE
         .get_or_compute(read_port_53_listeners)
         .iter()
-        .any(is_it)
+        .any(matches_server)
 }
 
-/// The list of sockets grows with the open questions, and is read for each that finds nothing.
+/// Caches the addresses of the port 53 sockets. The kernel's socket list grows with the number of
+/// pending queries, and would otherwise be read for each query that finds no name.
 static PORT_53_LISTENER_CACHE: CpuCostBasedTtlCache<Vec<String>> = CpuCostBasedTtlCache::new();
 
-/// The addresses of this host's UDP sockets with port 53.
+/// Returns the local addresses of this host's UDP sockets on port 53, in the hex format of
+/// /proc/net/udp.
 fn read_port_53_listeners() -> Vec<String> {
     let read = |file| procfile::read(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
-    let all = ["udp", "udp6"].map(read).concat();
-    let lines = all.lines();
-    let locals = lines.filter_map(|line| line.split_whitespace().nth(1)?.strip_suffix(":0035"));
-    locals.map(ToOwned::to_owned).collect()
+    let tables = ["udp", "udp6"].map(read).concat();
+    tables
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(1)?.strip_suffix(":0035"))
+        .map(ToOwned::to_owned)
+        .collect()
 }
 
 #[cfg(test)]

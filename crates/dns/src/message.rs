@@ -1,33 +1,36 @@
-//! The frame of a DNS message (RFC 1035 section 4.1). The data of records is not changed, so types that
-//! are unknown here pass like all others.
+//! Parses and builds the framing of DNS messages (RFC 1035 section 4.1). Record data is never
+//! changed, so unknown record types pass through like any other.
 
 use std::ops::Range;
 
-/// The length of the header.
+/// The length of a DNS header, in bytes.
 pub(super) const HEADER_BYTES: usize = 12;
 
-/// The longest question, and the longest answer in a datagram (RFC 6891 section 6.2.5).
+/// The maximum size of a query, and of a response over UDP with EDNS (RFC 6891 section 6.2.5).
 pub const MAX_EDNS_UDP_BYTES: usize = 4096;
 
-/// The datagram that every client and server takes.
+/// The UDP message size that every client and server accepts, even without EDNS.
 pub const MAX_PLAIN_UDP_BYTES: usize = 512;
 
-/// The most bytes of a label and of a name (RFC 1035 section 2.3.4).
+/// The maximum length of a label in bytes. This limit and the next are from RFC 1035 section 2.3.4.
 const MAX_LABEL_BYTES: usize = 63;
 const MAX_NAME_BYTES: usize = 255;
 
-/// The type of the record that holds EDNS (RFC 6891), and its length without options.
+/// The type of the OPT record, which carries EDNS (RFC 6891).
 const TYPE_OPT: u16 = 41;
+/// The length of an OPT record without options.
 const EMPTY_OPT_RECORD_BYTES: usize = 11;
 
-/// The type of an alias, and the longest chain of aliases that is followed.
+/// The type of a CNAME (alias) record.
 const TYPE_CNAME: u16 = 5;
+/// The maximum length of a CNAME chain that is followed.
 const MAX_CNAME_CHAIN: usize = 32;
 
-/// The types MX, SRV, SVCB and HTTPS, each with the place in its data where it names another host.
+/// The record types MX, SRV, SVCB and HTTPS, each with the offset of the target host name in its
+/// data.
 const RDATA_TARGET_NAME_OFFSETS: [(u16, usize); 4] = [(15, 2), (33, 6), (64, 2), (65, 2)];
 
-/// The bits of the header's second word.
+/// The bits of the flags field, which is the DNS header's second 16-bit word.
 pub(super) mod flag {
     pub const RESPONSE: u16 = 0x8000;
     pub const OPCODE_MASK: u16 = 0x7800;
@@ -66,67 +69,69 @@ struct ResourceRecordSpan {
     span: Range<usize>,
 }
 
-/// A message with one question.
+/// A parsed DNS message with exactly one question.
 #[derive(Debug)]
 pub struct DnsMessage<'m> {
     bytes: &'m [u8],
-    /// Where the question ends.
+    /// The byte offset at which the question section ends.
     asked: usize,
     records: Vec<ResourceRecordSpan>,
-    /// Whether it has all records that its header counts.
+    /// Whether the message contains all the records that its header counts.
     is_whole: bool,
 }
 
-/// What a server's answer is worth, from worst to best.
+/// How useful an upstream server's response is, ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UpstreamResponseQuality {
-    /// The server does not understand the question, perhaps for its EDNS.
+    /// The server did not understand the query (FORMERR or NOTIMP), perhaps because of EDNS.
     Misread,
-    /// The server cannot or will not say.
+    /// The server failed, refused the query, or only sent a referral.
     Failed,
     Truncated,
-    /// There is no such name or record.
+    /// The name, or a record of the requested type, does not exist.
     Absent,
     Found,
 }
 
-fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
+fn read_u16(bytes: &[u8], offset: usize) -> Option<u16> {
+    Some(u16::from_be_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-/// The flags of what is long enough for a header.
+/// Returns the header's flags, or `None` if `bytes` is too short for a DNS header.
 pub(super) fn read_header_flags(bytes: &[u8]) -> Option<u16> {
     read_u16(bytes, 2).filter(|_| bytes.len() >= HEADER_BYTES)
 }
 
-/// Where the name at `start` ends. Pointers are not followed.
+/// Returns the offset just after the name at `start`. A compression pointer ends the name, and is
+/// only accepted if `may_point` is set.
 fn find_name_end(bytes: &[u8], start: usize, may_point: bool) -> Option<usize> {
-    let mut at = start;
-    while at - start < MAX_NAME_BYTES {
-        match usize::from(*bytes.get(at)?) {
-            0 => return Some(at + 1),
-            length @ 1..=MAX_LABEL_BYTES => at += 1 + length,
-            0xc0.. if may_point => return Some(at + 2),
+    let mut offset = start;
+    while offset - start < MAX_NAME_BYTES {
+        match usize::from(*bytes.get(offset)?) {
+            0 => return Some(offset + 1),
+            length @ 1..=MAX_LABEL_BYTES => offset += 1 + length,
+            0xc0.. if may_point => return Some(offset + 2),
             _ => return None,
         }
     }
     None
 }
 
-/// The name at `start` in wire format and in lower case, with its pointers followed (RFC 1035 section 4.1.4).
+/// Returns the name at `start` in wire format and in lower case, following compression pointers
+/// (RFC 1035 section 4.1.4).
 fn decompress_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
     let mut name = Vec::new();
-    let mut at = start;
-    // Pointers may form a circle.
+    let mut offset = start;
+    // Limit the number of steps, because compression pointers may form a loop.
     for _ in 0..MAX_NAME_BYTES {
-        match usize::from(*bytes.get(at)?) {
-            0xc0.. => at = usize::from(read_u16(bytes, at)? & 0x3fff),
+        match usize::from(*bytes.get(offset)?) {
+            0xc0.. => offset = usize::from(read_u16(bytes, offset)? & 0x3fff),
             length @ 0..=MAX_LABEL_BYTES if name.len() < MAX_NAME_BYTES => {
-                name.extend(bytes.get(at..=at + length)?.to_ascii_lowercase());
+                name.extend(bytes.get(offset..=offset + length)?.to_ascii_lowercase());
                 if length == 0 {
                     return Some(name);
                 }
-                at += 1 + length;
+                offset += 1 + length;
             }
             _ => return None,
         }
@@ -134,18 +139,24 @@ fn decompress_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
     None
 }
 
-/// A name in wire format as text; none if that would stand for another name.
+/// Converts a name from wire format to text. Returns `None` if a label is not UTF-8 or contains a
+/// dot, because the text would then denote a different name.
 fn wire_name_to_text(mut rest: &[u8]) -> Option<String> {
     let mut labels = Vec::new();
     while let [length @ 1..=u8::MAX, tail @ ..] = rest {
         let (label, next) = tail.split_at_checked(usize::from(*length))?;
-        labels.push(str::from_utf8(label).ok().filter(|it| !it.contains('.'))?);
+        labels.push(
+            str::from_utf8(label)
+                .ok()
+                .filter(|label| !label.contains('.'))?,
+        );
         rest = next;
     }
     Some(labels.join("."))
 }
 
-/// A name in wire format; none if DNS cannot hold it.
+/// Encodes a name in wire format. Returns `None` if a label is empty, or a label or the name is too
+/// long.
 pub(super) fn encode_name(name: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     for label in name.split('.') {
@@ -163,13 +174,13 @@ fn encode_header(id: u16, flags: u16, counts: [usize; 4]) -> Vec<u8> {
     words.flat_map(u16::to_be_bytes).collect()
 }
 
-/// The flags of a response to a query with these.
-fn response_flags(asked: u16, code: u16) -> u16 {
+/// Returns the header flags of a response with `code` to a query with `query_flags`.
+fn response_flags(query_flags: u16, code: u16) -> u16 {
     let kept = flag::OPCODE_MASK | flag::RECURSION_DESIRED | flag::CHECKING_DISABLED;
-    flag::RESPONSE | flag::RECURSION_AVAILABLE | asked & kept | code & flag::RCODE_MASK
+    flag::RESPONSE | flag::RECURSION_AVAILABLE | query_flags & kept | code & flag::RCODE_MASK
 }
 
-/// The response to a query whose question cannot be read.
+/// Builds a header-only response, for a query whose question cannot be parsed.
 pub(super) fn build_header_only_response(query: &[u8], code: u16) -> Option<Vec<u8>> {
     let flags = response_flags(read_header_flags(query)?, code);
     Some(encode_header(read_u16(query, 0)?, flags, [0; 4]))
@@ -178,10 +189,11 @@ pub(super) fn build_header_only_response(query: &[u8], code: u16) -> Option<Vec<
 impl<'m> DnsMessage<'m> {
     pub fn parse(bytes: &'m [u8]) -> Option<Self> {
         read_u16(bytes, 4).filter(|questions| *questions == 1)?;
-        let asked = find_name_end(bytes, HEADER_BYTES, false)? + 4;
+        let question_end = find_name_end(bytes, HEADER_BYTES, false)? + 4;
+
         let mut message = Self {
             bytes,
-            asked: (asked <= bytes.len()).then_some(asked)?,
+            asked: (question_end <= bytes.len()).then_some(question_end)?,
             records: Vec::new(),
             is_whole: false,
         };
@@ -190,14 +202,14 @@ impl<'m> DnsMessage<'m> {
     }
 
     fn parse_records(&mut self) -> Option<()> {
-        for (section, count_at) in SECTIONS.into_iter().zip([6, 8, 10]) {
-            for _ in 0..read_u16(self.bytes, count_at)? {
+        for (section, count_offset) in SECTIONS.into_iter().zip([6, 8, 10]) {
+            for _ in 0..read_u16(self.bytes, count_offset)? {
                 let start = self.end_offset();
-                let fixed = find_name_end(self.bytes, start, true)?;
-                let end = fixed + 10 + usize::from(read_u16(self.bytes, fixed + 8)?);
+                let fixed_fields = find_name_end(self.bytes, start, true)?;
+                let end = fixed_fields + 10 + usize::from(read_u16(self.bytes, fixed_fields + 8)?);
                 self.records.push(ResourceRecordSpan {
                     section,
-                    kind: read_u16(self.bytes, fixed)?,
+                    kind: read_u16(self.bytes, fixed_fields)?,
                     span: start..(end <= self.bytes.len()).then_some(end)?,
                 });
             }
@@ -209,13 +221,13 @@ impl<'m> DnsMessage<'m> {
         self.records.last().map_or(self.asked, |last| last.span.end)
     }
 
-    /// The message without what follows its last whole record.
+    /// Returns the message's bytes, without anything that follows its last complete record.
     pub fn bytes(&self) -> &'m [u8] {
         &self.bytes[..self.end_offset()]
     }
 
-    fn u16_at(&self, at: usize) -> u16 {
-        read_u16(self.bytes, at).unwrap_or_default()
+    fn u16_at(&self, offset: usize) -> u16 {
+        read_u16(self.bytes, offset).unwrap_or_default()
     }
 
     pub fn id(&self) -> u16 {
@@ -234,7 +246,8 @@ impl<'m> DnsMessage<'m> {
         &self.bytes[HEADER_BYTES..self.asked - 4]
     }
 
-    /// The question's name; none if its text would stand for another one.
+    /// Returns the question's name as text, or `None` if it cannot be written as text
+    /// unambiguously.
     pub(super) fn qname(&self) -> Option<String> {
         wire_name_to_text(self.qname_bytes())
     }
@@ -247,30 +260,35 @@ impl<'m> DnsMessage<'m> {
         self.u16_at(self.asked - 2)
     }
 
-    /// The names that an answer leads to, by a chain of CNAMEs and by the records at its end, and the data of the
-    /// records of one type that those names have. A server may send records of other names too, and those must open
-    /// no address.
+    /// Returns the names to which the answer leads, through a chain of CNAMEs and through the
+    /// targets of the records at its end. Also returns the data of those names' records of type
+    /// `kind`. Records of other names are ignored: a server may send them too, and they must not
+    /// unblock any address.
     pub(super) fn answer_targets_and_rdata(&self, kind: u16) -> (Vec<String>, Vec<&'m [u8]>) {
-        let read = |it: &ResourceRecordSpan| {
-            let fixed = find_name_end(self.bytes, it.span.start, true)?;
-            let owner = decompress_name(self.bytes, it.span.start)
-                .filter(|_| self.u16_at(fixed + 2) == self.qclass())?;
-            Some((owner, it.kind, fixed + 10..it.span.end))
+        let parse_record = |record: &ResourceRecordSpan| {
+            let fixed_fields = find_name_end(self.bytes, record.span.start, true)?;
+            let owner = decompress_name(self.bytes, record.span.start)
+                .filter(|_| self.u16_at(fixed_fields + 2) == self.qclass())?;
+            Some((owner, record.kind, fixed_fields + 10..record.span.end))
         };
-        let section = |section| {
+        let records_in = |records_in| {
             Vec::from_iter(
                 self.records
                     .iter()
-                    .filter(|it| it.section == section)
-                    .filter_map(read),
+                    .filter(|record| record.section == records_in)
+                    .filter_map(parse_record),
             )
         };
-        let all = section(Section::Answer);
-        let more = section(Section::Additional);
+
+        let answers = records_in(Section::Answer);
+        let additional = records_in(Section::Additional);
+
         let mut name = self.qname_bytes().to_ascii_lowercase();
         let mut names = Vec::new();
         for _ in 0..MAX_CNAME_CHAIN {
-            let alias = all.iter().find(|it| it.1 == TYPE_CNAME && it.0 == name);
+            let alias = answers
+                .iter()
+                .find(|(owner, kind, _)| *kind == TYPE_CNAME && *owner == name);
             let Some(next) = alias.and_then(|(.., data)| decompress_name(self.bytes, data.start))
             else {
                 break;
@@ -278,25 +296,33 @@ impl<'m> DnsMessage<'m> {
             names.push(next.clone());
             name = next;
         }
-        let own = || all.iter().filter(|it| it.0 == name);
-        let targets = Vec::from_iter(own().filter_map(|(_, kind, data)| {
-            let (_, at) = RDATA_TARGET_NAME_OFFSETS
+
+        let final_records = || answers.iter().filter(|(owner, ..)| *owner == name);
+        let targets = Vec::from_iter(final_records().filter_map(|(_, kind, data)| {
+            let (_, offset) = RDATA_TARGET_NAME_OFFSETS
                 .into_iter()
-                .find(|it| it.0 == *kind && *kind == self.qtype())?;
-            decompress_name(self.bytes, data.start + at)
+                .find(|(target_kind, _)| target_kind == kind && *kind == self.qtype())?;
+            decompress_name(self.bytes, data.start + offset)
         }));
-        let meant = own().chain(more.iter().filter(|it| targets.contains(&it.0)));
-        let data = meant
-            .filter(|it| it.1 == kind)
-            .filter_map(|it| self.bytes.get(it.2.clone()));
+
+        let data = final_records()
+            .chain(
+                additional
+                    .iter()
+                    .filter(|(owner, ..)| targets.contains(owner)),
+            )
+            .filter(|(_, record_kind, _)| *record_kind == kind)
+            .filter_map(|(.., range)| self.bytes.get(range.clone()));
         let names = names
             .iter()
             .chain(&targets)
-            .filter_map(|it| wire_name_to_text(it));
-        (names.filter(|it| !it.is_empty()).collect(), data.collect())
+            .filter_map(|name| wire_name_to_text(name))
+            .filter(|name| !name.is_empty());
+        (names.collect(), data.collect())
     }
 
-    /// Whether it says that the name exists, with or without records of the type.
+    /// Returns whether the response code is NOERROR: the name exists, with or without records of
+    /// the requested type.
     pub(super) fn is_noerror(&self) -> bool {
         self.u16_at(2) & flag::RCODE_MASK == rcode::NOERROR
     }
@@ -306,18 +332,22 @@ impl<'m> DnsMessage<'m> {
     }
 
     fn opt_records(&self) -> impl Iterator<Item = &'m [u8]> {
-        let all = self.records.iter().filter(|record| record.kind == TYPE_OPT);
-        all.map(|record| &self.bytes[record.span.clone()])
+        self.records
+            .iter()
+            .filter(|record| record.kind == TYPE_OPT)
+            .map(|record| &self.bytes[record.span.clone()])
     }
 
-    /// The OPT record without its options.
+    /// Returns a copy of the OPT record with its options removed, or `None` if the message has no
+    /// valid OPT record.
     fn opt_record_without_options(&self) -> Option<[u8; EMPTY_OPT_RECORD_BYTES]> {
         let mut bare = *self.opt_records().find(|opt| opt[0] == 0)?.first_chunk()?;
         (bare[9], bare[10]) = (0, 0);
         Some(bare)
     }
 
-    /// The code that refuses a query for its form (RFC 6891 sections 6.1.1 and 6.1.3).
+    /// Returns the response code with which to reject a malformed query, or `None` if the query is
+    /// well formed (RFC 6891 sections 6.1.1 and 6.1.3).
     pub(super) fn malformed_query_rcode(&self) -> Option<u16> {
         let opt = self.opt_record_without_options();
         if !self.is_whole || self.opt_records().count() != usize::from(opt.is_some()) {
@@ -326,9 +356,9 @@ impl<'m> DnsMessage<'m> {
         opt.filter(|opt| opt[6] != 0).map(|_| rcode::BADVERS)
     }
 
-    fn copy_with_u16_at(&self, at: usize, word: u16) -> Vec<u8> {
+    fn copy_with_u16_at(&self, offset: usize, word: u16) -> Vec<u8> {
         let mut bytes = self.bytes().to_vec();
-        bytes[at..at + 2].copy_from_slice(&word.to_be_bytes());
+        bytes[offset..offset + 2].copy_from_slice(&word.to_be_bytes());
         bytes
     }
 
@@ -340,21 +370,24 @@ impl<'m> DnsMessage<'m> {
         self.copy_with_u16_at(self.asked - 4, kind)
     }
 
-    /// The query for a server that does not know EDNS; none if it has none.
+    /// Returns a copy of the query without EDNS, for a server that does not support it. Returns
+    /// `None` if the query has no EDNS.
     pub fn copy_without_edns(&self) -> Option<Vec<u8>> {
         self.opt_record_without_options()?;
         let head = encode_header(self.id(), self.u16_at(2), [1, 0, 0, 0]);
         Some([&head, self.question_bytes()].concat())
     }
 
-    /// What queries that get the same answer have in common.
+    /// Returns a key that is equal for queries that get the same response: the message without its
+    /// ID, and with the name in lower case.
     pub fn deduplication_key(&self) -> Vec<u8> {
         let mut key = self.copy_with_id(0);
         key[HEADER_BYTES..self.asked - 4].make_ascii_lowercase();
         key
     }
 
-    /// The response to this query with these records, and these flags besides the usual ones.
+    /// Builds the response to this query, with the given records, and with `flags` added to the
+    /// usual flags.
     pub(super) fn build_response(
         &self,
         code: u16,
@@ -362,13 +395,14 @@ impl<'m> DnsMessage<'m> {
         answers: &[Vec<u8>],
         authority: &[Vec<u8>],
     ) -> Vec<u8> {
-        let opt = self.opt_record_without_options().map(|asked| {
+        let opt = self.opt_record_without_options().map(|query_opt| {
             let [_, kind] = TYPE_OPT.to_be_bytes();
             let [high, low] = (MAX_EDNS_UDP_BYTES as u16).to_be_bytes();
             let extended = (code >> 4) as u8;
-            let dnssec_ok = asked[7] & 0x80;
+            let dnssec_ok = query_opt[7] & 0x80;
             [0, 0, kind, high, low, extended, 0, dnssec_ok, 0, 0, 0]
         });
+
         let counts = [1, answers.len(), authority.len(), opt.iter().len()];
         let mut bytes = encode_header(
             self.id(),
@@ -381,18 +415,22 @@ impl<'m> DnsMessage<'m> {
         bytes
     }
 
-    /// What a server has sent, if it answers this query (RFC 5452 section 9.1).
+    /// Checks that `received` is a response to this query (RFC 5452 section 9.1), and returns it
+    /// with its quality.
     pub fn validate_response(&self, received: &[u8]) -> Option<(UpstreamResponseQuality, Vec<u8>)> {
         let flags = read_header_flags(received).filter(|flags| flags & flag::RESPONSE != 0)?;
         read_u16(received, 0).filter(|id| *id == self.id() && flags & flag::OPCODE_MASK == 0)?;
+
         let code = flags & flag::RCODE_MASK;
         let truncated = flags & flag::TRUNCATED;
-        // Servers leave the question out when they say nothing about the name.
-        let says_nothing = truncated != 0 || !matches!(code, rcode::NOERROR | rcode::NXDOMAIN);
+        // Servers may leave the question out of an error or truncated response, so rebuild such a
+        // response with the question.
+        let is_inconclusive = truncated != 0 || !matches!(code, rcode::NOERROR | rcode::NXDOMAIN);
         let bytes = match read_u16(received, 4)? {
-            0 if says_nothing => self.build_response(code, truncated, &[], &[]),
+            0 if is_inconclusive => self.build_response(code, truncated, &[], &[]),
             _ => received.to_vec(),
         };
+
         let answer = DnsMessage::parse(&bytes).filter(|answer| answer.has_same_question(self))?;
         Some((answer.classify_response(), bytes))
     }
@@ -403,15 +441,16 @@ impl<'m> DnsMessage<'m> {
     }
 
     pub fn classify_response(&self) -> UpstreamResponseQuality {
-        let has_in = |section| self.records.iter().any(|one| one.section == section);
+        let has_records_in = |section| self.records.iter().any(|record| record.section == section);
         match self.u16_at(2) & flag::RCODE_MASK {
             rcode::NOERROR | rcode::NXDOMAIN
                 if self.has_flag(flag::TRUNCATED) || !self.is_whole =>
             {
                 UpstreamResponseQuality::Truncated
             }
-            rcode::NOERROR if has_in(Section::Answer) => UpstreamResponseQuality::Found,
-            // Without these it is the referral of a server that resolves nothing for this host.
+            rcode::NOERROR if has_records_in(Section::Answer) => UpstreamResponseQuality::Found,
+            // Without either flag, an empty response is a referral from a server that does not
+            // resolve names for this host.
             rcode::NOERROR if self.has_flag(flag::AUTHORITATIVE | flag::RECURSION_AVAILABLE) => {
                 UpstreamResponseQuality::Absent
             }
@@ -421,41 +460,47 @@ impl<'m> DnsMessage<'m> {
         }
     }
 
-    /// An answer as this query's client takes it: with its id, its spelling and its size.
+    /// Adapts a response to this query's client: sets the query's ID and its spelling of the name,
+    /// and truncates to the size that the client accepts.
     pub fn adapt_response_to_query(&self, answer: &[u8], by_tcp: bool) -> Option<Vec<u8>> {
         let answer = DnsMessage::parse(answer).filter(|answer| answer.has_same_question(self))?;
-        let room = match (by_tcp, self.opt_record_without_options()) {
+        let max_size = match (by_tcp, self.opt_record_without_options()) {
             (true, _) => u16::MAX.into(),
             (false, Some(opt)) => {
                 usize::from(read_u16(&opt, 3)?).clamp(MAX_PLAIN_UDP_BYTES, MAX_EDNS_UDP_BYTES)
             }
             (false, None) => MAX_PLAIN_UDP_BYTES,
         };
-        let mut bytes = if answer.is_whole && answer.end_offset() <= room {
+
+        let mut bytes = if answer.is_whole && answer.end_offset() <= max_size {
             answer.bytes().to_vec()
         } else {
-            answer.truncated_copy(room)
+            answer.truncated_copy(max_size)
         };
+
         bytes[..2].copy_from_slice(&self.bytes[..2]);
         bytes[HEADER_BYTES..self.asked].copy_from_slice(self.question_bytes());
         Some(bytes)
     }
 
-    /// The records that fit, for clients that use them and do not ask again by TCP, as musl before
-    /// 1.2.4. Missing additional records are no truncation (RFC 2181 section 9).
-    fn truncated_copy(&self, room: usize) -> Vec<u8> {
+    /// Returns a copy with as many records as fit in `max_size`, for clients that use a truncated
+    /// response instead of retrying over TCP, such as musl before 1.2.4. Dropping additional
+    /// records does not count as truncation (RFC 2181 section 9).
+    fn truncated_copy(&self, max_size: usize) -> Vec<u8> {
         let opt = self.opt_record_without_options();
-        let room = room - opt.map_or(0, |opt| opt.len());
-        let needed = (self.records).partition_point(|one| one.section != Section::Additional);
-        let fits = self.records[..needed].partition_point(|one| one.span.end <= room);
-        let kept = &self.records[..fits];
-        let answers = kept.partition_point(|one| one.section == Section::Answer);
-        let flags = if fits < needed || !self.is_whole {
+        let max_size = max_size - opt.map_or(0, |opt| opt.len());
+        let needed = (self.records).partition_point(|record| record.section != Section::Additional);
+        let fitting = self.records[..needed].partition_point(|record| record.span.end <= max_size);
+        let kept = &self.records[..fitting];
+        let answers = kept.partition_point(|record| record.section == Section::Answer);
+
+        let flags = if fitting < needed || !self.is_whole {
             self.u16_at(2) | flag::TRUNCATED
         } else {
             self.u16_at(2)
         };
-        let counts = [1, answers, fits - answers, opt.iter().len()];
+
+        let counts = [1, answers, fitting - answers, opt.iter().len()];
         let mut bytes = encode_header(self.id(), flags, counts);
         bytes.extend(
             &self.bytes[HEADER_BYTES..kept.last().map_or(self.asked, |last| last.span.end)],
@@ -472,7 +517,7 @@ pub(super) mod tests {
     };
     use simple_dns::{Packet, PacketFlag};
 
-    /// A query of class IN, with EDNS if it has a size.
+    /// Builds a query of class IN, with EDNS if a UDP `size` is given.
     pub fn build_query(name: &str, kind: u16, size: Option<u16>) -> Vec<u8> {
         let mut bytes = encode_header(7, flag::RECURSION_DESIRED, [1, 0, 0, size.iter().len()]);
         bytes.extend(encode_name(name).unwrap());
@@ -499,14 +544,17 @@ pub(super) mod tests {
         let records = [
             record(&other, 1, &[10, 0, 0, 5]),
             record(&edge, 1, &[192, 0, 2, 1]),
-            // Both names point into the question.
+            // The owner name and the CNAME's target both use compression pointers into the
+            // question.
             record(&[0xc0, 12], 5, b"\x04edge\xc0\x10"),
         ];
+
         let sent = DnsMessage::parse(&bytes).unwrap();
         let response = sent.build_response(rcode::NOERROR, 0, &records, &[]);
         let answers = DnsMessage::parse(&response)
             .unwrap()
             .answer_targets_and_rdata(1);
+
         assert_eq!(answers.1, [[192, 0, 2, 1]]);
         assert!(answers.0.len() == 1 && answers.0[0].starts_with("edge."));
         assert_eq!(super::decompress_name(&[0xc0, 0], 0), None);
@@ -525,11 +573,13 @@ pub(super) mod tests {
         ] {
             assert_eq!(encode_name(bad), None, "{bad}");
         }
+
         let mut bytes = build_query(&longest, 1, None);
         assert_eq!(DnsMessage::parse(&bytes).unwrap().qname(), Some(longest));
         bytes[HEADER_BYTES + 3 * 64] += 1;
         bytes.insert(HEADER_BYTES + 3 * 64 + 1, b'a');
         assert!(DnsMessage::parse(&bytes).is_none());
+
         let mut dotted = build_query("web-lab", 1, None);
         dotted[HEADER_BYTES + 4] = b'.';
         assert_eq!(DnsMessage::parse(&dotted).unwrap().qname(), None);
@@ -539,33 +589,39 @@ pub(super) mod tests {
     fn only_the_answer_to_the_question_is_accepted() {
         let bytes = build_query("example.test", 1, None);
         let sent = DnsMessage::parse(&bytes).unwrap();
-        let right = sent.build_response(rcode::NOERROR, 0, &sample_a_records(1), &[]);
-        let changed = |at: usize, bits: u8| {
-            let mut other = right.clone();
-            other[at] ^= bits;
+        let valid = sent.build_response(rcode::NOERROR, 0, &sample_a_records(1), &[]);
+        let changed = |offset: usize, bits: u8| {
+            let mut other = valid.clone();
+            other[offset] ^= bits;
             sent.validate_response(&other).map(|(verdict, _)| verdict)
         };
+
         assert_eq!(
             changed(HEADER_BYTES + 1, 0x20),
             Some(UpstreamResponseQuality::Found),
             "case"
         );
+
         let end = bytes.len();
-        // The id, the bit of responses, the opcode, the count, the name, the type and the class.
+        // Flip a bit in the ID, the response flag, the opcode, the question count, the name, the
+        // type and the class.
         let others = [(1, 1), (2, 0x80), (2, 8), (5, 1), (HEADER_BYTES + 1, 1)];
-        for (at, bits) in others.into_iter().chain([(end - 3, 2), (end - 1, 2)]) {
-            assert_eq!(changed(at, bits), None, "{at}");
+        for (offset, bits) in others.into_iter().chain([(end - 3, 2), (end - 1, 2)]) {
+            assert_eq!(changed(offset, bits), None, "{offset}");
         }
+
         let verdict =
             |received: &[u8]| sent.validate_response(received).map(|(verdict, _)| verdict);
         assert_eq!(
-            verdict(&right[..right.len() - 1]),
+            verdict(&valid[..valid.len() - 1]),
             Some(UpstreamResponseQuality::Truncated)
         );
+
         let bare = |code| verdict(&encode_header(7, flag::RESPONSE | code, [0; 4]));
         assert_eq!(bare(rcode::REFUSED), Some(UpstreamResponseQuality::Failed));
         assert_eq!(bare(rcode::FORMERR), Some(UpstreamResponseQuality::Misread));
         assert_eq!(bare(rcode::NXDOMAIN), None);
+
         let mut empty = sent.build_response(rcode::NOERROR, 0, &[], &[]);
         assert_eq!(verdict(&empty), Some(UpstreamResponseQuality::Absent));
         empty[3] = 0;
@@ -586,13 +642,14 @@ pub(super) mod tests {
             (None, true, 255),
         ] {
             let bytes = build_query("example.test", 1, size);
-            let asked = DnsMessage::parse(&bytes).unwrap();
-            let whole = asked.build_response(rcode::NOERROR, 0, &sample_a_records(255), &[]);
-            let fitted = asked.adapt_response_to_query(&whole, by_tcp).unwrap();
-            let told = Packet::parse(&fitted).unwrap();
-            assert_eq!(told.answers.len(), count, "{size:?}");
-            assert_eq!(told.has_flags(PacketFlag::TRUNCATION), !by_tcp);
-            assert_eq!(told.opt().is_some(), size.is_some());
+            let query = DnsMessage::parse(&bytes).unwrap();
+            let full = query.build_response(rcode::NOERROR, 0, &sample_a_records(255), &[]);
+            let adapted = query.adapt_response_to_query(&full, by_tcp).unwrap();
+
+            let response = Packet::parse(&adapted).unwrap();
+            assert_eq!(response.answers.len(), count, "{size:?}");
+            assert_eq!(response.has_flags(PacketFlag::TRUNCATION), !by_tcp);
+            assert_eq!(response.opt().is_some(), size.is_some());
         }
     }
 }

@@ -1,8 +1,8 @@
-//! A map that is kept current by adding and removing its values one by one.
+//! A multimap that is kept up to date by adding and removing individual values.
 
 use std::collections::BTreeMap;
 
-/// A map with several values for a key; equal ones count each.
+/// A map with several values per key. Duplicate values are kept, and are removed one at a time.
 #[derive(Debug)]
 pub(super) struct MultiMap<K, V>(pub(super) BTreeMap<K, Vec<V>>);
 
@@ -24,8 +24,8 @@ impl<K: Ord + Clone, V: PartialEq> MultiMap<K, V> {
         match edit {
             MapEditKind::Add => values.push(value),
             MapEditKind::Remove => {
-                if let Some(at) = values.iter().position(|one| *one == value) {
-                    values.remove(at);
+                if let Some(index) = values.iter().position(|other| *other == value) {
+                    values.remove(index);
                 }
             }
         }

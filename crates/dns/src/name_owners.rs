@@ -1,5 +1,6 @@
-//! The owners that names have had, so that a name does not lead to another project while its container is stopped.
-//! An owner is a Compose project, or else one container by its host and name.
+//! Remembers which owners have had each name, so that a name does not resolve to another project's
+//! container while its own container is stopped. An owner is a Compose project, or else a single
+//! container, identified by its host and name.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,30 +13,33 @@ use netpipe_base::lock_ignoring_poison;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::TenantName;
 
-/// Stands for the tenant and the network of a container that has not started.
+/// The placeholder for the tenant and the network of a container that has not started yet.
 const ANY_TENANT_OR_NETWORK: &str = "*";
 
-/// Lines of the form `TENANT/NAME NETWORK OWNER`. Clones share them.
+/// The history of name owners, as lines of the form `TENANT/NAME NETWORK OWNER`. Clones share the
+/// same state.
 #[derive(Default, Clone)]
 pub struct NameOwnerHistory(Arc<Mutex<NameOwnerState>>);
 
-/// How long a project counts as having a container after a claim. The agent repeats its claims every 5 minutes.
+/// How long after a claim a Compose project still counts as having a container. The agent repeats
+/// its claims every 5 minutes.
 const PROJECT_CLAIM_TTL: Duration = Duration::from_mins(15);
 
-/// The lines of an owner that has containers are never dropped.
+/// The owner history, and what is needed to never evict the lines of an owner that still has
+/// containers.
 #[derive(Default)]
 struct NameOwnerState {
     lines: PersistentLineSet,
-    /// The attachments of each owner.
+    /// The current attachments of each owner.
     attached: MultiMap<String, AttachmentId>,
-    /// When a container of each project was last claimed.
+    /// When the agent last claimed a container of each Compose project.
     claimed: BTreeMap<String, Instant>,
 }
 
 impl NameOwnerState {
     fn evict_unused_entries(&mut self) {
         self.claimed
-            .retain(|_, at| at.elapsed() < PROJECT_CLAIM_TTL);
+            .retain(|_, claimed_at| claimed_at.elapsed() < PROJECT_CLAIM_TTL);
         self.lines.evict_oldest_unused(|line| {
             let owner = line.trim_end().splitn(3, ' ').nth(2).unwrap_or_default();
             self.attached.0.contains_key(owner) || self.claimed.contains_key(owner)
@@ -52,23 +56,26 @@ pub(super) fn project_or_container_name(record: &AttachmentRecord) -> String {
 
 impl NameOwnerHistory {
     pub fn load(file: PathBuf) -> Self {
-        let lines = NameOwnerState {
+        let state = NameOwnerState {
             lines: PersistentLineSet::load(file),
             ..NameOwnerState::default()
         };
-        Self(Arc::new(lines.into()))
+        Self(Arc::new(state.into()))
     }
 
-    /// Call this before all attachments are noted again.
+    /// Forgets all current attachments. Call this before recording all attachments again.
     pub fn clear_attachment_index(&self) {
         lock_ignoring_poison(&self.0).attached = MultiMap::default();
     }
 
-    /// Notes the names of an attachment. The names of single containers are many, and are only needed after a stop.
+    /// Records the owner of an attachment's names. A container's own name is only recorded on
+    /// removal, because there are many such names, and they are only needed after the container
+    /// stops.
     pub fn record_attachment_names(&self, edit: MapEditKind, record: &AttachmentRecord) {
         let Some(network) = record.network.as_ref().filter(|_| !record.is_compose_job()) else {
             return;
         };
+
         let tenant = record.tenant.as_ref().map_or("", TenantName::as_str);
         let owner = project_or_container_name(record);
         let skipped = [
@@ -77,36 +84,38 @@ impl NameOwnerHistory {
                 .target_dns_name()
                 .filter(|_| matches!(edit, MapEditKind::Add)),
         ];
-        let mut known = lock_ignoring_poison(&self.0);
+
+        let mut state = lock_ignoring_poison(&self.0);
         for name in record
             .dns_names()
             .iter()
-            .filter(|it| !skipped.contains(&Some(it)))
+            .filter(|name| !skipped.contains(&Some(name)))
         {
-            known
+            state
                 .lines
                 .add(format!("{tenant}/{name} {network} {owner}\n"));
         }
 
-        // While attachments are only added, as at the server's start, some owners are not known yet.
+        // Evict only on removal: while attachments are only being added, as at the server's start,
+        // some owners are not known yet.
         if matches!(edit, MapEditKind::Remove) {
-            known.evict_unused_entries();
+            state.evict_unused_entries();
         }
-        known
+        state
             .attached
             .add_or_remove(edit, &owner, record.owner.clone());
     }
 
     pub fn record_compose_service(&self, project: &str, service: &str) {
         let name = service.to_ascii_lowercase();
-        let mut known = lock_ignoring_poison(&self.0);
-        known.lines.add(format!(
+        let mut state = lock_ignoring_poison(&self.0);
+        state.lines.add(format!(
             "{ANY_TENANT_OR_NETWORK}/{name} {ANY_TENANT_OR_NETWORK} {project}\n"
         ));
-        known.claimed.insert(project.to_owned(), Instant::now());
+        state.claimed.insert(project.to_owned(), Instant::now());
     }
 
-    /// The owners that a name has had in a client's network or project.
+    /// Returns the owners that `name` has had in a client's network or Compose project.
     pub(super) fn find_owners_of_name(
         &self,
         name: &str,
@@ -114,19 +123,21 @@ impl NameOwnerHistory {
         network: &str,
         project: Option<&str>,
     ) -> Vec<String> {
-        let known = lock_ignoring_poison(&self.0);
-        let mut found = Vec::new();
+        let state = lock_ignoring_poison(&self.0);
+        let mut owners = Vec::new();
         for tenant in [tenant.map_or("", TenantName::as_str), ANY_TENANT_OR_NETWORK] {
-            let start = format!("{tenant}/{name} ");
-            let rests = known
+            let prefix = format!("{tenant}/{name} ");
+            let matching = state
                 .lines
                 .all
-                .keys_from(start.clone())
-                .map_while(|line| line.strip_prefix(&start));
-            let all = rests.filter_map(|rest| rest.trim_end().split_once(' '));
-            let own = all.filter(|(its, owner)| *its == network || Some(*owner) == project);
-            found.extend(own.map(|(_, owner)| owner.to_owned()));
+                .keys_from(prefix.clone())
+                .map_while(|line| line.strip_prefix(&prefix))
+                .filter_map(|rest| rest.trim_end().split_once(' '))
+                .filter(|(owner_network, owner)| {
+                    *owner_network == network || Some(*owner) == project
+                });
+            owners.extend(matching.map(|(_, owner)| owner.to_owned()));
         }
-        found
+        owners
     }
 }

@@ -1,4 +1,4 @@
-//! One name with one address.
+//! The record that maps one DNS name to one address.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,25 +10,25 @@ use crate::segment_id::SegmentId;
 use netpipe_registry::service::ServiceId;
 use netpipe_spec::{NetworkName, TenantName};
 
-/// The address of a container or a service, with its name.
+/// One address of a container or a service, with one of its names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NameRecord {
     pub name: String,
     pub network: Option<String>,
     pub address: IpAddr,
-    /// Empty for a service, which every host has.
+    /// The host of the container. Empty for a service, which is available on every host.
     pub host: String,
     pub tenant: Option<TenantName>,
-    /// The target of which it is a further name.
+    /// The target's own name if `name` is an alias, and otherwise `None`.
     pub alias_of: Option<String>,
     #[serde(rename = "service", skip_serializing_if = "std::ops::Not::not")]
     pub is_service: bool,
     #[serde(skip)]
     pub(super) interface: InterfaceHashesAndMetric,
-    /// With all addresses of the interface.
+    /// The segment of the interface, with all of the interface's addresses.
     #[serde(skip)]
     pub(super) seat: Option<Arc<(SegmentId, Vec<IpNetwork>)>>,
-    /// The target's own name as it is written, if that has capital letters.
+    /// The target's own name in its original case, if that has capital letters.
     #[serde(skip)]
     pub(super) written: Option<Box<str>>,
 }
@@ -53,21 +53,21 @@ impl NameRecord {
         }
     }
 
-    /// The name in a PTR record, which keeps its case as in Docker.
+    /// Returns the name for a PTR record, which keeps its original case, as in Docker.
     pub(super) fn name_in_original_case(&self) -> &str {
         self.written.as_deref().unwrap_or(&self.name)
     }
 }
 
-/// The interface that has an address.
+/// Identifies the interface that has an address, and its container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct InterfaceHashesAndMetric {
-    /// The hash of its host and target.
+    /// The hash of the container's host and target.
     pub container: u64,
-    /// The hash of its [owner](crate::name_owners).
+    /// The hash of the container's [owner](crate::name_owners).
     pub owner: u64,
-    /// The hash of its name.
+    /// The hash of the interface's name.
     pub name: u64,
-    /// That of its default routes; none if it has none.
+    /// The metric of the interface's default routes. `None` if it has no default route.
     pub metric: Option<u32>,
 }

@@ -1,5 +1,5 @@
-//! The DNS servers that are asked from a container's namespace: its engine's, or its own. netpipe forwards
-//! unknown names to them.
+//! The upstream DNS servers that are queried from inside a container's namespace: its engine's
+//! server, or its `--dns` servers. netpipe forwards unknown names to them.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -17,13 +17,13 @@ use netpipe_spec::Target;
 use netpipe_sys::netns::{self, Netns};
 use netpipe_sys::procfile;
 
-/// Podman searches this domain on the networks that have its server, aardvark-dns.
+/// The search domain that Podman sets on networks that use its DNS server, aardvark-dns.
 const PODMAN_SEARCH_DOMAIN: &str = "dns.podman";
 
-/// The bytes that are read of a container's list of sockets, which hold 8,000 of them.
+/// The maximum number of bytes read from a container's /proc/net/udp, enough for 8,000 sockets.
 const MAX_PROC_NET_UDP_BYTES: u64 = 1 << 20;
 
-/// The server of Podman's own that a file names.
+/// Returns the address of Podman's DNS server if the resolv.conf lists it.
 pub fn find_podman_dns_server(conf: &ResolvConf) -> Option<IpAddr> {
     let first = resolv_conf::parse_nameservers(&conf.engines)
         .first()
@@ -33,30 +33,33 @@ pub fn find_podman_dns_server(conf: &ResolvConf) -> Option<IpAddr> {
     })
 }
 
-/// Whether Docker's server listens in the namespace of a process. Another server of the container may
-/// have all addresses, and ask netpipe in turn.
+/// Returns whether Docker's DNS server listens in the namespace of process `pid`. Only a socket on
+/// 127.0.0.11 counts: a server on the wildcard address may be the container's own, which could
+/// query netpipe in turn.
 fn is_docker_dns_listening(pid: u32) -> bool {
     let file = File::open(format!("/proc/{pid}/net/udp"));
     let sockets =
         file.and_then(|file| procfile::read_opened_file(file.take(MAX_PROC_NET_UDP_BYTES)));
-    let own = format!(": {:08X}:", u32::from_ne_bytes([127, 0, 0, 11]));
-    sockets.is_ok_and(|sockets| sockets.contains(&own))
+    let docker_address = format!(": {:08X}:", u32::from_ne_bytes([127, 0, 0, 11]));
+    sockets.is_ok_and(|sockets| sockets.contains(&docker_address))
 }
 
-/// A container that netpipe has connected itself, and that may be on a network with its engine's server
-/// too, now or later.
+/// Finds the engine's DNS server for a container that netpipe has connected itself, and that may
+/// also be on a network with that server, now or later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineDnsServerLocator {
     file: ResolvConfLocation,
     id: String,
     cookie: u64,
-    /// The container decides how long its file and its list of sockets are.
+    /// Caches the result, because the container controls the size of its resolv.conf and of its
+    /// socket list, and so the cost of reading them.
     sandbox: Arc<CpuCostBasedTtlCache<Option<ServersQueriedInsideNetns>>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ResolvConfLocation {
-    /// The directory in which its engine describes its containers.
+    /// The directory in which the engine keeps its descriptions of containers, which name the
+    /// resolv.conf.
     Described(PathBuf),
     Recorded(PathBuf),
 }
@@ -64,7 +67,7 @@ enum ResolvConfLocation {
 impl EngineDnsServerLocator {
     pub(super) fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let file = match (&record.at_start, &record.described_in) {
-            (Some(_), Some(all)) => ResolvConfLocation::Described(all.clone()),
+            (Some(_), Some(directory)) => ResolvConfLocation::Described(directory.clone()),
             _ => ResolvConfLocation::Recorded(record.resolv_conf.clone()?),
         };
         Some(Self {
@@ -77,21 +80,24 @@ impl EngineDnsServerLocator {
 
     pub(super) fn find_path(&self) -> Option<PathBuf> {
         match &self.file {
-            ResolvConfLocation::Described(all) => starting::find_resolv_conf(all, &self.id),
+            ResolvConfLocation::Described(directory) => {
+                starting::find_resolv_conf(directory, &self.id)
+            }
             ResolvConfLocation::Recorded(file) => Some(file.clone()),
         }
     }
 
-    /// Its sandbox, if its engine's server answers there.
+    /// Returns the engine's DNS server and the container's namespace, if that server answers in the
+    /// container.
     pub(super) fn find_engine_dns_upstream(&self) -> Option<ServersQueriedInsideNetns> {
         self.sandbox.get_or_compute(|| {
             let conf = ResolvConf::read(&self.find_path()?).ok()?;
             let pid = conf.listed?.process?;
-            let dockers = || {
+            let docker_server = || {
                 (conf.has_only_docker_nameserver() || is_docker_dns_listening(pid))
                     .then_some(DOCKER_DNS_IP)
             };
-            let server = find_podman_dns_server(&conf).or_else(dockers)?;
+            let server = find_podman_dns_server(&conf).or_else(docker_server)?;
             Some(ServersQueriedInsideNetns {
                 servers: vec![server],
                 ..ServersQueriedInsideNetns::with_docker_dns(netns_path_of_pid(pid), self.cookie)
@@ -104,34 +110,43 @@ fn netns_path_of_pid(pid: u32) -> PathBuf {
     format!("/proc/{pid}/ns/net").into()
 }
 
-/// The network namespace of a container, with the servers that are asked there.
+/// A container's network namespace, and the DNS servers to query from inside it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServersQueriedInsideNetns {
     pub(super) path: PathBuf,
     pub(super) cookie: u64,
     pub servers: Vec<IpAddr>,
-    /// The container decides how many sockets there are to search.
+    /// Caches the UDP and TCP ports of Docker's DNS server, because the container controls how many
+    /// sockets must be searched to find them.
     pub(super) ports: Arc<CpuCostBasedTtlCache<Option<[u16; 2]>>>,
 }
 
 impl ServersQueriedInsideNetns {
-    /// The sandbox that a record names. Docker's server knows the container's own servers, and asks them itself.
+    /// Returns the upstream servers for an attachment, if its record names a namespace. In a Docker
+    /// container that is Docker's DNS server, which forwards to the container's `--dns` servers
+    /// itself.
     pub(super) fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let dns = record.dns.as_deref();
         let cookie = record.netns_cookie;
         if let Some(pid) = dns.and_then(|dns| dns.process) {
             return Some(Self::with_docker_dns(netns_path_of_pid(pid), cookie));
         }
-        let dockers = Self::with_docker_dns(
+
+        let docker_upstream = Self::with_docker_dns(
             record.sandbox.as_ref().and_then(Target::netns_path)?,
             cookie,
         );
         if record.is_docker_endpoint() {
-            return Some(dockers);
+            return Some(docker_upstream);
         }
-        let servers = dns.map(|dns| dns.servers.clone());
-        let servers = servers.filter(|all| !all.is_empty())?;
-        Some(Self { servers, ..dockers })
+
+        let servers = dns
+            .map(|dns| dns.servers.clone())
+            .filter(|servers| !servers.is_empty())?;
+        Some(Self {
+            servers,
+            ..docker_upstream
+        })
     }
 
     pub(super) fn with_docker_dns(path: PathBuf, cookie: u64) -> Self {
@@ -143,7 +158,8 @@ impl ServersQueriedInsideNetns {
         }
     }
 
-    /// A tenant's router, from which the host's servers are asked by the tenant's exit.
+    /// Returns a tenant's router as the namespace from which the host's DNS servers are queried, so
+    /// that the queries take the tenant's exit.
     pub fn for_tenant_router(path: PathBuf, cookie: u64) -> Self {
         let servers = Vec::new();
         Self {
@@ -152,7 +168,8 @@ impl ServersQueriedInsideNetns {
         }
     }
 
-    /// The ports of Docker's server for UDP and TCP, which change when Docker restarts.
+    /// Returns the UDP and TCP ports of Docker's DNS server, which change when Docker restarts.
+    /// Returns `None` if port 53 must be used, after restoring Docker's NAT rules if necessary.
     pub(super) fn repair_nat_or_get_docker_ports(&self) -> Option<[u16; 2]> {
         self.ports
             .get_or_compute(|| self.run_in_netns(docker::restore_nat_or_find_dns_ports)?)
@@ -162,13 +179,15 @@ impl ServersQueriedInsideNetns {
         self.servers == [DOCKER_DNS_IP]
     }
 
-    /// The process by which the namespace is found.
+    /// Returns the PID through which the namespace is found, or `None` if it is found by another
+    /// path.
     pub fn pid(&self) -> Option<u32> {
-        let below = self.path.to_str()?.strip_prefix("/proc/")?;
-        below.strip_suffix("/ns/net")?.parse().ok()
+        let rest = self.path.to_str()?.strip_prefix("/proc/")?;
+        rest.strip_suffix("/ns/net")?.parse().ok()
     }
 
-    /// Runs `work` in the namespace; none if the path now refers to another one.
+    /// Runs `work` in the namespace. Returns `None` if the path cannot be opened or now refers to
+    /// another namespace.
     pub fn run_in_netns<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Option<T> {
         let netns = Netns::open(&self.path).ok()?;
         let is_same = || netns::current_netns_cookie() == self.cookie;

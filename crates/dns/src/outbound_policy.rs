@@ -1,4 +1,4 @@
-//! The outside names that a container's lists `out` let it resolve.
+//! Decides which external names a container's outbound access lists allow it to resolve.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ use netpipe_spec::access::{DomainPattern, OutboundDestination};
 use netpipe_spec::{OutboundList, TenantName};
 use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget};
 
-/// A link with a list `out`, its own or its network's.
+/// An attachment with an outbound access list, either its own or its network's default.
 #[derive(Debug, Clone)]
 pub struct AttachmentWithOutboundList {
     pub tenant: TenantName,
@@ -19,7 +19,8 @@ pub struct AttachmentWithOutboundList {
     is_internal: bool,
 }
 
-/// The host that a query for a service is about: `example.com` for `_http._tcp.example.com` (RFC 2782).
+/// Strips the service and protocol from an SRV name: returns `example.com` for
+/// `_http._tcp.example.com` (RFC 2782).
 pub fn strip_srv_prefix(name: &str) -> &str {
     match Vec::from_iter(name.splitn(3, '.'))[..] {
         [service, "_tcp" | "_udp" | "_tls", host] if service.starts_with('_') => host,
@@ -31,27 +32,28 @@ pub fn domain_matches_query(domain: &DomainPattern, name: &str) -> bool {
     domain.matches_name(name) || domain.matches_name(strip_srv_prefix(name))
 }
 
-/// The elements that note for these domains what an answer has told a link with these `clients` addresses.
+/// Returns the entries that record, for each of `domains`, the `answers` that an attachment with
+/// the addresses `clients` has received.
 pub fn build_allowed_answer_set_elements<'d>(
     domains: impl IntoIterator<Item = &'d DomainPattern>,
     clients: &[IpAddr],
-    told: &[ResolvedIpOrCnameTarget],
+    answers: &[ResolvedIpOrCnameTarget],
 ) -> Vec<AllowedDnsAnswer> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     for domain in domains {
-        for told in told {
-            let own = clients.iter().filter(|client| match told {
+        for answer in answers {
+            let matching_clients = clients.iter().filter(|client| match answer {
                 ResolvedIpOrCnameTarget::Address(address) => client.is_ipv4() == address.is_ipv4(),
                 ResolvedIpOrCnameTarget::Name(_) => clients.first() == Some(client),
             });
-            all.extend(own.map(|&client| AllowedDnsAnswer {
+            entries.extend(matching_clients.map(|&client| AllowedDnsAnswer {
                 domain: domain.clone(),
                 client,
-                told: told.clone(),
+                told: answer.clone(),
             }));
         }
     }
-    all
+    entries
 }
 
 impl AttachmentWithOutboundList {
@@ -76,27 +78,30 @@ impl AttachmentWithOutboundList {
     }
 }
 
-/// Whether a name resolves, from the strictest answer to the most lenient.
+/// Whether a name may be resolved, ordered from the strictest verdict to the most lenient.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NamePolicyVerdict {
     No,
-    /// Only if all its addresses are in `lan`.
+    /// The name may be resolved only if all its addresses are in `lan`.
     InLan,
     Yes,
 }
 
-/// The lists of all links of a container.
+/// The outbound access lists of all attachments of a container.
 #[derive(Debug, Clone, Default)]
 pub struct OutboundDnsPolicy {
     pub exits: Vec<AttachmentWithOutboundList>,
-    /// Whether a link without a list may lead outside.
+    /// Whether the container has an attachment without an outbound list that may reach the outside.
     has_open_link: bool,
-    /// The tenant whose exit the container's queries have to take.
+    /// The tenant whose exit the container's queries must take, if any.
     pub by_exit_of: Option<TenantName>,
 }
 
 fn tenant_has_exit(names: &NameTable) -> bool {
-    names.networks.values().any(|it| it.exit.is_some())
+    names
+        .networks
+        .values()
+        .any(|network| network.exit.is_some())
 }
 
 impl OutboundDnsPolicy {
@@ -111,7 +116,8 @@ impl OutboundDnsPolicy {
         policy
     }
 
-    /// The policy of the one link with an address, for a container whose namespace is not known yet.
+    /// Returns the policy of the single attachment that has the address `client`, for a container
+    /// whose namespace is not known yet.
     pub fn for_client_address(
         directory: &NameTablesByTenant,
         tenant: Option<&TenantName>,
@@ -121,7 +127,8 @@ impl OutboundDnsPolicy {
         let names = directory.names_for_tenant(tenant);
         match names.and_then(|names| names.local_attachment_by_address(client)) {
             Some(link) => policy.add_attachment(directory, link),
-            // A machine in a VLAN has no record.
+            // A client without a record, such as a machine in a VLAN, has no list but must still
+            // use the tenant's exit.
             None => {
                 policy.by_exit_of = tenant
                     .filter(|_| names.is_some_and(tenant_has_exit))
@@ -131,7 +138,7 @@ impl OutboundDnsPolicy {
         policy
     }
 
-    /// The policy that a link had before it was removed.
+    /// Returns the policy that an attachment had before it was removed.
     pub fn for_removed_attachment(
         directory: &NameTablesByTenant,
         record: &AttachmentRecord,
@@ -144,18 +151,19 @@ impl OutboundDnsPolicy {
     fn add_attachment(&mut self, directory: &NameTablesByTenant, link: &DnsAttachment) {
         let names = directory.names_for_tenant(link.tenant.as_ref());
         let network = names.and_then(|names| names.networks.get(link.network.as_ref()?));
-        let is_internal = link.is_internal || network.is_some_and(|it| it.internal);
+        let is_internal = link.is_internal || network.is_some_and(|network| network.internal);
         if self.by_exit_of.is_none() && !is_internal && names.is_some_and(tenant_has_exit) {
             self.by_exit_of.clone_from(&link.tenant);
         }
+
         let list = OutboundList::effective_list(
             link.outbound.as_ref(),
-            network.and_then(|it| it.outbound.as_ref()),
+            network.and_then(|network| network.outbound.as_ref()),
         );
         match link.tenant.as_ref().zip(list) {
             Some((tenant, list)) => self.exits.push(AttachmentWithOutboundList {
                 tenant: tenant.clone(),
-                clients: link.addresses.iter().map(|own| own.ip()).collect(),
+                clients: link.addresses.iter().map(|address| address.ip()).collect(),
                 list,
                 is_internal,
             }),
@@ -163,41 +171,56 @@ impl OutboundDnsPolicy {
         }
     }
 
-    /// `name` is in lower case. An internal link opens nothing that another link's list closes.
+    /// Returns the verdict for the lower-case `name`. The lists of internal attachments only count
+    /// if no other attachment has a list, so they never allow a name that another list blocks.
     pub fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
         let best = |is_internal: bool| {
-            let exits = self.exits.iter().filter(|it| it.is_internal == is_internal);
-            exits.map(|exit| exit.verdict_for_name(name)).max()
+            self.exits
+                .iter()
+                .filter(|attachment| attachment.is_internal == is_internal)
+                .map(|attachment| attachment.verdict_for_name(name))
+                .max()
         };
-        let listed = best(false).or_else(|| best(true));
-        listed
-            .filter(|_| !self.has_open_link)
+
+        if self.has_open_link {
+            return NamePolicyVerdict::Yes;
+        }
+        best(false)
+            .or_else(|| best(true))
             .unwrap_or(NamePolicyVerdict::Yes)
     }
 
-    /// Whether a list lets names resolve only because it has `watch`.
+    /// Returns whether any outbound list is in `watch` mode, and so lets names resolve that it
+    /// would otherwise refuse.
     pub fn has_watch_mode_list(&self) -> bool {
-        self.exits.iter().any(|exit| exit.list.watch)
+        self.exits.iter().any(|attachment| attachment.list.watch)
     }
 
-    /// Whether Docker's server is closed in the container, to netpipe too.
+    /// Returns whether Docker's DNS server is blocked in the container, even for netpipe's
+    /// forwarded queries.
     pub fn blocks_docker_dns(&self) -> bool {
         self.by_exit_of.is_some()
             || self
                 .exits
                 .iter()
-                .any(|exit| exit.list.restricts_dns_lookups())
+                .any(|attachment| attachment.list.restricts_dns_lookups())
     }
 
-    /// Whether netpipe has to answer in the container, whatever `netpipe.dns` says.
+    /// Returns whether netpipe's DNS server must answer in the container, regardless of the
+    /// `netpipe.dns` label.
     pub fn needs_netpipe_dns(&self) -> bool {
-        self.by_exit_of.is_some() || self.exits.iter().any(|exit| exit.list.needs_netpipe_dns())
+        self.by_exit_of.is_some()
+            || self
+                .exits
+                .iter()
+                .any(|attachment| attachment.list.needs_netpipe_dns())
     }
 
-    /// Whether the router may stop or note the queries that Docker's server sends from the container's address.
+    /// Returns whether the router may drop or log the queries that Docker's DNS server sends from
+    /// the container's address.
     pub fn may_filter_docker_dns_traffic(&self) -> bool {
-        let allows_all = |exit: &AttachmentWithOutboundList| {
-            let mut entries = exit.list.entries.iter();
+        let allows_all = |attachment: &AttachmentWithOutboundList| {
+            let mut entries = attachment.list.entries.iter();
             entries.any(|entry| entry.to == OutboundDestination::Any && entry.ports.is_none())
         };
         !self.exits.iter().all(allows_all)
@@ -208,23 +231,24 @@ impl OutboundDnsPolicy {
 mod tests {
     use super::*;
 
-    /// A list that starts with `!` is that of an internal link.
+    /// Builds a policy from outbound lists. A list that starts with `!` belongs to an internal
+    /// attachment.
     fn policy_from_lists(lists: &[&str]) -> OutboundDnsPolicy {
-        let exit = |list: &&str| AttachmentWithOutboundList {
+        let attachment = |list: &&str| AttachmentWithOutboundList {
             tenant: "acme".parse().unwrap(),
             clients: vec![[10, 0, 0, 2].into(), "fd00::2".parse().unwrap()],
             list: list.trim_start_matches('!').parse().unwrap(),
             is_internal: list.starts_with('!'),
         };
         OutboundDnsPolicy {
-            exits: lists.iter().map(exit).collect(),
+            exits: lists.iter().map(attachment).collect(),
             ..OutboundDnsPolicy::default()
         }
     }
 
     #[test]
     fn a_name_resolves_if_a_link_that_leads_outside_allows_it() {
-        for (lists, wanted) in [
+        for (lists, expected) in [
             (&[][..], NamePolicyVerdict::Yes),
             (&["none"], NamePolicyVerdict::No),
             (&["watch"], NamePolicyVerdict::Yes),
@@ -238,10 +262,11 @@ mod tests {
         ] {
             assert_eq!(
                 policy_from_lists(lists).verdict_for_name("api.test"),
-                wanted,
+                expected,
                 "{lists:?}"
             );
         }
+
         let mut open = policy_from_lists(&["none"]);
         open.has_open_link = true;
         assert_eq!(open.verdict_for_name("api.test"), NamePolicyVerdict::Yes);
@@ -249,17 +274,18 @@ mod tests {
 
     #[test]
     fn an_address_is_learnt_for_each_entry_that_covers_the_name() {
-        let exit = &policy_from_lists(&["api.test:443, *.test:80, other.test"]).exits[0];
-        let told = ResolvedIpOrCnameTarget::Address([192, 0, 2, 7].into());
-        let domains = exit.list.domains();
-        let all = build_allowed_answer_set_elements(
-            domains.filter(|it| domain_matches_query(it, "api.test")),
-            &exit.clients,
-            &[told],
+        let attachment = &policy_from_lists(&["api.test:443, *.test:80, other.test"]).exits[0];
+        let answer = ResolvedIpOrCnameTarget::Address([192, 0, 2, 7].into());
+        let domains = attachment.list.domains();
+        let entries = build_allowed_answer_set_elements(
+            domains.filter(|domain| domain_matches_query(domain, "api.test")),
+            &attachment.clients,
+            &[answer],
         );
-        let text = |it: &AllowedDnsAnswer| format!("{} {}", it.domain, it.client);
+
+        let text = |entry: &AllowedDnsAnswer| format!("{} {}", entry.domain, entry.client);
         assert_eq!(
-            Vec::from_iter(all.iter().map(text)),
+            Vec::from_iter(entries.iter().map(text)),
             ["api.test 10.0.0.2", "*.test 10.0.0.2"]
         );
     }

@@ -1,4 +1,4 @@
-//! A bounded set of lines in a file, which survives the server's restart.
+//! A bounded set of lines that is kept in a file, so that it survives a restart of the DNS server.
 
 use std::fs;
 use std::io::Write as _;
@@ -8,21 +8,23 @@ use crate::bounded_map::BoundedMap;
 use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Result, ResultExt as _, private_open_options};
 
-/// The number of lines that [`PersistentLineSet::evict_oldest_unused`] leaves. docs/dns.md states this number.
+/// The number of lines down to which [`PersistentLineSet::evict_oldest_unused`] evicts. docs/dns.md
+/// states this number.
 const SOFT_MAX_LINES: usize = 10_000;
 
-/// The most lines, even if all of them are in use.
+/// The maximum number of lines, even if all of them are in use.
 const HARD_MAX_LINES: usize = 100_000;
 
-/// The most lines that one call of [`PersistentLineSet::evict_oldest_unused`] examines, because queries wait meanwhile.
+/// The maximum number of lines that one call of [`PersistentLineSet::evict_oldest_unused`]
+/// examines, because queries are blocked meanwhile.
 const MAX_LINES_PER_TRIM: usize = 1024;
 
 #[derive(Default)]
 pub struct PersistentLineSet {
-    /// Each with its line end.
+    /// The lines, each including its newline.
     pub all: BoundedMap<String, ()>,
     file: PathBuf,
-    /// The number of lines in the file.
+    /// The number of lines in the file, including evicted lines that have not been compacted away.
     written: usize,
     /// Whether the file could not be read. It is never replaced then, because its lines would be lost.
     is_unread: bool,
@@ -32,21 +34,21 @@ pub struct PersistentLineSet {
 
 impl PersistentLineSet {
     pub fn load(file: PathBuf) -> Self {
-        let read = file::none_if_not_found(fs::read(&file));
-        if let Err(error) = &read {
+        let read_result = file::none_if_not_found(fs::read(&file));
+        if let Err(error) = &read_result {
             tracing::warn!(%error, "cannot read `{}`, so earlier names are unknown", file.display());
         }
         let mut lines = Self {
             file,
-            is_unread: read.is_err(),
+            is_unread: read_result.is_err(),
             ..Self::default()
         };
 
-        let bytes = read.ok().flatten().unwrap_or_default();
+        let bytes = read_result.ok().flatten().unwrap_or_default();
         for line in String::from_utf8_lossy(&bytes).split_inclusive('\n') {
             lines.written += 1;
             lines.is_torn = !line.ends_with('\n');
-            // An editor may leave the end of the last line out.
+            // Normalise the line ending: an editor may have left out the last newline.
             lines
                 .all
                 .insert(format!("{}\n", line.trim_end()), (), HARD_MAX_LINES);
@@ -54,7 +56,8 @@ impl PersistentLineSet {
         lines
     }
 
-    /// Makes a line the newest. If the file cannot be written, the line lasts until the server ends.
+    /// Adds a line, or marks it as the newest. If the file cannot be written, the line is only kept
+    /// until the server exits.
     pub fn add(&mut self, line: String) {
         let new = self.all.get(&line).is_none().then(|| line.clone());
         self.all.insert(line, (), HARD_MAX_LINES);
@@ -63,7 +66,8 @@ impl PersistentLineSet {
         }
     }
 
-    /// Drops the oldest lines beyond the usual number. A line that is in use becomes the newest instead.
+    /// Evicts the oldest lines beyond `SOFT_MAX_LINES`. A line that is in use is marked as the
+    /// newest instead.
     pub fn evict_oldest_unused(&mut self, is_in_use: impl Fn(&str) -> bool) {
         for _ in 0..MAX_LINES_PER_TRIM {
             let oldest = self
@@ -95,12 +99,12 @@ impl PersistentLineSet {
         }
 
         let text = format!("{}{line}", if self.is_torn { "\n" } else { "" });
-        let opened = private_open_options()
+        private_open_options()
             .create(true)
             .append(true)
-            .open(&self.file);
-        let appended = opened.and_then(|mut file| file.write_all(text.as_bytes()));
-        appended.or_file_error("write", &self.file)
+            .open(&self.file)
+            .and_then(|mut file| file.write_all(text.as_bytes()))
+            .or_file_error("write", &self.file)
     }
 }
 

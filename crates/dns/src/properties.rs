@@ -1,4 +1,5 @@
-//! What holds for every packet of an asker or of another server. simple-dns is the judge.
+//! Property tests for arbitrary packets from a client or an upstream server. The simple-dns crate
+//! serves as the reference parser.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -17,8 +18,8 @@ fn sample_name_table() -> NameTable {
     let mut names = NameTable::default();
     for (subnet, (name, count)) in (0..).zip(SAMPLE_NAMES_AND_COUNTS) {
         for last in 1..=count {
-            let named = NameRecord::sample(name, "lan", [10, 0, subnet, last].into());
-            names.add_or_remove_record(MapEditKind::Add, named);
+            let record = NameRecord::sample(name, "lan", [10, 0, subnet, last].into());
+            names.add_or_remove_record(MapEditKind::Add, record);
         }
     }
     names
@@ -29,13 +30,13 @@ fn answer_for_sample_client(
     query: &[u8],
     by_tcp: bool,
 ) -> AnswerOrForwardDecision {
-    let asker = QueryAddressesAndTransport {
+    let client = QueryAddressesAndTransport {
         address: [10, 0, 9, 2].into(),
         server: "10.0.9.1/16".parse().unwrap(),
         by_tcp,
     };
-    let view = crate::NamesVisibleToClient::for_address(names, asker.address, asker.server);
-    answer_from_local_names(&view, query, asker)
+    let view = crate::NamesVisibleToClient::for_address(names, client.address, client.server);
+    answer_from_local_names(&view, query, client)
 }
 
 fn generate_query<'n>(name: &'n str, kind: TYPE, generator: &mut ValueGenerator<'_>) -> Packet<'n> {
@@ -43,15 +44,16 @@ fn generate_query<'n>(name: &'n str, kind: TYPE, generator: &mut ValueGenerator<
     let name = Name::new_unchecked(name);
     let kind = QTYPE::TYPE(kind);
     packet.questions = vec![Question::new(name, kind, CLASS::IN.into(), false)];
-    *packet.opt_mut() = generator.gen_option(|draw| OPT {
+    *packet.opt_mut() = generator.gen_option(|generator| OPT {
         opt_codes: Vec::new(),
-        udp_packet_size: draw.pick_one(&[0, 512, 700, 1232, 4096, u16::MAX]),
+        udp_packet_size: generator.pick_one(&[0, 512, 700, 1232, 4096, u16::MAX]),
         version: 0,
     });
     packet
 }
 
-/// The size of the largest answer that an asker takes (RFC 6891 section 6.2.3).
+/// Returns the size of the largest response that the query's client accepts (RFC 6891 section
+/// 6.2.3).
 fn max_response_size(query: &Packet<'_>, by_tcp: bool) -> usize {
     let offered: usize = query.opt().map_or(0, |opt| opt.udp_packet_size.into());
     if by_tcp {
@@ -61,44 +63,54 @@ fn max_response_size(query: &Packet<'_>, by_tcp: bool) -> usize {
     }
 }
 
-/// An answer has all addresses of the name in any spelling, or says that it lacks some.
+/// A response has all addresses of the name, however the name is capitalised, or is marked as
+/// truncated.
 #[test]
 fn known_name_gets_all_addresses_or_is_truncated() {
     let names = sample_name_table();
-    netpipe_fuzz::fuzz_generated(200, &|draw| {
-        let (name, count) = draw.pick_one(&SAMPLE_NAMES_AND_COUNTS);
-        let name = format!("{name}{}", draw.pick_one(&["", ".lan"]));
-        let spelled = |c: char| {
-            if draw.gen_bool() {
+    netpipe_fuzz::fuzz_generated(200, &|generator| {
+        let (name, count) = generator.pick_one(&SAMPLE_NAMES_AND_COUNTS);
+        let name = format!("{name}{}", generator.pick_one(&["", ".lan"]));
+        let random_case = |c: char| {
+            if generator.gen_bool() {
                 c.to_ascii_uppercase()
             } else {
                 c
             }
         };
-        let name: String = name.chars().map(spelled).collect();
-        let kind = draw.pick_one(&[TYPE::A, TYPE::A, TYPE::MX]);
-        let by_tcp = draw.gen_bool();
-        let query = generate_query(&name, kind, draw);
+        let name: String = name.chars().map(random_case).collect();
+        let kind = generator.pick_one(&[TYPE::A, TYPE::A, TYPE::MX]);
+        let by_tcp = generator.gen_bool();
+        let query = generate_query(&name, kind, generator);
+
         let AnswerOrForwardDecision::Answer(bytes) =
             answer_for_sample_client(&names, &query.build_bytes_vec().unwrap(), by_tcp)
         else {
             panic!("{name} is known");
         };
+
         assert!(bytes.len() <= max_response_size(&query, by_tcp));
-        let told = Packet::parse(&bytes).unwrap();
-        assert_eq!((told.id(), told.rcode()), (query.id(), RCODE::NoError));
-        assert_eq!(told.questions[0].qname.to_string(), name);
-        assert_eq!(told.opt().is_some(), query.opt().is_some());
-        let all: usize = if kind == TYPE::A { count.into() } else { 0 };
-        let is_cut = told.has_flags(PacketFlag::TRUNCATION);
-        assert!(told.answers.len() <= all && is_cut == (told.answers.len() < all));
-        assert!(!is_cut || bytes.len() + 16 > max_response_size(&query, by_tcp));
-        for record in &told.answers {
+        let response = Packet::parse(&bytes).unwrap();
+        assert_eq!(
+            (response.id(), response.rcode()),
+            (query.id(), RCODE::NoError)
+        );
+        assert_eq!(response.questions[0].qname.to_string(), name);
+        assert_eq!(response.opt().is_some(), query.opt().is_some());
+
+        let expected_count: usize = if kind == TYPE::A { count.into() } else { 0 };
+        let is_truncated = response.has_flags(PacketFlag::TRUNCATION);
+        assert!(
+            response.answers.len() <= expected_count
+                && is_truncated == (response.answers.len() < expected_count)
+        );
+        assert!(!is_truncated || bytes.len() + 16 > max_response_size(&query, by_tcp));
+        for record in &response.answers {
             let RData::A(A { address }) = record.rdata else {
                 panic!("{record:?}");
             };
-            let holder = names.reverse_lookup(IpAddr::V4(Ipv4Addr::from(address)), None);
-            assert!(name.to_lowercase().starts_with(&holder.unwrap().name));
+            let owner = names.reverse_lookup(IpAddr::V4(Ipv4Addr::from(address)), None);
+            assert!(name.to_lowercase().starts_with(&owner.unwrap().name));
         }
     });
 }
@@ -112,7 +124,8 @@ fn generate_query_bytes(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
         .unwrap()
 }
 
-/// Every query gets an answer or is passed on; a response gets none, or two servers would never stop.
+/// Every query is answered or forwarded. A response is never answered, or two servers could loop
+/// forever.
 #[test]
 fn damaged_query_is_answered_or_forwarded() {
     let names = sample_name_table();
@@ -133,17 +146,18 @@ fn damaged_query_is_answered_or_forwarded() {
                 answer_for_sample_client(&names, &bytes, false),
                 AnswerOrForwardDecision::Nothing
             );
-            // The library knows only some types and classes, so it judges the queries that it reads.
+            // simple-dns knows only some types and classes, so check the response only for queries
+            // that it can parse.
             if let Ok(query) = Packet::parse(query) {
                 assert!(bytes.len() <= max_response_size(&query, false));
-                let told = Packet::parse(&bytes).unwrap();
-                assert!(told.has_flags(PacketFlag::RESPONSE));
+                let response = Packet::parse(&bytes).unwrap();
+                assert!(response.has_flags(PacketFlag::RESPONSE));
             }
         },
     );
 }
 
-/// Another server's answer to a query, with records in all sections.
+/// Generates an upstream server's response to `query`, with records in all sections.
 fn generate_upstream_response(query: &Packet<'_>, generator: &mut ValueGenerator<'_>) -> Vec<u8> {
     let long = "x".repeat(200);
     let mut packet = Packet::new_reply(query.id());
@@ -156,6 +170,7 @@ fn generate_upstream_response(query: &Packet<'_>, generator: &mut ValueGenerator
         let name = Name::new_unchecked(generator.pick_one(&["a.test", "b.a.test"]));
         ResourceRecord::new(name, CLASS::IN, 60, data)
     };
+
     packet.questions.clone_from(&query.questions);
     packet.answers = generator.gen_vec(12, record);
     packet.name_servers = generator.gen_vec(3, record);
@@ -164,62 +179,67 @@ fn generate_upstream_response(query: &Packet<'_>, generator: &mut ValueGenerator
     packet.build_bytes_vec_compressed().unwrap()
 }
 
-/// An answer that is passed on is whole, or is cut between records and says so.
+/// A forwarded response is complete, or is cut between records and marked as truncated.
 #[test]
 fn forwarded_response_is_whole_or_marked_truncated() {
-    netpipe_fuzz::fuzz_generated(200, &|draw| {
-        let query = generate_query("a.test", TYPE::A, draw);
-        let by_tcp = draw.gen_bool();
+    netpipe_fuzz::fuzz_generated(200, &|generator| {
+        let query = generate_query("a.test", TYPE::A, generator);
+        let by_tcp = generator.gen_bool();
         let sent = query.build_bytes_vec().unwrap();
-        let received = generate_upstream_response(&query, draw);
+        let received = generate_upstream_response(&query, generator);
+
         let message = DnsMessage::parse(&sent).unwrap();
         let (_, accepted) = message.validate_response(&received).unwrap();
-        let fitted = message.adapt_response_to_query(&accepted, by_tcp).unwrap();
-        assert!(fitted.len() <= max_response_size(&query, by_tcp));
-        assert!(fitted == received || received.len() > max_response_size(&query, by_tcp));
-        let [whole, told] = [&received, &fitted].map(|bytes| Packet::parse(bytes).unwrap());
-        assert!(whole.answers.starts_with(&told.answers));
+        let adapted = message.adapt_response_to_query(&accepted, by_tcp).unwrap();
+
+        assert!(adapted.len() <= max_response_size(&query, by_tcp));
+        assert!(adapted == received || received.len() > max_response_size(&query, by_tcp));
+        let [original, response] = [&received, &adapted].map(|bytes| Packet::parse(bytes).unwrap());
+        assert!(original.answers.starts_with(&response.answers));
         let needed = |packet: &Packet<'_>| packet.answers.len() + packet.name_servers.len();
-        let is_cut = needed(&told) < needed(&whole);
-        assert_eq!(told.has_flags(PacketFlag::TRUNCATION), is_cut);
-        assert_eq!(told.opt().is_some(), query.opt().is_some());
+        let is_truncated = needed(&response) < needed(&original);
+        assert_eq!(response.has_flags(PacketFlag::TRUNCATION), is_truncated);
+        assert_eq!(response.opt().is_some(), query.opt().is_some());
     });
 }
 
-/// Only an answer to the question that was asked is passed on, in a size that the asker takes.
+/// Only a response to the question that was sent is relayed, and in a size that the client accepts.
 #[test]
 fn only_a_response_matching_the_query_is_relayed() {
     let query = generate_query("a.test", TYPE::A, &mut ValueGenerator::default());
     let sent = query.build_bytes_vec().unwrap();
     let message = DnsMessage::parse(&sent).unwrap();
-    let samples =
-        netpipe_fuzz::generate_samples(12, &|draw| generate_upstream_response(&query, draw));
+    let samples = netpipe_fuzz::generate_samples(12, &|generator| {
+        generate_upstream_response(&query, generator)
+    });
     netpipe_fuzz::fuzz_bytes(1500, &samples, &|received| {
         let Some((_, accepted)) = message.validate_response(received) else {
             return;
         };
         assert!(received[..2] == sent[..2] && received[2] & 0x80 != 0);
-        let fitted = message.adapt_response_to_query(&accepted, false).unwrap();
-        assert!(fitted.len() <= MAX_PLAIN_UDP_BYTES && fitted[12..].starts_with(&sent[12..]));
+        let adapted = message.adapt_response_to_query(&accepted, false).unwrap();
+        assert!(adapted.len() <= MAX_PLAIN_UDP_BYTES && adapted[12..].starts_with(&sent[12..]));
         assert_eq!(
-            message.adapt_response_to_query(&fitted, false).as_ref(),
-            Some(&fitted)
+            message.adapt_response_to_query(&adapted, false).as_ref(),
+            Some(&adapted)
         );
     });
 }
 
-/// The limits are glibc's (resolv.conf(5)), and a server is the same once it is written plainly.
+/// The parsed settings stay within glibc's limits (resolv.conf(5)), and a server's address survives
+/// being printed and parsed again.
 #[test]
 fn parsed_resolv_conf_stays_within_glibc_limits() {
     let sample = "# a\nnameserver 10.0.0.1\nnameserver\tfe80::1%2 x\nnameserver 0x7f.1\n\
                   search a b\noptions timeout:3 attempts:4 use-vc\n";
     netpipe_fuzz::fuzz_text(500, &[sample], &|text| {
-        let read = UpstreamDnsConfig::parse(text, |_| None);
-        assert!((1..=3).contains(&read.servers.len()) && (1..=5).contains(&read.attempts));
-        assert!((1..=30).contains(&read.timeout.as_secs()));
-        for server in read.servers {
-            let again = UpstreamDnsConfig::parse(&format!("nameserver {}", server.ip()), |_| None);
-            assert_eq!(again.servers[0].ip(), server.ip());
+        let config = UpstreamDnsConfig::parse(text, |_| None);
+        assert!((1..=3).contains(&config.servers.len()) && (1..=5).contains(&config.attempts));
+        assert!((1..=30).contains(&config.timeout.as_secs()));
+        for server in config.servers {
+            let reparsed =
+                UpstreamDnsConfig::parse(&format!("nameserver {}", server.ip()), |_| None);
+            assert_eq!(reparsed.servers[0].ip(), server.ip());
         }
     });
 }

@@ -1,4 +1,4 @@
-//! The bounded memory of the names that one link has looked up.
+//! A bounded history of the names that one attachment has looked up.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -8,27 +8,33 @@ use crate::bounded_map::BoundedMap;
 use crate::outbound_policy::strip_srv_prefix;
 use netpipe_spec::{DnsAlias, OutboundList};
 
-/// The most refused names and resolved addresses of a link. docs/access.md states these numbers.
+/// The maximum number of refused names that are kept per attachment. docs/access.md states this
+/// limit and the next.
 const MAX_REFUSED_NAMES: usize = 256;
 const MAX_RESOLVED_ADDRESSES: usize = 1024;
 
-/// The names of the last queries that are kept, and for how long, to recognise a resolver's search list.
+/// How many recent queries are kept to recognise a resolver's search list. The next constant says
+/// for how long.
 const MAX_RECENT_QUERIES: usize = 16;
 const SEARCH_LIST_DETECTION_WINDOW: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub struct DnsQueryHistory {
-    /// The names that a list has refused or watched, each with the number of its queries.
+    /// The names that an outbound list has refused, or logged in watch mode, each with its number
+    /// of queries.
     pub refused: BoundedMap<DnsAlias, u64>,
     pub resolved: BoundedMap<(IpAddr, DnsAlias), ()>,
-    /// Those of `refused` that a resolver has made from a name without a dot and a search domain.
+    /// The `refused` names that a resolver built by appending a search domain to a name without a
+    /// dot.
     pub searched: BoundedMap<DnsAlias, ()>,
-    /// The targets of CNAME, SRV and MX records, each with the name that the client has asked for first.
+    /// The targets of CNAME, SRV and MX records, each with the name that the client originally
+    /// queried.
     origins: BoundedMap<String, DnsAlias>,
     recent: VecDeque<(Instant, String, bool)>,
 }
 
-/// The name, if it can stand in a list `out`. The client chooses it, so it may be anything.
+/// Parses `name` as a domain that an outbound access list could contain. The client chooses the
+/// name, so it may be anything.
 fn parse_as_access_list_domain(name: &str) -> Option<DnsAlias> {
     let alias: DnsAlias = name.parse().ok()?;
     let list: OutboundList = name.parse().ok()?;
@@ -36,37 +42,49 @@ fn parse_as_access_list_domain(name: &str) -> Option<DnsAlias> {
     (is_name && !name.ends_with(".arpa")).then_some(alias)
 }
 
-/// Whether `long` is `short` with a domain of a search list. The container's own list is not known. A short name
-/// without a dot, such as `api`, may be the start of an unrelated name, so only the host's domains count for it.
+/// Returns whether `long` is `short` with a search domain appended. The container's own search list
+/// is unknown, so any suffix counts, unless `short` has no dot: a name such as `api` may be the
+/// start of an unrelated name, so only the host's search domains count for it.
 fn is_search_domain_expansion(
     long: &str,
     short: &str,
-    hosts_domains: &dyn Fn() -> Vec<String>,
+    host_search_domains: &dyn Fn() -> Vec<String>,
 ) -> bool {
-    let domain = long.strip_prefix(short).and_then(|it| it.strip_prefix('.'));
-    domain
-        .is_some_and(|domain| short.contains('.') || hosts_domains().iter().any(|it| it == domain))
+    let domain = long
+        .strip_prefix(short)
+        .and_then(|rest| rest.strip_prefix('.'));
+    domain.is_some_and(|domain| {
+        short.contains('.')
+            || host_search_domains()
+                .iter()
+                .any(|search_domain| search_domain == domain)
+    })
 }
 
 impl DnsQueryHistory {
-    /// Notes a query for a name in lower case. Resolvers try a search list before or after the name itself, and
-    /// nobody wants those names in a list.
+    /// Records a query for the lower-case `name`. Resolvers try their search domains before or
+    /// after the name itself, and those expanded names are left out, because nobody wants them in
+    /// an access list.
     pub fn record_query(
         &mut self,
         name: &str,
         is_refused: bool,
-        hosts_domains: &dyn Fn() -> Vec<String>,
+        host_search_domains: &dyn Fn() -> Vec<String>,
     ) {
         let name = strip_srv_prefix(name);
         self.recent
             .retain(|(time, ..)| time.elapsed() < SEARCH_LIST_DETECTION_WINDOW);
-        // A refused `nas` says nothing, whereas `nas.example.com` is the entry to add.
+
+        // For a refused name without a dot, such as `nas`, keep the expansion instead:
+        // `nas.example.com` is the entry that the list needs.
         let is_bare = is_refused && !name.contains('.');
         let mut is_original = true;
         for (_, earlier, was_bare) in &self.recent {
             let (long, short_is_bare) = match () {
-                () if is_search_domain_expansion(name, earlier, hosts_domains) => (name, *was_bare),
-                () if is_search_domain_expansion(earlier, name, hosts_domains) => {
+                () if is_search_domain_expansion(name, earlier, host_search_domains) => {
+                    (name, *was_bare)
+                }
+                () if is_search_domain_expansion(earlier, name, host_search_domains) => {
                     (earlier.as_str(), is_bare)
                 }
                 () => continue,
@@ -80,6 +98,7 @@ impl DnsQueryHistory {
                 self.refused.remove(&alias);
             }
         }
+
         if is_refused
             && is_original
             && !is_bare
@@ -88,23 +107,31 @@ impl DnsQueryHistory {
             let count = self.refused.remove(&name).unwrap_or_default();
             self.refused.insert(name, count + 1, MAX_REFUSED_NAMES);
         }
+
         self.recent.truncate(MAX_RECENT_QUERIES - 1);
         self.recent
             .push_front((Instant::now(), name.to_owned(), is_bare));
     }
 
-    /// The addresses of a target belong to its origin too, without which the client would not find it.
+    /// Records the addresses and targets in the response for `name`. A target's addresses are also
+    /// credited to the originally queried name, without which the client would not have found the
+    /// target.
     pub fn record_response(&mut self, name: &str, targets: &[String], addresses: &[IpAddr]) {
-        let Some(own) = parse_as_access_list_domain(strip_srv_prefix(name)) else {
+        let Some(domain) = parse_as_access_list_domain(strip_srv_prefix(name)) else {
             return;
         };
-        let origin = self.origins.get(&name.to_owned()).unwrap_or(&own).clone();
+
+        let origin = self
+            .origins
+            .get(&name.to_owned())
+            .unwrap_or(&domain)
+            .clone();
         for target in targets {
             self.origins
                 .insert(target.clone(), origin.clone(), MAX_RESOLVED_ADDRESSES);
         }
         for address in addresses {
-            for name in [&own, &origin] {
+            for name in [&domain, &origin] {
                 self.resolved
                     .insert((*address, name.clone()), (), MAX_RESOLVED_ADDRESSES);
             }
@@ -118,8 +145,9 @@ mod tests {
 
     #[test]
     fn only_names_that_a_list_could_have_are_kept() {
-        // Queries, of which those with `+` are answered, and the names that are kept.
-        for (queries, wanted) in [
+        // Each case has the queries, where `+` marks one that is not refused, and the refused names
+        // that must be kept.
+        for (queries, expected) in [
             ("a.test a.test.corp.lan a.test", "a.test"),
             ("a.test.svc.local a.test.corp.lan +a.test", ""),
             ("_http._tcp.a.test _http._tcp.a.test.corp.lan", "a.test"),
@@ -133,11 +161,16 @@ mod tests {
         ] {
             let mut history = DnsQueryHistory::default();
             for name in queries.split(' ') {
-                let hosts = || vec!["corp.lan".to_owned()];
-                history.record_query(name.trim_start_matches('+'), !name.starts_with('+'), &hosts);
+                let search_domains = || vec!["corp.lan".to_owned()];
+                history.record_query(
+                    name.trim_start_matches('+'),
+                    !name.starts_with('+'),
+                    &search_domains,
+                );
             }
+
             let kept = Vec::from_iter(history.refused.iter().map(|(name, _)| name.as_str()));
-            assert_eq!(kept.join(" "), wanted, "{queries}");
+            assert_eq!(kept.join(" "), expected, "{queries}");
             let is_searched = history.searched.iter().next().is_some();
             assert_eq!(is_searched, queries.ends_with(" nas"), "{queries}");
         }

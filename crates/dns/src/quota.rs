@@ -1,8 +1,10 @@
-//! A bounded number of places, such as connections, that no client can take from another.
+//! A quota of permits, for example for connections, that no client can use up at the expense of
+//! others.
 //!
-//! A newcomer always gets a place. If its client has all that one may have, that client's oldest place
-//! ends; if all are taken, the oldest of the client with the most. So whoever holds places idly, under
-//! one name or under many, keeps nobody waiting.
+//! A new request always gets a permit. If its client is at the per-client limit, that client's
+//! oldest permit is evicted. If all permits are taken, the oldest permit of the client with the
+//! most is evicted. So a client that holds idle permits, under one identity or many, keeps nobody
+//! waiting.
 
 use netpipe_base::lock_ignoring_poison;
 use std::cmp::Reverse;
@@ -15,12 +17,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 pub struct PerClientQuota<K> {
     each: usize,
     all: usize,
-    /// A place that was told to end counts here until it has, and its files are closed.
+    /// The free capacity. An evicted permit keeps its share until it is dropped and its files are
+    /// closed.
     free: Arc<Semaphore>,
     held: Arc<Mutex<ActivePermits<K>>>,
 }
 
-/// The places of each client by their age. A place ends when its sender is dropped.
+/// The active permits of each client, by sequence number. Dropping a permit's sender evicts the
+/// permit.
 struct ActivePermits<K> {
     by_client: HashMap<K, BTreeMap<u64, oneshot::Sender<()>>>,
     count: usize,
@@ -37,9 +41,9 @@ pub struct QuotaPermit<K: Hash + Eq + Copy> {
 
 impl<K: Hash + Eq + Copy> ActivePermits<K> {
     fn remove(&mut self, client: K, number: u64) {
-        if let Some(places) = self.by_client.get_mut(&client) {
-            self.count -= usize::from(places.remove(&number).is_some());
-            if places.is_empty() {
+        if let Some(permits) = self.by_client.get_mut(&client) {
+            self.count -= usize::from(permits.remove(&number).is_some());
+            if permits.is_empty() {
                 self.by_client.remove(&client);
             }
         }
@@ -50,70 +54,75 @@ impl<K: Hash + Eq + Copy> ActivePermits<K> {
     }
 
     fn oldest_permit_of_busiest_client(&self) -> Option<(K, u64)> {
-        let all = self.by_client.iter();
-        let largest = all.max_by_key(|&(_, its)| (its.len(), Reverse(its.keys().next())))?;
-        self.oldest_permit_of_client(*largest.0)
+        let (client, _) = self
+            .by_client
+            .iter()
+            .max_by_key(|&(_, permits)| (permits.len(), Reverse(permits.keys().next())))?;
+        self.oldest_permit_of_client(*client)
     }
 }
 
 impl<K: Hash + Eq + Copy> PerClientQuota<K> {
-    /// So many places for each client, and in all.
-    pub fn new(each: usize, all: usize) -> Self {
-        let all = all.max(1);
-        let held = ActivePermits {
+    /// Creates a quota with at most `per_client` permits for each client, and `total` permits
+    /// overall.
+    pub fn new(per_client: usize, total: usize) -> Self {
+        let total = total.max(1);
+        let active = ActivePermits {
             by_client: HashMap::new(),
             count: 0,
             last: 0,
         };
         Self {
-            each,
-            all,
-            free: Arc::new(Semaphore::new(all)),
-            held: Arc::new(Mutex::new(held)),
+            each: per_client,
+            all: total,
+            free: Arc::new(Semaphore::new(total)),
+            held: Arc::new(Mutex::new(active)),
         }
     }
 
-    /// Waits only for a place that ends to be dropped.
+    /// Returns a permit for `client`, evicting an older permit if necessary. Only waits for an
+    /// evicted permit to be dropped.
     pub async fn acquire(&self, client: K) -> QuotaPermit<K> {
-        let mut place = self.add_permit_evicting_oldest(client);
-        place.permit = Arc::clone(&self.free).acquire_owned().await.ok();
-        place
+        let mut permit = self.add_permit_evicting_oldest(client);
+        permit.permit = Arc::clone(&self.free).acquire_owned().await.ok();
+        permit
     }
 
     fn add_permit_evicting_oldest(&self, client: K) -> QuotaPermit<K> {
-        let mut held = lock_ignoring_poison(&self.held);
-        let own = held.by_client.get(&client).map_or(0, BTreeMap::len);
-        let ends = match (own >= self.each, held.count >= self.all) {
-            (true, _) => held.oldest_permit_of_client(client),
-            (false, true) => held.oldest_permit_of_busiest_client(),
+        let mut active = lock_ignoring_poison(&self.held);
+        let client_count = active.by_client.get(&client).map_or(0, BTreeMap::len);
+        let victim = match (client_count >= self.each, active.count >= self.all) {
+            (true, _) => active.oldest_permit_of_client(client),
+            (false, true) => active.oldest_permit_of_busiest_client(),
             (false, false) => None,
         };
-        if let Some((client, number)) = ends {
-            held.remove(client, number);
+        if let Some((client, number)) = victim {
+            active.remove(client, number);
         }
-        held.count += 1;
-        held.last += 1;
-        let number = held.last;
-        let (end, ended) = oneshot::channel();
-        let places = held.by_client.entry(client).or_default();
-        places.insert(number, end);
+
+        active.count += 1;
+        active.last += 1;
+        let number = active.last;
+        let (evict, evicted) = oneshot::channel();
+        let permits = active.by_client.entry(client).or_default();
+        permits.insert(number, evict);
         QuotaPermit {
             held: Arc::clone(&self.held),
             client,
             number,
-            ended,
+            ended: evicted,
             permit: None,
         }
     }
 }
 
 impl<K: Hash + Eq + Copy> QuotaPermit<K> {
-    /// Does the work; none if the place has gone to a newcomer first.
+    /// Runs `work` and returns its result, or `None` if the permit is evicted first.
     pub async fn run_until_evicted<T>(mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             _ = &mut self.ended => None,
-            done = work => Some(done),
+            output = work => Some(output),
         }
     }
 }
@@ -130,21 +139,25 @@ mod tests {
 
     use super::{PerClientQuota, lock_ignoring_poison};
 
-    /// The clients in the order in which they come, with `-` for each place that has ended.
+    /// Acquires a permit for each character of `clients`, in order, and returns the string with `-`
+    /// for each permit that was evicted.
     fn simulate_evictions(clients: &str) -> String {
         let quota = PerClientQuota::new(3, 4);
-        let places: Vec<_> = clients
+        let permits: Vec<_> = clients
             .chars()
             .map(|client| quota.add_permit_evicting_oldest(client))
             .collect();
-        let left = places.into_iter().map(|mut it| match it.ended.try_recv() {
-            Err(TryRecvError::Empty) => it.client,
-            _ => '-',
-        });
-        let left = left.collect();
-        let held = lock_ignoring_poison(&quota.held);
-        assert_eq!((held.count, held.by_client.len()), (0, 0));
-        left
+        let survivors = permits
+            .into_iter()
+            .map(|mut permit| match permit.ended.try_recv() {
+                Err(TryRecvError::Empty) => permit.client,
+                _ => '-',
+            });
+        let survivors = survivors.collect();
+
+        let active = lock_ignoring_poison(&quota.held);
+        assert_eq!((active.count, active.by_client.len()), (0, 0));
+        survivors
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! The names that no public server may answer, although netpipe has no address for them now. `tasks.app` and
-//! `db.shop` are in public domains, and their clients keep asking after a container has stopped.
+//! The names that must not be forwarded to public DNS servers, even though netpipe has no address
+//! for them now. `tasks.app` and `db.shop` are in public top-level domains, and their clients keep
+//! querying after a container has stopped.
 
 use std::path::PathBuf;
 
@@ -8,21 +9,25 @@ use crate::response::strip_netpipe_domain;
 use crate::{NameTable, NamesVisibleToClient};
 use netpipe_exec::dns::resolv_conf::INTERNAL_DOMAIN;
 
-/// `tasks.NAME` is a host's name in these domains and in the private ones, until a service has that name.
+/// In these top-level domains, and in the private ones below, `tasks.TLD` is an ordinary host name
+/// until a service has that name.
 const PUBLIC_TLDS: &str = "com net org";
 const PRIVATE_TLDS: &str = "lan local localdomain home corp internal intranet private test";
 
 fn is_word_in_tld_list(domains: &str, domain: &str) -> bool {
-    domains.split(' ').any(|it| it == domain)
+    domains.split(' ').any(|listed| listed == domain)
 }
 
-/// The names that the server has answered. Their file has a line `TENANT/NAME` for each.
+/// The names that the server has answered before. Their file has one line `TENANT/NAME` for each.
 pub struct NeverForwardedNames {
     answered: PersistentLineSet,
 }
 
 fn format_tenant_and_name_line(names: &NameTable, name: &str) -> String {
-    format!("{}/{name}\n", names.tenant().map_or("", |it| it.as_str()))
+    format!(
+        "{}/{name}\n",
+        names.tenant().map_or("", |tenant| tenant.as_str())
+    )
 }
 
 impl NeverForwardedNames {
@@ -32,8 +37,9 @@ impl NeverForwardedNames {
         }
     }
 
-    /// Remembers a name that a client has got, also with its network. An alias such as `example.com` is public again
-    /// when its container goes.
+    /// Records a name that a client has resolved, both with and without its network suffix. An
+    /// alias with a dot, such as `example.com`, is not recorded, so that it is public again once
+    /// its container is removed.
     pub fn record_answered_name(&mut self, view: &NamesVisibleToClient<'_>, name: &str) {
         let name = strip_netpipe_domain(name).unwrap_or(name);
         let name = name.strip_prefix("tasks.").unwrap_or(name);
@@ -44,13 +50,16 @@ impl NeverForwardedNames {
                 .get(&format_tenant_and_name_line(names, name))
                 .is_none()
                 && !view.is_dotted_container_name(name);
-            for one in is_new
-                .then(|| names.find(name, None))
-                .flatten()
-                .unwrap_or_default()
-            {
-                let full = one.network.as_ref().map(|it| format!("{}.{it}", one.name));
-                for form in [name].into_iter().chain(full.as_deref()) {
+            if !is_new {
+                continue;
+            }
+
+            for record in names.find(name, None).unwrap_or_default() {
+                let qualified = record
+                    .network
+                    .as_ref()
+                    .map(|network| format!("{}.{network}", record.name));
+                for form in [name].into_iter().chain(qualified.as_deref()) {
                     self.answered.add(format_tenant_and_name_line(names, form));
                 }
                 self.answered.evict_oldest_unused(|_| false);
@@ -58,17 +67,20 @@ impl NeverForwardedNames {
         }
     }
 
-    /// Whether a name is reserved for a client. After an empty answer, the client tries its `search` domains.
+    /// Returns whether `name` must not be forwarded for this client. That includes a reserved name
+    /// with a `search` domain appended, which the client tries after an empty answer.
     pub fn is_reserved_for_client(
         &self,
         view: &NamesVisibleToClient<'_>,
         name: &str,
         search: impl Fn() -> Vec<String>,
     ) -> bool {
-        // The LAN's own server may know `nas.lan`, although a container `nas` has been in the network `lan`.
+        // Outside tenants, forward names in a local domain: the LAN's server may know `nas.lan`,
+        // even if a container `nas` was once in the network `lan`.
         let is_in_local_domain = |name: &str| {
             let domain = name.split_once('.').map_or("", |(_, domain)| domain);
-            is_word_in_tld_list(PRIVATE_TLDS, domain) || search().iter().any(|it| it == domain)
+            is_word_in_tld_list(PRIVATE_TLDS, domain)
+                || search().iter().any(|search_domain| search_domain == domain)
         };
         let is_reserved = |name: &str| {
             view.name_tables_excluding_lans().any(|names| {
@@ -76,13 +88,23 @@ impl NeverForwardedNames {
                     && (names.tenant().is_some() || !is_in_local_domain(name))
             })
         };
-        // `db.example.com` may be another machine than the container `db`.
-        let is_searched = |(at, _): (usize, _)| {
-            is_reserved(&name[..at]) && search().iter().any(|it| *it == name[at + 1..])
+
+        // Only a name with at least one dot counts as expanded: `db.example.com` may be a different
+        // machine from the container `db`.
+        let is_search_expansion = |(index, _): (usize, _)| {
+            is_reserved(&name[..index])
+                && search()
+                    .iter()
+                    .any(|search_domain| *search_domain == name[index + 1..])
         };
+
         name.contains(&format!(".{INTERNAL_DOMAIN}."))
             || is_reserved(name)
-            || name.match_indices('.').skip(1).take(2).any(is_searched)
+            || name
+                .match_indices('.')
+                .skip(1)
+                .take(2)
+                .any(is_search_expansion)
     }
 
     fn is_reserved_in_tenant(&self, names: &NameTable, name: &str) -> bool {
@@ -97,8 +119,9 @@ impl NeverForwardedNames {
             Some((_, network)) => names
                 .networks
                 .keys()
-                .any(|it| it.as_str().eq_ignore_ascii_case(network)),
+                .any(|network_name| network_name.as_str().eq_ignore_ascii_case(network)),
         };
+
         self.answered
             .all
             .get(&format_tenant_and_name_line(names, service.unwrap_or(name)))
@@ -106,14 +129,15 @@ impl NeverForwardedNames {
             || service.is_some_and(may_be_service)
     }
 
-    /// The same for a server that cannot read the records, and so does not know the client's tenant.
+    /// Returns whether `name` may be reserved in any tenant. For a server that cannot read the
+    /// records, and so does not know the client's tenant.
     pub fn may_be_reserved(&self, name: &str) -> bool {
-        let end = format!("/{name}\n");
+        let suffix = format!("/{name}\n");
         name.starts_with("tasks.")
             || self
                 .answered
                 .all
                 .iter()
-                .any(|(line, ())| line.ends_with(&end))
+                .any(|(line, ())| line.ends_with(&suffix))
     }
 }

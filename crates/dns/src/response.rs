@@ -1,4 +1,5 @@
-//! The server's own answers to DNS queries.
+//! Builds the responses that the DNS server gives from its own names, and decides which queries to
+//! forward.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,16 +11,18 @@ use crate::{HostsFileCache, NamesVisibleToClient};
 use netpipe_exec::dns::resolv_conf::INTERNAL_DOMAIN;
 use netpipe_host::dns::server::{PROBE_QUERY_NAME, build_probe_query};
 
-/// A short TTL in seconds, since a replaced container may get another address.
+/// The TTL of an answer. It is short, because a replaced container may get another address.
 const DEFAULT_TTL_SECS: u32 = 5;
 
-/// That of `tasks.SERVICE`. A backend that stops goes on accepting connections only for a moment.
+/// The TTL of answers for `tasks.SERVICE`. It is even shorter, because a stopping backend accepts
+/// connections only for a moment longer.
 const SHORT_TTL_SECS: u32 = 1;
 
-/// The most records of an answer, which fit into a message by TCP.
+/// The maximum number of records in an answer, chosen so that they fit in one TCP message.
 const MAX_ANSWER_RECORDS: usize = 2000;
 
-/// Types of records and questions, and classes (RFC 1035 section 3.2).
+/// This constant and the following are record types, query types and classes from RFC 1035 section
+/// 3.2.
 const TYPE_A: u16 = 1;
 const TYPE_SOA: u16 = 6;
 const TYPE_PTR: u16 = 12;
@@ -30,11 +33,12 @@ const TYPE_AXFR: u16 = 252;
 const ANY_TYPE_OR_CLASS: u16 = 255;
 const CLASS_IN: u16 = 1;
 
-/// The EDNS option that gives the reason of a response, and the reason of a refusal (RFC 8914).
+/// The EDNS option code of an extended DNS error (RFC 8914). The next constant is the error code
+/// "Prohibited".
 const EDNS_OPTION_EXTENDED_ERROR: u16 = 15;
 const EXTENDED_ERROR_PROHIBITED: u16 = 18;
 
-/// The owners of records: a pointer to the question's name, and the root.
+/// A record's owner name, as a compression pointer to the question's name.
 const QNAME_POINTER: &[u8] = &[0xc0, message::HEADER_BYTES as u8];
 const ROOT_NAME: &[u8] = &[0];
 
@@ -42,22 +46,23 @@ const ROOT_NAME: &[u8] = &[0];
 #[derive(Debug, PartialEq, Eq)]
 pub enum AnswerOrForwardDecision {
     Answer(Vec<u8>),
-    /// Answer only if Docker has no answer: `db` of another network must not hide a service or
-    /// alias `db`.
+    /// Send this answer only if Docker's DNS server has none: a container `db` in another network
+    /// must not hide Docker's service or alias `db`.
     AfterDocker(Vec<u8>),
-    /// Answer unless Docker has an address in one of these subnets: Docker puts that network first.
+    /// Send this answer unless Docker's DNS server has an address in one of these subnets, whose
+    /// network Docker searches first.
     UnlessDocker(Vec<u8>, Vec<IpNetwork>),
-    /// Forward it: netpipe does not know the name.
+    /// Forward the query, because netpipe does not know the name.
     Forward,
-    /// Ignore it: it is not a query.
+    /// Send nothing, because the message is not a query.
     Nothing,
 }
 
-/// A DNS client.
+/// The client's address, the server's address and the transport of a DNS query.
 #[derive(Debug, Clone, Copy)]
 pub struct QueryAddressesAndTransport {
     pub address: IpAddr,
-    /// The address that it queried, with that subnet's prefix.
+    /// The server address that the client queried, with the prefix length of its subnet.
     pub server: IpNetwork,
     pub by_tcp: bool,
 }
@@ -65,14 +70,15 @@ pub struct QueryAddressesAndTransport {
 pub fn answer_from_local_names(
     view: &NamesVisibleToClient<'_>,
     question: &[u8],
-    asker: QueryAddressesAndTransport,
+    client: QueryAddressesAndTransport,
 ) -> AnswerOrForwardDecision {
-    // An answer to a response could be answered in turn, for ever.
+    // Never answer a response: two servers could otherwise answer each other forever.
     let Some(flags) =
         message::read_header_flags(question).filter(|flags| flags & flag::RESPONSE == 0)
     else {
         return AnswerOrForwardDecision::Nothing;
     };
+
     let other_opcode = (flags & flag::OPCODE_MASK != 0).then_some(rcode::NOTIMP);
     let Some(query) = DnsMessage::parse(question) else {
         let refusal =
@@ -82,27 +88,34 @@ pub fn answer_from_local_names(
             AnswerOrForwardDecision::Answer,
         );
     };
-    // A transfer of a zone has many messages.
-    let is_served = matches!(query.qclass(), CLASS_IN | ANY_TYPE_OR_CLASS)
+
+    // Refuse zone transfers, which take many messages, and classes other than IN.
+    let is_supported = matches!(query.qclass(), CLASS_IN | ANY_TYPE_OR_CLASS)
         && !matches!(query.qtype(), TYPE_IXFR | TYPE_AXFR);
-    let unserved = (!is_served).then_some(rcode::REFUSED);
-    match other_opcode.or(query.malformed_query_rcode()).or(unserved) {
+    let unsupported = (!is_supported).then_some(rcode::REFUSED);
+    match other_opcode
+        .or(query.malformed_query_rcode())
+        .or(unsupported)
+    {
         Some(code) => AnswerOrForwardDecision::Answer(query.build_response(code, 0, &[], &[])),
-        None => answer_locally_or_choose_forwarding(view, &query, asker),
+        None => answer_locally_or_choose_forwarding(view, &query, client),
     }
 }
 
 fn answer_locally_or_choose_forwarding(
     view: &NamesVisibleToClient<'_>,
     query: &DnsMessage<'_>,
-    asker: QueryAddressesAndTransport,
+    client: QueryAddressesAndTransport,
 ) -> AnswerOrForwardDecision {
     let name = query.qname().unwrap_or_default();
-    let short = strip_netpipe_domain(&name);
-    // The engine's server knows more names, also on an internal network.
-    let may_forward =
-        short.is_none() && (!view.has_only_internal_networks() || view.has_engine_or_custom_dns());
-    // As in Docker, the hostname `example.com` leaves that domain its other records.
+    let bare_name = strip_netpipe_domain(&name);
+    // Forward even from an internal network if the client has an engine or custom DNS server, which
+    // may know more names.
+    let may_forward = bare_name.is_none()
+        && (!view.has_only_internal_networks() || view.has_engine_or_custom_dns());
+
+    // As in Docker, a container named `example.com` shadows only that domain's address and MX
+    // records, so forward queries for other types.
     if may_forward
         && !matches!(
             query.qtype(),
@@ -112,74 +125,90 @@ fn answer_locally_or_choose_forwarding(
     {
         return AnswerOrForwardDecision::Forward;
     }
-    let found = find_local_address_or_ptr_records(view, short.unwrap_or(&name), asker);
-    let is_dockers = found.as_ref().is_some_and(|it| it.is_far) && view.has_engine_or_custom_dns();
-    // From netpipe's domain the client goes on to the bare name, for which Docker's server comes first.
-    let ttl = found
+
+    let lookup = find_local_address_or_ptr_records(view, bare_name.unwrap_or(&name), client);
+    let docker_comes_first =
+        lookup.as_ref().is_some_and(|records| records.is_far) && view.has_engine_or_custom_dns();
+    // Do not answer in netpipe's domain if Docker comes first: the client then tries the bare name,
+    // for which Docker's server is asked.
+    let ttl = lookup
         .as_ref()
-        .and_then(|it| it.ttl)
+        .and_then(|records| records.ttl)
         .unwrap_or(DEFAULT_TTL_SECS);
-    let Some(FoundRecords { all, rivals, .. }) = found.filter(|_| !is_dockers || short.is_none())
+    let Some(FoundRecords {
+        all: records,
+        rivals: competing_subnets,
+        ..
+    }) = lookup.filter(|_| !docker_comes_first || bare_name.is_none())
     else {
         if may_forward {
             return AnswerOrForwardDecision::Forward;
         }
-        return AnswerOrForwardDecision::Answer(if short.is_none() && view.has_tenant_network() {
-            // The container may have outbound access that netpipe knows nothing of, and a next server there.
-            query.build_response(rcode::REFUSED, 0, &[], &[])
-        } else {
-            query.build_response(
-                rcode::NXDOMAIN,
-                0,
-                &[],
-                &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
-            )
-        });
+        return AnswerOrForwardDecision::Answer(
+            if bare_name.is_none() && view.has_tenant_network() {
+                // Answer REFUSED, so that the client tries its next server: the container may have
+                // outbound access that netpipe does not know about.
+                query.build_response(rcode::REFUSED, 0, &[], &[])
+            } else {
+                query.build_response(
+                    rcode::NXDOMAIN,
+                    0,
+                    &[],
+                    &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
+                )
+            },
+        );
     };
-    match build_authoritative_response(query, &all, asker, ttl) {
-        Some(answer) if is_dockers => AnswerOrForwardDecision::AfterDocker(answer),
-        Some(answer) if short.is_none() && !rivals.is_empty() => {
-            AnswerOrForwardDecision::UnlessDocker(answer, rivals)
+
+    match build_authoritative_response(query, &records, client, ttl) {
+        Some(answer) if docker_comes_first => AnswerOrForwardDecision::AfterDocker(answer),
+        Some(answer) if bare_name.is_none() && !competing_subnets.is_empty() => {
+            AnswerOrForwardDecision::UnlessDocker(answer, competing_subnets)
         }
-        fitted => fitted.map_or(
+        answer => answer.map_or(
             AnswerOrForwardDecision::Nothing,
             AnswerOrForwardDecision::Answer,
         ),
     }
 }
 
-/// The answer for a name that has these records.
+/// Builds the authoritative response for a name that has these `records`.
 fn build_authoritative_response(
     query: &DnsMessage<'_>,
-    all: &[TypeAndRdata],
-    asker: QueryAddressesAndTransport,
+    records: &[TypeAndRdata],
+    client: QueryAddressesAndTransport,
     ttl: u32,
 ) -> Option<Vec<u8>> {
-    let is_wanted = |(kind, _): &&TypeAndRdata| [*kind, ANY_TYPE_OR_CLASS].contains(&query.qtype());
-    let wanted = all.iter().filter(is_wanted).take(MAX_ANSWER_RECORDS);
-    let wanted: Vec<_> = wanted
+    let matches_qtype =
+        |(kind, _): &&TypeAndRdata| [*kind, ANY_TYPE_OR_CLASS].contains(&query.qtype());
+    let answers: Vec<_> = records
+        .iter()
+        .filter(matches_qtype)
+        .take(MAX_ANSWER_RECORDS)
         .map(|(kind, data)| encode_resource_record(QNAME_POINTER, *kind, data, ttl))
         .collect();
+
     let respond = |answers: &[_], authority: &[_]| {
         query.build_response(rcode::NOERROR, flag::AUTHORITATIVE, answers, authority)
     };
-    let whole = match (query.qtype(), wanted.is_empty()) {
+    let response = match (query.qtype(), answers.is_empty()) {
         (TYPE_SOA, _) => respond(&[encode_soa_record(QNAME_POINTER, ttl)], &[]),
         (_, true) => respond(&[], &[encode_soa_record(QNAME_POINTER, ttl)]),
-        (_, false) => respond(&wanted, &[]),
+        (_, false) => respond(&answers, &[]),
     };
-    query.adapt_response_to_query(&whole, asker.by_tcp)
+    query.adapt_response_to_query(&response, client.by_tcp)
 }
 
-/// The answer from the host's own file. As for libc, a name there has no addresses beside those, of
-/// either family, and its other records are the servers' business.
+/// Builds the response from the host's /etc/hosts, or returns `None` to forward the query. As in
+/// libc, a name in that file has no other addresses of either family, but its other record types
+/// come from the DNS servers.
 pub fn build_hosts_file_response(
     hosts: &HostsFileCache,
     query: &DnsMessage<'_>,
-    asker: QueryAddressesAndTransport,
+    client: QueryAddressesAndTransport,
 ) -> Option<Vec<u8>> {
     let name = query.qname()?;
-    let all: Vec<TypeAndRdata> = match query.qtype() {
+    let records: Vec<TypeAndRdata> = match query.qtype() {
         TYPE_A | TYPE_AAAA => hosts
             .addresses_for_name(&name)?
             .iter()
@@ -192,13 +221,14 @@ pub fn build_hosts_file_response(
         )],
         _ => return None,
     };
-    build_authoritative_response(query, &all, asker, DEFAULT_TTL_SECS)
+    build_authoritative_response(query, &records, client, DEFAULT_TTL_SECS)
 }
 
-/// A name without netpipe's own domain; none if it is in another.
+/// Strips netpipe's own domain from a name. Returns `None` if the name is not in that domain.
 pub fn strip_netpipe_domain(name: &str) -> Option<&str> {
-    let (short, domain) = name.split_at_checked(name.len().checked_sub(INTERNAL_DOMAIN.len())?)?;
-    short
+    let (bare_name, domain) =
+        name.split_at_checked(name.len().checked_sub(INTERNAL_DOMAIN.len())?)?;
+    bare_name
         .strip_suffix('.')
         .filter(|_| domain.eq_ignore_ascii_case(INTERNAL_DOMAIN))
 }
@@ -213,7 +243,8 @@ fn encode_resource_record(owner: &[u8], kind: u16, data: &[u8], ttl: u32) -> Vec
     [owner, &kind, &class, &ttl.to_be_bytes(), &length, data].concat()
 }
 
-/// Tells caches how long an empty answer holds (RFC 2308 section 3). Each name is a zone of its own.
+/// Encodes the SOA record that tells caches how long an empty answer is valid (RFC 2308 section 3).
+/// Each name is treated as a separate zone.
 fn encode_soa_record(zone: &[u8], ttl: u32) -> Vec<u8> {
     let server = message::encode_name(PROBE_QUERY_NAME).unwrap_or_default();
     let serial_and_times = [1, ttl, ttl, ttl, ttl].map(u32::to_be_bytes).concat();
@@ -225,29 +256,39 @@ fn encode_soa_record(zone: &[u8], ttl: u32) -> Vec<u8> {
     )
 }
 
-/// The same query with type A; none if it has that type.
+/// Returns a copy of the query with type A, or `None` if it already has that type.
 pub fn copy_as_type_a_query(query: &DnsMessage<'_>) -> Option<Vec<u8>> {
     (query.qtype() != TYPE_A).then(|| query.copy_with_qtype(TYPE_A))
 }
 
-/// The names that a response leads its client to.
+/// Returns the names to which a response's CNAME, SRV and MX records lead the client.
 pub fn extract_cname_srv_mx_targets(response: &[u8]) -> Vec<String> {
-    DnsMessage::parse(response).map_or_else(Vec::new, |it| it.answer_targets_and_rdata(TYPE_A).0)
+    DnsMessage::parse(response).map_or_else(Vec::new, |message| {
+        message.answer_targets_and_rdata(TYPE_A).0
+    })
 }
 
-/// The addresses that a response gives for the question's name, or for one of its [`extract_cname_srv_mx_targets`].
+/// Returns the addresses that a response gives for the question's name, or for one of the names
+/// from [`extract_cname_srv_mx_targets`].
 pub fn extract_answer_addresses(response: &[u8]) -> Vec<IpAddr> {
     let Some(response) = DnsMessage::parse(response) else {
         return Vec::new();
     };
-    let ipv4 = response.answer_targets_and_rdata(TYPE_A).1.into_iter();
-    let ipv4 = ipv4.filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
-    let ipv6 = response.answer_targets_and_rdata(TYPE_AAAA).1.into_iter();
-    let ipv6 = ipv6.filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
+
+    let ipv4 = response
+        .answer_targets_and_rdata(TYPE_A)
+        .1
+        .into_iter()
+        .filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
+    let ipv6 = response
+        .answer_targets_and_rdata(TYPE_AAAA)
+        .1
+        .into_iter()
+        .filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
     ipv4.chain(ipv6.map(|ip| ip.to_canonical())).collect()
 }
 
-/// The name of a query in lower case; empty if it is no plain text.
+/// Returns a query's name in lower case, or an empty string if it cannot be written as text.
 pub fn lowercase_qname(question: &[u8]) -> String {
     let name = DnsMessage::parse(question).and_then(|query| query.qname());
     name.unwrap_or_default().to_ascii_lowercase()
@@ -258,7 +299,7 @@ pub fn lowercase_qname(question: &[u8]) -> String {
 pub enum DnsQueryKind {
     Ipv4,
     Ipv6,
-    /// The name of this address.
+    /// A PTR query for the name of this address.
     Reverse(IpAddr),
     Other,
 }
@@ -273,8 +314,9 @@ pub fn classify_query_by_record_type(query: &DnsMessage<'_>) -> DnsQueryKind {
     }
 }
 
-/// The response for a name that a list `out` does not allow: "no such name", or "no such record" if the name
-/// `may_exist`. It is not REFUSED, which musl ignores until its timeout, and at which both libcs end their search list.
+/// Builds the response for a name that an outbound access list does not allow: NXDOMAIN, or an
+/// empty NOERROR if the name `may_exist`. REFUSED is not used: musl ignores it until its timeout,
+/// and both glibc and musl stop trying their search list after it.
 pub fn build_blocked_name_response(query: &DnsMessage<'_>, may_exist: bool) -> Vec<u8> {
     let code = if may_exist {
         rcode::NOERROR
@@ -287,8 +329,10 @@ pub fn build_blocked_name_response(query: &DnsMessage<'_>, may_exist: bool) -> V
         &[],
         &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
     );
+
     if query.has_edns() {
-        // The response ends with the length of its EDNS options.
+        // Replace the last two bytes, the length of the EDNS options, with a length of 6 and an
+        // extended error.
         response.truncate(response.len() - 2);
         let option = [6, EDNS_OPTION_EXTENDED_ERROR, 2, EXTENDED_ERROR_PROHIBITED];
         response.extend(option.map(u16::to_be_bytes).concat());
@@ -296,58 +340,70 @@ pub fn build_blocked_name_response(query: &DnsMessage<'_>, may_exist: bool) -> V
     response
 }
 
-/// Whether a query is the probe for netpipe.
+/// Returns whether a query is the probe that detects netpipe's DNS server.
 pub fn is_netpipe_detection_query(question: &[u8]) -> bool {
     question == build_probe_query()
 }
 
-/// All records of a name.
+/// All local records of a name, ready to be encoded.
 #[derive(Default)]
 struct FoundRecords {
     all: Vec<TypeAndRdata>,
-    /// See [`crate::view::MatchingNameRecords::is_far`].
+    /// Whether the name belongs to containers in other networks than the client's, so that the
+    /// engine's answer takes precedence.
     is_far: bool,
-    /// See [`NamesVisibleToClient::competing_docker_subnets`].
+    /// The subnets from [`NamesVisibleToClient::competing_docker_subnets`], in which an answer from
+    /// Docker takes precedence.
     rivals: Vec<IpNetwork>,
-    /// None for the usual one.
+    /// The TTL in seconds. `None` means the default.
     ttl: Option<u32>,
 }
 
 fn find_local_address_or_ptr_records(
     view: &NamesVisibleToClient<'_>,
     name: &str,
-    asker: QueryAddressesAndTransport,
+    client: QueryAddressesAndTransport,
 ) -> Option<FoundRecords> {
-    let only = |all| {
+    let with_records = |records| {
         Some(FoundRecords {
-            all,
+            all: records,
             ..FoundRecords::default()
         })
     };
+
     if let Some(address) = parse_reverse_dns_name(name) {
-        return only(Vec::from_iter(build_ptr_rdata(
+        return with_records(Vec::from_iter(build_ptr_rdata(
             view.reverse_lookup(address)?,
         )));
     }
-    // Nobody probes netpipe inside a container.
-    if name.eq_ignore_ascii_case(PROBE_QUERY_NAME) && !asker.server.ip().is_loopback() {
-        return only(vec![address_to_rdata(asker.server.ip())]);
+
+    // Answer the probe name only on a bridge or gateway address: nothing probes for netpipe on a
+    // container's loopback.
+    if name.eq_ignore_ascii_case(PROBE_QUERY_NAME) && !client.server.ip().is_loopback() {
+        return with_records(vec![address_to_rdata(client.server.ip())]);
     }
-    let tasks = || Some((view.resolve_tasks_name(name)?, Some(SHORT_TTL_SECS)));
-    let (mut found, ttl) = view.find(name).map(|it| (it, None)).or_else(tasks)?;
+
+    let find_tasks = || Some((view.resolve_tasks_name(name)?, Some(SHORT_TTL_SECS)));
+    let (mut matches, ttl) = view
+        .find(name)
+        .map(|matches| (matches, None))
+        .or_else(find_tasks)?;
     // Most clients take the first address, so a random order spreads them over the replicas.
     let order = RandomState::new();
-    (found.all).sort_by_cached_key(|one| order.hash_one(one.address));
-    let all = found.all.iter().map(|one| address_to_rdata(one.address));
+    (matches.all).sort_by_cached_key(|record| order.hash_one(record.address));
+    let records = matches
+        .all
+        .iter()
+        .map(|record| address_to_rdata(record.address));
     Some(FoundRecords {
-        all: all.collect(),
-        is_far: found.is_far,
-        rivals: view.competing_docker_subnets(&found),
+        all: records.collect(),
+        is_far: matches.is_far,
+        rivals: view.competing_docker_subnets(&matches),
         ttl,
     })
 }
 
-/// An NXDOMAIN response, which caches keep only for a moment.
+/// Builds an NXDOMAIN response that caches keep only briefly.
 pub fn build_nxdomain_response(query: &DnsMessage<'_>) -> Vec<u8> {
     query.build_response(
         rcode::NXDOMAIN,
@@ -357,7 +413,8 @@ pub fn build_nxdomain_response(query: &DnsMessage<'_>) -> Vec<u8> {
     )
 }
 
-/// A SERVFAIL response for a query that no server answered, which spares the client a timeout.
+/// Builds a SERVFAIL response for a query that no server answered, which spares the client a
+/// timeout.
 pub fn build_servfail_response(question: &[u8]) -> Option<Vec<u8>> {
     Some(DnsMessage::parse(question)?.build_response(rcode::SERVFAIL, 0, &[], &[]))
 }
@@ -369,19 +426,21 @@ fn address_to_rdata(address: IpAddr) -> TypeAndRdata {
     }
 }
 
-/// The longest name of a container that DNS can hold; an id of 64 digits is none.
+/// Encodes the PTR data `NAME.NETWORK`, or just `NAME` if that is too long. Returns `None` if the
+/// name is no valid DNS name either, such as a 64-digit container ID.
 fn build_ptr_rdata((name, network): (&str, Option<&str>)) -> Option<TypeAndRdata> {
     let full = network.and_then(|network| message::encode_name(&format!("{name}.{network}")));
     Some((TYPE_PTR, full.or_else(|| message::encode_name(name))?))
 }
 
-/// The address that a name under `in-addr.arpa` or `ip6.arpa` stands for.
+/// Parses the address from a name under `in-addr.arpa` or `ip6.arpa`.
 fn parse_reverse_dns_name(name: &str) -> Option<IpAddr> {
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     if let Some(numbers) = name.strip_suffix(".in-addr.arpa") {
         let [d, c, b, a] = numbers.parse::<Ipv4Addr>().ok()?.octets();
         return Some(Ipv4Addr::new(a, b, c, d).into());
     }
+
     let digits = name.strip_suffix(".ip6.arpa")?.split('.').rev();
     let mut value: u128 = 0;
     let mut count = 0;
@@ -408,10 +467,10 @@ mod tests {
     fn answer_from_table(
         names: &NameTable,
         question: &[u8],
-        asker: super::QueryAddressesAndTransport,
+        client: super::QueryAddressesAndTransport,
     ) -> AnswerOrForwardDecision {
-        let view = NamesVisibleToClient::for_address(names, asker.address, asker.server);
-        super::answer_from_local_names(&view, question, asker)
+        let view = NamesVisibleToClient::for_address(names, client.address, client.server);
+        super::answer_from_local_names(&view, question, client)
     }
 
     fn sample_client(by_tcp: bool) -> super::QueryAddressesAndTransport {
@@ -429,6 +488,7 @@ mod tests {
             &super::DnsMessage::parse(&question).unwrap(),
             false,
         );
+
         let refusal = Packet::parse(&refusal).unwrap();
         assert_eq!(refusal.rcode(), simple_dns::RCODE::NameError);
         let option = &refusal.opt().unwrap().opt_codes[0];
@@ -444,27 +504,27 @@ mod tests {
         );
         let v6 = "6.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
         assert_eq!(parse_reverse_dns_name(v6), ip("fd00::6"));
-        for no in [
+        for invalid in [
             "5.0.0.in-addr.arpa",
             "x.0.0.10.in-addr.arpa",
             "6.ip6.arpa",
             "web",
         ] {
-            assert_eq!(parse_reverse_dns_name(no), None, "{no}");
+            assert_eq!(parse_reverse_dns_name(invalid), None, "{invalid}");
         }
     }
 
     #[track_caller]
     fn expect_response(names: &NameTable, question: &[u8], by_tcp: bool) -> Vec<u8> {
         match answer_from_table(names, question, sample_client(by_tcp)) {
-            AnswerOrForwardDecision::Answer(told) => told,
+            AnswerOrForwardDecision::Answer(response) => response,
             other => panic!("{other:?}"),
         }
     }
 
     fn add_sample_record(names: &mut NameTable, name: &str, network: &str, last: u8) {
-        let named = NameRecord::sample(name, network, [10, 0, 0, last].into());
-        names.add_or_remove_record(MapEditKind::Add, named);
+        let record = NameRecord::sample(name, network, [10, 0, 0, last].into());
+        names.add_or_remove_record(MapEditKind::Add, record);
     }
 
     #[test]
@@ -473,14 +533,20 @@ mod tests {
         let empty = expect_response(&names, &build_query("netpipe", TYPE_AAAA, None), false);
         let zone = &Packet::parse(&empty).unwrap().name_servers[0];
         assert!(matches!(&zone.rdata, RData::SOA(soa) if soa.minimum == 5));
-        // The code, and the counts of answers and authorities. 44 is SSHFP, of RFC 4255.
-        for (kind, head) in [
+
+        // Each case has the expected response code, answer count and authority count. Type 44 is
+        // SSHFP (RFC 4255).
+        for (kind, expected) in [
             (TYPE_AAAA, [0, 0, 1]),
             (44, [0, 0, 1]),
             (TYPE_SOA, [0, 1, 0]),
         ] {
-            let told = expect_response(&names, &build_query("netpipe", kind, None), false);
-            assert_eq!([told[3] & 15, told[7], told[9]], head, "{kind}");
+            let response = expect_response(&names, &build_query("netpipe", kind, None), false);
+            assert_eq!(
+                [response[3] & 15, response[7], response[9]],
+                expected,
+                "{kind}"
+            );
             let other = answer_from_table(
                 &names,
                 &build_query("other", kind, None),
@@ -495,13 +561,14 @@ mod tests {
         let good = build_query("netpipe", TYPE_A, Some(1232));
         let opt = good.len() - 11;
         let end = good.len();
-        let changed = |at: usize, value: u8| {
+        let changed = |offset: usize, value: u8| {
             let mut question = good.clone();
-            question[at] = value;
+            question[offset] = value;
             question
         };
+
         let two_opts = [&changed(11, 2), &good[opt..]].concat();
-        for (what, question, code) in [
+        for (case, question, code) in [
             ("EDNS 1", changed(opt + 6, 1), rcode::BADVERS),
             ("class CH", changed(opt - 1, 3), rcode::REFUSED),
             (
@@ -517,11 +584,11 @@ mod tests {
             ("two OPT records", two_opts, rcode::FORMERR),
             ("half a record", good[..end - 1].to_vec(), rcode::FORMERR),
         ] {
-            let told = expect_response(&NameTable::default(), &question, false);
-            let extended = (told[11] == 1).then(|| told[told.len() - 6]);
-            let whole = u16::from(extended.unwrap_or(0) << 4 | told[3] & 15);
-            assert_eq!((whole, told[7]), (code, 0), "{what}");
-            assert_eq!(told[..2], question[..2], "{what}");
+            let response = expect_response(&NameTable::default(), &question, false);
+            let extended = (response[11] == 1).then(|| response[response.len() - 6]);
+            let actual_code = u16::from(extended.unwrap_or(0) << 4 | response[3] & 15);
+            assert_eq!((actual_code, response[7]), (code, 0), "{case}");
+            assert_eq!(response[..2], question[..2], "{case}");
         }
     }
 
@@ -539,27 +606,30 @@ mod tests {
         ] {
             add_sample_record(&mut names, name, network, last);
             let question = build_query(&format!("{last}.0.0.10.in-addr.arpa"), TYPE_PTR, None);
-            let told = expect_response(&names, &question, false);
-            let told = Packet::parse(&told).unwrap();
-            let found = told.answers.first().map(|record| match &record.rdata {
+            let response = expect_response(&names, &question, false);
+            let response = Packet::parse(&response).unwrap();
+            let actual = response.answers.first().map(|record| match &record.rdata {
                 RData::PTR(name) => name.0.to_string(),
                 other => panic!("{other:?}"),
             });
-            assert_eq!(found.as_deref(), pointer, "{name}");
+            assert_eq!(actual.as_deref(), pointer, "{name}");
         }
     }
 
     #[test]
     fn many_addresses_are_all_told_where_they_fit() {
         let mut names = NameTable::default();
-        (1..=40).for_each(|last| add_sample_record(&mut names, "many", "lab", last));
+        for last in 1..=40 {
+            add_sample_record(&mut names, "many", "lab", last);
+        }
+
         for (size, by_tcp, count) in [(None, false, 30), (Some(1232), false, 40), (None, true, 40)]
         {
-            let told = expect_response(&names, &build_query("many", TYPE_A, size), by_tcp);
-            let told = Packet::parse(&told).unwrap();
-            assert_eq!(told.answers.len(), count);
-            assert_eq!(told.has_flags(PacketFlag::TRUNCATION), count < 40);
-            assert_eq!(told.opt().is_some(), size.is_some());
+            let response = expect_response(&names, &build_query("many", TYPE_A, size), by_tcp);
+            let response = Packet::parse(&response).unwrap();
+            assert_eq!(response.answers.len(), count);
+            assert_eq!(response.has_flags(PacketFlag::TRUNCATION), count < 40);
+            assert_eq!(response.opt().is_some(), size.is_some());
         }
     }
 
@@ -567,7 +637,10 @@ mod tests {
     fn each_replica_comes_first_about_equally_often() {
         let mut names = NameTable::default();
         let mut firsts = [0; 3];
-        (0..3).for_each(|last| add_sample_record(&mut names, "app", "lab", last));
+        for last in 0..3 {
+            add_sample_record(&mut names, "app", "lab", last);
+        }
+
         let question = build_query("app", TYPE_A, None);
         for _ in 0..3000 {
             firsts[usize::from(expect_response(&names, &question, false)[question.len() + 15])] +=
@@ -580,23 +653,25 @@ mod tests {
     fn no_bytes_make_it_panic() {
         let names = NameTable::default();
         let question = build_probe_query();
-        let AnswerOrForwardDecision::Answer(told) =
+        let AnswerOrForwardDecision::Answer(response) =
             answer_from_table(&names, &question, sample_client(false))
         else {
             panic!("it knows itself");
         };
-        assert_eq!(Packet::parse(&told).unwrap().answers.len(), 1);
+        assert_eq!(Packet::parse(&response).unwrap().answers.len(), 1);
+
         // A response is not treated as a query.
         assert_eq!(
-            answer_from_table(&names, &told, sample_client(false)),
+            answer_from_table(&names, &response, sample_client(false)),
             AnswerOrForwardDecision::Nothing
         );
-        for at in 0..question.len() {
+
+        for offset in 0..question.len() {
             for value in [0, 1, 63, 64, 192, 255] {
                 let mut bad = question.clone();
-                bad[at] = value;
+                bad[offset] = value;
                 let _ = answer_from_table(&names, &bad, sample_client(false));
-                let _ = answer_from_table(&names, &bad[..at], sample_client(true));
+                let _ = answer_from_table(&names, &bad[..offset], sample_client(true));
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Tells apart the segments that have one subnet. Docker asks for a pool before it names the link, so such segments
-//! may even be in one network.
+//! Distinguishes segments that use the same subnet. Docker requests an address pool before it names
+//! the link, so two such segments may even belong to one network.
 
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::Segment;
@@ -14,12 +14,13 @@ pub(super) struct SegmentId {
 }
 
 impl SegmentId {
-    /// None in a tenant, whose subnets do not overlap, and on a trunk, which is in several segments.
+    /// Returns an attachment's segment and network. Returns `None` in a tenant, whose subnets never
+    /// overlap, and for a trunk, which is in several segments.
     pub fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let is_trunk = record.vlan.is_some() && record.access_vlan().is_none();
         let mut segment =
             Segment::from_attachment(record).filter(|_| record.tenant.is_none() && !is_trunk)?;
-        // Ports without a VLAN are in this one.
+        // Treat VLAN 1 as untagged, because ports without a VLAN are in VLAN 1.
         segment.vlan.take_if(|id| id.get() == 1);
         Some(Self {
             segment,
@@ -28,14 +29,15 @@ impl SegmentId {
         })
     }
 
-    /// Hosts may have different names for one segment, and only some may tag it. So another spelling alone proves
-    /// nothing, unless this host has a Docker network on each (`has_both`).
+    /// Returns whether two attachments are certainly on different segments. Hosts may use different
+    /// link names for one segment, and only some may tag it, so a different name alone proves
+    /// nothing. The exception is `has_both`: this host has a Docker network on each of the two.
     pub fn is_different_segment(&self, other: &Self, has_both: bool) -> bool {
-        let own = &self.segment;
-        let its = &other.segment;
-        own != its
-            && (own.vlan.zip(its.vlan).is_some_and(|(own, its)| own != its)
-                || own.link == its.link && self.network != other.network
+        let a = &self.segment;
+        let b = &other.segment;
+        a != b
+            && (a.vlan.zip(b.vlan).is_some_and(|(a, b)| a != b)
+                || a.link == b.link && self.network != other.network
                 || has_both && self.is_dockers && other.is_dockers)
     }
 }
@@ -47,12 +49,12 @@ mod tests {
 
     #[test]
     fn another_spelling_is_not_always_another_segment() {
-        let seat = |(link, vlan, network): (&str, u16, &str)| SegmentId {
+        let segment_id = |(link, vlan, network): (&str, u16, &str)| SegmentId {
             segment: Segment::new(&link.parse().unwrap(), VlanId::new(vlan)),
             network: network.parse().unwrap(),
             is_dockers: true,
         };
-        for (other, has_both, is_apart) in [
+        for (other, has_both, expected) in [
             (("br0", 10, "second"), true, false),
             (("br0", 20, "pool"), false, true),
             (("ovs0", 20, "pool"), false, true),
@@ -62,8 +64,9 @@ mod tests {
             (("br0", 0, "pool"), true, true),
             (("br0", 0, "br0"), false, true),
         ] {
-            let found = seat(("br0", 10, "pool")).is_different_segment(&seat(other), has_both);
-            assert_eq!(found, is_apart, "{other:?}, {has_both}");
+            let actual =
+                segment_id(("br0", 10, "pool")).is_different_segment(&segment_id(other), has_both);
+            assert_eq!(actual, expected, "{other:?}, {has_both}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `tasks.NAME`: the addresses of a service's healthy backends, for proxies that balance the load themselves.
+//! Resolves `tasks.NAME` to the addresses of a service's healthy backends, for proxies that balance
+//! the load themselves.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -7,17 +8,17 @@ use crate::{NameRecord, NameTable};
 use netpipe_context::Context;
 use netpipe_tenants::mesh::unreachable_hosts;
 
-/// The hosts whose backends get no new connections from this one.
+/// The hosts whose backends get no new connections from this host.
 #[derive(Debug, Default, Clone)]
 pub struct ExcludedBackendHosts {
     pub(super) drained: BTreeSet<String>,
-    /// This host, if it is in no fabric and so reaches no other.
+    /// This host's name if it is in no fabric, and so reaches no other host's backends.
     alone: Option<String>,
     state_dir: PathBuf,
 }
 
 impl ExcludedBackendHosts {
-    /// Without the drained hosts, which the records tell.
+    /// Creates the set without any drained hosts, which the caller adds from the records.
     pub(super) fn new(ctx: &Context) -> Self {
         Self {
             drained: BTreeSet::new(),
@@ -26,7 +27,8 @@ impl ExcludedBackendHosts {
         }
     }
 
-    /// The backends that answer to `tasks.SERVICE` or `tasks.SERVICE.NETWORK`; none for any other name.
+    /// Returns the backends for `tasks.SERVICE` or `tasks.SERVICE.NETWORK`, or `None` for any other
+    /// name.
     pub fn resolve_tasks_name<'n>(
         &self,
         names: &'n NameTable,
@@ -34,18 +36,27 @@ impl ExcludedBackendHosts {
     ) -> Option<Vec<&'n NameRecord>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let rest = name.strip_prefix("tasks.")?;
-        names.find(rest, None)?.first().filter(|it| it.is_service)?;
+        names
+            .find(rest, None)?
+            .first()
+            .filter(|record| record.is_service)?;
         let service = rest.split('.').next()?;
+
         let unreachable = unreachable_hosts::read_from_state_file(&self.state_dir);
-        let is_reached = |one: &&NameRecord| {
-            let is_out = self.drained.contains(&one.host) || unreachable.contains(&one.host);
-            !is_out && self.alone.as_ref().is_none_or(|own| *own == one.host)
+        let is_reachable = |backend: &&NameRecord| {
+            let is_excluded =
+                self.drained.contains(&backend.host) || unreachable.contains(&backend.host);
+            !is_excluded
+                && self
+                    .alone
+                    .as_ref()
+                    .is_none_or(|own_host| *own_host == backend.host)
         };
         Some(
             names
                 .services
                 .healthy_backends(service)
-                .filter(is_reached)
+                .filter(is_reachable)
                 .collect(),
         )
     }

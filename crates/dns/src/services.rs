@@ -1,4 +1,4 @@
-//! The names of one tenant's services. They come before the names of its containers.
+//! The DNS names of one tenant's services, which take precedence over the names of its containers.
 
 use std::net::IpAddr;
 
@@ -11,9 +11,10 @@ use netpipe_registry::service::{ServiceId, ServiceRecord};
 pub(super) struct ServiceNameTable {
     by_name: MultiMap<String, NameRecord>,
     by_address: MultiMap<IpAddr, NameRecord>,
-    /// The network of each backend, by the name of its service. Health does not count: the address stays.
+    /// The network of each backend, by the name of its service. Unhealthy backends are included,
+    /// because the service keeps its address regardless of health.
     backends: MultiMap<String, String>,
-    /// The addresses of the backends that their records call healthy, by the name of their service.
+    /// The addresses of the healthy backends, by the name of their service.
     healthy: MultiMap<String, NameRecord>,
 }
 
@@ -29,9 +30,11 @@ impl ServiceNameTable {
         record: &ServiceRecord,
     ) {
         for address in &record.addresses {
-            let named = NameRecord::for_service(id, &record.network, *address);
-            self.by_address.add_or_remove(edit, address, named.clone());
-            self.by_name.add_or_remove(edit, &id.1.to_string(), named);
+            let name_record = NameRecord::for_service(id, &record.network, *address);
+            self.by_address
+                .add_or_remove(edit, address, name_record.clone());
+            self.by_name
+                .add_or_remove(edit, &id.1.to_string(), name_record);
         }
     }
 
@@ -41,7 +44,7 @@ impl ServiceNameTable {
             let name = service.name.to_string();
             let is_healthy = record.is_healthy_backend();
             for address in record.addresses.iter().filter(|_| is_healthy) {
-                let named = NameRecord {
+                let name_record = NameRecord {
                     name: format!("tasks.{name}"),
                     network: Some(network.clone()),
                     address: address.ip(),
@@ -53,7 +56,7 @@ impl ServiceNameTable {
                     seat: None,
                     written: None,
                 };
-                self.healthy.add_or_remove(edit, &name, named);
+                self.healthy.add_or_remove(edit, &name, name_record);
             }
             self.backends.add_or_remove(edit, &name, network);
         }
@@ -74,23 +77,25 @@ impl ServiceNameTable {
         self.by_address.0.get(&address)?.first()
     }
 
-    /// The addresses of a service. One without backends yields if a container has its name, because it may be left
-    /// over from a label that the container no longer has.
-    pub(super) fn find(&self, name: &str, is_containers: bool) -> Option<&[NameRecord]> {
-        let all = self.by_name.0.get(name)?;
-        (!is_containers || self.backends.0.contains_key(name)).then_some(all.as_slice())
+    /// Returns the records of a service. A service without backends is ignored if a container has
+    /// the same name, because it may be left over from a label that the container no longer has.
+    pub(super) fn find(&self, name: &str, is_container_name: bool) -> Option<&[NameRecord]> {
+        let records = self.by_name.0.get(name)?;
+        (!is_container_name || self.backends.0.contains_key(name)).then_some(records.as_slice())
     }
 
-    /// Whether a service has its address or a backend in a network.
+    /// Returns whether the service `name` has its address, or a backend, in a network that
+    /// `network_matches` accepts.
     pub(super) fn is_service_in_network(
         &self,
         name: &str,
-        is_meant: &dyn Fn(&String) -> bool,
+        network_matches: &dyn Fn(&String) -> bool,
     ) -> bool {
-        let own = self.by_name.0.get(name).into_iter().flatten();
-        let of_backends = self.backends.0.get(name).into_iter().flatten();
-        own.flat_map(|one| &one.network)
-            .chain(of_backends)
-            .any(is_meant)
+        let records = self.by_name.0.get(name).into_iter().flatten();
+        let backend_networks = self.backends.0.get(name).into_iter().flatten();
+        records
+            .flat_map(|record| &record.network)
+            .chain(backend_networks)
+            .any(network_matches)
     }
 }

@@ -1,5 +1,5 @@
-//! A cached value for DNS queries. It is recomputed in at most 2 % of the time, because a client can make it
-//! expensive.
+//! A cache for a value that DNS queries need. A client can make the value expensive to compute, so
+//! at most 2 % of the time is spent on recomputing it.
 
 use netpipe_base::lock_ignoring_poison;
 use std::sync::Mutex;
@@ -7,14 +7,16 @@ use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
 
-/// A value is cached for this many times as long as it took to compute.
+/// A value is cached for this many times the CPU time that it took to compute.
 const TTL_TO_COMPUTE_TIME_RATIO: u32 = 50;
 
-/// The value and its expiry. A cheap value is at most a few milliseconds old.
+/// A cached value and its expiry time. A value that is cheap to compute is at most a few
+/// milliseconds old.
 #[derive(Debug)]
 pub(super) struct CpuCostBasedTtlCache<T>(Mutex<Option<(Instant, T)>>);
 
-/// A saved value is no part of its owner's identity.
+/// Caches always compare as equal, so that a cached value does not affect the comparison of the
+/// struct that contains it.
 impl<T> PartialEq for CpuCostBasedTtlCache<T> {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -30,21 +32,22 @@ impl<T: Clone> CpuCostBasedTtlCache<T> {
 
     pub(super) fn get_or_compute(&self, compute: impl FnOnce() -> T) -> T {
         let mut cached = lock_ignoring_poison(&self.0);
-        if let Some((until, value)) = &*cached
-            && Instant::now() < *until
+        if let Some((expiry, value)) = &*cached
+            && Instant::now() < *expiry
         {
             return value.clone();
         }
-        let before = thread_cpu_time();
+
+        let cpu_time_before = thread_cpu_time();
         let value = compute();
-        let until =
-            Instant::now() + thread_cpu_time().saturating_sub(before) * TTL_TO_COMPUTE_TIME_RATIO;
-        *cached = Some((until, value.clone()));
+        let expiry = Instant::now()
+            + thread_cpu_time().saturating_sub(cpu_time_before) * TTL_TO_COMPUTE_TIME_RATIO;
+        *cached = Some((expiry, value.clone()));
         value
     }
 }
 
-/// This thread's processor time, which does not depend on the machine's load.
+/// Returns this thread's CPU time, which, unlike wall time, does not depend on the machine's load.
 fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Into::into)
 }

@@ -1,4 +1,5 @@
-//! The names that one client sees.
+//! Resolves names from the point of view of one client, which sees only the names of its own
+//! networks and tenants.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -12,7 +13,7 @@ use crate::name_table::hash_to_u64;
 use crate::{ExcludedBackendHosts, HostLiveness, NameRecord, NameTable, NameTablesByTenant};
 
 pub struct NamesVisibleToClient<'v> {
-    /// In the order in which they are searched.
+    /// The client's networks, in the order in which they are searched.
     scopes: Vec<NetworkScope<'v>>,
     container: Option<&'v ContainerDnsAttachments>,
     liveness: Option<&'v HostLiveness>,
@@ -20,47 +21,55 @@ pub struct NamesVisibleToClient<'v> {
     owners: Option<&'v NameOwnerHistory>,
 }
 
-/// The names that a client has through one of its networks.
+/// The names that a client can see through one of its networks.
 struct NetworkScope<'v> {
     names: &'v NameTable,
-    /// The client's subnet, or in a tenant its address.
+    /// The client's subnet or, in a tenant, its address.
     near: IpNetwork,
     link: Option<&'v DnsAttachment>,
-    /// Whether it has the names of the other networks too: all of its tenant's, or all without a tenant if the
-    /// host is in its subnet and may route.
+    /// Whether the client also sees the names of other networks: all networks of its tenant or, if
+    /// the host is in its subnet and may route for it, all networks without a tenant.
     is_wide: bool,
     is_internal: bool,
 }
 
-/// The addresses of a name.
+/// The records that a name resolves to for one client.
 pub(super) struct MatchingNameRecords<'v> {
     pub(super) all: Vec<&'v NameRecord>,
-    /// Whether it is the bare name of containers in other networks, which must not hide one of the engine's names.
+    /// Whether the name is the bare name of containers in networks other than the client's. Such a
+    /// match must not hide a name that the engine's DNS server knows.
     pub(super) is_far: bool,
-    /// Whether it is a name on one of the client's networks of Docker's, where Docker's order of networks decides.
+    /// Whether the name was found in one of the client's Docker networks, where Docker's order of
+    /// networks decides.
     is_dockers: bool,
 }
 
 impl<'v> NetworkScope<'v> {
-    fn for_subnet(names: &'v NameTable, near: IpNetwork) -> Self {
+    fn for_subnet(names: &'v NameTable, client_subnet: IpNetwork) -> Self {
         Self {
             names,
-            near,
+            near: client_subnet,
             link: None,
             is_wide: true,
             is_internal: names
-                .network_containing(near.ip())
-                .is_some_and(|it| it.internal),
+                .network_containing(client_subnet.ip())
+                .is_some_and(|network| network.internal),
         }
     }
 
     fn for_attachment(directory: &'v NameTablesByTenant, link: &'v DnsAttachment) -> Option<Self> {
         let names = directory.names_for_tenant(link.tenant.as_ref())?;
-        let is_own = |server: &IpNetwork| link.addresses.iter().any(|it| server.contains(it.ip()));
+        let is_in_link_subnet = |server: &IpNetwork| {
+            link.addresses
+                .iter()
+                .any(|address| server.contains(address.ip()))
+        };
         let mut servers = names.servers.iter();
-        let server = servers.find(|(bridge, server)| *bridge == link.bridge && is_own(server));
-        let near = server.map(|(_, server)| server).or(link.addresses.first());
-        let scope = Self::for_subnet(names, *near?);
+        let server =
+            servers.find(|(bridge, server)| *bridge == link.bridge && is_in_link_subnet(server));
+        let client_subnet = server.map(|(_, server)| server).or(link.addresses.first());
+
+        let scope = Self::for_subnet(names, *client_subnet?);
         Some(Self {
             link: Some(link),
             is_wide: link.tenant.is_some() || server.is_some(),
@@ -69,25 +78,31 @@ impl<'v> NetworkScope<'v> {
         })
     }
 
-    fn is_in_client_network(&self, one: &NameRecord) -> bool {
-        let own = self.link.and_then(|link| link.network.as_ref());
-        let both = own.zip(one.network.as_ref());
-        both.is_some_and(|(own, its)| own.as_str().eq_ignore_ascii_case(its))
+    fn is_in_client_network(&self, record: &NameRecord) -> bool {
+        let client_network = self.link.and_then(|link| link.network.as_ref());
+        let networks = client_network.zip(record.network.as_ref());
+        networks.is_some_and(|(client_network, record_network)| {
+            client_network.as_str().eq_ignore_ascii_case(record_network)
+        })
     }
 
-    fn filter_visible_records(&self, mut all: Vec<&'v NameRecord>) -> Option<Vec<&'v NameRecord>> {
-        all.retain(|one| self.is_wide || self.is_in_client_network(one));
-        all.retain(|one| !self.names.is_same_subnet_other_segment(one, self.link));
-        (!all.is_empty()).then_some(all)
+    fn filter_visible_records(
+        &self,
+        mut records: Vec<&'v NameRecord>,
+    ) -> Option<Vec<&'v NameRecord>> {
+        records.retain(|record| self.is_wide || self.is_in_client_network(record));
+        records.retain(|record| !self.names.is_same_subnet_other_segment(record, self.link));
+        (!records.is_empty()).then_some(records)
     }
 }
 
 impl<'v> NamesVisibleToClient<'v> {
-    /// The view of a client that is no container of this host, such as a machine of a tenant's VLAN.
+    /// Returns the view of a client that is not a container on this host, such as a machine in a
+    /// tenant's VLAN.
     pub fn for_address(names: &'v NameTable, client: IpAddr, server: IpNetwork) -> Self {
-        let near = names.tenant().map_or(server, |_| client.into());
+        let client_subnet = names.tenant().map_or(server, |_| client.into());
         Self {
-            scopes: vec![NetworkScope::for_subnet(names, near)],
+            scopes: vec![NetworkScope::for_subnet(names, client_subnet)],
             container: None,
             liveness: None,
             withheld: None,
@@ -99,20 +114,32 @@ impl<'v> NamesVisibleToClient<'v> {
         directory: &'v NameTablesByTenant,
         container: &'v ContainerDnsAttachments,
     ) -> Self {
-        let links = container.links.iter();
-        let mut scopes: Vec<_> = links
+        let mut scopes: Vec<_> = container
+            .links
+            .iter()
             .filter_map(|link| NetworkScope::for_attachment(directory, link))
             .collect();
-        // Docker's order (`Endpoint.Less` in libnetwork/sandbox.go).
+
+        // Search the networks in Docker's order (`Endpoint.Less` in libnetwork/sandbox.go).
         scopes.sort_by_key(|scope| {
             let priority = scope.link.map(|link| link.priority);
             let network = scope.link.and_then(|link| link.network.as_ref());
-            let has_both = scope.link.is_some_and(|link| {
-                let has = |ipv6| link.addresses.iter().any(|it| it.is_ipv6() == ipv6);
-                link.is_dockers && has(false) && has(true)
+            let is_dual_stack = scope.link.is_some_and(|link| {
+                let has_family = |ipv6| {
+                    link.addresses
+                        .iter()
+                        .any(|address| address.is_ipv6() == ipv6)
+                };
+                link.is_dockers && has_family(false) && has_family(true)
             });
-            (Reverse(priority), scope.is_internal, !has_both, network)
+            (
+                Reverse(priority),
+                scope.is_internal,
+                !is_dual_stack,
+                network,
+            )
         });
+
         Self {
             scopes,
             container: Some(container),
@@ -122,37 +149,41 @@ impl<'v> NamesVisibleToClient<'v> {
         }
     }
 
-    /// Leaves the replicas of dead hosts out, and adds the names `tasks.SERVICE`.
+    /// Makes the view leave out replicas on dead hosts, and resolve the names `tasks.SERVICE`.
     #[must_use]
     pub fn with_host_liveness(
         mut self,
         liveness: &'v HostLiveness,
-        withheld: &'v ExcludedBackendHosts,
+        excluded_hosts: &'v ExcludedBackendHosts,
     ) -> Self {
-        (self.liveness, self.withheld) = (Some(liveness), Some(withheld));
+        (self.liveness, self.withheld) = (Some(liveness), Some(excluded_hosts));
         self
     }
 
-    /// Keeps the names of the client's networks and project from leading to other owners.
+    /// Makes the view refuse to resolve a name from the client's networks or project to a different
+    /// owner.
     #[must_use]
     pub fn with_name_owners(mut self, owners: &'v NameOwnerHistory) -> Self {
         self.owners = Some(owners);
         self
     }
 
-    /// The hashes of the owners that a name has had in the client's networks or project.
+    /// Returns the hashes of the owners that a name has had in the client's networks or Compose
+    /// project.
     fn owner_hashes_for_name(&self, name: &str) -> Vec<u64> {
-        let each = self.scopes.iter().filter_map(|scope| {
+        let owners_per_scope = self.scopes.iter().filter_map(|scope| {
             let link = scope
                 .link
                 .or_else(|| scope.names.local_attachment_by_address(scope.near.ip()));
-            let mut all = scope.names.networks.iter();
-            let around =
-                all.find(|(_, it)| it.subnets.iter().any(|it| it.contains(scope.near.ip())));
+            let containing = scope.names.networks.iter().find(|(_, spec)| {
+                spec.subnets
+                    .iter()
+                    .any(|subnet| subnet.contains(scope.near.ip()))
+            });
             let network = link
-                .and_then(|it| it.network.as_ref())
-                .or(around.map(|it| it.0))?;
-            let project = link.and_then(|it| it.project.as_deref());
+                .and_then(|link| link.network.as_ref())
+                .or(containing.map(|(name, _)| name))?;
+            let project = link.and_then(|link| link.project.as_deref());
             Some(self.owners?.find_owners_of_name(
                 name,
                 scope.names.tenant(),
@@ -160,19 +191,21 @@ impl<'v> NamesVisibleToClient<'v> {
                 project,
             ))
         });
-        let mut all = Vec::from_iter(each.flatten());
-        // A name of the client's project does not follow a former neighbour.
+        let mut owners = Vec::from_iter(owners_per_scope.flatten());
+
+        // If the client's own project has had the name, ignore other former owners in the same
+        // network.
         let mut projects = self
             .scopes
             .iter()
-            .filter_map(|it| it.link?.project.as_ref());
-        if let Some(own) = projects.find(|it| all.contains(it)) {
-            all.retain(|it| it == own);
+            .filter_map(|scope| scope.link?.project.as_ref());
+        if let Some(own_project) = projects.find(|project| owners.contains(project)) {
+            owners.retain(|owner| owner == own_project);
         }
-        all.into_iter().map(hash_to_u64).collect()
+        owners.into_iter().map(hash_to_u64).collect()
     }
 
-    /// The first of the client's tenants that has the service answers.
+    /// Resolves `tasks.SERVICE` in the first of the client's tenants that has the service.
     pub(super) fn resolve_tasks_name(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
         let mut scopes = self.scopes.iter();
         Some(MatchingNameRecords {
@@ -182,53 +215,60 @@ impl<'v> NamesVisibleToClient<'v> {
         })
     }
 
-    /// Whether all of the client's networks are internal.
+    /// Returns whether the client has networks and all of them are internal.
     pub fn has_only_internal_networks(&self) -> bool {
         !self.scopes.is_empty() && self.scopes.iter().all(|scope| scope.is_internal)
     }
 
-    /// Whether one of the client's networks leads outside through this host. On any other network, a firewall
-    /// may keep the client from DNS, and the host's servers would be a way around it.
+    /// Returns whether any of the client's networks has outbound access through this host. On other
+    /// networks a firewall may block the client's DNS, and the host's servers would bypass that
+    /// firewall.
     pub fn may_use_host_resolvers(&self) -> bool {
         self.scopes
             .iter()
             .any(|scope| scope.is_wide && !scope.is_internal)
     }
 
-    /// The names of each of the client's networks.
+    /// Returns the name table of each of the client's networks.
     pub(super) fn name_tables(&self) -> impl Iterator<Item = &'v NameTable> {
         self.scopes.iter().map(|scope| scope.names)
     }
 
-    /// The same without the names that the client has through somebody else's LAN, which has its own DNS server.
+    /// Returns the name tables of the client's networks, except LANs with an external router or
+    /// DHCP server, which have their own DNS server.
     pub(super) fn name_tables_excluding_lans(&self) -> impl Iterator<Item = &'v NameTable> {
-        let scopes = self.scopes.iter();
-        let outside = scopes.filter(|it| {
-            !it.link
-                .is_some_and(|link| link.has_external_router_or_dhcp(&it.names.servers))
-        });
-        outside.map(|scope| scope.names)
+        self.scopes
+            .iter()
+            .filter(|scope| {
+                !scope
+                    .link
+                    .is_some_and(|link| link.has_external_router_or_dhcp(&scope.names.servers))
+            })
+            .map(|scope| scope.names)
     }
 
     pub fn has_tenant_network(&self) -> bool {
-        let mut scopes = self.scopes.iter();
-        scopes.any(|scope| scope.names.tenant().is_some())
+        self.scopes
+            .iter()
+            .any(|scope| scope.names.tenant().is_some())
     }
 
-    /// netpipe's address on a bridge of the client's.
+    /// Returns the address at which netpipe's DNS server listens on one of the client's bridges.
     pub fn bridge_listen_address(&self) -> Option<IpAddr> {
-        let mut scopes = self.scopes.iter();
-        let plain = scopes.find(|scope| scope.is_wide && scope.names.tenant().is_none());
-        plain.map(|scope| scope.near.ip())
+        self.scopes
+            .iter()
+            .find(|scope| scope.is_wide && scope.names.tenant().is_none())
+            .map(|scope| scope.near.ip())
     }
 
-    /// Whether the client's engine has a server, or the client has servers of its own.
+    /// Returns whether the client's engine has a DNS server, or the client has `--dns` servers.
     pub(super) fn has_engine_or_custom_dns(&self) -> bool {
         self.container
-            .is_some_and(|it| it.netns_upstreams().is_some())
+            .is_some_and(|container| container.netns_upstreams().is_some())
     }
 
-    /// Whether a container's name or alias has a dot, so that it may be a public domain too.
+    /// Returns whether `name` has a dot and is a container's name or alias, so that it may also be
+    /// a public domain.
     pub(super) fn is_dotted_container_name(&self, name: &str) -> bool {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         name.contains('.')
@@ -238,66 +278,78 @@ impl<'v> NamesVisibleToClient<'v> {
                 .any(|scope| scope.names.has_container_name(&name))
     }
 
-    /// As in Docker, the first of the client's networks that has the name answers alone.
+    /// Resolves a name for this client. As in Docker, only the first of the client's networks that
+    /// has the name contributes records.
     pub(super) fn find(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
-        let near = self.scopes.iter().filter_map(|scope| {
-            // A service is in all networks of its tenant, and comes before any answer of Docker's.
+
+        let in_own_networks = self.scopes.iter().filter_map(|scope| {
+            // A service is visible in all networks of its tenant, and takes precedence over any
+            // answer from Docker.
             let service = scope.names.find_service_records(&name);
-            let is_dockers = service.is_none() && scope.link.is_some_and(|link| link.is_dockers);
-            let all = service.or_else(|| {
+            let is_in_docker_network =
+                service.is_none() && scope.link.is_some_and(|link| link.is_dockers);
+            let records = service.or_else(|| {
                 scope.filter_visible_records(scope.names.find_in_client_network(&name, scope.near))
             })?;
             Some(MatchingNameRecords {
-                all,
+                all: records,
                 is_far: false,
-                is_dockers,
+                is_dockers: is_in_docker_network,
             })
         });
-        let others = self.scopes.iter().filter_map(|scope| {
-            let mut all = scope.names.find(&name, Some(scope.near))?;
+
+        let in_other_networks = self.scopes.iter().filter_map(|scope| {
+            let mut records = scope.names.find(&name, Some(scope.near))?;
             let owners = self.owner_hashes_for_name(&name);
-            all.retain(|one| owners.is_empty() || owners.contains(&one.interface.owner));
-            let all = scope.filter_visible_records(all)?;
-            // The networks of a tenant reach each other, so only a network of Docker's own can be nearer.
-            let is_far = scope.names.has_container_name(&name)
+            records.retain(|record| owners.is_empty() || owners.contains(&record.interface.owner));
+            let records = scope.filter_visible_records(records)?;
+            // A tenant's networks all reach each other, so only a container in a non-netpipe Docker
+            // network can be a closer match.
+            let is_in_other_network = scope.names.has_container_name(&name)
                 && (scope.names.tenant().is_none()
-                    || self
-                        .container
-                        .is_some_and(|it| !it.read_foreign_docker_subnets().is_empty()));
+                    || self.container.is_some_and(|container| {
+                        !container.read_foreign_docker_subnets().is_empty()
+                    }));
             Some(MatchingNameRecords {
-                all,
-                is_far,
+                all: records,
+                is_far: is_in_other_network,
                 is_dockers: false,
             })
         });
-        self.choose_best_live_match(near)
-            .or_else(|| self.choose_best_live_match(others))
+
+        self.choose_best_live_match(in_own_networks)
+            .or_else(|| self.choose_best_live_match(in_other_networks))
     }
 
-    /// The subnets of the client's other networks of Docker's. A container there may have the same name, and come first.
+    /// Returns the subnets of the client's non-netpipe Docker networks, where a container with the
+    /// same name may take precedence over `matches`.
     pub(super) fn competing_docker_subnets(
         &self,
-        found: &MatchingNameRecords<'_>,
+        matches: &MatchingNameRecords<'_>,
     ) -> Vec<IpNetwork> {
-        let container = self.container.filter(|_| found.is_dockers);
+        let container = self.container.filter(|_| matches.is_dockers);
         container
             .map(ContainerDnsAttachments::cached_foreign_subnets)
             .unwrap_or_default()
     }
 
-    /// The first, without its dead containers. If all seem dead, they may yet answer, and the same name in a later
-    /// network is another service.
+    /// Returns the first candidate that is certainly reachable, or else the first, without its
+    /// containers on dead hosts. If all its containers seem dead they are kept: they may still
+    /// answer, and the same name in a later network is a different service.
     fn choose_best_live_match(
         &self,
         candidates: impl Iterator<Item = MatchingNameRecords<'v>>,
     ) -> Option<MatchingNameRecords<'v>> {
         let now = Instant::now();
-        let is_live =
-            |one: &&NameRecord| self.liveness.is_none_or(|it| !it.is_dead(&one.host, now));
-        let may_be_unreachable = |found: &MatchingNameRecords<'_>| {
-            found.is_far && found.all.iter().all(|one| one.tenant.is_none())
+        let is_live = |record: &&NameRecord| {
+            self.liveness
+                .is_none_or(|liveness| !liveness.is_dead(&record.host, now))
         };
+        let may_be_unreachable = |matches: &MatchingNameRecords<'_>| {
+            matches.is_far && matches.all.iter().all(|record| record.tenant.is_none())
+        };
+
         let mut best = candidates.min_by_key(may_be_unreachable)?;
         if best.all.iter().any(is_live) {
             best.all.retain(is_live);
@@ -305,18 +357,20 @@ impl<'v> NamesVisibleToClient<'v> {
         Some(best)
     }
 
-    /// The container with an address, and its network as the client calls it.
+    /// Returns the name of the container that has `address`, and the name by which the client knows
+    /// its network.
     pub(super) fn reverse_lookup(&self, address: IpAddr) -> Option<(&'v str, Option<&'v str>)> {
-        let all = self.scopes.iter().filter_map(|scope| {
-            let one = scope.names.reverse_lookup(address, scope.link)?;
-            let link = scope.link.filter(|_| scope.is_in_client_network(one));
-            (scope.is_wide || link.is_some()).then_some((one, link))
+        let candidates = self.scopes.iter().filter_map(|scope| {
+            let record = scope.names.reverse_lookup(address, scope.link)?;
+            let link = scope.link.filter(|_| scope.is_in_client_network(record));
+            (scope.is_wide || link.is_some()).then_some((record, link))
         });
-        let (one, link) = all.min_by_key(|(_, link)| link.is_none())?;
-        let engines = link.and_then(|link| link.engines_name.as_deref());
+
+        let (record, link) = candidates.min_by_key(|(_, link)| link.is_none())?;
+        let engine_network_name = link.and_then(|link| link.engines_name.as_deref());
         Some((
-            one.name_in_original_case(),
-            engines.or(one.network.as_deref()),
+            record.name_in_original_case(),
+            engine_network_name.or(record.network.as_deref()),
         ))
     }
 }
@@ -329,18 +383,20 @@ mod tests {
     #[test]
     fn a_name_stays_in_its_network_when_its_host_seems_dead() {
         let mut names = NameTable::default();
-        for (network, third, host) in [("a", 1, "h2"), ("b", 2, "h1")] {
-            let mut named = NameRecord::sample("db", network, [10, 0, third, 5].into());
-            named.host = host.into();
-            names.add_or_remove_record(MapEditKind::Add, named);
+        for (network, third_octet, host) in [("a", 1, "h2"), ("b", 2, "h1")] {
+            let mut record = NameRecord::sample("db", network, [10, 0, third_octet, 5].into());
+            record.host = host.into();
+            names.add_or_remove_record(MapEditKind::Add, record);
         }
+
         let mut liveness = HostLiveness::new("h1");
         let now = Instant::now();
         let earlier = now.checked_sub(std::time::Duration::from_secs(5));
         liveness.set_agent_present("h1", true, earlier.unwrap());
         assert!(liveness.is_dead("h2", now));
+
         let scopes = ["10.0.1.1/24", "10.0.2.1/24"]
-            .map(|it| NetworkScope::for_subnet(&names, it.parse().unwrap()));
+            .map(|subnet| NetworkScope::for_subnet(&names, subnet.parse().unwrap()));
         let view = NamesVisibleToClient {
             scopes: scopes.into(),
             container: None,
@@ -348,6 +404,7 @@ mod tests {
             withheld: None,
             owners: None,
         };
+
         assert_eq!(view.find("db").unwrap().all[0].host, "h2");
     }
 

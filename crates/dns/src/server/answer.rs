@@ -1,4 +1,4 @@
-//! Answers one query, from netpipe's own names, the host's /etc/hosts, or other servers.
+//! Answers one query from netpipe's own names, the host's /etc/hosts, or upstream servers.
 
 use std::net::IpAddr;
 
@@ -18,126 +18,150 @@ use crate::{
 use netpipe_base::lock_ignoring_poison;
 use netpipe_spec::TenantName;
 
-/// What is left to do for a query after a look at the names.
+/// What to do with a query after looking it up in netpipe's own names.
 enum QueryAction {
     Send(Vec<u8>),
-    /// With the answer to give if the engine's server does not know the name.
+    /// Forward the query. Holds the local answer to send if the engine's DNS server does not know
+    /// the name.
     Forward(ClientUpstreamRoute, Option<Vec<u8>>),
-    /// Sends the answer, unless Docker has one in these subnets.
+    /// Send this local answer, unless Docker's DNS server has an address in one of these subnets.
     Compare(ClientUpstreamRoute, Vec<u8>, Vec<IpNetwork>),
-    /// Forwards the query if the client's lists `out` allow that.
+    /// Forward the query if the client's outbound access lists allow the name.
     Judge(OutboundFilteredQuery),
 }
 
 impl DnsServer {
-    /// Answers containers and this host. Other machines on the segment have servers of their own, unless
-    /// it is a tenant's.
+    /// Answers a query from a container or from this host. Queries from other machines on the
+    /// segment are ignored, because they have their own DNS servers, unless the segment is a
+    /// tenant's.
     pub(super) async fn answer_query(
         &self,
         question: &[u8],
-        asker: QueryAddressesAndTransport,
-        at: &ListenerNetnsAndAddress,
+        client_info: QueryAddressesAndTransport,
+        listener: &ListenerNetnsAndAddress,
     ) -> Option<Vec<u8>> {
         self.names.reload_local_copy_if_offline().await;
-        // A container's start waits for the probe, and the names may not have that container yet.
-        let is_admitted = matches!(at.place, ListenerNetns::Container(_))
+        // Always answer the detection probe: a container's start waits for it, and the container
+        // may not be among the names yet.
+        let is_always_allowed = matches!(listener.place, ListenerNetns::Container(_))
             || crate::is_netpipe_detection_query(question);
-        if !is_admitted
+        if !is_always_allowed
             && !self
                 .names
-                .refresh_and_check_client_known(at.tenant(), asker.address)
+                .refresh_and_check_client_known(listener.tenant(), client_info.address)
                 .await
         {
             return None;
         }
-        let mut next = self.choose_query_action(question, asker, at)?;
-        if matches!(&next, QueryAction::Judge(outside) if outside.resolves == NamePolicyVerdict::No)
+
+        let mut action = self.choose_query_action(question, client_info, listener)?;
+        if matches!(&action, QueryAction::Judge(filtered) if filtered.resolves == NamePolicyVerdict::No)
         {
-            // The name may be that of a new container, or in a new list.
+            // Refresh before refusing: the name may belong to a new container, or be in a new
+            // access list.
             self.names.refresh().await;
-            next = self.choose_query_action(question, asker, at)?;
+            action = self.choose_query_action(question, client_info, listener)?;
         }
+
         let query = || DnsMessage::parse(question);
-        let answer = match next {
+        let answer = match action {
             QueryAction::Send(answer) => Some(answer),
-            QueryAction::Forward(client, own) => {
-                self.resolve_via_etc_hosts_or_upstream(&query()?, asker, &client, own)
+            QueryAction::Forward(route, local_answer) => {
+                self.resolve_via_etc_hosts_or_upstream(&query()?, client_info, &route, local_answer)
                     .await
             }
-            QueryAction::Judge(outside) => {
-                self.resolve_and_allow_ips(&outside, &query()?, asker).await
+            QueryAction::Judge(filtered) => {
+                self.resolve_and_allow_ips(&filtered, &query()?, client_info)
+                    .await
             }
-            QueryAction::Compare(client, own, subnets) => {
+            QueryAction::Compare(route, local_answer, subnets) => {
                 let query = query()?;
-                let told = self
+                let upstream_answer = self
                     .others
-                    .query_docker_dns_within_subnets(&subnets, &query, &client)
+                    .query_docker_dns_within_subnets(&subnets, &query, &route)
                     .await;
-                told.and_then(|it| query.adapt_response_to_query(&it, asker.by_tcp))
-                    .or(Some(own))
+                upstream_answer
+                    .and_then(|answer| query.adapt_response_to_query(&answer, client_info.by_tcp))
+                    .or(Some(local_answer))
             }
         };
         answer.or_else(|| crate::build_servfail_response(question))
     }
 
-    /// The answer of the host's /etc/hosts or of other servers. Only Docker's server comes before netpipe's `own`.
+    /// Resolves a query through the host's /etc/hosts or upstream servers. If there is a
+    /// `local_answer`, only an answer from Docker's DNS server overrides it.
     pub(super) async fn resolve_via_etc_hosts_or_upstream(
         &self,
         query: &DnsMessage<'_>,
-        asker: QueryAddressesAndTransport,
-        client: &ClientUpstreamRoute,
-        own: Option<Vec<u8>>,
+        client_info: QueryAddressesAndTransport,
+        route: &ClientUpstreamRoute,
+        local_answer: Option<Vec<u8>>,
     ) -> Option<Vec<u8>> {
-        let own = own.or_else(|| {
-            client
+        let local_answer = local_answer.or_else(|| {
+            route
                 .asks_host
-                .then(|| self.answer_from_hosts_file(query, asker))?
+                .then(|| self.answer_from_hosts_file(query, client_info))?
         });
-        let told = match own {
-            Some(_) => self.others.query_docker_dns(query, client).await,
-            None => self.others.forward(query, client).await,
+
+        let upstream_answer = match local_answer {
+            Some(_) => self.others.query_docker_dns(query, route).await,
+            None => self.others.forward(query, route).await,
         };
-        let told = told.and_then(|told| query.adapt_response_to_query(&told, asker.by_tcp));
-        told.or(own)
+        let upstream_answer = upstream_answer.and_then(|upstream_answer| {
+            query.adapt_response_to_query(&upstream_answer, client_info.by_tcp)
+        });
+        upstream_answer.or(local_answer)
     }
 
     fn choose_query_action(
         &self,
         question: &[u8],
-        asker: QueryAddressesAndTransport,
-        at: &ListenerNetnsAndAddress,
+        client_info: QueryAddressesAndTransport,
+        listener: &ListenerNetnsAndAddress,
     ) -> Option<QueryAction> {
-        let known = self.names.read_lock();
-        let address = asker.address;
-        let names = known.names_for_tenant(at.tenant())?;
-        let (account, container) = find_client_quota_key_and_container(&known, names, address, at);
+        let state = self.names.read_lock();
+        let address = client_info.address;
+        let names = state.names_for_tenant(listener.tenant())?;
+        let (quota_key, container) =
+            find_client_quota_key_and_container(&state, names, address, listener);
+
         let policy = match &container {
-            Some(container) => OutboundDnsPolicy::for_container(&known, container),
-            None => OutboundDnsPolicy::for_client_address(&known, at.tenant(), address),
+            Some(container) => OutboundDnsPolicy::for_container(&state, container),
+            None => OutboundDnsPolicy::for_client_address(&state, listener.tenant(), address),
         };
         let view = match &container {
-            Some(container) => NamesVisibleToClient::for_container(&known, container),
-            None => NamesVisibleToClient::for_address(names, address, asker.server),
+            Some(container) => NamesVisibleToClient::for_container(&state, container),
+            None => NamesVisibleToClient::for_address(names, address, client_info.server),
         };
         let view = view
-            .with_host_liveness(&known.liveness, &known.withheld)
-            .with_name_owners(&known.owners);
-        // The host may name netpipe as its server, which gives a tenant no names but its own.
-        let reply = if account == ClientQuotaKey::Host
+            .with_host_liveness(&state.liveness, &state.withheld)
+            .with_name_owners(&state.owners);
+
+        // If the host uses netpipe as its DNS server, a tenant's forwarded query comes back from
+        // the host. Forward it again, so that the tenant does not see names outside the tenant.
+        let reply = if quota_key == ClientQuotaKey::Host
             && self.others.is_looped_back_tenant_query(question)
         {
             AnswerOrForwardDecision::Forward
         } else {
-            self.answer_locally_and_record_name(&known, &view, container.as_ref(), question, asker)
+            self.answer_locally_and_record_name(
+                &state,
+                &view,
+                container.as_ref(),
+                question,
+                client_info,
+            )
         };
+
         let name = (!policy.exits.is_empty()).then(|| crate::lowercase_qname(question));
         if let Some(name) = name
             .as_ref()
             .filter(|_| reply != AnswerOrForwardDecision::Forward)
         {
-            self.histories.record_query(&known, &policy, name, false);
+            self.histories.record_query(&state, &policy, name, false);
         }
-        let (own, rivals) = match reply {
+
+        let (local_answer, docker_comparison) = match reply {
             AnswerOrForwardDecision::Answer(answer) => return Some(QueryAction::Send(answer)),
             AnswerOrForwardDecision::AfterDocker(answer)
             | AnswerOrForwardDecision::UnlessDocker(answer, _)
@@ -145,9 +169,10 @@ impl DnsServer {
             {
                 return Some(QueryAction::Send(answer));
             }
-            // The missing record may have a list.
+            // Fail instead of forwarding: the client's record has not arrived yet, and may have an
+            // outbound list.
             AnswerOrForwardDecision::Forward
-                if known.is_client_record_missing(at.tenant(), address) =>
+                if state.is_client_record_missing(listener.tenant(), address) =>
             {
                 return crate::build_servfail_response(question).map(QueryAction::Send);
             }
@@ -158,141 +183,162 @@ impl DnsServer {
             }
             AnswerOrForwardDecision::Forward => (None, None),
         };
-        // A container's own server may be netpipe, which then gets its own query back.
-        let has_own_servers = container
+
+        // A container's `--dns` server may be netpipe, which then receives its own forwarded query
+        // and must use the host's servers.
+        let has_custom_servers = container
             .as_ref()
             .is_some_and(ContainerDnsAttachments::has_custom_dns_servers)
             && !self.others.is_looped_back_query(question);
         let is_internal = container.is_none() && names.is_client_on_internal_network(address);
-        let client = ClientUpstreamRoute {
+        let route = ClientUpstreamRoute {
             address,
-            account,
+            account: quota_key,
             sandbox: container
                 .as_ref()
                 .and_then(ContainerDnsAttachments::netns_upstreams),
             server: view.bridge_listen_address(),
             is_tenants: view.has_tenant_network(),
-            asks_host: view.may_use_host_resolvers() && !is_internal && !has_own_servers,
+            asks_host: view.may_use_host_resolvers() && !is_internal && !has_custom_servers,
             router: None,
         };
-        let client = match &policy.by_exit_of {
-            Some(tenant) => self.forwarding_context_via_exit(tenant, &client, container.as_ref()),
-            None => client,
+        let route = match &policy.by_exit_of {
+            Some(tenant) => self.forwarding_context_via_exit(tenant, &route, container.as_ref()),
+            None => route,
         };
-        Some(match (rivals, name.filter(|_| own.is_none())) {
-            (Some((answer, subnets)), _) => QueryAction::Compare(client, answer, subnets),
-            (None, Some(name)) => QueryAction::Judge(OutboundFilteredQuery::new(
-                policy,
-                name,
-                client,
-                container.as_ref(),
-            )),
-            (None, None) => QueryAction::Forward(client, own),
-        })
+
+        Some(
+            match (docker_comparison, name.filter(|_| local_answer.is_none())) {
+                (Some((answer, subnets)), _) => QueryAction::Compare(route, answer, subnets),
+                (None, Some(name)) => QueryAction::Judge(OutboundFilteredQuery::new(
+                    policy,
+                    name,
+                    route,
+                    container.as_ref(),
+                )),
+                (None, None) => QueryAction::Forward(route, local_answer),
+            },
+        )
     }
 
-    /// The server's own reply. For a reserved name, only the host's /etc/hosts and the client's engine have a say.
+    /// Answers from netpipe's own names, and remembers the name as reserved. A reserved name
+    /// without a record is only looked up in the host's /etc/hosts and by the client's engine.
     fn answer_locally_and_record_name(
         &self,
-        known: &CachedNamesAndAttachments,
+        state: &CachedNamesAndAttachments,
         view: &NamesVisibleToClient<'_>,
         container: Option<&ContainerDnsAttachments>,
         question: &[u8],
-        asker: QueryAddressesAndTransport,
+        client_info: QueryAddressesAndTransport,
     ) -> AnswerOrForwardDecision {
-        let reply = crate::answer_from_local_names(view, question, asker);
+        let reply = crate::answer_from_local_names(view, question, client_info);
         let name = crate::lowercase_qname(question);
         let mut reserved = lock_ignoring_poison(&self.reserved);
+
         if reply != AnswerOrForwardDecision::Forward {
             reserved.record_answered_name(view, &name);
             return match (reply, container.filter(|_| view.has_tenant_network())) {
-                // An answer outside the client's networks is that of a public server.
-                (AnswerOrForwardDecision::AfterDocker(own), Some(it)) => {
-                    AnswerOrForwardDecision::UnlessDocker(own, it.read_connected_subnets(true))
+                // Accept Docker's answer only within the client's networks: any other address would
+                // come from a public server.
+                (AnswerOrForwardDecision::AfterDocker(local_answer), Some(container)) => {
+                    AnswerOrForwardDecision::UnlessDocker(
+                        local_answer,
+                        container.read_connected_subnets(true),
+                    )
                 }
                 (reply, _) => reply,
             };
         }
-        if !known.has_networks && reserved.may_be_reserved(&name) {
+
+        if !state.has_networks && reserved.may_be_reserved(&name) {
             return crate::build_servfail_response(question).map_or(
                 AnswerOrForwardDecision::Nothing,
                 AnswerOrForwardDecision::Answer,
             );
         }
+
         let Some(query) = DnsMessage::parse(question)
             .filter(|_| reserved.is_reserved_for_client(view, &name, read_host_search_domains))
         else {
             return reply;
         };
-        let own = view
+
+        let local_answer = view
             .may_use_host_resolvers()
-            .then(|| self.answer_from_hosts_file(&query, asker));
-        let own = own
+            .then(|| self.answer_from_hosts_file(&query, client_info));
+        let local_answer = local_answer
             .flatten()
             .unwrap_or_else(|| response::build_nxdomain_response(&query));
-        // Docker knows a starting container's names before its record has them.
-        let is_starting = known.starting > 0 && !name.starts_with("tasks.");
-        let subnets = container.map(|it| it.read_connected_subnets(is_starting));
-        match subnets.filter(|all| !all.is_empty()) {
-            Some(subnets) => AnswerOrForwardDecision::UnlessDocker(own, subnets),
-            None => AnswerOrForwardDecision::Answer(own),
+
+        // Docker knows a starting container's names before its record has them, so then accept
+        // Docker's answers in netpipe's subnets too.
+        let is_starting = state.starting > 0 && !name.starts_with("tasks.");
+        let subnets = container.map(|container| container.read_connected_subnets(is_starting));
+        match subnets.filter(|subnets| !subnets.is_empty()) {
+            Some(subnets) => AnswerOrForwardDecision::UnlessDocker(local_answer, subnets),
+            None => AnswerOrForwardDecision::Answer(local_answer),
         }
     }
 
     fn answer_from_hosts_file(
         &self,
         query: &DnsMessage<'_>,
-        asker: QueryAddressesAndTransport,
+        client_info: QueryAddressesAndTransport,
     ) -> Option<Vec<u8>> {
         let mut hosts = lock_ignoring_poison(&self.hosts);
         hosts.reload_if_changed();
-        crate::build_hosts_file_response(&hosts, query, asker)
+        crate::build_hosts_file_response(&hosts, query, client_info)
     }
 
-    /// The same client, with only those servers that are asked from inside its tenant. An engine's server and a
-    /// server on the host would pass the query on by the host's own route.
+    /// Restricts `route` to the servers that can be queried from inside the tenant. An engine's DNS
+    /// server, or a server on the host, would pass the query on through the host's own route and
+    /// bypass the exit.
     fn forwarding_context_via_exit(
         &self,
         tenant: &TenantName,
-        client: &ClientUpstreamRoute,
+        route: &ClientUpstreamRoute,
         container: Option<&ContainerDnsAttachments>,
     ) -> ClientUpstreamRoute {
         let router = lock_ignoring_poison(&self.routers).get(tenant).cloned();
         ClientUpstreamRoute {
             sandbox: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
             server: None,
-            asks_host: client.asks_host && router.is_some(),
+            asks_host: route.asks_host && router.is_some(),
             router,
-            ..client.clone()
+            ..route.clone()
         }
     }
 }
 
-/// The client's account, and its container if that is one of this host's.
+/// Returns the client's quota key, and its container if the client is a container on this host.
 fn find_client_quota_key_and_container(
-    known: &CachedNamesAndAttachments,
+    state: &CachedNamesAndAttachments,
     names: &NameTable,
     address: IpAddr,
-    at: &ListenerNetnsAndAddress,
+    listener: &ListenerNetnsAndAddress,
 ) -> (ClientQuotaKey, Option<ContainerDnsAttachments>) {
-    if let ListenerNetns::Container(cookie) = at.place {
+    if let ListenerNetns::Container(cookie) = listener.place {
         return (
             ClientQuotaKey::Container(cookie),
-            Some(known.container_by_netns_cookie(cookie)),
+            Some(state.container_by_netns_cookie(cookie)),
         );
     }
-    let cookie = names.netns_cookie_by_address(address, &known.joined);
-    let container = cookie.map(|cookie| known.container_by_netns_cookie(cookie));
-    let container = container.filter(|it| it.has_address(at.tenant(), address));
-    // Unless the network is routed, a neighbour can take the address of a container with other tenants.
-    let is_proven = names
+
+    let cookie = names.netns_cookie_by_address(address, &state.joined);
+    let container = cookie
+        .map(|cookie| state.container_by_netns_cookie(cookie))
+        .filter(|container| container.has_address(listener.tenant(), address));
+
+    // Outside routed networks, a neighbour can spoof the address of a container that is in other
+    // tenants too, so show only this tenant's names.
+    let is_address_verified = names
         .network_containing(address)
-        .is_some_and(|it| it.vlan.is_none() && !it.layer2);
-    let container = container.map(|it| {
-        if is_proven {
-            it
+        .is_some_and(|network| network.vlan.is_none() && !network.layer2);
+    let container = container.map(|container| {
+        if is_address_verified {
+            container
         } else {
-            it.restricted_to_tenant(at.tenant())
+            container.restricted_to_tenant(listener.tenant())
         }
     });
     (names.quota_key_for(address), container)

@@ -1,4 +1,4 @@
-//! The socket at which the agent and commands talk to the DNS server.
+//! The Unix socket on which the agent and commands send control requests to the DNS server.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,16 +15,16 @@ use super::DnsServer;
 use crate::DockerEndpointFiles;
 use netpipe_context::agent::{self, DnsControlRequest};
 
-/// The time for a request and its answer.
+/// The time limit for reading a control request and writing its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause after a connection could not be accepted, which is for lack of descriptors.
+/// The delay after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The most bytes of a request.
+/// The maximum size of a control request, in bytes.
 const MAX_REQUEST_BYTES: u64 = 16 << 10;
 
-/// Creates the socket, which only root can use.
+/// Binds the control socket, with permissions that let only root use it.
 pub(super) fn bind(path: &Path) -> io::Result<OwnedFd> {
     let _ = fs::remove_file(path);
     let listener = UnixListener::bind(path)?;
@@ -51,6 +51,7 @@ async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::R
         .read_to_end(&mut request)
         .await?;
     let request = serde_json::from_slice(&request)?;
+
     let joined = server.names.read_lock().joined.clone();
     if let DnsControlRequest::Lookups
     | DnsControlRequest::Ended
@@ -59,6 +60,7 @@ async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::R
     {
         server.names.wait_for_latest_records().await;
     }
+
     let answer = match request {
         DnsControlRequest::Lookups => serde_json::to_vec(
             &server
@@ -66,18 +68,23 @@ async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::R
                 .list_resolved_and_refused_names(&server.names.read_lock()),
         ),
         DnsControlRequest::Ended => serde_json::to_vec(&Vec::from_iter(
-            server.names.read_lock().ended.iter().map(|it| it.1),
+            server
+                .names
+                .read_lock()
+                .ended
+                .iter()
+                .map(|(_, record)| record),
         )),
         DnsControlRequest::Prepare {
             tenant,
             clients,
             list,
         } => {
-            for learnt in server
+            for entries in server
                 .histories
                 .build_resolved_ip_entries(&tenant, &clients, &list)
             {
-                server.learner.write_entries(&tenant, learnt).await;
+                server.learner.write_entries(&tenant, entries).await;
             }
             return Ok(());
         }
@@ -100,18 +107,17 @@ async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::R
             serde_json::to_vec(&())
         }
         DnsControlRequest::FollowAll => {
-            server
-                .fallbacks
-                .tracked_netns_cookies()
-                .into_iter()
-                .for_each(|it| joined.notify_container_changed(it));
+            for cookie in server.fallbacks.tracked_netns_cookies() {
+                joined.notify_container_changed(cookie);
+            }
             return Ok(());
         }
         DnsControlRequest::Warnings => serde_json::to_vec(&agent::list_active_warnings()),
         DnsControlRequest::Identity => Ok(server.identity.clone()),
         DnsControlRequest::Restart | DnsControlRequest::Stop | DnsControlRequest::Retire => {
             let _ = server.orders.try_send(request);
-            // The connection ends with the process, which is what the client waits for.
+            // Leak the stream, so that it closes only when the process exits, which is what the
+            // client waits for.
             std::mem::forget(stream);
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! Questions that the DNS server passes on to other servers.
+//! Forwards DNS queries to upstream servers.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -20,58 +20,67 @@ use netpipe_base::lock_ignoring_poison;
 
 const DNS_PORT: u16 = 53;
 
-/// The time in which Docker answers for a name of its own. Clients wait 5 s for netpipe's answer after it.
+/// How long to wait for Docker's DNS server to answer for one of its own names. Clients wait 5 s in
+/// all, which leaves time for netpipe's answer.
 const DOCKER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same for a name that netpipe knows too. Docker asks outside servers about one that only other hosts have.
+/// How long to wait for Docker's DNS server for a name that netpipe knows too. It is short because
+/// Docker forwards names that exist only on other hosts to external servers.
 const SHORT_DOCKER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The longest time for which a server is asked alone.
+/// The maximum time to wait for one upstream server before also querying the next.
 const MAX_DELAY_BEFORE_NEXT_SERVER: Duration = Duration::from_secs(1);
 
-/// How long a server that was waited for in vain gets no more than a [`UNRESPONSIVE_SERVER_WAIT`].
+/// How long a server counts as unresponsive after a timeout. During that time it gets a head start
+/// of only [`UNRESPONSIVE_SERVER_WAIT`].
 const UNRESPONSIVE_MARK_TTL: Duration = Duration::from_secs(30);
 const UNRESPONSIVE_SERVER_WAIT: Duration = Duration::from_millis(200);
 
-/// A client whose question is passed on.
+/// A client whose query is forwarded, and the upstream servers that may be used for it.
 #[derive(Clone)]
 pub struct ClientUpstreamRoute {
     pub address: IpAddr,
-    /// The host's address on its bridge, where another server may listen too.
+    /// The host's address on the client's bridge, where another DNS server may listen too.
     pub server: Option<IpAddr>,
     pub is_tenants: bool,
     pub account: ClientQuotaKey,
-    /// Where its engine's server, or its own, answer for it.
+    /// The engine's DNS server or the client's `--dns` servers, with the namespace from which to
+    /// query them.
     pub sandbox: Option<ServersQueriedInsideNetns>,
-    /// Whether the host's servers are for it: it has none of its own, and a way outside through this host.
+    /// Whether the host's DNS servers may be used: the client has no `--dns` servers, and has
+    /// outbound access through this host.
     pub asks_host: bool,
-    /// The router from which the host's servers are asked, if its tenant has an exit.
+    /// The router from whose namespace the host's servers are queried. `Some` only if the client's
+    /// tenant has an exit.
     pub router: Option<ServersQueriedInsideNetns>,
 }
 
-/// The servers that get a question; Docker's comes first.
+/// Which upstream servers get a query. Docker's server is queried before the host's.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct UpstreamSelection {
     docker: bool,
     host: bool,
 }
 
-/// A question that is with other servers. A client that asks it again waits for the same answer. So
-/// a forger has one id to hit (RFC 5452 section 5), and a loop through other servers ends here.
+/// A query that is waiting for upstream servers. A client that repeats it waits for the same
+/// response. So an attacker has only one ID to guess (RFC 5452 section 5), and a forwarding loop
+/// through other servers ends here.
 struct InFlightQuery {
-    /// Tenants have the same addresses, but not the same accounts.
+    /// The client's quota key and address. The key is needed because tenants' addresses may
+    /// overlap.
     client: (ClientQuotaKey, IpAddr),
     is_tenants: bool,
     route: UpstreamSelection,
-    /// The id under which it was sent.
+    /// The random message ID with which the query was sent upstream.
     id: u16,
     told: OnceCell<Option<UpstreamResponse>>,
 }
 
-/// The flights by [`DnsMessage::deduplication_key`].
+/// The in-flight queries, by [`DnsMessage::deduplication_key`].
 type InFlightQueryMap = Mutex<HashMap<Vec<u8>, Vec<Arc<InFlightQuery>>>>;
 
-/// One of those who wait for a flight.
+/// A task's handle on an in-flight query. Dropping it removes the query from the map if the query
+/// is answered or has no other waiter.
 struct InFlightWaiter<'f> {
     flights: &'f InFlightQueryMap,
     key: Vec<u8>,
@@ -80,13 +89,13 @@ struct InFlightWaiter<'f> {
 
 impl Drop for InFlightWaiter<'_> {
     fn drop(&mut self) {
-        let mut flights = lock_ignoring_poison(self.flights);
-        // The map has the other reference.
+        let mut in_flight = lock_ignoring_poison(self.flights);
+        // A reference count of 2 means that only this waiter and the map are left.
         let is_over = self.flight.told.initialized() || Arc::strong_count(&self.flight) <= 2;
-        if is_over && let Some(alike) = flights.get_mut(&self.key) {
-            alike.retain(|other| !Arc::ptr_eq(other, &self.flight));
-            if alike.is_empty() {
-                flights.remove(&self.key);
+        if is_over && let Some(same_question) = in_flight.get_mut(&self.key) {
+            same_question.retain(|other| !Arc::ptr_eq(other, &self.flight));
+            if same_question.is_empty() {
+                in_flight.remove(&self.key);
             }
         }
     }
@@ -95,7 +104,7 @@ impl Drop for InFlightWaiter<'_> {
 pub struct DnsForwarder {
     sockets: PerClientQuota<ClientQuotaKey>,
     flights: InFlightQueryMap,
-    /// The host's servers that were waited for in vain, and when.
+    /// The host's DNS servers that have timed out, and when they did.
     silent: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
@@ -108,118 +117,141 @@ impl DnsForwarder {
         }
     }
 
-    /// The answer of Docker's server in the client's sandbox, or else of the host's servers.
+    /// Returns the response of Docker's DNS server in the client's namespace, or else of the host's
+    /// servers.
     pub async fn forward(
         &self,
         query: &DnsMessage<'_>,
         client: &ClientUpstreamRoute,
     ) -> Option<Vec<u8>> {
-        let told = self
+        let response = self
             .forward_deduplicated(query, client, client.asks_host)
             .await;
-        told.map(|(_, answer)| answer)
+        response.map(|(_, answer)| answer)
     }
 
-    /// Docker's answer, if the name is one of its own.
+    /// Returns the response of Docker's DNS server if the name is one of Docker's own.
     pub async fn query_docker_dns(
         &self,
         query: &DnsMessage<'_>,
         client: &ClientUpstreamRoute,
     ) -> Option<Vec<u8>> {
-        let asked = async {
-            let (verdict, answer) = self.forward_deduplicated(query, client, false).await?;
-            if verdict == UpstreamResponseQuality::Found {
+        let lookup = async {
+            let (quality, answer) = self.forward_deduplicated(query, client, false).await?;
+            if quality == UpstreamResponseQuality::Found {
                 return Some(answer);
             }
-            // It has no IPv6 address of most of its names, and may say the same of unknown ones.
-            let for_ipv4 = crate::copy_as_type_a_query(query)?;
-            let (verdict, _) = self
-                .forward_deduplicated(&DnsMessage::parse(&for_ipv4)?, client, false)
+
+            // Check for an A record: Docker has no IPv6 address for most of its names, and may give
+            // the same empty answer for unknown names.
+            let a_query = crate::copy_as_type_a_query(query)?;
+            let (quality, _) = self
+                .forward_deduplicated(&DnsMessage::parse(&a_query)?, client, false)
                 .await?;
-            (verdict == UpstreamResponseQuality::Found).then_some(answer)
+            (quality == UpstreamResponseQuality::Found).then_some(answer)
         };
-        timeout(DOCKER_LOOKUP_TIMEOUT, asked).await.ok()?
+        timeout(DOCKER_LOOKUP_TIMEOUT, lookup).await.ok()?
     }
 
-    /// Docker's answer, if the name has an IPv4 address in one of these subnets there.
+    /// Returns the response of Docker's DNS server if it resolves the name to an IPv4 address in
+    /// one of `subnets`.
     pub async fn query_docker_dns_within_subnets(
         &self,
         subnets: &[IpNetwork],
         query: &DnsMessage<'_>,
         client: &ClientUpstreamRoute,
     ) -> Option<Vec<u8>> {
-        let asked = async {
-            let for_ipv4 = crate::copy_as_type_a_query(query);
-            let first = DnsMessage::parse(for_ipv4.as_deref().unwrap_or(query.bytes()))?;
+        let lookup = async {
+            let a_query = crate::copy_as_type_a_query(query);
+            let first = DnsMessage::parse(a_query.as_deref().unwrap_or(query.bytes()))?;
             let (_, answer) = self.forward_deduplicated(&first, client, false).await?;
             let is_inside = |ip: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*ip));
             crate::extract_answer_addresses(&answer)
                 .into_iter()
                 .find(is_inside)?;
-            match for_ipv4 {
+            match a_query {
                 Some(_) => Some(self.forward_deduplicated(query, client, false).await?.1),
                 None => Some(answer),
             }
         };
-        timeout(SHORT_DOCKER_LOOKUP_TIMEOUT, asked).await.ok()?
+        timeout(SHORT_DOCKER_LOOKUP_TIMEOUT, lookup).await.ok()?
     }
 
     async fn forward_deduplicated(
         &self,
         query: &DnsMessage<'_>,
         client: &ClientUpstreamRoute,
-        host: bool,
+        use_host_servers: bool,
     ) -> Option<UpstreamResponse> {
-        let docker = client.sandbox.is_some();
-        let waiting =
-            self.join_or_add_in_flight_query(query, client, UpstreamSelection { docker, host })?;
-        let flight = &waiting.flight;
-        let told = flight.told.get_or_init(|| async {
-            let sent = query.copy_with_id(flight.id);
+        let use_docker = client.sandbox.is_some();
+        let waiter = self.join_or_add_in_flight_query(
+            query,
+            client,
+            UpstreamSelection {
+                docker: use_docker,
+                host: use_host_servers,
+            },
+        )?;
+        let pending = &waiter.flight;
+
+        let response = pending.told.get_or_init(|| async {
+            let sent = query.copy_with_id(pending.id);
             let router = client.router.as_ref();
             let options = router.map_or_else(UpstreamDnsConfig::read, |_| {
                 UpstreamDnsConfig::read_non_local_servers()
             });
-            let sandbox = client.sandbox.as_ref().filter(|_| flight.route.docker);
-            let dockers = sandbox.into_iter().flat_map(|it| &it.servers);
-            let dockers = dockers.map(|ip| (SocketAddr::new(*ip, DNS_PORT), sandbox));
-            let hosts = options.servers.iter().filter(|_| flight.route.host);
-            let peers = dockers.chain(hosts.map(|at| (*at, router)));
-            let peers = peers.map(|(address, sandbox)| UpstreamServer { address, sandbox });
-            let peers: Vec<_> = peers.collect();
-            let round = ForwardingAttempt {
+
+            let sandbox = client.sandbox.as_ref().filter(|_| pending.route.docker);
+            let netns_servers = sandbox
+                .into_iter()
+                .flat_map(|upstreams| &upstreams.servers)
+                .map(|ip| (SocketAddr::new(*ip, DNS_PORT), sandbox));
+            let host_servers = options
+                .servers
+                .iter()
+                .filter(|_| pending.route.host)
+                .map(|address| (*address, router));
+            let servers: Vec<_> = netns_servers
+                .chain(host_servers)
+                .map(|(address, sandbox)| UpstreamServer { address, sandbox })
+                .collect();
+
+            let attempt = ForwardingAttempt {
                 forwarder: self,
                 account: client.account,
                 query: DnsMessage::parse(&sent)?,
                 due: Instant::now() + options.timeout * 9 / 10,
-                is_docker_cut_off: flight.is_tenants
-                    && flight.route.host
+                is_docker_cut_off: pending.is_tenants
+                    && pending.route.host
                     && sandbox.is_some()
                     && options
                         .servers
                         .first()
                         .is_some_and(is_unreachable_from_tenants),
-                is_by_exit: router.is_some() && flight.route.host,
+                is_by_exit: router.is_some() && pending.route.host,
                 options,
             };
-            let told = round.query_servers_staggered(&peers).await;
-            if flight.route.host
+
+            let response = attempt.query_servers_staggered(&servers).await;
+            if pending.route.host
                 && client.account != ClientQuotaKey::Host
                 && let Some(server) = client.server
             {
-                return round.fall_back_to_colocated_server(told, server).await;
+                return attempt
+                    .fall_back_to_colocated_server(response, server)
+                    .await;
             }
-            told
+            response
         });
-        told.await.clone()
+        response.await.clone()
     }
 
-    /// Whether a question is one that netpipe has passed on for a tenant.
+    /// Returns whether a received query is one that netpipe itself has forwarded for a tenant.
     pub fn is_looped_back_tenant_query(&self, question: &[u8]) -> bool {
-        self.matches_in_flight_query(question, |flight| flight.is_tenants)
+        self.matches_in_flight_query(question, |pending| pending.is_tenants)
     }
 
-    /// Whether a question is one that netpipe has passed on.
+    /// Returns whether a received query is one that netpipe itself has forwarded.
     pub fn is_looped_back_query(&self, question: &[u8]) -> bool {
         self.matches_in_flight_query(question, |_| true)
     }
@@ -227,97 +259,114 @@ impl DnsForwarder {
     fn matches_in_flight_query(
         &self,
         question: &[u8],
-        is_meant: impl Fn(&InFlightQuery) -> bool,
+        predicate: impl Fn(&InFlightQuery) -> bool,
     ) -> bool {
         DnsMessage::parse(question).is_some_and(|query| {
-            let flights = lock_ignoring_poison(&self.flights);
-            let mut alike = flights
+            let in_flight = lock_ignoring_poison(&self.flights);
+            let mut same_question = in_flight
                 .get(&query.deduplication_key())
                 .into_iter()
                 .flatten();
-            alike.any(|flight| is_meant(flight) && flight.id == query.id())
+            same_question.any(|pending| predicate(pending) && pending.id == query.id())
         })
     }
 
-    /// The flight that answers a question; none if no server is left for it.
+    /// Joins the in-flight query with the same question and client, or adds a new one. Returns
+    /// `None` if no upstream server is left to try.
     fn join_or_add_in_flight_query(
         &self,
         query: &DnsMessage<'_>,
         client: &ClientUpstreamRoute,
         mut route: UpstreamSelection,
     ) -> Option<InFlightWaiter<'_>> {
-        let is_tenants = client.is_tenants;
+        let is_from_tenant = client.is_tenants;
         let client = (client.account, client.address);
         let key = query.deduplication_key();
-        let mut flights = lock_ignoring_poison(&self.flights);
-        let alike = flights.get(&key).map_or(&[][..], Vec::as_slice);
-        // With the id of a flight it is netpipe's own question. Docker passes that back if netpipe
-        // is its server; otherwise the host names netpipe as one of its own.
-        if let Some(own) = alike.iter().find(|flight| flight.id == query.id()) {
+        let mut in_flight = lock_ignoring_poison(&self.flights);
+        let same_question = in_flight.get(&key).map_or(&[][..], Vec::as_slice);
+
+        // A query with the ID of an in-flight query is netpipe's own, looped back. Either Docker
+        // has passed it back because netpipe is its upstream, or the host lists netpipe as a DNS
+        // server. Skip the servers that would loop again.
+        if let Some(original) = same_question
+            .iter()
+            .find(|pending| pending.id == query.id())
+        {
             route.docker = false;
-            route.host &= own.route.docker;
+            route.host &= original.route.docker;
         }
         if !route.docker && !route.host {
             return None;
         }
-        let is_same = |it: &&Arc<InFlightQuery>| it.client == client && it.route == route;
-        let flight = alike.iter().find(is_same).cloned().unwrap_or_else(|| {
-            let flight = Arc::new(InFlightQuery {
-                client,
-                is_tenants,
-                route,
-                // Its keys are the kernel's random bytes.
-                id: RandomState::new().hash_one(()) as u16,
-                told: OnceCell::new(),
+
+        let is_same = |other: &&Arc<InFlightQuery>| other.client == client && other.route == route;
+        let pending = same_question
+            .iter()
+            .find(is_same)
+            .cloned()
+            .unwrap_or_else(|| {
+                let pending = Arc::new(InFlightQuery {
+                    client,
+                    is_tenants: is_from_tenant,
+                    route,
+                    // `RandomState` is seeded with the kernel's random bytes, so the ID is
+                    // unpredictable.
+                    id: RandomState::new().hash_one(()) as u16,
+                    told: OnceCell::new(),
+                });
+                let same_question = in_flight.entry(key.clone()).or_default();
+                same_question.push(Arc::clone(&pending));
+                pending
             });
-            let alike = flights.entry(key.clone()).or_default();
-            alike.push(Arc::clone(&flight));
-            flight
-        });
         Some(InFlightWaiter {
             flights: &self.flights,
             key,
-            flight,
+            flight: pending,
         })
     }
 
-    fn is_server_unresponsive(&self, peer: UpstreamServer<'_>) -> bool {
-        let mut silent = lock_ignoring_poison(&self.silent);
-        silent.retain(|_, since| since.elapsed() < UNRESPONSIVE_MARK_TTL);
-        peer.sandbox.is_none() && silent.contains_key(&peer.address)
+    fn is_server_unresponsive(&self, server: UpstreamServer<'_>) -> bool {
+        let mut unresponsive = lock_ignoring_poison(&self.silent);
+        unresponsive.retain(|_, since| since.elapsed() < UNRESPONSIVE_MARK_TTL);
+        server.sandbox.is_none() && unresponsive.contains_key(&server.address)
     }
 
-    /// Each container has its own server of Docker's, so these are not remembered.
-    fn set_server_unresponsive(&self, peer: UpstreamServer<'_>, is_silent: bool) {
-        let mut silent = lock_ignoring_poison(&self.silent);
-        match (peer.sandbox, is_silent) {
+    /// Marks one of the host's servers as unresponsive, or clears the mark. Servers queried inside
+    /// a namespace are not tracked, because each container has a separate Docker server.
+    fn set_server_unresponsive(&self, server: UpstreamServer<'_>, is_unresponsive: bool) {
+        let mut unresponsive = lock_ignoring_poison(&self.silent);
+        match (server.sandbox, is_unresponsive) {
             (Some(_), _) => {}
             (None, true) => {
-                silent.entry(peer.address).or_insert_with(Instant::now);
+                unresponsive
+                    .entry(server.address)
+                    .or_insert_with(Instant::now);
             }
             (None, false) => {
-                silent.remove(&peer.address);
+                unresponsive.remove(&server.address);
             }
         }
     }
 }
 
-/// One question on its way through the servers.
+/// The state for forwarding one query through a list of upstream servers.
 struct ForwardingAttempt<'r> {
     forwarder: &'r DnsForwarder,
     account: ClientQuotaKey,
     query: DnsMessage<'r>,
     options: UpstreamDnsConfig,
-    /// Shortly before a client with the host's options gives up.
+    /// The time shortly before a client that uses the host's resolver options gives up.
     due: Instant,
-    /// Whether Docker's server waits in vain for any name but its own.
+    /// Whether Docker's DNS server cannot reach its upstream, and so times out for all names but
+    /// its own.
     is_docker_cut_off: bool,
-    /// Whether the query takes a tenant's exit, which may not lead to the host's first server.
+    /// Whether the query takes a tenant's exit, which may not reach the host's first DNS server.
     is_by_exit: bool,
 }
 
-/// Whether a server is link-local, as in some clouds, or the host itself. Docker asks it from the
-/// container's namespace, unless it is on the loopback, and a tenant's packets for it are dropped.
+/// Returns whether tenants cannot reach a DNS server, because it is link-local, as in some clouds,
+/// or on the host itself. Docker queries any non-loopback server from the container's namespace,
+/// where the router or the host drops those packets.
 fn is_unreachable_from_tenants(server: &SocketAddr) -> bool {
     let ip = server.ip();
     let is_link_local = match ip {
@@ -329,16 +378,19 @@ fn is_unreachable_from_tenants(server: &SocketAddr) -> bool {
 
 type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Option<UpstreamResponse>> + Send + 'a>>;
 
-fn upstream_response_quality(told: Option<&UpstreamResponse>) -> Option<UpstreamResponseQuality> {
-    told.map(|(verdict, _)| *verdict)
+fn upstream_response_quality(
+    response: Option<&UpstreamResponse>,
+) -> Option<UpstreamResponseQuality> {
+    response.map(|(quality, _)| *quality)
 }
 
-/// Whether libc asks no further server after it.
-fn is_definitive_response(told: Option<&UpstreamResponse>) -> bool {
-    upstream_response_quality(told) >= Some(UpstreamResponseQuality::Absent)
+/// Returns whether libc would accept this response without trying another server.
+fn is_definitive_response(response: Option<&UpstreamResponse>) -> bool {
+    upstream_response_quality(response) >= Some(UpstreamResponseQuality::Absent)
 }
 
-/// The answer of the earlier server, unless it leaves the question to the later ones.
+/// Returns the earlier server's response, unless it is inconclusive and the later server's response
+/// is better.
 fn choose_better_response(
     earlier: Option<UpstreamResponse>,
     later: Option<UpstreamResponse>,
@@ -353,76 +405,80 @@ fn choose_better_response(
 }
 
 impl ForwardingAttempt<'_> {
-    async fn query_server(&self, peer: UpstreamServer<'_>) -> Option<UpstreamResponse> {
-        let place = self.forwarder.sockets.acquire(self.account).await;
-        let told = place
-            .run_until_evicted(peer.query(&self.query, &self.options))
+    async fn query_server(&self, server: UpstreamServer<'_>) -> Option<UpstreamResponse> {
+        let permit = self.forwarder.sockets.acquire(self.account).await;
+        let response = permit
+            .run_until_evicted(server.query(&self.query, &self.options))
             .await??;
-        self.forwarder.set_server_unresponsive(peer, false);
-        Some(told)
+        self.forwarder.set_server_unresponsive(server, false);
+        Some(response)
     }
 
-    /// The answer of the host's servers, unless only a server that shares netpipe's address has the
-    /// name: without netpipe, the client would have asked that one. It knows its own names at once.
+    /// Returns the `response` of the host's servers, unless only another DNS server on netpipe's
+    /// listen address knows the name: without netpipe, the client would have queried that server.
+    /// It answers for its own names at once, so the wait is short.
     async fn fall_back_to_colocated_server(
         &self,
-        told: Option<UpstreamResponse>,
+        response: Option<UpstreamResponse>,
         server: IpAddr,
     ) -> Option<UpstreamResponse> {
-        if upstream_response_quality(told.as_ref()) == Some(UpstreamResponseQuality::Found)
+        if upstream_response_quality(response.as_ref()) == Some(UpstreamResponseQuality::Found)
             || !crate::is_port_53_bound_on_host(server)
         {
-            return told;
+            return response;
         }
+
         let address = SocketAddr::new(server, DNS_PORT);
         let sandbox = None;
-        let patience = if is_definitive_response(told.as_ref()) {
+        let wait = if is_definitive_response(response.as_ref()) {
             UNRESPONSIVE_SERVER_WAIT
         } else {
             MAX_DELAY_BEFORE_NEXT_SERVER
         };
-        let other = timeout(
-            patience,
-            self.query_server(UpstreamServer { address, sandbox }),
-        )
-        .await;
-        let other = other.ok().flatten();
-        match upstream_response_quality(other.as_ref()) {
-            Some(UpstreamResponseQuality::Found) => other,
-            _ => choose_better_response(told, other),
+        let colocated_response =
+            timeout(wait, self.query_server(UpstreamServer { address, sandbox })).await;
+        let colocated_response = colocated_response.ok().flatten();
+
+        match upstream_response_quality(colocated_response.as_ref()) {
+            Some(UpstreamResponseQuality::Found) => colocated_response,
+            _ => choose_better_response(response, colocated_response),
         }
     }
 
-    /// Asks the first server, and the others once it has failed or had its head start. A client waits
-    /// no longer for netpipe than the host waits for one server, so these times have to overlap.
+    /// Queries the first server, and the remaining servers once the first has failed or used up its
+    /// head start. The waits must overlap, because a client waits no longer for netpipe than the
+    /// host waits for one server.
     fn query_servers_staggered<'a>(
         &'a self,
-        peers: &'a [UpstreamServer<'a>],
+        servers: &'a [UpstreamServer<'a>],
     ) -> ResponseFuture<'a> {
         Box::pin(async move {
-            let (&first, others) = peers.split_first()?;
+            let (&first, others) = servers.split_first()?;
             let is_cut_off = self.is_by_exit || self.is_docker_cut_off && first.sandbox.is_some();
-            let (head_start, due) = if is_cut_off || self.forwarder.is_server_unresponsive(first) {
-                (UNRESPONSIVE_SERVER_WAIT, Instant::now())
-            } else {
-                (
-                    MAX_DELAY_BEFORE_NEXT_SERVER.min(self.options.timeout / 5),
-                    self.due,
-                )
-            };
-            let mut own = pin!(self.query_server(first));
+            let (head_start, deadline) =
+                if is_cut_off || self.forwarder.is_server_unresponsive(first) {
+                    (UNRESPONSIVE_SERVER_WAIT, Instant::now())
+                } else {
+                    (
+                        MAX_DELAY_BEFORE_NEXT_SERVER.min(self.options.timeout / 5),
+                        self.due,
+                    )
+                };
+
+            let mut first_query = pin!(self.query_server(first));
             let mut later = self.query_servers_staggered(others);
-            let told = match timeout(head_start, &mut own).await {
-                Ok(told) => told,
+            let response = match timeout(head_start, &mut first_query).await {
+                Ok(response) => response,
                 Err(_) => tokio::select! {
                     biased;
-                    told = &mut own => told,
+                    response = &mut first_query => response,
                     later = &mut later => return match upstream_response_quality(later.as_ref()) {
                         Some(UpstreamResponseQuality::Found) => later,
-                        None => own.await,
-                        // The first may be slow, and the only one that knows the name.
-                        Some(_) => match timeout_at(due, own).await {
-                            Ok(told) => choose_better_response(told, later),
+                        None => first_query.await,
+                        // Keep waiting for the first server: it may be slow, but the only server
+                        // that knows the name.
+                        Some(_) => match timeout_at(deadline, first_query).await {
+                            Ok(response) => choose_better_response(response, later),
                             Err(_) => {
                                 self.forwarder.set_server_unresponsive(first, true);
                                 later
@@ -431,10 +487,11 @@ impl ForwardingAttempt<'_> {
                     },
                 },
             };
-            if is_definitive_response(told.as_ref()) {
-                told
+
+            if is_definitive_response(response.as_ref()) {
+                response
             } else {
-                choose_better_response(told, later.await)
+                choose_better_response(response, later.await)
             }
         })
     }

@@ -1,5 +1,6 @@
-//! The sockets of the DNS server on the host. It listens at a port of its own, to which the kernel brings the
-//! questions for port 53; where that cannot be had, at port 53 itself.
+//! The DNS server's sockets on the host. The server listens on a port of its own, to which nftables
+//! redirects the queries for port 53. If that redirect is not available, it listens on port 53
+//! itself.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -23,59 +24,65 @@ const RESTART_HINT: &str = "systemctl restart netpipe-dns";
 #[derive(Default)]
 pub(super) struct HostListeners {
     served: HashMap<IpNetwork, (u16, ListenerHandle)>,
-    /// The addresses at which the last attempt to listen has failed.
+    /// A warning for each address on which the last attempt to listen has failed.
     refused: Vec<UnrepairedProblemReport>,
-    /// None while no address is served, and on a kernel without such tables.
+    /// The nftables table that redirects port 53. `None` while the server listens on no address, or
+    /// if the kernel does not support the table.
     redirect: Option<DnsRedirectTable>,
-    /// Whether the table lacks a change.
+    /// Whether the last update of the redirect table has failed.
     is_behind: bool,
 }
 
 impl HostListeners {
-    /// Whether something has failed that may work later: another server may end.
+    /// Returns whether something has failed that may work later, for example once another DNS
+    /// server has exited.
     pub(super) fn needs_retry(&self) -> bool {
         !self.refused.is_empty() || self.is_behind
     }
 
-    /// Listens at these addresses, and at no others.
+    /// Listens on exactly `addresses`, starting and stopping listeners as needed.
     pub(super) async fn set_listen_addresses(
         &mut self,
         server: &Arc<DnsServer>,
-        wanted: &[IpNetwork],
+        addresses: &[IpNetwork],
     ) {
-        let gone = self
+        let obsolete = self
             .served
-            .extract_if(|address, _| !wanted.contains(address));
-        for (_, (_, mut serving)) in gone.collect::<Vec<_>>() {
-            // The address may come back at once, with another prefix, and systemd has its sockets too.
-            serving.tasks.shutdown().await;
-            drop(serving);
+            .extract_if(|address, _| !addresses.contains(address));
+        for (_, (_, mut handle)) in obsolete.collect::<Vec<_>>() {
+            // Wait until the sockets are closed, here and in systemd: the address may come back at
+            // once with another prefix length.
+            handle.tasks.shutdown().await;
+            drop(handle);
             tokio::time::sleep(SYSTEMD_FD_CLOSE_DELAY).await;
         }
-        if self.served.is_empty() && (wanted.is_empty() || self.refused.is_empty()) {
-            self.create_or_drop_redirect_table(!wanted.is_empty());
+
+        if self.served.is_empty() && (addresses.is_empty() || self.refused.is_empty()) {
+            self.create_or_drop_redirect_table(!addresses.is_empty());
         }
+
         self.refused.clear();
-        let mut new = Vec::new();
-        for &address in wanted {
+        let mut started = Vec::new();
+        for &address in addresses {
             if self.served.contains_key(&address) {
                 continue;
             }
             match self.start_listener(server, address) {
-                Ok(served) => {
-                    self.served.insert(address, served);
-                    new.push(address);
+                Ok(listener) => {
+                    self.served.insert(address, listener);
+                    started.push(address);
                 }
                 Err(error) => self
                     .refused
                     .push(listen_failure_warning(port_53_address(address), error)),
             }
         }
+
         replace_active_warnings("bridges", self.refused.clone())
             .inspect(|text| tracing::warn!("{text}"));
         close_unused_inherited_sockets("h");
         self.update_redirect_table(server);
-        for address in new {
+        for address in started {
             tracing::info!(at = %port_53_address(address), "DNS is answered");
         }
     }
@@ -84,11 +91,11 @@ impl HostListeners {
         if !is_needed {
             self.redirect = None;
         } else if self.redirect.is_none() {
-            let made = DnsRedirectTable::create_or_inherit(&crate::build_probe_query());
-            if let Err(error) = &made {
+            let result = DnsRedirectTable::create_or_inherit(&crate::build_probe_query());
+            if let Err(error) = &result {
                 tracing::warn!(%error, "cannot redirect queries, so the DNS server needs port 53 for itself");
             }
-            self.redirect = made.ok();
+            self.redirect = result.ok();
         }
     }
 
@@ -97,46 +104,56 @@ impl HostListeners {
         server: &Arc<DnsServer>,
         address: IpNetwork,
     ) -> io::Result<(u16, ListenerHandle)> {
-        let own = match self.redirect {
+        let redirected_sockets = match self.redirect {
             Some(_) => bind_sockets(address.ip(), NETPIPE_DNS_PORT).ok(),
             None => None,
         };
-        let (port, sockets) = match own {
-            Some(both) => (NETPIPE_DNS_PORT, both),
+        let (port, sockets) = match redirected_sockets {
+            Some(sockets) => (NETPIPE_DNS_PORT, sockets),
             None => (DNS_PORT, bind_sockets(address.ip(), DNS_PORT)?),
         };
-        let place = ListenerNetns::Host;
+
+        let netns = ListenerNetns::Host;
         Ok((
             port,
-            server.spawn_listener(sockets, ListenerNetnsAndAddress { place, address })?,
+            server.spawn_listener(
+                sockets,
+                ListenerNetnsAndAddress {
+                    place: netns,
+                    address,
+                },
+            )?,
         ))
     }
 
-    /// Tells the kernel netpipe's addresses, and those of the containers that ask there.
+    /// Writes netpipe's listen addresses, and the addresses of the containers that query them, into
+    /// the redirect table.
     pub(super) fn update_redirect_table(&mut self, server: &DnsServer) {
         let Some(redirect) = &mut self.redirect else {
             return;
         };
-        let mut wanted = RedirectedServerAndClientIps::default();
+
+        let mut desired = RedirectedServerAndClientIps::default();
         for (address, _) in self
             .served
             .iter()
             .filter(|(_, (port, _))| *port == NETPIPE_DNS_PORT)
         {
             let names = server.names.read_lock();
-            let near = names
+            let clients = names
                 .plain
                 .local_client_addresses()
                 .filter(|client| address.contains(*client));
-            wanted
+            desired
                 .askers
-                .extend(near.map(|client| (client, address.ip())));
-            wanted.servers.insert(address.ip());
+                .extend(clients.map(|client| (client, address.ip())));
+            desired.servers.insert(address.ip());
         }
-        let what = "cannot redirect DNS queries";
-        let done = redirect.write_addresses(wanted);
-        self.is_behind = done.is_err();
-        raise_or_clear_failure_warning(what, done.err(), RESTART_HINT)
+
+        let description = "cannot redirect DNS queries";
+        let result = redirect.write_addresses(desired);
+        self.is_behind = result.is_err();
+        raise_or_clear_failure_warning(description, result.err(), RESTART_HINT)
             .inspect(|text| tracing::warn!("{text}"));
     }
 }

@@ -1,4 +1,4 @@
-//! What keeps the DNS server's process alive, and what ends it.
+//! Keeps the DNS server's process alive for the watchdog, and decides when the process should exit.
 
 use std::future::pending;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -11,28 +11,32 @@ use super::DnsServer;
 use netpipe_context::agent;
 use netpipe_sys::{watch, watchdog};
 
-/// Runs `serve` on another thread, because /proc shows a process in the namespace of its first thread. The agent
-/// watches that first thread, so the runtime wakes it regularly.
+/// Runs `serve` on another thread, because /proc shows a process in the namespace of its first
+/// thread. The agent watches that first thread for signs of life, so the runtime wakes it
+/// regularly.
 pub(super) fn run_on_thread_with_heartbeats<T: Send>(
     runtime: Runtime,
     serve: impl Future<Output = T> + Send,
 ) -> Option<T> {
-    let (pulse, pulses) = std::sync::mpsc::channel();
+    let (heartbeat_sender, heartbeats) = std::sync::mpsc::channel();
     runtime.spawn(async move {
         tokio::spawn(watchdog::start_hang_killer_if_supervised(true));
-        while pulse.send(()).is_ok() {
+        while heartbeat_sender.send(()).is_ok() {
             tokio::time::sleep(watchdog::HEARTBEAT_INTERVAL).await;
         }
     });
+
     std::thread::scope(|scope| {
-        // A blocking thread may be waiting for the store.
-        let served = scope.spawn(|| (runtime.block_on(serve), runtime.shutdown_background()).0);
-        pulses.iter().for_each(drop);
-        served.join().ok()
+        // Shut the runtime down without waiting: a blocking thread may still be waiting for the
+        // store.
+        let server_thread =
+            scope.spawn(|| (runtime.block_on(serve), runtime.shutdown_background()).0);
+        heartbeats.iter().for_each(drop);
+        server_thread.join().ok()
     })
 }
 
-/// Waits until a descriptor is readable; without one, for ever.
+/// Waits until `fd` is readable. Waits forever if it is `None`.
 pub(super) async fn wait_until_readable(fd: Option<OwnedFd>) {
     match fd.map(watch::register_async_fd) {
         Some(Ok(fd)) => drop(fd.readable().await),
@@ -40,20 +44,27 @@ pub(super) async fn wait_until_readable(fd: Option<OwnedFd>) {
     }
 }
 
-/// Returns when an older agent takes over, when the state directory is removed, or when a server that no service
-/// manager would stop has neither an agent nor containers.
+/// Returns once the server is no longer needed: when an older agent takes over DNS, when the state
+/// directory is removed, or when the server is not a systemd service and there is neither an agent
+/// nor a container.
 pub(super) async fn wait_until_server_unneeded(server: &DnsServer) {
     let state_dir = &server.settings.state_dir;
     let is_service = std::env::var_os("NOTIFY_SOCKET").is_some();
-    let own_changed = Arc::clone(&server.names.read_lock().own_changed);
+    let attachments_changed = Arc::clone(&server.names.read_lock().own_changed);
+
     loop {
-        // An agent writes its process id into its lock.
+        // Watch the lock directory to notice a starting agent, which writes its PID into its lock
+        // file.
         let locks = state_dir.join("locks");
-        let changes = watch::open_directory_watch(&locks).ok().and_then(|it| {
-            it.add_watch(&locks, AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_DELETE)
-                .ok()?;
-            it.as_fd().try_clone_to_owned().ok()
-        });
+        let changes = watch::open_directory_watch(&locks)
+            .ok()
+            .and_then(|inotify| {
+                inotify
+                    .add_watch(&locks, AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_DELETE)
+                    .ok()?;
+                inotify.as_fd().try_clone_to_owned().ok()
+            });
+
         let agent = agent::running_pid(state_dir);
         let is_needed = is_service
             || agent.is_some()
@@ -64,14 +75,15 @@ pub(super) async fn wait_until_server_unneeded(server: &DnsServer) {
         {
             return;
         }
+
         match agent.and_then(|pid| watch::open_pidfd(pid).ok()) {
-            Some(end) => {
+            Some(pidfd) => {
                 drop(changes);
-                wait_until_readable(Some(end)).await;
+                wait_until_readable(Some(pidfd)).await;
             }
             None => tokio::select! {
                 () = wait_until_readable(changes) => {}
-                () = own_changed.notified() => {}
+                () = attachments_changed.notified() => {}
             },
         }
     }

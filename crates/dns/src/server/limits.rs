@@ -1,4 +1,5 @@
-//! What one client of the DNS server may hold, and all together. docs/dns.md states these numbers.
+//! The DNS server's limits on queries and sockets, per client and in total. docs/dns.md states
+//! these numbers.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -6,14 +7,14 @@ use crate::ClientQuotaKey;
 use crate::quota::PerClientQuota;
 use netpipe_sys::procfile;
 
-/// The open questions of one client, which is what Docker's server allows, and of all.
+/// The maximum number of pending queries of one client, the same as in Docker's DNS server.
 const MAX_QUERIES_PER_CLIENT: usize = 1024;
 const MAX_TOTAL_QUERIES: usize = 8192;
 
-/// The questions of one client that begin before others have their turn.
+/// How many queries of one client are started before the other clients get their turn.
 const QUERIES_PER_CLIENT_BATCH: usize = 16;
 
-/// One of so many parts of the files that this process may open.
+/// Raises this process's limit on open files, and returns that limit divided by `parts`.
 fn raise_and_divide_fd_limit(parts: u64) -> usize {
     usize::try_from(procfile::raise_fd_limit() / parts).unwrap_or(usize::MAX)
 }
@@ -26,7 +27,8 @@ pub fn new_tcp_connection_quota() -> PerClientQuota<ClientQuotaKey> {
     PerClientQuota::new(256, raise_and_divide_fd_limit(8).min(1024))
 }
 
-/// The sockets to other servers. A question has one for each server that it waits for.
+/// Returns the quota for sockets to upstream servers. A query has one socket for each server that
+/// it waits for.
 pub fn new_upstream_socket_quota() -> PerClientQuota<ClientQuotaKey> {
     PerClientQuota::new(
         2 * MAX_QUERIES_PER_CLIENT,
@@ -34,8 +36,9 @@ pub fn new_upstream_socket_quota() -> PerClientQuota<ClientQuotaKey> {
     )
 }
 
-/// Datagrams that wait for their client's turn. The kernel's one queue would drop everybody's when one
-/// client fills it, so it is emptied into these.
+/// Per-client queues of received datagrams, which are served in turn. The kernel's single socket
+/// buffer would drop every client's datagrams when one client fills it, so it is drained into these
+/// queues.
 pub struct FairDatagramQueue<T> {
     by_client: HashMap<ClientQuotaKey, VecDeque<T>>,
     count: usize,
@@ -53,29 +56,31 @@ impl<T> FairDatagramQueue<T> {
         self.count == 0
     }
 
-    /// Drops what is too much. There is always room for a client's next turn.
+    /// Queues a datagram, or drops it if the client's queue or the total is full. There is always
+    /// room for a client's next batch.
     pub fn push(&mut self, client: ClientQuotaKey, datagram: impl FnOnce() -> T) {
-        let own = self.by_client.entry(client).or_default();
-        if own.len() < QUERIES_PER_CLIENT_BATCH
-            || own.len() < MAX_QUERIES_PER_CLIENT && self.count < MAX_TOTAL_QUERIES
+        let queue = self.by_client.entry(client).or_default();
+        if queue.len() < QUERIES_PER_CLIENT_BATCH
+            || queue.len() < MAX_QUERIES_PER_CLIENT && self.count < MAX_TOTAL_QUERIES
         {
-            own.push_back(datagram());
+            queue.push_back(datagram());
             self.count += 1;
         }
     }
 
-    /// The next few of each client.
+    /// Removes and returns the next batch of datagrams from each client's queue.
     pub fn pop_batch(&mut self) -> Vec<(ClientQuotaKey, T)> {
-        let mut next = Vec::new();
-        self.by_client.retain(|client, own| {
-            next.extend(
-                own.drain(..QUERIES_PER_CLIENT_BATCH.min(own.len()))
-                    .map(|one| (*client, one)),
+        let mut batch = Vec::new();
+        self.by_client.retain(|client, queue| {
+            batch.extend(
+                queue
+                    .drain(..QUERIES_PER_CLIENT_BATCH.min(queue.len()))
+                    .map(|datagram| (*client, datagram)),
             );
-            !own.is_empty()
+            !queue.is_empty()
         });
-        self.count -= next.len();
-        next
+        self.count -= batch.len();
+        batch
     }
 }
 
@@ -89,17 +94,20 @@ mod tests {
     fn a_question_does_not_wait_behind_the_floods_of_others() {
         let mut backlog = FairDatagramQueue::new();
         for flooder in 0..10 {
-            (0..2 * MAX_QUERIES_PER_CLIENT)
-                .for_each(|_| backlog.push(ClientQuotaKey::Container(flooder), || ()));
+            for _ in 0..2 * MAX_QUERIES_PER_CLIENT {
+                backlog.push(ClientQuotaKey::Container(flooder), || ());
+            }
         }
         assert_eq!(
             backlog.count,
             8 * MAX_QUERIES_PER_CLIENT + 2 * QUERIES_PER_CLIENT_BATCH
         );
+
         backlog.push(ClientQuotaKey::Host, || ());
-        let turn = backlog.pop_batch();
-        assert_eq!(turn.len(), 10 * QUERIES_PER_CLIENT_BATCH + 1);
-        assert!(turn.contains(&(ClientQuotaKey::Host, ())));
+        let batch = backlog.pop_batch();
+        assert_eq!(batch.len(), 10 * QUERIES_PER_CLIENT_BATCH + 1);
+        assert!(batch.contains(&(ClientQuotaKey::Host, ())));
+
         while !backlog.is_empty() {
             assert!(!backlog.pop_batch().is_empty());
         }

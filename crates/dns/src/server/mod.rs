@@ -1,5 +1,5 @@
-//! The DNS server, on the addresses of the bridges that containers are attached to, in the
-//! routers of tenants, and inside Docker's containers.
+//! The DNS server. It listens on the addresses of the bridges that containers are attached to, in
+//! tenants' routers, and inside Docker's containers.
 
 mod answer;
 mod container_listeners;
@@ -47,13 +47,15 @@ use query_histories::DnsQueryHistories;
 use resolv_conf_sync::ResolvConfUpdater;
 use resolved_ips_writer::ResolvedIpsNftWriter;
 
-/// The pause after a change of interfaces, of which many come at once.
+/// The delay after a link change before the listeners are updated, because link changes come in
+/// bursts.
 const LINK_CHANGE_DEBOUNCE: Duration = Duration::from_millis(200);
 
-/// The pause before the store is asked again where to listen.
+/// The delay before the listen addresses are read from the store again after a failure.
 const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long an ending server works on the queries that it has read. New ones wait in the kernel.
+/// How long a server that is shutting down keeps answering the queries that it has read. New
+/// queries wait in the kernel's socket buffers.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 struct DnsServer {
@@ -63,67 +65,76 @@ struct DnsServer {
     connections: PerClientQuota<crate::ClientQuotaKey>,
     hosts: std::sync::Mutex<crate::HostsFileCache>,
     others: DnsForwarder,
-    /// The namespaces of the routers in which it listens.
+    /// The namespace of each tenant's router in which the server listens.
     routers: std::sync::Mutex<BTreeMap<TenantName, ServersQueriedInsideNetns>>,
     fallbacks: FallbackDnsBlockSymlinkDir,
     reserved: std::sync::Mutex<NeverForwardedNames>,
     addresses: std::sync::Mutex<ResolvConfUpdater>,
     identity: Vec<u8>,
-    /// Gets the requests that end the process.
+    /// Passes on the control requests that end the process.
     orders: mpsc::Sender<DnsControlRequest>,
-    /// Each unanswered query or connection holds a receiver.
+    /// Set to true at shutdown. Each unanswered query or connection holds a receiver, so the server
+    /// can wait for them.
     is_ending: watch::Sender<bool>,
     learner: ResolvedIpsNftWriter,
     histories: DnsQueryHistories,
 }
 
-/// Serves until a request or a signal ends that. `identity` is the answer to [`DnsControlRequest::Identity`].
+/// Runs the DNS server until a control request or a signal stops it. `identity` is the response to
+/// [`DnsControlRequest::Identity`].
 pub fn run_dns_server(
     mut settings: ResolvedHostOptions,
     identity: Vec<u8>,
     interrupt: &Interrupt,
 ) -> Result<()> {
-    let cannot = || "cannot answer by DNS".to_owned();
+    let error_context = || "cannot answer by DNS".to_owned();
     let state_dir = settings.state_dir.clone();
-    let only = lock::try_acquire_pid_lock(&state_dir, agent::DNS_LOCK, "")?
+    let pid_lock = lock::try_acquire_pid_lock(&state_dir, agent::DNS_LOCK, "")?
         .ok_or_else(|| Error::conflict("another DNS server of netpipe's runs on this host"))?;
     let fallbacks = FallbackDnsBlockSymlinkDir::new(&state_dir);
     fallbacks.create_state_dir()?;
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(4)
         .build()
-        .or_fail_with(cannot)?;
-    let events = LinkMonitor::subscribe_with_addresses().or_fail_with(cannot)?;
+        .or_fail_with(error_context)?;
+    let events = LinkMonitor::subscribe_with_addresses().or_fail_with(error_context)?;
     let entered = runtime.enter();
     let bind = || control_socket::bind(&agent::dns_socket_path(&state_dir));
-    let (requests, _kept) = fd_store::claim_or_create_fd("socket", bind).or_fail_with(cannot)?;
-    let requests = UnixListener::from_std(requests.into()).or_fail_with(cannot)?;
+    let (requests, _kept) =
+        fd_store::claim_or_create_fd("socket", bind).or_fail_with(error_context)?;
+    let requests = UnixListener::from_std(requests.into()).or_fail_with(error_context)?;
+
     let joined = JoinedDockerEndpoints::default();
-    let sandboxes = DockerEndpointFiles::new(&state_dir);
-    for id in sandboxes.list_endpoint_ids() {
-        joined.update_endpoint(&id, sandboxes.read(&id));
+    let endpoint_files = DockerEndpointFiles::new(&state_dir);
+    for id in endpoint_files.list_endpoint_ids() {
+        joined.update_endpoint(&id, endpoint_files.read(&id));
     }
-    let (orders, mut ordered) = mpsc::channel(1);
-    let (changed, changes) = mpsc::channel(1);
+
+    let (shutdown_sender, mut shutdown_receiver) = mpsc::channel(1);
+    let (change_sender, changes) = mpsc::channel(1);
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
     let notices = joined.subscribe();
     let boot = ctx.boot_id()?.to_owned();
-    let withheld = crate::ExcludedBackendHosts::new(&ctx);
-    let mut known = CachedNamesAndAttachments::new(ctx.host, boot, joined, withheld);
-    known.owners = NameOwnerHistory::load(state_dir.join("dns-owners"));
+    let excluded_hosts = crate::ExcludedBackendHosts::new(&ctx);
+    let mut state = CachedNamesAndAttachments::new(ctx.host, boot, joined, excluded_hosts);
+    state.owners = NameOwnerHistory::load(state_dir.join("dns-owners"));
     let cache = settings.start_cache()?;
-    let names = NameCache::subscribe_to_records(cache, settings.clone(), known, changed.clone());
+    let names =
+        NameCache::subscribe_to_records(cache, settings.clone(), state, change_sender.clone());
+
     std::thread::spawn(move || {
-        let nobody = Interrupt::default();
-        while events.wait_for_change(&nobody, None).is_ok() {
-            if changed.is_closed() {
+        let no_interrupt = Interrupt::default();
+        while events.wait_for_change(&no_interrupt, None).is_ok() {
+            if change_sender.is_closed() {
                 break;
             }
-            // One that waits already stands for this one too.
-            let _ = changed.try_send(());
+            // If the channel is full, the pending notification covers this change too.
+            let _ = change_sender.try_send(());
         }
     });
+
     let server = Arc::new(DnsServer {
         learner: ResolvedIpsNftWriter::new(settings.clone()),
         histories: DnsQueryHistories::default(),
@@ -138,71 +149,81 @@ pub fn run_dns_server(
         reserved: NeverForwardedNames::load(state_dir.join("dns-names")).into(),
         addresses: std::sync::Mutex::default(),
         identity,
-        orders,
+        orders: shutdown_sender,
         is_ending: watch::Sender::new(false),
     });
-    let signal = interrupt.wakeup_socket().and_then(|it| it.try_clone().ok());
-    let end = async {
+
+    let signal = interrupt
+        .wakeup_socket()
+        .and_then(|socket| socket.try_clone().ok());
+    let shutdown_request = async {
         tokio::select! {
-            order = ordered.recv() => order,
+            request = shutdown_receiver.recv() => request,
             () = lifecycle::wait_until_server_unneeded(&server) => Some(DnsControlRequest::Retire),
             () = lifecycle::wait_until_readable(signal.map(Into::into)) => None,
         }
     };
+
     drop(entered);
-    let ended = lifecycle::run_on_thread_with_heartbeats(
+    let result = lifecycle::run_on_thread_with_heartbeats(
         runtime,
-        server.serve_until_shutdown(end, changes, notices, requests),
+        server.serve_until_shutdown(shutdown_request, changes, notices, requests),
     );
-    drop(only);
-    // systemd restarts a server that a signal has ended, unless systemd has sent it.
+    drop(pid_lock);
+
+    // Re-raise a received signal: systemd restarts a server that died from a signal, unless systemd
+    // sent it.
     let _ = interrupt
         .restore_default_handlers()
         .map_err(|_| nix::sys::signal::raise(nix::sys::signal::SIGTERM));
-    ended.unwrap_or_else(|| Err(Error::failed(cannot())))
+    result.unwrap_or_else(|| Err(Error::failed(error_context())))
 }
 
 impl DnsServer {
     async fn serve_until_shutdown(
         self: &Arc<Self>,
-        end: impl Future<Output = Option<DnsControlRequest>>,
+        shutdown_request: impl Future<Output = Option<DnsControlRequest>>,
         changes: mpsc::Receiver<()>,
         notices: mpsc::UnboundedReceiver<crate::ContainerChangeNotice>,
         requests: UnixListener,
     ) -> Result<()> {
         let listeners = Mutex::new(HostListeners::default());
-        let mut inside = ContainerListeners::default();
-        // Queries wait until the names are known.
+        let mut container_listeners = ContainerListeners::default();
+
+        // Start listening only once the names are loaded. Until then, queries wait.
         self.names.wait_for_initial_load().await;
-        let tries_again = self.listen_on_bridges(&listeners).await;
-        let own_changed = Arc::clone(&self.names.read_lock().own_changed);
-        // A new container asks at once, so this does not wait for things to settle.
-        let askers = async {
+        let needs_retry = self.listen_on_bridges(&listeners).await;
+
+        let local_attachments_changed = Arc::clone(&self.names.read_lock().own_changed);
+        // Update the redirects without debouncing, because a new container sends queries at once.
+        let update_redirects = async {
             loop {
-                own_changed.notified().await;
+                local_attachments_changed.notified().await;
                 listeners.lock().await.update_redirect_table(self);
             }
         };
+
         tokio::select! {
-            ended = async { self.shut_down(end.await, &listeners).await } => return ended,
-            () = self.relisten_on_bridge_changes(&listeners, changes, tries_again) => {}
-            () = askers => {}
-            () = container_listeners::maintain_listeners(self, &mut inside, notices) => {}
+            ended = async { self.shut_down(shutdown_request.await, &listeners).await } => return ended,
+            () = self.relisten_on_bridge_changes(&listeners, changes, needs_retry) => {}
+            () = update_redirects => {}
+            () = container_listeners::maintain_listeners(self, &mut container_listeners, notices) => {}
             () = router_listeners::maintain_listeners(self) => {}
             () = control_socket::serve(self, requests) => {}
         }
         Err(Error::failed("the DNS server hears of no more changes"))
     }
 
-    /// Carries out the request that ends the process; none stands for a signal.
+    /// Shuts the server down as `request` says. `None` means that a signal was received.
     async fn shut_down(
         &self,
-        order: Option<DnsControlRequest>,
+        request: Option<DnsControlRequest>,
         listeners: &Mutex<HostListeners>,
     ) -> Result<()> {
-        match order {
+        match request {
             Some(DnsControlRequest::Retire) => {
-                // An older agent tries only once to get the host's table and ports.
+                // Release the host's nftables table and ports first: an older agent tries only once
+                // to take them over.
                 let mut listeners = listeners.lock().await;
                 *listeners = HostListeners::default();
                 tokio::task::yield_now().await;
@@ -214,7 +235,8 @@ impl DnsServer {
                 return Ok(());
             }
             Some(_) => {}
-            // The next program may be an older one, which needs these rules.
+            // Restore Docker's NAT rules, because the next program may be an older release that
+            // needs them.
             None => {
                 for cookie in self.fallbacks.tracked_netns_cookies() {
                     self.fallbacks.run_in_netns(cookie, || {
@@ -225,41 +247,47 @@ impl DnsServer {
                 }
             }
         }
+
         self.is_ending.send_replace(true);
         let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, self.is_ending.closed()).await;
         fd_store::disable_fd_removal_on_drop();
-        match order {
+        match request {
             Some(DnsControlRequest::Restart) => Err(fd_store::reexec_with_stored_fds()),
             _ => Ok(()),
         }
     }
 
-    /// Listens at the bridges' addresses. Returns whether something has failed that may work later.
+    /// Updates the listeners on the bridges' addresses. Returns whether something has failed that
+    /// should be retried.
     async fn listen_on_bridges(self: &Arc<Self>, listeners: &Mutex<HostListeners>) -> bool {
-        let purpose = if self.names.cache.has_initial_list() {
+        let access_mode = if self.names.cache.has_initial_list() {
             StoreAccessMode::Read
         } else {
             StoreAccessMode::restore_with_timeout(Duration::ZERO)
         };
         let settings = self.settings.clone();
-        let work = move || {
-            crate::list_listen_addresses(&settings.build_context(purpose, Interrupt::default())?)
+        let list_addresses = move || {
+            crate::list_listen_addresses(
+                &settings.build_context(access_mode, Interrupt::default())?,
+            )
         };
-        let found = tokio::task::spawn_blocking(work).await;
-        let servers = match found.unwrap_or_else(|error| Err(Error::failed(error.to_string()))) {
+
+        let result = tokio::task::spawn_blocking(list_addresses).await;
+        let servers = match result.unwrap_or_else(|error| Err(Error::failed(error.to_string()))) {
             Ok(servers) => servers,
-            // The agent reports an unreachable store.
+            // Do not log this: the agent already reports an unreachable store.
             Err(error) if error.kind() == netpipe_base::ErrorKind::Unreachable => return true,
             Err(error) => {
                 tracing::warn!(%error, "cannot list the bridges for DNS");
                 return true;
             }
         };
-        let wanted: Vec<_> = servers.iter().map(|(_, address)| *address).collect();
+
+        let addresses: Vec<_> = servers.iter().map(|(_, address)| *address).collect();
         self.names.set_listen_addresses(servers.clone());
         self.names.reload_local_copy_if_offline().await;
         let mut listeners = listeners.lock().await;
-        listeners.set_listen_addresses(self, &wanted).await;
+        listeners.set_listen_addresses(self, &addresses).await;
         if lock_ignoring_poison(&self.addresses).have_listen_addresses_changed(&servers) {
             let server = Arc::clone(self);
             tokio::task::spawn_blocking(move || server.update_resolv_confs());
@@ -268,39 +296,42 @@ impl DnsServer {
     }
 
     fn update_resolv_confs(&self) {
-        let mut follower = lock_ignoring_poison(&self.addresses);
+        let mut updater = lock_ignoring_poison(&self.addresses);
         let (servers, containers, joined) = {
-            let known = self.names.read_lock();
-            let cookies = known.containers.netns_cookies();
-            let containers =
-                Vec::from_iter(cookies.map(|it| (it, known.containers.get_container(it))));
+            let state = self.names.read_lock();
+            let cookies = state.containers.netns_cookies();
+            let containers = Vec::from_iter(
+                cookies.map(|cookie| (cookie, state.containers.get_container(cookie))),
+            );
             (
-                known.plain.servers.clone(),
+                state.plain.servers.clone(),
                 containers,
-                known.joined.clone(),
+                state.joined.clone(),
             )
         };
-        for cookie in follower.update_container_files(&servers, &containers) {
-            // Its other servers are to be hidden again.
+
+        for cookie in updater.update_container_files(&servers, &containers) {
+            // The container's resolv.conf was rewritten, so its other name servers must be hidden
+            // again.
             joined.notify_container_changed(cookie);
         }
     }
 
-    /// Follows those addresses as they come and go.
+    /// Updates the listeners whenever the bridges' addresses change, and retries after failures.
     async fn relisten_on_bridge_changes(
         self: &Arc<Self>,
         listeners: &Mutex<HostListeners>,
         mut changes: mpsc::Receiver<()>,
-        mut tries_again: bool,
+        mut needs_retry: bool,
     ) {
         loop {
             tokio::select! {
                 change = changes.recv() => if change.is_none() { return },
-                () = tokio::time::sleep(LISTEN_RETRY_INTERVAL), if tries_again => {}
+                () = tokio::time::sleep(LISTEN_RETRY_INTERVAL), if needs_retry => {}
             }
             tokio::time::sleep(LINK_CHANGE_DEBOUNCE).await;
             while changes.try_recv().is_ok() {}
-            tries_again = self.listen_on_bridges(listeners).await;
+            needs_retry = self.listen_on_bridges(listeners).await;
         }
     }
 }

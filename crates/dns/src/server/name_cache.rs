@@ -1,5 +1,6 @@
-//! The names that the DNS server resolves, kept up to date from a cache of the records. While a shared
-//! store is unreachable, this host's names come from the local copy, where its containers are recorded meanwhile.
+//! The names that the DNS server resolves, kept up to date from a cache of the store's records.
+//! While a shared store is unreachable, this host's names come from the local copy, in which its
+//! containers are recorded during the outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,30 +33,34 @@ use netpipe_tenants::mesh;
 /// How long a query waits for the store before it is answered from the cache.
 const QUERY_STORE_SYNC_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How long Docker's driver waits for the store, to learn whether netpipe answers in a container.
+/// How long the Docker driver waits for the store, to learn whether netpipe's DNS server listens in
+/// a container.
 const STORE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The minimum interval of store reads for unknown clients and refused names.
+/// The minimum interval between store reads that are triggered by unknown clients and refused
+/// names.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The minimum interval of reads of the local copy for known clients.
+/// The minimum interval between reads of the local copy for known clients.
 const LOCAL_COPY_READ_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The minimum interval of checks for an outage. Each opens a file, which is too slow for every query.
+/// The minimum interval between checks for an outage. Each check opens a file, which is too slow
+/// for every query.
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct NameCache {
     names: Arc<RwLock<CachedNamesAndAttachments>>,
     pub cache: RecordCache,
     settings: ResolvedHostOptions,
-    /// When the last wait for the cache began. Locked during a wait.
+    /// When the last sync with the store began. The mutex is held during a sync.
     synced: Arc<Mutex<Option<Instant>>>,
-    /// When the local copy was last read; `None` while all names come from the cache.
+    /// When the local copy was last read. `None` while all names come from the cache.
     copied: Mutex<Option<Instant>>,
     outage_checked: Mutex<Instant>,
 }
 
-/// The names, and this host's records, which come from the cache or from the local copy.
+/// The DNS names, and this host's attachment records, which come from the cache or from the local
+/// copy.
 #[derive(Default)]
 pub struct CachedNamesAndAttachments {
     names: NameTablesByTenant,
@@ -63,21 +68,25 @@ pub struct CachedNamesAndAttachments {
     pub containers: AttachmentsByNetns,
     pub joined: JoinedDockerEndpoints,
     pub owners: NameOwnerHistory,
-    /// The last holders of this host's addresses in tenants. A job has often ended before `denied` is run.
+    /// The last owner of each freed tenant address on this host. Kept because a short-lived
+    /// container has often exited before `netpipe denied` is run.
     pub ended: BoundedMap<(TenantName, IpAddr), AttachmentRecord>,
-    /// The number of this host's links whose container Docker has yet to name.
+    /// The number of this host's attachments whose container Docker has not yet reported.
     pub starting: isize,
     host: String,
-    /// Records of an earlier boot may have the cookie of another container.
+    /// The current boot ID. A record from an earlier boot may have a netns cookie that now belongs
+    /// to another container.
     boot: String,
+    /// This host's raw attachment records, by store key.
     own: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Whether the networks, services and other hosts' names have been loaded, from the store or from the disk.
+    /// Whether the networks, services and other hosts' names have been loaded, from the store or
+    /// from the disk.
     pub has_networks: bool,
-    /// Notified when the bridges in use may have changed.
+    /// Notified when this host's attachments have changed.
     pub own_changed: Arc<Notify>,
     /// The tenants whose networks have changed since [`NameCache::take_changed_tenants`].
     tenants: BTreeSet<TenantName>,
-    /// Notified when `tenants` gets an entry.
+    /// Notified when a tenant is added to `changed_tenants`.
     pub tenants_changed: Arc<Notify>,
 }
 
@@ -94,10 +103,10 @@ impl CachedNamesAndAttachments {
         host: String,
         boot: String,
         joined: JoinedDockerEndpoints,
-        withheld: ExcludedBackendHosts,
+        excluded_hosts: ExcludedBackendHosts,
     ) -> Self {
         let mut names = NameTablesByTenant::default();
-        names.withheld = withheld;
+        names.withheld = excluded_hosts;
         Self {
             names,
             liveness: HostLiveness::new(&host),
@@ -112,7 +121,8 @@ impl CachedNamesAndAttachments {
         self.joined.merged_container_view(&self.containers, cookie)
     }
 
-    /// A container's sandbox, if netpipe is to answer there in the place of Docker's server.
+    /// Returns a container's upstream if netpipe should replace Docker's DNS server in its
+    /// namespace.
     pub fn docker_upstream_to_replace(&self, cookie: u64) -> Option<ServersQueriedInsideNetns> {
         let container = self.container_by_netns_cookie(cookie);
         container.docker_upstream_to_replace(
@@ -120,7 +130,7 @@ impl CachedNamesAndAttachments {
         )
     }
 
-    /// Takes in a record that was not known before.
+    /// Adds a store record that was not known before.
     fn add_store_record(&mut self, key: &[u8], value: &[u8]) {
         self.apply_record_change(key, &RecordChange::new(&self.host, key, None, Some(value)));
     }
@@ -129,22 +139,25 @@ impl CachedNamesAndAttachments {
         match change {
             RecordChange::OwnAttachment(record) => {
                 let before = match record.now.bytes {
-                    Some(now) => self.own.insert(key.to_vec(), now.to_vec()),
+                    Some(current) => self.own.insert(key.to_vec(), current.to_vec()),
                     None => self.own.remove(key),
                 };
                 if before.as_deref() == record.now.bytes {
                     return;
                 }
+
                 self.own_changed.notify_waiters();
                 self.own_changed.notify_one();
-                // After an outage, the record that was known is that of the local copy, and not that of the cache.
+
+                // After an outage, the previous record that was applied is the local copy's, which
+                // may differ from the cache's.
                 let before = before.as_deref();
-                let now = record.now.bytes;
+                let current = record.now.bytes;
                 if before == record.before.bytes {
                     self.apply_attachment_change(record)
                 } else {
                     self.apply_attachment_change(&RecordBeforeAndAfter::for_attachment(
-                        key, before, now,
+                        key, before, current,
                     ))
                 }
             }
@@ -175,14 +188,15 @@ impl CachedNamesAndAttachments {
             self.names
                 .add_or_remove_attachment(edit, record, &self.host);
             self.owners.record_attachment_names(edit, record);
-            let is_here = record.owner.host == self.host && record.boot_id == self.boot;
+
+            let is_local = record.owner.host == self.host && record.boot_id == self.boot;
             for key in record
                 .tenant_addresses()
                 .map(|(tenant, ip)| (tenant.clone(), ip))
             {
                 match edit {
                     MapEditKind::Remove
-                        if is_here && self.names.is_client_record_missing(Some(&key.0), key.1) =>
+                        if is_local && self.names.is_client_record_missing(Some(&key.0), key.1) =>
                     {
                         self.ended
                             .insert(key, record.clone(), MAX_REMEMBERED_STOPPED);
@@ -190,10 +204,11 @@ impl CachedNamesAndAttachments {
                     _ => drop(self.ended.remove(&key)),
                 }
             }
-            if is_here && !record.awaits_engine_move() {
+
+            if is_local && !record.awaits_engine_move() {
                 self.containers.add_or_remove_record(edit, record);
                 self.joined.notify_container_changed(record.netns_cookie);
-            } else if is_here {
+            } else if is_local {
                 self.starting += if matches!(edit, MapEditKind::Add) {
                     1
                 } else {
@@ -213,10 +228,11 @@ impl CachedNamesAndAttachments {
                 self.tenants.insert(tenant.clone());
                 self.tenants_changed.notify_one();
                 if spec.outbound.is_some() || spec.exit.is_some() {
-                    // Both decide whether netpipe answers in spite of `netpipe.dns=false`.
-                    self.containers
-                        .netns_cookies()
-                        .for_each(|it| self.joined.notify_container_changed(it));
+                    // An outbound list or an exit makes netpipe answer in spite of
+                    // `netpipe.dns=false`, so recheck every container.
+                    for cookie in self.containers.netns_cookies() {
+                        self.joined.notify_container_changed(cookie);
+                    }
                 }
                 self.names
                     .add_or_remove_network(edit, name.clone(), spec.clone());
@@ -224,87 +240,100 @@ impl CachedNamesAndAttachments {
         }
     }
 
-    /// Replaces the attachments of this host.
-    fn replace_local_attachments(&mut self, all: &BTreeMap<Vec<u8>, Vec<u8>>) {
-        let gone = self.own.keys().filter(|key| !all.contains_key(*key));
-        for key in gone.cloned().collect::<Vec<_>>() {
+    /// Replaces this host's attachments with the raw `records`.
+    fn replace_local_attachments(&mut self, records: &BTreeMap<Vec<u8>, Vec<u8>>) {
+        let removed = self.own.keys().filter(|key| !records.contains_key(*key));
+        for key in removed.cloned().collect::<Vec<_>>() {
             self.apply_record_change(&key, &RecordChange::new(&self.host, &key, None, None));
         }
-        for (key, value) in all {
+        for (key, value) in records {
             self.add_store_record(key, value);
         }
     }
 
-    /// Replaces all records. They are read before the lock is taken, so that queries do not wait.
+    /// Replaces all records with the cache's `contents`. The new state is built before the write
+    /// lock is taken, so that queries do not wait.
     fn replace_all_records(shared: &RwLock<Self>, contents: &CacheContents) {
-        let mut listed = {
-            let known = read_lock(shared);
-            let host = known.host.clone();
-            let boot = known.boot.clone();
+        let mut new_state = {
+            let state = read_lock(shared);
+            let host = state.host.clone();
+            let boot = state.boot.clone();
             Self::new(
                 host,
                 boot,
                 JoinedDockerEndpoints::default(),
-                known.withheld.clone(),
+                state.withheld.clone(),
             )
         };
-        listed.owners = read_lock(shared).owners.clone();
-        listed.owners.clear_attachment_index();
-        listed.names.withheld.drained.clear();
-        listed.has_networks = true;
+
+        new_state.owners = read_lock(shared).owners.clone();
+        new_state.owners.clear_attachment_index();
+        new_state.names.withheld.drained.clear();
+        new_state.has_networks = true;
+
         for prefix in [
             keys::networks_prefix(),
             keys::services_ports_and_drains_prefix(),
             keys::all_attachments_prefix(),
         ] {
-            contents
-                .iter_prefix(&prefix)
-                .for_each(|(key, value)| listed.add_store_record(key, &value));
+            for (key, value) in contents.iter_prefix(&prefix) {
+                new_state.add_store_record(key, &value);
+            }
         }
+
         let prefix = keys::running_agents_prefix();
-        let agents = contents.iter_prefix(&prefix);
-        let agents = agents.filter_map(|(key, _)| keys::parse_agent_key_host(key));
-        let mut known = write_lock(shared);
-        listed.liveness = known.liveness.clone();
-        listed
+        let agents = contents
+            .iter_prefix(&prefix)
+            .filter_map(|(key, _)| keys::parse_agent_key_host(key));
+
+        let mut state = write_lock(shared);
+        new_state.liveness = state.liveness.clone();
+        new_state
             .liveness
             .set_present_agents(&agents.collect(), Instant::now());
-        listed.names.plain.servers = std::mem::take(&mut known.names.plain.servers);
-        listed.tenants.append(&mut known.tenants);
-        let tenants = known.all_name_tables().filter_map(NameTable::tenant);
-        listed.tenants.extend(tenants.cloned());
-        listed.tenants_changed = Arc::clone(&known.tenants_changed);
-        listed.tenants_changed.notify_one();
-        listed.own_changed = Arc::clone(&known.own_changed);
-        listed.joined = known.joined.clone();
-        for cookie in (known.containers.netns_cookies()).chain(listed.containers.netns_cookies()) {
-            listed.joined.notify_container_changed(cookie);
+        new_state.names.plain.servers = std::mem::take(&mut state.names.plain.servers);
+
+        new_state.tenants.append(&mut state.tenants);
+        let tenants = state.all_name_tables().filter_map(NameTable::tenant);
+        new_state.tenants.extend(tenants.cloned());
+        new_state.tenants_changed = Arc::clone(&state.tenants_changed);
+        new_state.tenants_changed.notify_one();
+        new_state.own_changed = Arc::clone(&state.own_changed);
+        new_state.joined = state.joined.clone();
+
+        for cookie in (state.containers.netns_cookies()).chain(new_state.containers.netns_cookies())
+        {
+            new_state.joined.notify_container_changed(cookie);
         }
-        *known = listed;
+        *state = new_state;
     }
 }
 
 impl NameCache {
-    /// Follows the cache. `bridges_changed` is notified when the bridges in use may have changed.
+    /// Creates a name cache that follows `cache`. `bridges_changed` is notified when the bridges in
+    /// use may have changed.
     pub fn subscribe_to_records(
         cache: RecordCache,
         settings: ResolvedHostOptions,
-        known: CachedNamesAndAttachments,
+        state: CachedNamesAndAttachments,
         bridges_changed: mpsc::Sender<()>,
     ) -> Self {
-        let host = known.host.clone();
-        let names = Arc::new(RwLock::new(known));
+        let host = state.host.clone();
+        let names = Arc::new(RwLock::new(state));
         let shared = Arc::clone(&names);
-        let users = keys::host_link_users_prefix(&host);
-        let of_routers = [
-            &users,
+
+        let link_users_prefix = keys::host_link_users_prefix(&host);
+        let uplink_users_prefix = [
+            &link_users_prefix,
             UPLINK_IFNAME_PATTERN.trim_end_matches('*').as_bytes(),
         ]
         .concat();
+
         cache.subscribe(move |event, contents| {
             match event {
                 RecordCacheEvent::Changed(key, RecordChange::Other(_))
-                    if key.starts_with(&users) && !key.starts_with(&of_routers) => {}
+                    if key.starts_with(&link_users_prefix)
+                        && !key.starts_with(&uplink_users_prefix) => {}
                 RecordCacheEvent::Changed(
                     _,
                     RecordChange::Other(_) | RecordChange::Address(..),
@@ -322,9 +351,11 @@ impl NameCache {
                 }
                 _ => return,
             }
-            // A pending notification covers this change too.
+
+            // If the channel is full, the pending notification covers this change too.
             let _ = bridges_changed.try_send(());
         });
+
         Self {
             names,
             cache,
@@ -335,7 +366,8 @@ impl NameCache {
         }
     }
 
-    /// Waits for the first records. The saved ones stand in for a store that does not answer at once.
+    /// Waits until the first records are loaded. If the store does not answer promptly, loads the
+    /// records saved on disk instead.
     pub async fn wait_for_initial_load(&self) {
         let began = Instant::now();
         while !self.read_lock().has_networks && !self.cache.is_disconnected() {
@@ -355,7 +387,7 @@ impl NameCache {
         write_lock(&self.names).names.plain.servers = servers;
     }
 
-    /// The tenants whose networks have changed since the last call.
+    /// Returns the tenants whose networks have changed since the last call.
     pub fn take_changed_tenants(&self) -> BTreeSet<TenantName> {
         std::mem::take(&mut write_lock(&self.names).tenants)
     }
@@ -366,7 +398,7 @@ impl NameCache {
             .await;
     }
 
-    /// Waits for the records that have just been written.
+    /// Waits until the names include the records that have just been written.
     pub async fn wait_for_latest_records(&self) {
         self.reload_from_copy_or_cache(Duration::ZERO).await;
         if !self.cache.is_store_unresponsive() {
@@ -375,37 +407,41 @@ impl NameCache {
         }
     }
 
-    async fn reload_from_copy_or_cache(&self, age: Duration) {
-        let asked = Instant::now();
+    async fn reload_from_copy_or_cache(&self, max_age: Duration) {
+        let requested_at = Instant::now();
         if let Some(remote) = &self.settings.remote
-            && *self.outage_checked.lock().await + age.min(OUTAGE_CHECK_INTERVAL) <= asked
+            && *self.outage_checked.lock().await + max_age.min(OUTAGE_CHECK_INTERVAL)
+                <= requested_at
         {
-            *self.outage_checked.lock().await = asked;
+            *self.outage_checked.lock().await = requested_at;
             (self.cache).set_store_unresponsive(remote.has_known_outage(&self.settings.state_dir));
         }
-        let mut copied = self.copied.lock().await;
+
+        let mut last_copy_read = self.copied.lock().await;
         if self.cache.is_current() && !self.cache.is_store_unresponsive() {
-            if copied.take().is_some() {
+            if last_copy_read.take().is_some() {
                 self.cache.read_contents(|contents| {
-                    let mut known = write_lock(&self.names);
-                    let prefix = keys::one_host_attachments_prefix(&known.host);
-                    let own = contents.iter_prefix(&prefix);
-                    let own = own.map(|(key, value)| (key.to_vec(), value.to_vec()));
-                    known.replace_local_attachments(&own.collect());
+                    let mut state = write_lock(&self.names);
+                    let prefix = keys::one_host_attachments_prefix(&state.host);
+                    let local_records = contents
+                        .iter_prefix(&prefix)
+                        .map(|(key, value)| (key.to_vec(), value.to_vec()));
+                    state.replace_local_attachments(&local_records.collect());
                 });
             }
-        } else if copied.is_none_or(|last| last + age < asked) {
-            *copied = Some(Instant::now());
+        } else if last_copy_read.is_none_or(|last| last + max_age < requested_at) {
+            *last_copy_read = Some(Instant::now());
             let settings = self.settings.clone();
             let has_networks = self.read_lock().has_networks;
-            let read = tokio::task::spawn_blocking(move || {
+            let read_task = tokio::task::spawn_blocking(move || {
                 let ctx = settings
                     .build_context(StoreAccessMode::Claim, Interrupt::default())
                     .ok()?;
                 let copy = ctx.records.open_local_copy()?;
-                let own = copy
+                let local_records = copy
                     .get_prefix(&keys::one_host_attachments_prefix(&ctx.host))
                     .ok();
+
                 let mut shared = Vec::new();
                 if !has_networks {
                     for prefix in [
@@ -416,40 +452,46 @@ impl NameCache {
                             copy.get_prefix(&prefix)
                                 .ok()?
                                 .into_iter()
-                                .map(|it| (it.key, it.value)),
+                                .map(|entry| (entry.key, entry.value)),
                         );
                     }
-                    let far = mesh::read_cached_remote_attachments(&ctx.state_dir).into_iter();
-                    shared.extend(far.map(|(key, value)| (key.into_bytes(), value.into_bytes())));
+                    let remote = mesh::read_cached_remote_attachments(&ctx.state_dir).into_iter();
+                    shared
+                        .extend(remote.map(|(key, value)| (key.into_bytes(), value.into_bytes())));
                 }
-                own.zip(Some(shared))
+                local_records.zip(Some(shared))
             });
-            if let Ok(Some((own, shared))) = read.await {
-                let mut known = write_lock(&self.names);
-                if !std::mem::replace(&mut known.has_networks, true) {
+
+            if let Ok(Some((local_records, shared))) = read_task.await {
+                let mut state = write_lock(&self.names);
+                if !std::mem::replace(&mut state.has_networks, true) {
                     for (key, value) in shared {
-                        known.add_store_record(&key, &value);
+                        state.add_store_record(&key, &value);
                     }
                 }
-                let own = own.into_iter().map(|pair| (pair.key, pair.value));
-                known.replace_local_attachments(&own.collect());
+                let local_records = local_records
+                    .into_iter()
+                    .map(|entry| (entry.key, entry.value));
+                state.replace_local_attachments(&local_records.collect());
             }
         }
     }
 
-    /// Whether the host, an attachment or the tenant has this address. A record may be newer than the cache.
+    /// Returns whether `client` is an address of the host, an attachment or the tenant. Refreshes
+    /// the names first if it is not, because its record may be newer than the cache.
     pub async fn refresh_and_check_client_known(
         &self,
         tenant: Option<&TenantName>,
         client: IpAddr,
     ) -> bool {
-        let account = || {
+        let quota_key = || {
             self.read_lock()
                 .names_for_tenant(tenant)
                 .map(|names| names.quota_key_for(client))
         };
+
         if matches!(
-            account(),
+            quota_key(),
             Some(ClientQuotaKey::Stranger | ClientQuotaKey::Tenant(_))
         ) {
             self.refresh().await;
@@ -457,43 +499,46 @@ impl NameCache {
         if tenant.is_some() && self.read_lock().is_client_record_missing(tenant, client) {
             self.wait_for_latest_records().await;
         }
-        account().is_some_and(|account| account != ClientQuotaKey::Stranger)
+        quota_key().is_some_and(|key| key != ClientQuotaKey::Stranger)
     }
 
-    /// Reads the newest records, unless that has just been done.
+    /// Syncs the names with the store, unless that has just been done.
     pub async fn refresh(&self) {
         self.sync_with_store(MIN_REFRESH_INTERVAL, QUERY_STORE_SYNC_TIMEOUT)
             .await;
     }
 
-    /// Waits until the names are no older than `age`, if the store answers within `patience`.
-    async fn sync_with_store(&self, age: Duration, timeout: Duration) {
+    /// Waits until the names are no older than `max_age`, but for at most `timeout`.
+    async fn sync_with_store(&self, max_age: Duration, timeout: Duration) {
         if self.cache.is_store_unavailable() {
-            return self.reload_from_copy_or_cache(age).await;
+            return self.reload_from_copy_or_cache(max_age).await;
         }
-        let asked = Instant::now();
+
+        let requested_at = Instant::now();
         let cache = self.cache.clone();
-        let synced = async {
+        let sync = async {
             // One store request serves all waiting queries, and continues after they have timed out.
-            let mut last = Arc::clone(&self.synced).lock_owned().await;
-            if last.is_none_or(|last| last + age < asked) {
-                *last = Some(Instant::now());
+            let mut last_sync = Arc::clone(&self.synced).lock_owned().await;
+            if last_sync.is_none_or(|last_sync| last_sync + max_age < requested_at) {
+                *last_sync = Some(Instant::now());
                 let _ =
-                    tokio::task::spawn_blocking(move || (cache.wait_until_current(), last).0).await;
+                    tokio::task::spawn_blocking(move || (cache.wait_until_current(), last_sync).0)
+                        .await;
             }
         };
-        let _ = tokio::time::timeout(timeout, synced).await;
+
+        let _ = tokio::time::timeout(timeout, sync).await;
     }
 }
 
-/// Removes the record as it was, then adds it as it is.
+/// Returns the edits that apply a changed record: remove the old value, then add the new value.
 fn remove_old_then_add_new_edits<'v, T>(
     record: &'v RecordBeforeAndAfter<'_, T>,
 ) -> impl Iterator<Item = (MapEditKind, &'v T)> {
-    let both = [MapEditKind::Remove, MapEditKind::Add]
+    let edits = [MapEditKind::Remove, MapEditKind::Add]
         .into_iter()
         .zip(record.before_and_after());
-    both.filter_map(|(edit, record)| Some((edit, record?)))
+    edits.filter_map(|(edit, record)| Some((edit, record?)))
 }
 
 fn read_lock(

@@ -1,5 +1,5 @@
-//! Keeps a container's resolv.conf in step with the host's address on a bridge. In a LAN, DHCP or an administrator may
-//! change that address at any time.
+//! Keeps containers' resolv.conf files up to date with the host's address on a bridge. In a LAN,
+//! DHCP or an administrator may change that address at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,11 +16,12 @@ type BridgeListenAddresses = [(IfName, IpNetwork)];
 
 #[derive(Default)]
 pub(super) struct ResolvConfUpdater {
-    /// None before the first call.
+    /// The listen addresses at the last update. `None` before the first update.
     servers: Option<Vec<(IfName, IpNetwork)>>,
-    /// The addresses at which this process has answered, and no longer does.
+    /// The addresses on which this process used to listen, but no longer does.
     former: BTreeSet<IpAddr>,
-    /// netpipe's entries that were removed because the host has no address in the container's subnet, by cookie.
+    /// netpipe's `nameserver` entries that were removed because the host has no address in the
+    /// container's subnet, by netns cookie.
     unlisted: BTreeMap<u64, NetpipeNameserver>,
 }
 
@@ -29,23 +30,26 @@ impl ResolvConfUpdater {
         self.servers.as_deref() != Some(servers)
     }
 
-    /// Updates the files of these containers, and returns the cookies of those that list netpipe again.
+    /// Updates the resolv.conf of each of `containers`, and returns the netns cookies of the
+    /// containers whose file lists netpipe again.
     pub(super) fn update_container_files(
         &mut self,
         servers: &BridgeListenAddresses,
         containers: &[(u64, ContainerDnsAttachments)],
     ) -> Vec<u64> {
         let before = self.servers.replace(servers.to_vec()).unwrap_or_default();
-        self.former.extend(before.iter().map(|(_, it)| it.ip()));
         self.former
-            .retain(|ip| servers.iter().all(|(_, it)| it.ip() != *ip));
+            .extend(before.iter().map(|(_, server)| server.ip()));
+        self.former
+            .retain(|ip| servers.iter().all(|(_, server)| server.ip() != *ip));
         self.unlisted
-            .retain(|cookie, _| containers.iter().any(|(its, _)| its == cookie));
+            .retain(|cookie, _| containers.iter().any(|(other, _)| other == cookie));
 
         let mut relisted = Vec::new();
         for (cookie, container) in containers {
-            let next = find_nameserver_for_container(servers, container);
-            // A container may have gone, or have made its file its own.
+            let nameserver = find_nameserver_for_container(servers, container);
+            // Ignore errors: the container may have been removed, or may have taken over its
+            // resolv.conf.
             if let Some(file) = container
                 .managed_resolv_conf()
                 .and_then(EngineDnsServerLocator::find_path)
@@ -55,19 +59,24 @@ impl ResolvConfUpdater {
                         relisted.push(*cookie);
                     }
                 });
-            } else if let Some(next) = next.filter(|_| !self.former.is_empty())
-                && let Some(id) = container.links.iter().find_map(|it| it.plugin_id.as_ref())
+            } else if let Some(nameserver) = nameserver.filter(|_| !self.former.is_empty())
+                && let Some(id) = container
+                    .links
+                    .iter()
+                    .find_map(|link| link.plugin_id.as_ref())
                 && let Some(file) = starting::find_podman_resolv_conf(id)
             {
                 let _ = ResolvConf::edit_file(&file, |conf| {
-                    conf.engines = replace_nameservers_in_text(&conf.engines, &self.former, next);
+                    conf.engines =
+                        replace_nameservers_in_text(&conf.engines, &self.former, nameserver);
                 });
             }
         }
         relisted
     }
 
-    /// Returns whether netpipe is listed again.
+    /// Updates netpipe's entry in one resolv.conf. Returns whether a previously removed entry was
+    /// restored.
     fn update_nameserver_entry(
         &mut self,
         conf: &mut ResolvConf,
@@ -75,50 +84,73 @@ impl ResolvConfUpdater {
         container: &ContainerDnsAttachments,
         servers: &BridgeListenAddresses,
     ) -> bool {
-        let next = find_nameserver_for_container(servers, container);
+        let nameserver = find_nameserver_for_container(servers, container);
         let Some(listed) = conf.listed else {
-            let earlier = next.and_then(|_| self.unlisted.remove(&cookie));
+            let earlier = nameserver.and_then(|_| self.unlisted.remove(&cookie));
             conf.listed = earlier
-                .zip(next)
+                .zip(nameserver)
                 .map(|(listed, server)| NetpipeNameserver { server, ..listed });
             return conf.listed.is_some();
         };
 
-        let links = container.links.iter();
-        let mut near =
-            links.filter(|link| link.addresses.iter().any(|own| own.contains(listed.server)));
-        let is_on_bridge = near.clone().next().is_some() && near.all(|link| link.tenant.is_none());
-        if !is_on_bridge || servers.iter().any(|(_, it)| it.ip() == listed.server) {
+        let mut in_subnet = container.links.iter().filter(|link| {
+            link.addresses
+                .iter()
+                .any(|address| address.contains(listed.server))
+        });
+        let is_on_bridge =
+            in_subnet.clone().next().is_some() && in_subnet.all(|link| link.tenant.is_none());
+        if !is_on_bridge
+            || servers
+                .iter()
+                .any(|(_, server)| server.ip() == listed.server)
+        {
             return false;
         }
-        match next {
+
+        match nameserver {
             Some(server) => conf.listed = Some(NetpipeNameserver { server, ..listed }),
-            // A list `out` allows no other server.
+            // Keep the entry if it is the only name server: an outbound access list allows no other
+            // server.
             None if conf.is_alone => {}
             None => self
                 .unlisted
-                .extend(conf.listed.take().map(|it| (cookie, it))),
+                .extend(conf.listed.take().map(|entry| (cookie, entry))),
         }
         false
     }
 }
 
-/// The first address at which netpipe answers on a bridge of the container, and in its subnet there.
+/// Returns the first address on which netpipe listens that is on one of the container's bridges,
+/// and in the container's subnet there.
 fn find_nameserver_for_container(
     servers: &BridgeListenAddresses,
     container: &ContainerDnsAttachments,
 ) -> Option<IpAddr> {
-    let is_near = |(bridge, server): &&(IfName, IpNetwork)| {
-        let links = container.links.iter();
-        let mut links = links.filter(|link| link.tenant.is_none() && link.bridge == *bridge);
-        links.any(|link| link.addresses.iter().any(|own| server.contains(own.ip())))
+    let is_reachable = |(bridge, server): &&(IfName, IpNetwork)| {
+        container
+            .links
+            .iter()
+            .filter(|link| link.tenant.is_none() && link.bridge == *bridge)
+            .any(|link| {
+                link.addresses
+                    .iter()
+                    .any(|address| server.contains(address.ip()))
+            })
     };
-    servers.iter().find(is_near).map(|(_, server)| server.ip())
+    servers
+        .iter()
+        .find(is_reachable)
+        .map(|(_, server)| server.ip())
 }
 
-fn replace_nameservers_in_text(text: &str, former: &BTreeSet<IpAddr>, next: IpAddr) -> String {
+fn replace_nameservers_in_text(
+    text: &str,
+    former: &BTreeSet<IpAddr>,
+    nameserver: IpAddr,
+) -> String {
     let update = |line: &str| match resolv_conf::parse_nameservers(line).first() {
-        Some(server) if former.contains(server) => format!("nameserver {next}\n"),
+        Some(server) if former.contains(server) => format!("nameserver {nameserver}\n"),
         _ => line.to_owned(),
     };
     text.split_inclusive('\n').map(update).collect()

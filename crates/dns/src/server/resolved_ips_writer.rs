@@ -1,4 +1,5 @@
-//! Writes the addresses of answers into the routers, and bounds them for each client.
+//! Writes the addresses from DNS answers into the routers' nftables sets, and limits their number
+//! for each client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,45 +18,50 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::access::desired::{AllowedDnsAnswer, RESOLVED_IP_TIMEOUT};
 use netpipe_tenants::access::{filter_dns_answers_in_nft_set, update_resolved_ips};
 
-/// The most unused addresses of one listed name, for one address of a container. docs/access.md states this number.
+/// The maximum number of unused addresses that are kept for one domain of an outbound list and one
+/// container address. docs/access.md states this number.
 const MAX_ADDRESSES_PER_DOMAIN: usize = 1024;
 
-/// The learnt addresses of one client and name, and the time of its last answer.
+/// The time of the last answer for one client and domain, and the addresses resolved so far.
 type ClientDomainEntries = (Instant, BoundedMap<AllowedDnsAnswer, ()>);
 
 #[derive(Default)]
 struct ResolvedIpsLru(BTreeMap<(TenantName, IpAddr, DomainPattern), ClientDomainEntries>);
 
 impl ResolvedIpsLru {
-    /// Notes an answer's addresses. Returns those to write, and those that have to make room for them.
+    /// Records an answer's entries. Returns the entries to write, and the older entries that are
+    /// evicted to make room for them.
     fn insert_and_evict(
         &mut self,
         tenant: &TenantName,
-        all: Vec<AllowedDnsAnswer>,
+        entries: Vec<AllowedDnsAnswer>,
     ) -> (Vec<AllowedDnsAnswer>, Vec<AllowedDnsAnswer>) {
         let mut new = BTreeSet::new();
-        let mut gone = Vec::new();
-        // Clients try an answer's first addresses, so those are the last to go.
-        for learnt in all.into_iter().take(MAX_ADDRESSES_PER_DOMAIN).rev() {
-            let key = (tenant.clone(), learnt.client, learnt.domain.clone());
+        let mut evicted = Vec::new();
+        // Insert in reverse, so that an answer's first addresses, which clients try first, are
+        // evicted last.
+        for entry in entries.into_iter().take(MAX_ADDRESSES_PER_DOMAIN).rev() {
+            let key = (tenant.clone(), entry.client, entry.domain.clone());
             if !self.0.contains_key(&key) {
                 self.0
-                    .retain(|_, (last, _)| last.elapsed() < RESOLVED_IP_TIMEOUT);
+                    .retain(|_, (last_answer, _)| last_answer.elapsed() < RESOLVED_IP_TIMEOUT);
             }
+
             let empty = || (Instant::now(), BoundedMap::default());
-            let (last, own) = self.0.entry(key).or_insert_with(empty);
-            *last = Instant::now();
-            gone.extend(own.insert(learnt.clone(), (), MAX_ADDRESSES_PER_DOMAIN));
-            new.insert(learnt);
+            let (last_answer, domain_entries) = self.0.entry(key).or_insert_with(empty);
+            *last_answer = Instant::now();
+            evicted.extend(domain_entries.insert(entry.clone(), (), MAX_ADDRESSES_PER_DOMAIN));
+            new.insert(entry);
         }
-        gone.retain(|it| !new.contains(it));
-        (Vec::from_iter(new), gone)
+
+        evicted.retain(|entry| !new.contains(entry));
+        (Vec::from_iter(new), evicted)
     }
 }
 
 struct WriterState {
     settings: ResolvedHostOptions,
-    /// None until the first answer.
+    /// The store's ID. `None` until the first answer needs it.
     store: Option<StoreId>,
     ledger: ResolvedIpsLru,
 }
@@ -73,13 +79,14 @@ impl WriterState {
         Ok(names::router_netns_name(tenant, store))
     }
 
-    fn write_entries(&mut self, tenant: &TenantName, all: Vec<AllowedDnsAnswer>) -> Result<()> {
-        let (new, gone) = self.ledger.insert_and_evict(tenant, all);
-        update_resolved_ips(&self.router_netns_name(tenant)?, &new, &gone)
+    fn write_entries(&mut self, tenant: &TenantName, entries: Vec<AllowedDnsAnswer>) -> Result<()> {
+        let (new, evicted) = self.ledger.insert_and_evict(tenant, entries);
+        update_resolved_ips(&self.router_netns_name(tenant)?, &new, &evicted)
     }
 }
 
-/// The lock covers the kernel's change too, so that an address is not removed after a later answer has renewed it.
+/// Writes resolved addresses into routers. The lock is held during the nftables update too, so that
+/// an address is not removed after a later answer has renewed it.
 pub(super) struct ResolvedIpsNftWriter(Arc<Mutex<WriterState>>);
 
 impl ResolvedIpsNftWriter {
@@ -91,39 +98,44 @@ impl ResolvedIpsNftWriter {
         })))
     }
 
-    /// Those of these that the tenant's router has.
+    /// Returns the `entries` that are in the tenant's router.
     pub(super) async fn find_existing_entries(
         &self,
         tenant: &TenantName,
-        all: Vec<AllowedDnsAnswer>,
+        entries: Vec<AllowedDnsAnswer>,
     ) -> Vec<AllowedDnsAnswer> {
-        if all.is_empty() {
-            return all;
+        if entries.is_empty() {
+            return entries;
         }
+
         let state = Arc::clone(&self.0);
-        let own = tenant.clone();
-        let found = spawn_blocking(move || {
-            let router = lock_ignoring_poison(&state).router_netns_name(&own)?;
-            filter_dns_answers_in_nft_set(&router, all)
+        let owned_tenant = tenant.clone();
+        let lookup = spawn_blocking(move || {
+            let router = lock_ignoring_poison(&state).router_netns_name(&owned_tenant)?;
+            filter_dns_answers_in_nft_set(&router, entries)
         });
-        found.await.ok().and_then(Result::ok).unwrap_or_default()
+        lookup.await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
-    /// Returns once the tenant's router lets the clients reach these addresses; none after a failure.
+    /// Returns once the tenant's router allows the clients to reach the addresses in `entries`.
+    /// Returns `None` after a failure.
     pub(super) async fn write_entries(
         &self,
         tenant: &TenantName,
-        all: Vec<AllowedDnsAnswer>,
+        entries: Vec<AllowedDnsAnswer>,
     ) -> Option<()> {
-        if all.is_empty() {
+        if entries.is_empty() {
             return Some(());
         }
+
         let state = Arc::clone(&self.0);
-        let own = tenant.clone();
-        let done = spawn_blocking(move || lock_ignoring_poison(&state).write_entries(&own, all))
-            .await
-            .ok()?;
-        done.inspect_err(|error| tracing::warn!(%error, %tenant, "cannot allow a DNS answer's addresses, so the query fails")).ok()
+        let owned_tenant = tenant.clone();
+        let result = spawn_blocking(move || {
+            lock_ignoring_poison(&state).write_entries(&owned_tenant, entries)
+        })
+        .await
+        .ok()?;
+        result.inspect_err(|error| tracing::warn!(%error, %tenant, "cannot allow a DNS answer's addresses, so the query fails")).ok()
     }
 }
 
@@ -137,26 +149,25 @@ mod tests {
     #[test]
     fn a_client_past_the_limit_loses_only_its_own_oldest_address() {
         let list: OutboundList = "api.test".parse().unwrap();
-        let learnt = |client: u8, nth: usize| AllowedDnsAnswer {
+        let entry = |client: u8, nth: usize| AllowedDnsAnswer {
             domain: list.domains().next().unwrap().clone(),
             client: [10, 0, 0, client].into(),
             told: netpipe_tenants::access::desired::ResolvedIpOrCnameTarget::Address(
                 Ipv4Addr::from(nth as u32).into(),
             ),
         };
-        let mut ledger = ResolvedIpsLru::default();
+
+        let mut lru = ResolvedIpsLru::default();
         let tenant = "acme".parse().unwrap();
-        let mut gone = |client, nth| {
-            ledger
-                .insert_and_evict(&tenant, vec![learnt(client, nth)])
-                .1
-        };
-        assert_eq!(gone(1, 0), []);
+        let mut evicted_by =
+            |client, nth| lru.insert_and_evict(&tenant, vec![entry(client, nth)]).1;
+
+        assert_eq!(evicted_by(1, 0), []);
         assert!(
             (0..MAX_ADDRESSES_PER_DOMAIN)
                 .chain([0])
-                .all(|nth| gone(2, nth).is_empty())
+                .all(|nth| evicted_by(2, nth).is_empty())
         );
-        assert_eq!(gone(2, MAX_ADDRESSES_PER_DOMAIN), [learnt(2, 1)]);
+        assert_eq!(evicted_by(2, MAX_ADDRESSES_PER_DOMAIN), [entry(2, 1)]);
     }
 }

@@ -1,4 +1,4 @@
-//! Answers a query for an outside name from a container that has a list `out`.
+//! Answers a query for an external name from a container that has an outbound access list.
 
 use std::net::IpAddr;
 
@@ -13,13 +13,15 @@ use crate::{
 use netpipe_tenants::access::desired::ResolvedIpOrCnameTarget;
 use netpipe_tenants::access::read_host_lan_addresses_by_netlink;
 
-/// A query that netpipe has no own answer for.
+/// A query that netpipe cannot answer itself, and that the client's outbound access lists must
+/// allow.
 pub(super) struct OutboundFilteredQuery {
     policy: OutboundDnsPolicy,
-    /// In lower case; empty if no list could have it.
+    /// The queried name in lower case. Empty if it is not plain text, so that no list could contain
+    /// it.
     name: String,
     pub(super) resolves: NamePolicyVerdict,
-    /// The routes to try, in turn.
+    /// The upstream routes to try, in order.
     routes: Vec<ClientUpstreamRoute>,
 }
 
@@ -30,28 +32,32 @@ impl OutboundFilteredQuery {
         client: ClientUpstreamRoute,
         container: Option<&ContainerDnsAttachments>,
     ) -> Self {
-        // Docker's server asks the host's servers from the container's address, where the list would stop or note
-        // each query. It comes first only for names that may be its own.
-        let is_dockers = client
+        // Docker's DNS server queries the host's servers from the container's address, where the
+        // outbound list would block or log each query. So Docker's server comes first only for
+        // names that may be its own.
+        let uses_docker_dns = client
             .sandbox
             .as_ref()
             .is_some_and(ServersQueriedInsideNetns::uses_docker_dns);
-        let is_outside = || {
-            name.contains('.') && container.is_some_and(|it| it.cached_foreign_subnets().is_empty())
+        let is_external_name = || {
+            name.contains('.')
+                && container.is_some_and(|container| container.cached_foreign_subnets().is_empty())
         };
+
         let direct = ClientUpstreamRoute {
             sandbox: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
             ..client.clone()
         };
         let routes = if policy.blocks_docker_dns() {
             vec![direct]
-        } else if is_dockers && policy.may_filter_docker_dns_traffic() && is_outside() {
-            let mut inside = client;
-            inside.asks_host = false;
-            vec![direct, inside]
+        } else if uses_docker_dns && policy.may_filter_docker_dns_traffic() && is_external_name() {
+            let mut docker_only = client;
+            docker_only.asks_host = false;
+            vec![direct, docker_only]
         } else {
             vec![client]
         };
+
         Self {
             resolves: policy.verdict_for_name(&name),
             policy,
@@ -61,7 +67,7 @@ impl OutboundFilteredQuery {
     }
 }
 
-/// Whether there are addresses, and all are in `lan`.
+/// Returns whether `addresses` is not empty and all of them are in `lan`.
 fn are_all_lan_addresses(addresses: &[IpAddr]) -> bool {
     !addresses.is_empty()
         && read_host_lan_addresses_by_netlink()
@@ -74,51 +80,56 @@ fn is_non_failure_response(answer: &[u8]) -> bool {
 }
 
 impl DnsServer {
-    /// The answer's addresses are in the router before the client has them.
+    /// Resolves the query if the outbound lists allow it, and adds the answer's addresses to the
+    /// router's allowed set before returning the answer.
     pub(super) async fn resolve_and_allow_ips(
         &self,
-        outside: &OutboundFilteredQuery,
+        filtered: &OutboundFilteredQuery,
         query: &DnsMessage<'_>,
-        asker: QueryAddressesAndTransport,
+        client_info: QueryAddressesAndTransport,
     ) -> Option<Vec<u8>> {
-        let OutboundFilteredQuery { policy, name, .. } = outside;
+        let OutboundFilteredQuery { policy, name, .. } = filtered;
         let refuse = |may_exist: bool| {
             self.histories
                 .record_query(&self.names.read_lock(), policy, name, !may_exist);
             Some(crate::build_blocked_name_response(query, may_exist))
         };
-        let subject = crate::classify_query_by_record_type(query);
-        let mut resolves = outside.resolves;
-        // For each list, the domains that cover the name, or whose answers have led the client to it.
+
+        let query_kind = crate::classify_query_by_record_type(query);
+        let mut verdict = filtered.resolves;
+
+        // For each list, collect the domains that match the name, or whose earlier answers have
+        // referred the client to the name.
         let mut domains = Vec::new();
-        for exit in &policy.exits {
-            let (own, others): (Vec<_>, Vec<_>) = exit
+        for attachment in &policy.exits {
+            let (matching, others): (Vec<_>, Vec<_>) = attachment
                 .list
                 .domains()
-                .partition(|it| domain_matches_query(it, name));
-            let asked = build_allowed_answer_set_elements(
+                .partition(|domain| domain_matches_query(domain, name));
+            let candidates = build_allowed_answer_set_elements(
                 others,
-                &exit.clients,
+                &attachment.clients,
                 &[ResolvedIpOrCnameTarget::Name(name.clone())],
             );
-            let leading = self
+            let referrals = self
                 .learner
-                .find_existing_entries(&exit.tenant, asked)
+                .find_existing_entries(&attachment.tenant, candidates)
                 .await;
-            resolves = if leading.is_empty() {
-                resolves
-            } else {
-                NamePolicyVerdict::Yes
-            };
+            if !referrals.is_empty() {
+                verdict = NamePolicyVerdict::Yes;
+            }
             domains.push(Vec::from_iter(
-                own.into_iter()
+                matching
+                    .into_iter()
                     .cloned()
-                    .chain(leading.into_iter().map(|it| it.domain)),
+                    .chain(referrals.into_iter().map(|entry| entry.domain)),
             ));
         }
-        // A name in `lan` has other records too. musl would take "no such name" for its IPv4 address as well.
-        let may_exist = !matches!(subject, DnsQueryKind::Ipv4 | DnsQueryKind::Reverse(_));
-        match (resolves, subject) {
+
+        // Refuse other record types without NXDOMAIN: the name may be in `lan`, and musl would
+        // apply NXDOMAIN to its IPv4 address as well.
+        let may_exist = !matches!(query_kind, DnsQueryKind::Ipv4 | DnsQueryKind::Reverse(_));
+        match (verdict, query_kind) {
             (NamePolicyVerdict::Yes, _)
             | (NamePolicyVerdict::InLan, DnsQueryKind::Ipv4 | DnsQueryKind::Ipv6) => {}
             (NamePolicyVerdict::InLan, DnsQueryKind::Reverse(address))
@@ -126,10 +137,11 @@ impl DnsServer {
             (NamePolicyVerdict::InLan, _) => return refuse(may_exist),
             (NamePolicyVerdict::No, _) => return refuse(false),
         }
+
         let mut answer: Option<Vec<u8>> = None;
-        for client in &outside.routes {
+        for route in &filtered.routes {
             answer = self
-                .resolve_via_etc_hosts_or_upstream(query, asker, client, None)
+                .resolve_via_etc_hosts_or_upstream(query, client_info, route, None)
                 .await
                 .or(answer);
             if answer.as_deref().is_some_and(is_non_failure_response) {
@@ -137,41 +149,50 @@ impl DnsServer {
             }
         }
         let answer = answer?;
+
         let addresses = crate::extract_answer_addresses(&answer);
-        // An empty answer stays as it is, because the name may have a LAN address of the other family.
-        if resolves == NamePolicyVerdict::InLan
+        // Pass an empty answer on unchanged, because the name may have a LAN address of the other
+        // IP family.
+        if verdict == NamePolicyVerdict::InLan
             && !addresses.is_empty()
             && !are_all_lan_addresses(&addresses)
         {
             return refuse(may_exist);
         }
+
         let targets = crate::response::extract_cname_srv_mx_targets(&answer);
-        // A client that asks only for a target keeps the right to.
-        let led = (resolves != outside.resolves).then_some(name);
+        // Renew the referral too, so that a client that only queries the referred name stays
+        // allowed to.
+        let referred_name = (verdict != filtered.resolves).then_some(name);
         let names = targets
             .iter()
-            .chain(led)
+            .chain(referred_name)
             .cloned()
             .map(ResolvedIpOrCnameTarget::Name);
-        let told = Vec::from_iter(
+        let answers = Vec::from_iter(
             addresses
                 .iter()
                 .copied()
                 .map(ResolvedIpOrCnameTarget::Address)
                 .chain(names),
         );
-        for (exit, domains) in policy.exits.iter().zip(&domains) {
-            let learnt = build_allowed_answer_set_elements(domains, &exit.clients, &told);
-            self.learner.write_entries(&exit.tenant, learnt).await?;
+
+        for (attachment, domains) in policy.exits.iter().zip(&domains) {
+            let entries = build_allowed_answer_set_elements(domains, &attachment.clients, &answers);
+            self.learner
+                .write_entries(&attachment.tenant, entries)
+                .await?;
         }
-        let known = self.names.read_lock();
-        // A program may need a name to which it never connects.
+
+        let state = self.names.read_lock();
+        // In watch mode, log every name that exists: a program may need to resolve a name to which
+        // it never connects.
         let is_needed = policy.has_watch_mode_list()
-            && DnsMessage::parse(&answer).is_some_and(|it| it.is_noerror());
-        self.histories.record_query(&known, policy, name, is_needed);
+            && DnsMessage::parse(&answer).is_some_and(|message| message.is_noerror());
+        self.histories.record_query(&state, policy, name, is_needed);
         self.histories
-            .update_client_histories(&known, policy, |it| {
-                it.record_response(name, &targets, &addresses);
+            .update_client_histories(&state, policy, |history| {
+                history.record_response(name, &targets, &addresses);
             });
         Some(answer)
     }

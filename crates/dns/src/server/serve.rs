@@ -1,4 +1,4 @@
-//! The serving of a UDP socket and of a TCP listener.
+//! Receives queries on a UDP socket and a TCP listener, and sends the responses.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -20,35 +20,38 @@ use crate::{ClientQuotaKey, MAX_EDNS_UDP_BYTES, QueryAddressesAndTransport};
 use netpipe_spec::TenantName;
 use netpipe_sys::fd_store::StoredFdGuard;
 
-/// The pause after a connection that could not be accepted, for lack of descriptors.
+/// The delay after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The time in which a connection must bring its next question, and take an answer (RFC 7766 section 6.2.3).
+/// The time within which a TCP client must send its next query, and must read a response (RFC 7766
+/// section 6.2.3).
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The open questions of one connection; the next ones are read when these have their answers.
+/// The maximum number of pending queries on one TCP connection. Further queries are read as these
+/// are answered.
 const MAX_PIPELINED_QUERIES: usize = 128;
 
-/// The datagrams that are read before other work has its turn.
+/// The maximum number of datagrams that are read before other tasks get a turn.
 const MAX_DATAGRAMS_PER_READ: usize = 1024;
 
-/// The bytes of datagrams that the kernel keeps for the server. Its default holds about 250 questions.
+/// The size of the UDP socket's receive buffer. The kernel's default holds only about 250 queries.
 const UDP_RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
-/// The bytes that the kernel keeps of answers that a connection's client does not read.
+/// The size of a TCP connection's send buffer, which limits the responses that a client can leave
+/// unread.
 const TCP_SEND_BUFFER_BYTES: usize = 32 << 10;
 
-/// Where a socket listens.
+/// The network namespace and the address in which a socket listens.
 pub(super) struct ListenerNetnsAndAddress {
     pub(super) place: ListenerNetns,
     pub(super) address: IpNetwork,
 }
 
-/// The network namespace of a socket.
+/// The network namespace of a listening socket.
 pub(super) enum ListenerNetns {
     Host,
     Router(TenantName),
-    /// By its cookie.
+    /// A container's namespace, identified by its cookie.
     Container(u64),
 }
 
@@ -61,8 +64,8 @@ impl ListenerNetnsAndAddress {
     }
 }
 
-/// The server answers at an address until this is dropped. Its open questions and connections end then too, since each
-/// socket would keep a deleted router alive.
+/// Keeps a listener running until it is dropped. Dropping it also ends the listener's pending
+/// queries and connections, since each of their sockets would keep a deleted router alive.
 pub(super) struct ListenerHandle {
     _kept: [StoredFdGuard; 2],
     pub(super) tasks: JoinSet<()>,
@@ -72,73 +75,80 @@ impl DnsServer {
     pub(super) fn spawn_listener(
         self: &Arc<Self>,
         sockets: UdpAndTcpSockets,
-        at: ListenerNetnsAndAddress,
+        location: ListenerNetnsAndAddress,
     ) -> io::Result<ListenerHandle> {
-        let (socket, listener, kept) = sockets.into_tokio_sockets()?;
+        let (socket, listener, stored_fds) = sockets.into_tokio_sockets()?;
         let this = Arc::clone(self);
-        let at = Arc::new(at);
+        let location = Arc::new(location);
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             tokio::join!(
-                this.serve_udp(Arc::new(socket), &at),
-                this.serve_tcp(listener, &at)
+                this.serve_udp(Arc::new(socket), &location),
+                this.serve_tcp(listener, &location)
             );
         });
-        Ok(ListenerHandle { _kept: kept, tasks })
+        Ok(ListenerHandle {
+            _kept: stored_fds,
+            tasks,
+        })
     }
 
-    /// The account of a client. Others than the bridge's own segment, or the tenant's subnets, have none
-    /// and get no answer, so that nobody else is sent any.
+    /// Returns a client's quota key, or `None` if the client is outside the bridge's subnet and the
+    /// tenant's subnets. Those clients get no response, so that the server cannot be used to send
+    /// traffic elsewhere.
     fn quota_key_if_client_allowed(
         &self,
-        at: &ListenerNetnsAndAddress,
+        location: &ListenerNetnsAndAddress,
         client: IpAddr,
     ) -> Option<ClientQuotaKey> {
-        if let ListenerNetns::Container(cookie) = at.place {
+        if let ListenerNetns::Container(cookie) = location.place {
             return Some(ClientQuotaKey::Container(cookie));
         }
-        let known = self.names.read_lock();
-        let names = known.names_for_tenant(at.tenant())?;
-        let is_near = at.address.contains(client) || names.network_containing(client).is_some();
-        is_near.then(|| names.quota_key_for(client))
+        let state = self.names.read_lock();
+        let names = state.names_for_tenant(location.tenant())?;
+        let is_local =
+            location.address.contains(client) || names.network_containing(client).is_some();
+        is_local.then(|| names.quota_key_for(client))
     }
 
     async fn serve_udp(
         self: &Arc<Self>,
         socket: Arc<UdpSocket>,
-        at: &Arc<ListenerNetnsAndAddress>,
+        location: &Arc<ListenerNetnsAndAddress>,
     ) {
         if setsockopt(&*socket, sockopt::RcvBufForce, &UDP_RECEIVE_BUFFER_BYTES).is_err() {
             let _ = setsockopt(&*socket, sockopt::RcvBuf, &UDP_RECEIVE_BUFFER_BYTES);
         }
+
         let mut backlog = FairDatagramQueue::new();
-        let mut open = JoinSet::new();
+        let mut tasks = JoinSet::new();
         while !backlog.is_empty()
-            || await_while_reaping_tasks(&mut open, socket.readable())
+            || await_while_reaping_tasks(&mut tasks, socket.readable())
                 .await
                 .is_ok()
         {
-            while open.try_join_next().is_some() {}
+            while tasks.try_join_next().is_some() {}
             match *self.is_ending.borrow() {
-                false => self.read_datagrams(&socket, at, &mut backlog),
+                false => self.read_datagrams(&socket, location, &mut backlog),
                 true if backlog.is_empty() => break,
                 true => {}
             }
-            for (account, (from, question)) in backlog.pop_batch() {
+
+            for (quota_key, (from, question)) in backlog.pop_batch() {
                 let this = Arc::clone(self);
                 let socket = Arc::clone(&socket);
-                let at = Arc::clone(at);
-                let asker = QueryAddressesAndTransport {
+                let location = Arc::clone(location);
+                let client = QueryAddressesAndTransport {
                     address: from.ip(),
-                    server: at.address,
+                    server: location.address,
                     by_tcp: false,
                 };
                 let unanswered = self.is_ending.subscribe();
-                open.spawn(async move {
+                tasks.spawn(async move {
                     let _unanswered = unanswered;
-                    let place = this.questions.acquire(account).await;
-                    let answered = place.run_until_evicted(async {
-                        let answer = this.answer_query(&question, asker, &at).await?;
+                    let permit = this.questions.acquire(quota_key).await;
+                    let answered = permit.run_until_evicted(async {
+                        let answer = this.answer_query(&question, client, &location).await?;
                         socket.send_to(&answer, from).await.ok()
                     });
                     answered.await;
@@ -146,121 +156,136 @@ impl DnsServer {
             }
             yield_now().await;
         }
-        open.detach_all();
+        tasks.detach_all();
     }
 
     fn read_datagrams(
         &self,
         socket: &UdpSocket,
-        at: &ListenerNetnsAndAddress,
+        location: &ListenerNetnsAndAddress,
         backlog: &mut FairDatagramQueue<(SocketAddr, Vec<u8>)>,
     ) {
         let mut question = [0; MAX_EDNS_UDP_BYTES];
         for _ in 0..MAX_DATAGRAMS_PER_READ {
             match socket.try_recv_from(&mut question) {
                 Ok((length, from)) => {
-                    if let Some(account) = self.quota_key_if_client_allowed(at, from.ip()) {
-                        backlog.push(account, || (from, question[..length].to_vec()));
+                    if let Some(quota_key) = self.quota_key_if_client_allowed(location, from.ip()) {
+                        backlog.push(quota_key, || (from, question[..length].to_vec()));
                     }
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-                // Errors are of earlier answers that nobody waited for.
+                // Ignore other errors: they are ICMP errors for earlier responses that nobody was
+                // waiting for.
                 Err(_) => {}
             }
         }
     }
 
-    async fn serve_tcp(self: &Arc<Self>, listener: TcpListener, at: &Arc<ListenerNetnsAndAddress>) {
-        let mut open = JoinSet::new();
+    async fn serve_tcp(
+        self: &Arc<Self>,
+        listener: TcpListener,
+        location: &Arc<ListenerNetnsAndAddress>,
+    ) {
+        let mut tasks = JoinSet::new();
         while !*self.is_ending.borrow() {
-            let (stream, from) = match await_while_reaping_tasks(&mut open, listener.accept()).await
-            {
-                Ok(accepted) => accepted,
-                Err(error) if error.kind() == ErrorKind::ConnectionAborted => continue,
-                Err(_) => {
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                    continue;
-                }
-            };
-            let asker = QueryAddressesAndTransport {
+            let (stream, from) =
+                match await_while_reaping_tasks(&mut tasks, listener.accept()).await {
+                    Ok(accepted) => accepted,
+                    Err(error) if error.kind() == ErrorKind::ConnectionAborted => continue,
+                    Err(_) => {
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                        continue;
+                    }
+                };
+
+            let client = QueryAddressesAndTransport {
                 address: from.ip(),
-                server: at.address,
+                server: location.address,
                 by_tcp: true,
             };
-            let Some(account) = self.quota_key_if_client_allowed(at, from.ip()) else {
+            let Some(quota_key) = self.quota_key_if_client_allowed(location, from.ip()) else {
                 continue;
             };
+
             let unanswered = self.is_ending.subscribe();
-            let place = self.connections.acquire(account).await;
-            let served = place.run_until_evicted(Arc::clone(self).serve_tcp_connection(
+            let permit = self.connections.acquire(quota_key).await;
+            let connection = permit.run_until_evicted(Arc::clone(self).serve_tcp_connection(
                 stream,
-                asker,
-                account,
-                Arc::clone(at),
+                client,
+                quota_key,
+                Arc::clone(location),
             ));
-            open.spawn(async move { (served.await, drop(unanswered)) });
+            tasks.spawn(async move { (connection.await, drop(unanswered)) });
         }
-        open.detach_all();
+        tasks.detach_all();
     }
 
-    /// Answers the questions of a connection, each as soon as it can (RFC 7766 section 6.2.1.1).
+    /// Answers the queries on a TCP connection, each as soon as its response is ready (RFC 7766
+    /// section 6.2.1.1).
     async fn serve_tcp_connection(
         self: Arc<Self>,
         mut stream: TcpStream,
-        asker: QueryAddressesAndTransport,
-        account: ClientQuotaKey,
-        at: Arc<ListenerNetnsAndAddress>,
+        client: QueryAddressesAndTransport,
+        quota_key: ClientQuotaKey,
+        location: Arc<ListenerNetnsAndAddress>,
     ) -> io::Result<()> {
-        // If the process is killed, glibc repeats its query after a reset, but not after an orderly close.
-        let resets = |l_onoff| nix::libc::linger {
+        // Make the connection reset if the process is killed: glibc repeats its query after a
+        // reset, but not after an orderly close.
+        let linger = |l_onoff| nix::libc::linger {
             l_onoff,
             l_linger: 0,
         };
-        setsockopt(&stream, sockopt::Linger, &resets(1))?;
+        setsockopt(&stream, sockopt::Linger, &linger(1))?;
         stream.set_nodelay(true)?;
         setsockopt(&stream, sockopt::SndBuf, &TCP_SEND_BUFFER_BYTES)?;
-        let (mut from, mut to) = stream.split();
-        // An answer that waits here keeps its question's place, which bounds the memory.
+
+        let (mut reader, mut writer) = stream.split();
+        // A response that waits for this channel keeps its query's permit, which bounds the memory
+        // use.
         let (queue, mut answers) = mpsc::channel::<Vec<u8>>(1);
-        let open = Arc::new(Semaphore::new(MAX_PIPELINED_QUERIES));
+        let pipeline_slots = Arc::new(Semaphore::new(MAX_PIPELINED_QUERIES));
+
         let read = async move {
-            while let Ok(turn) = Arc::clone(&open).acquire_owned().await
+            while let Ok(slot) = Arc::clone(&pipeline_slots).acquire_owned().await
                 && let Ok(Ok(question)) = timeout(
                     TCP_IDLE_TIMEOUT,
-                    read_tcp_message(&mut from, MAX_EDNS_UDP_BYTES),
+                    read_tcp_message(&mut reader, MAX_EDNS_UDP_BYTES),
                 )
                 .await
             {
                 let this = Arc::clone(&self);
                 let queue = queue.clone();
-                let at = Arc::clone(&at);
+                let location = Arc::clone(&location);
                 tokio::spawn(async move {
-                    let place = this.questions.acquire(account).await;
-                    let answered = place.run_until_evicted(async {
-                        let answer = this.answer_query(&question, asker, &at).await?;
+                    let permit = this.questions.acquire(quota_key).await;
+                    let answered = permit.run_until_evicted(async {
+                        let answer = this.answer_query(&question, client, &location).await?;
                         queue.send(answer).await.ok()
                     });
                     answered.await;
-                    drop(turn);
+                    drop(slot);
                 });
                 yield_now().await;
             }
-            // The connection ends with the last answer, also if the client has closed its half.
+            // Drop the sender, so that the connection closes after the last response, even if the
+            // client has closed its half.
             drop(queue);
             io::Result::Ok(())
         };
+
         let write = async {
             while let Some(answer) = answers.recv().await {
-                timeout(TCP_IDLE_TIMEOUT, write_tcp_message(&mut to, &answer)).await??;
+                timeout(TCP_IDLE_TIMEOUT, write_tcp_message(&mut writer, &answer)).await??;
             }
             io::Result::Ok(())
         };
+
         tokio::try_join!(read, write)?;
-        Ok(setsockopt(&stream, sockopt::Linger, &resets(0))?)
+        Ok(setsockopt(&stream, sockopt::Linger, &linger(0))?)
     }
 }
 
-/// Waits for `next`, and frees the tasks that end meanwhile.
+/// Waits for `next`, and reaps the `tasks` that finish in the meantime.
 async fn await_while_reaping_tasks<T: 'static, N: Future>(
     tasks: &mut JoinSet<T>,
     next: N,
@@ -270,7 +295,7 @@ async fn await_while_reaping_tasks<T: 'static, N: Future>(
         tokio::select! {
             biased;
             Some(_) = tasks.join_next() => {}
-            done = &mut next => return done,
+            output = &mut next => return output,
         }
     }
 }

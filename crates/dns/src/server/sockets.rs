@@ -1,4 +1,4 @@
-//! The UDP and the TCP socket at one address of the DNS server.
+//! The UDP socket and the TCP socket on one listen address of the DNS server.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -10,7 +10,8 @@ use tokio::net::{TcpListener, UdpSocket};
 
 use netpipe_sys::fd_store::{self, StoredFdGuard};
 
-/// The time in which systemd closes its descriptor of a socket that is no longer kept.
+/// How long systemd takes to close its descriptor of a socket that was removed from its file
+/// descriptor store.
 pub(super) const SYSTEMD_FD_CLOSE_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) struct UdpAndTcpSockets {
@@ -20,23 +21,24 @@ pub(super) struct UdpAndTcpSockets {
 }
 
 impl UdpAndTcpSockets {
-    /// Takes those that the former server has left under a name, or binds both in the network namespace of this
-    /// thread. No link needs to have the address: a command may be about to add it, or may have just removed it.
-    pub(super) fn inherit_or_bind(name: &str, at: SocketAddr) -> io::Result<Self> {
+    /// Takes over the sockets that the previous server has stored under `name`, or binds new ones
+    /// in this thread's network namespace. No link needs to have the address: a command may be
+    /// about to add it, or may have just removed it.
+    pub(super) fn inherit_or_bind(name: &str, address: SocketAddr) -> io::Result<Self> {
         let name = name.replace(':', "-");
         let open = |letter, kind| {
-            fd_store::claim_or_create_fd(&format!("{name}{letter}"), || bind_socket(at, kind))
+            fd_store::claim_or_create_fd(&format!("{name}{letter}"), || bind_socket(address, kind))
         };
-        let (datagrams, one) = open('u', SockType::Datagram)?;
-        let (streams, other) = open('t', SockType::Stream)?;
+        let (udp, udp_guard) = open('u', SockType::Datagram)?;
+        let (tcp, tcp_guard) = open('t', SockType::Stream)?;
         Ok(Self {
-            datagrams,
-            streams,
-            kept: [one, other],
+            datagrams: udp,
+            streams: tcp,
+            kept: [udp_guard, tcp_guard],
         })
     }
 
-    /// Hands them to the runtime of this thread.
+    /// Converts the sockets for use with this thread's Tokio runtime.
     pub(super) fn into_tokio_sockets(
         self,
     ) -> io::Result<(UdpSocket, TcpListener, [StoredFdGuard; 2])> {
@@ -48,36 +50,40 @@ impl UdpAndTcpSockets {
     }
 }
 
-/// Closes what the former server has left under names with this start, and nobody needs any more.
-pub(super) fn close_unused_inherited_sockets(start: &str) {
-    for name in fd_store::list_unclaimed_names(start) {
+/// Closes the sockets that the previous server has stored under names starting with `prefix`, and
+/// that nothing has claimed.
+pub(super) fn close_unused_inherited_sockets(prefix: &str) {
+    for name in fd_store::list_unclaimed_names(prefix) {
         close_in_background(fd_store::claim_inherited_fd(&name), Duration::ZERO);
     }
 }
 
-/// The kernel waits some milliseconds when a table's socket is closed. After a `delay`, that does not hold up systemd.
+/// Closes a socket on a background thread after `delay`, because closing the netlink socket of an
+/// nftables table blocks for some milliseconds. With a delay, this process closes it last, so that
+/// systemd is not the one that blocks.
 pub(super) fn close_in_background(socket: Option<(OwnedFd, StoredFdGuard)>, delay: Duration) {
     if let Some((socket, _kept)) = socket {
         let _ = thread::Builder::new().spawn(move || (thread::sleep(delay), drop(socket)));
     }
 }
 
-fn bind_socket(at: SocketAddr, kind: SockType) -> nix::Result<OwnedFd> {
-    let family = match at {
+fn bind_socket(address: SocketAddr, kind: SockType) -> nix::Result<OwnedFd> {
+    let family = match address {
         SocketAddr::V4(_) => AddressFamily::Inet,
         SocketAddr::V6(_) => AddressFamily::Inet6,
     };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let made = socket::socket(family, kind, flags, None)?;
-    socket::setsockopt(&made, sockopt::IpFreebind, &true)?;
-    // The connections of an earlier server may be in TIME-WAIT.
-    socket::setsockopt(&made, sockopt::ReuseAddr, &(kind == SockType::Stream))?;
-    socket::bind(made.as_raw_fd(), &SockaddrStorage::from(at))?;
-    // systemd drops a TCP socket that does not listen yet.
+    let fd = socket::socket(family, kind, flags, None)?;
+    socket::setsockopt(&fd, sockopt::IpFreebind, &true)?;
+    // Set `SO_REUSEADDR` for TCP, because an earlier server's connections may be in TIME-WAIT.
+    socket::setsockopt(&fd, sockopt::ReuseAddr, &(kind == SockType::Stream))?;
+    socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(address))?;
+
+    // Listen before the socket is stored: systemd drops a TCP socket that is not listening.
     if kind == SockType::Stream {
-        socket::listen(&made, socket::Backlog::MAXCONN)?;
+        socket::listen(&fd, socket::Backlog::MAXCONN)?;
     }
-    Ok(made)
+    Ok(fd)
 }
 
 #[cfg(test)]
@@ -86,12 +92,12 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_that_no_link_has_is_bound() {
-        let gone: SocketAddr = "203.0.113.77:0".parse().unwrap();
-        let (datagrams, streams, _) = UdpAndTcpSockets::inherit_or_bind("gone", gone)
+        let unassigned: SocketAddr = "203.0.113.77:0".parse().unwrap();
+        let (udp, tcp, _) = UdpAndTcpSockets::inherit_or_bind("gone", unassigned)
             .unwrap()
             .into_tokio_sockets()
             .unwrap();
-        assert_eq!(datagrams.local_addr().unwrap().ip(), gone.ip());
-        assert_eq!(streams.local_addr().unwrap().ip(), gone.ip());
+        assert_eq!(udp.local_addr().unwrap().ip(), unassigned.ip());
+        assert_eq!(tcp.local_addr().unwrap().ip(), unassigned.ip());
     }
 }

@@ -1,4 +1,4 @@
-//! One question to one other DNS server.
+//! Sends one query to one upstream DNS server.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,48 +14,52 @@ use crate::{
 };
 use netpipe_exec::dns::divert::{DOCKER_DNS_IP, FORWARDER_SOURCE_IP};
 
-/// The least time for which a server is heard. A libc with a shorter one takes a late answer during
-/// its next attempt.
+/// The minimum time to wait for a server's response. A libc with a shorter timeout accepts a late
+/// response during its next attempt.
 const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time for the whole of a truncated answer, after which a client can still use the part.
+/// How long to wait for the full response over TCP after a truncated one. After that time, the
+/// client can still use the truncated response.
 const TCP_FALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An answer, and what it is worth.
+/// An upstream server's response, with its quality.
 pub type UpstreamResponse = (UpstreamResponseQuality, Vec<u8>);
 
 #[derive(Clone, Copy)]
 pub struct UpstreamServer<'s> {
     pub address: SocketAddr,
-    /// Where that address is, unless on the host.
+    /// The namespace from which the server is queried. `None` means the host's.
     pub sandbox: Option<&'s ServersQueriedInsideNetns>,
 }
 
 impl UpstreamServer<'_> {
-    /// The server's answer; none if it is silent or cannot be reached. It has one socket at a time.
+    /// Returns the server's response, or `None` if it times out or is unreachable. Uses at most one
+    /// socket at a time.
     pub async fn query(
         self,
         query: &DnsMessage<'_>,
         options: &UpstreamDnsConfig,
     ) -> Option<UpstreamResponse> {
-        let asked = async {
-            let told = self.query_with_tcp_fallback(query, options).await?;
-            // Servers from before EDNS refuse what has it (RFC 6891 section 7).
-            if told.0 == UpstreamResponseQuality::Misread
+        let exchange = async {
+            let response = self.query_with_tcp_fallback(query, options).await?;
+            // Retry without EDNS, which old servers reject (RFC 6891 section 7).
+            if response.0 == UpstreamResponseQuality::Misread
                 && let Some(plain) = query.copy_without_edns()
             {
                 return self
                     .query_with_tcp_fallback(&DnsMessage::parse(&plain)?, options)
                     .await;
             }
-            Some(told)
+            Some(response)
         };
-        timeout(options.timeout.max(MIN_RESPONSE_TIMEOUT), asked)
+
+        timeout(options.timeout.max(MIN_RESPONSE_TIMEOUT), exchange)
             .await
             .ok()?
     }
 
-    /// Asks as the host does, however the client has asked: by UDP, and by TCP for what that cannot carry.
+    /// Queries the server as the host would, whichever transport the client used: over UDP, and
+    /// over TCP for messages that UDP cannot carry.
     async fn query_with_tcp_fallback(
         self,
         query: &DnsMessage<'_>,
@@ -64,17 +68,18 @@ impl UpstreamServer<'_> {
         if options.only_tcp || query.bytes().len() > MAX_PLAIN_UDP_BYTES {
             return self.query_over_tcp(query).await.ok();
         }
+
         match self.query_over_udp(query, options).await {
-            Ok(part @ (UpstreamResponseQuality::Truncated, _)) => {
+            Ok(truncated @ (UpstreamResponseQuality::Truncated, _)) => {
                 match timeout(TCP_FALLBACK_TIMEOUT, self.query_over_tcp(query)).await {
-                    Ok(Ok(whole)) if whole.0 > part.0 => Some(whole),
-                    _ => Some(part),
+                    Ok(Ok(full)) if full.0 > truncated.0 => Some(full),
+                    _ => Some(truncated),
                 }
             }
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                 self.query_over_tcp(query).await.ok()
             }
-            told => told.ok(),
+            response => response.ok(),
         }
     }
 
@@ -83,12 +88,13 @@ impl UpstreamServer<'_> {
         socket: impl FnOnce() -> io::Result<T> + Send,
     ) -> io::Result<T> {
         match self.sandbox {
-            Some(sandbox) => sandbox.run_in_netns(socket).ok_or(ErrorKind::NotFound)?,
+            Some(netns) => netns.run_in_netns(socket).ok_or(ErrorKind::NotFound)?,
             None => socket(),
         }
     }
 
-    /// In a container, only this source reaches Docker's server and is not diverted to netpipe.
+    /// Returns the source address for the query. In a container, only `FORWARDER_SOURCE_IP` reaches
+    /// Docker's DNS server without being redirected to netpipe.
     fn source_address(self) -> SocketAddr {
         let ip = match self.address.ip() {
             DOCKER_DNS_IP if self.sandbox.is_some() => FORWARDER_SOURCE_IP,
@@ -98,16 +104,19 @@ impl UpstreamServer<'_> {
         SocketAddr::new(ip, 0)
     }
 
-    /// Docker's server is asked at its own port, because its rules for port 53 may be removed.
+    /// Returns the address to query. Docker's DNS server is queried on its real port, because its
+    /// NAT rules for port 53 may have been removed.
     fn destination_address(self, by_tcp: bool) -> SocketAddr {
-        let dockers = self.sandbox.filter(|_| self.address.ip() == DOCKER_DNS_IP);
-        let ports = dockers.and_then(ServersQueriedInsideNetns::repair_nat_or_get_docker_ports);
-        ports.map_or(self.address, |it| {
-            (DOCKER_DNS_IP, it[usize::from(by_tcp)]).into()
+        let docker_netns = self.sandbox.filter(|_| self.address.ip() == DOCKER_DNS_IP);
+        let ports =
+            docker_netns.and_then(ServersQueriedInsideNetns::repair_nat_or_get_docker_ports);
+        ports.map_or(self.address, |ports| {
+            (DOCKER_DNS_IP, ports[usize::from(by_tcp)]).into()
         })
     }
 
-    /// A socket of its own has a port that the kernel picks at random, and hears only this server.
+    /// Sends the query from a new connected UDP socket, which has a random source port and receives
+    /// only from this server.
     async fn query_over_udp(
         self,
         query: &DnsMessage<'_>,
@@ -118,22 +127,23 @@ impl UpstreamServer<'_> {
         socket.connect(self.destination_address(false))?;
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
+
         let mut received = vec![0; MAX_EDNS_UDP_BYTES];
         for attempt in 1..=options.attempts {
             socket.send(query.bytes()).await?;
-            let heard = async {
+            let receive = async {
                 loop {
                     let length = socket.recv(&mut received).await?;
-                    if let Some(told) = query.validate_response(&received[..length]) {
-                        return Ok(told);
+                    if let Some(response) = query.validate_response(&received[..length]) {
+                        return Ok(response);
                     }
                 }
             };
             if attempt == options.attempts {
-                return heard.await;
+                return receive.await;
             }
-            if let Ok(told) = timeout(options.timeout / options.attempts, heard).await {
-                return told;
+            if let Ok(response) = timeout(options.timeout / options.attempts, receive).await {
+                return response;
             }
         }
         Err(ErrorKind::TimedOut.into())
@@ -146,24 +156,26 @@ impl UpstreamServer<'_> {
         })?;
         socket.bind(self.source_address())?;
         let mut stream = socket.connect(self.destination_address(true)).await?;
+
         write_tcp_message(&mut stream, query.bytes()).await?;
         loop {
-            if let Some(told) =
+            if let Some(response) =
                 query.validate_response(&read_tcp_message(&mut stream, u16::MAX.into()).await?)
             {
-                return Ok(told);
+                return Ok(response);
             }
         }
     }
 }
 
-/// One message by TCP (RFC 1035 section 4.2.2).
+/// Reads one length-prefixed DNS message of at most `max_length` bytes from a TCP stream (RFC 1035
+/// section 4.2.2).
 pub async fn read_tcp_message(
     stream: &mut (impl AsyncRead + Unpin),
-    most: usize,
+    max_length: usize,
 ) -> io::Result<Vec<u8>> {
     let length = usize::from(stream.read_u16().await?);
-    if length > most {
+    if length > max_length {
         return Err(ErrorKind::InvalidData.into());
     }
     let mut message = vec![0; length];
