@@ -1,4 +1,5 @@
-//! Attachments with their leases, and the firewall rules that they share.
+//! Reconciles attachments with their DHCP leases, and the firewall rules that a bridge's
+//! attachments share.
 
 use std::collections::BTreeSet;
 
@@ -30,10 +31,10 @@ use netpipe_sys::link::Link;
 
 pub struct AttachmentObject(pub AttachmentRecord);
 
-pub(super) fn attachments_to_reconciled_objects(found: AttachmentList) -> ReconciledObjects {
-    let mut all =
-        box_as_reconciled_objects(found.records.into_iter().map(AttachmentObject).map(Ok));
-    for UnreadableAttachment { key, owner, error } in found.broken {
+pub(super) fn attachments_to_reconciled_objects(list: AttachmentList) -> ReconciledObjects {
+    let mut objects =
+        box_as_reconciled_objects(list.records.into_iter().map(AttachmentObject).map(Ok));
+    for UnreadableAttachment { key, owner, error } in list.broken {
         let owner = owner.as_ref();
         let fields = json!({
             "host": owner.map(|owner| owner.host.as_str()),
@@ -42,35 +43,38 @@ pub(super) fn attachments_to_reconciled_objects(found: AttachmentList) -> Reconc
             "key": key,
         });
         let label = escape_and_truncate(&key);
-        all.push(Box::new(UnreadableRecord {
+        objects.push(Box::new(UnreadableRecord {
             label,
             fields,
             error,
         }));
     }
-    all
+    objects
 }
 
-/// Whether all drift comes from `dhcp release`. A lease that has merely expired stays in the record,
-/// and one that is held is to be there at all times.
+/// Returns whether all the drift was caused by `netpipe dhcp release`. A lease that has merely
+/// expired stays in the record, and a lease with a renewer must exist at all times, so neither
+/// counts.
 fn is_drift_from_dhcp_release(record: &AttachmentRecord, drift: &[Drift]) -> bool {
     let leasing = &record.leasing;
-    let is_given_back = |one: &Drift| match one {
+    let is_released_lease = |item: &Drift| match item {
         Drift::Lease(kind, _) => {
             *kind != LeaseKind::Slaac && leasing.leases_of_kind(*kind).next().is_none()
         }
         _ => false,
     };
-    let follows = |one: &Drift| matches!(one, Drift::NoRoute(..) | Drift::NoPolicy(_));
+    let is_consequence = |item: &Drift| matches!(item, Drift::NoRoute(..) | Drift::NoPolicy(_));
     !leasing.held
-        && drift.iter().any(is_given_back)
-        && drift.iter().all(|one| is_given_back(one) || follows(one))
+        && drift.iter().any(is_released_lease)
+        && drift
+            .iter()
+            .all(|item| is_released_lease(item) || is_consequence(item))
 }
 
 fn drift_to_diff_with_remedy(record: &AttachmentRecord, drift: &[Drift]) -> ObjectDiff {
-    let at_either_end = drift.iter().map(|one| match one {
-        Drift::Far(far) => &**far,
-        near => near,
+    let at_either_end = drift.iter().map(|item| match item {
+        Drift::Far(peer_drift) => &**peer_drift,
+        local_drift => local_drift,
     });
     let remedy = match at_either_end.clone().next() {
         Some(Drift::Stopped(name)) => Some(DriftRemedy::Start(name.clone())),
@@ -79,14 +83,17 @@ fn drift_to_diff_with_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Obje
         Some(_) => Some(DriftRemedy::Repair),
         None => record.is_unfinished().then_some(DriftRemedy::Repair),
     };
+
     let network = record.engine_network.as_ref();
     let is_chained = network.is_some_and(|network| network.allows_cni_chaining());
-    let is_route = |one: &Drift| matches!(one, Drift::NoRoute(..));
+    let is_route = |item: &Drift| matches!(item, Drift::NoRoute(..));
     ObjectDiff {
         lines: drift.iter().map(ToString::to_string).collect(),
         remedy,
         rebuild: needs_new_link(record, drift),
-        restarted: at_either_end.clone().any(|one| *one == Drift::NewNamespace),
+        restarted: at_either_end
+            .clone()
+            .any(|item| *item == Drift::NewNamespace),
         may_be_meant: !drift.is_empty()
             && (is_chained && drift.iter().all(is_route)
                 || is_drift_from_dhcp_release(record, drift)),
@@ -115,7 +122,8 @@ impl ReconciledObject for AttachmentObject {
 
     fn repair(&self, ctx: &Context, diff: &ObjectDiff) -> Result<()> {
         if matches!(self.0.kind, LinkKind::Bridge | LinkKind::Ovs) {
-            // Otherwise the attachment would make a plain bridge in the place of the recorded one.
+            // Recreate the recorded bridge first, or repairing the attachment would create a
+            // default bridge in its place.
             bridge::repair::recreate_if_missing(ctx, &self.0.link)?;
         }
         check::repair_attachment_and_renewer(ctx, &self.0, diff.rebuild)
@@ -126,35 +134,42 @@ impl ReconciledObject for AttachmentObject {
             return Ok(None);
         };
         let record = &locked.record;
-        let place = match &locked.target_state {
-            TargetState::Here(place) => Some(&**place),
-            // A repair attaches the container that has its name now, with the same addresses.
+        let resolved_target = match &locked.target_state {
+            TargetState::Here(resolved_target) => Some(&**resolved_target),
+            // Keep the record: a repair attaches the container that now has the name, with the same
+            // addresses.
             TargetState::Recreated(_) | TargetState::Stopped => None,
-            // A namespace has no identity beside itself: with another one in its place, it is gone.
+            // A namespace has no name-based identity: if another namespace has replaced it, the
+            // target no longer exists.
             TargetState::Renewed(_) | TargetState::Gone(_) => {
                 recover::remove_orphaned_attachment(ctx, record)?;
                 return Ok(Some(PruneOutcome::Released("the target no longer exists")));
             }
         };
+
         if veth::is_peer_target_gone_for_good(ctx, record)? {
-            let presence = place.map_or(TargetPresence::Gone, TargetPresence::Here);
+            let presence = resolved_target.map_or(TargetPresence::Gone, TargetPresence::Here);
             remove::remove_attachment(ctx, presence, record)?;
             return Ok(Some(PruneOutcome::Released(
                 "the target of its other end no longer exists",
             )));
         }
+
         if record.is_unfinished() {
-            let recovered = recover::complete_or_roll_back(ctx, place, record)?;
+            let recovered = recover::complete_or_roll_back(ctx, resolved_target, record)?;
             return Ok(Some(PruneOutcome::Other(recovered.to_string())));
         }
-        if place.is_none() && ovs_side::remove_dead_port(ctx, record)? {
-            let what = "removed its port from Open vSwitch, the target is not running";
-            return Ok(Some(PruneOutcome::Other(what.into())));
+
+        if resolved_target.is_none() && ovs_side::remove_dead_port(ctx, record)? {
+            let message = "removed its port from Open vSwitch, the target is not running";
+            return Ok(Some(PruneOutcome::Other(message.into())));
         }
-        let is_back = place.is_none() && physical_nic::restore_nic_after_stop(ctx, record)?;
+
+        let was_restored =
+            resolved_target.is_none() && physical_nic::restore_nic_after_stop(ctx, record)?;
         let nic = &record.link;
-        let what = format!("`{nic}` is back on the host, the target is not running");
-        Ok(is_back.then_some(PruneOutcome::Other(what)))
+        let message = format!("`{nic}` is back on the host, the target is not running");
+        Ok(was_restored.then_some(PruneOutcome::Other(message)))
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
@@ -165,28 +180,31 @@ impl ReconciledObject for AttachmentObject {
         let record = &self.0;
         let shim = record.host_shim().ok().flatten().map(|shim| shim.name);
         let links = [&record.link, record.parent_link()].into_iter();
-        let mut all = WatchKey::for_links(links.chain(&record.host_ifname).chain(&shim));
-        all.extend(shim.map(|_| WatchKey::Routes));
+        let mut watch_keys = WatchKey::for_links(links.chain(&record.host_ifname).chain(&shim));
+        watch_keys.extend(shim.map(|_| WatchKey::Routes));
+
         if record.is_host_target() {
-            all.extend(WatchKey::for_links([&record.owner.ifname]));
-            all.push(WatchKey::Routing);
+            watch_keys.extend(WatchKey::for_links([&record.owner.ifname]));
+            watch_keys.push(WatchKey::Routing);
         }
+
         for end in [Some(record.clone()), record.peer_view()]
             .into_iter()
             .flatten()
         {
             let target = end.owner.target;
             let is_file = !target.is_pid_based() && !matches!(target, Target::Container(_));
-            all.extend(target.netns_path().filter(|_| is_file).map(WatchKey::File));
-            all.extend([
+            watch_keys.extend(target.netns_path().filter(|_| is_file).map(WatchKey::File));
+            watch_keys.extend([
                 WatchKey::Namespace(end.netns_cookie),
                 WatchKey::Target(target),
             ]);
-            all.extend(end.container.map(WatchKey::Container));
+            watch_keys.extend(end.container.map(WatchKey::Container));
         }
+
         if record.kind == LinkKind::Ovs {
             let database = record.ovs_db.clone();
-            all.extend(WatchKey::for_ovsdb(
+            watch_keys.extend(WatchKey::for_ovsdb(
                 database.unwrap_or_else(|| ctx.ovsdb_address()),
             ));
         }
@@ -195,15 +213,15 @@ impl ReconciledObject for AttachmentObject {
             .as_ref()
             .filter(|_| record.kind == LinkKind::Routed)
         {
-            all.extend(crate::router::netns_file_watch_keys(ctx, tenant));
+            watch_keys.extend(crate::router::netns_file_watch_keys(ctx, tenant));
         }
         if !record.leasing.asks.is_empty() {
-            all.push(WatchKey::File(renewer_process::lock_file_path(
+            watch_keys.push(WatchKey::File(renewer_process::lock_file_path(
                 ctx,
                 &record.owner,
             )));
         }
-        all
+        watch_keys
     }
 
     fn attachment_record(&self) -> Option<&AttachmentRecord> {
@@ -211,23 +229,29 @@ impl ReconciledObject for AttachmentObject {
     }
 }
 
-/// The firewall rules of a bridge with attachments. A reload of the firewall concerns all of these
-/// alike, so it costs one comparison and not one for each.
+/// The firewall rules of a bridge that has attachments. A firewall reload affects all of the
+/// bridge's attachments alike, so this object needs one comparison instead of one per attachment.
 struct BridgeFirewallRules(IfName);
 
 pub(super) fn list_port_security_and_bridge_rules(ctx: &Context) -> Result<ReconciledObjects> {
     let mut records = ctx.registry()?.attachments()?.records;
-    records.retain(|one| !one.is_unfinished());
-    let secured = Vec::from_iter(records.iter().filter(|it| it.has_port_security()).cloned());
-    let mut all = box_as_reconciled_objects(
+    records.retain(|record| !record.is_unfinished());
+    let secured = Vec::from_iter(
+        records
+            .iter()
+            .filter(|record| record.has_port_security())
+            .cloned(),
+    );
+    let mut objects = box_as_reconciled_objects(
         (!secured.is_empty()).then_some(Ok(PortSecurityAttachments(secured))),
     );
-    records.retain(|one| one.kind == LinkKind::Bridge && one.firewall);
+
+    records.retain(|record| record.kind == LinkKind::Bridge && record.firewall);
     let bridges: BTreeSet<_> = records.into_iter().map(|record| record.link).collect();
-    all.extend(box_as_reconciled_objects(
+    objects.extend(box_as_reconciled_objects(
         bridges.into_iter().map(BridgeFirewallRules).map(Ok),
     ));
-    Ok(all)
+    Ok(objects)
 }
 
 impl BridgeFirewallRules {
@@ -237,7 +261,8 @@ impl BridgeFirewallRules {
             return Ok(Vec::new());
         };
         let missing = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
-        // The detach of the last attachment removes the rules before the record.
+        // Report no missing rules for a bridge without attachment ports: detaching the last
+        // attachment removes the rules before the record.
         if missing.is_empty() || linux_bridge::has_attachment_ports(&mut netlink, &bridge.name)? {
             Ok(missing)
         } else {
@@ -265,8 +290,8 @@ impl ReconciledObject for BridgeFirewallRules {
         let _lock = ctx.lock_bridge(&self.0)?;
         let steps = [Step::AddRules(self.find_missing(ctx)?)];
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)?;
-        netpipe_host::firewall_check::warn_of_blocking_rules(ctx, |survey| {
-            survey.check_bridge(self.0.as_str(), &[])
+        netpipe_host::firewall_check::warn_of_blocking_rules(ctx, |collector| {
+            collector.check_bridge(self.0.as_str(), &[])
         });
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! What bridges need whatever their records say: no multicast snooping, and no tracking of their VLANs.
+//! Reconciles the settings that netpipe's bridges need regardless of their records: multicast
+//! snooping off, and no connection tracking of their VLANs.
 
 use serde_json::{Value, json};
 
@@ -13,23 +14,25 @@ use netpipe_plan::link_kind::bridge::disable_mcast_snooping_step;
 use netpipe_spec::IfName;
 
 pub(super) struct SnoopingAndConntrackObject {
-    /// Releases up to 0.5.0 left snooping on, and wrote no table. Both are repaired, and `status` warns where they do
-    /// harm, but they must fail no `check` after an upgrade.
+    /// Whether enabled snooping and a missing table count as drift. Releases up to 0.5.0 left
+    /// snooping on, and wrote no table. Both are repaired, and `status` warns where they do harm,
+    /// but they must not make `check` fail after an upgrade.
     pub repairs: bool,
 }
 
-/// The bridges that a repair may concern.
+/// Returns the bridges that filter VLANs or still have multicast snooping on.
 fn list_snooping_or_vlan_bridges(ctx: &Context) -> Result<Vec<IfName>> {
-    let mut all = links::list(&mut ctx.open_host_netlink()?)?;
-    all.retain(|link| link.vlan_filtering || disable_mcast_snooping_step(link).is_some());
-    Ok(all
+    let mut bridges = links::list(&mut ctx.open_host_netlink()?)?;
+    bridges.retain(|link| link.vlan_filtering || disable_mcast_snooping_step(link).is_some());
+    Ok(bridges
         .iter()
         .filter_map(|link| link.name.parse().ok())
         .collect())
 }
 
 impl SnoopingAndConntrackObject {
-    /// The agent's object, if the host has such a bridge.
+    /// Returns the object for the agent, if the host has a bridge that filters VLANs or has
+    /// snooping on.
     pub fn new_if_needed(ctx: &Context) -> Result<Option<Self>> {
         Ok((!list_snooping_or_vlan_bridges(ctx)?.is_empty()).then_some(Self { repairs: true }))
     }
@@ -52,6 +55,7 @@ impl ReconciledObject for SnoopingAndConntrackObject {
                 lines.push(format!("`{}` has multicast snooping on", link.name));
             }
         }
+
         if (self.repairs || tracking.table.is_some())
             && vlan_notrack::is_nft_table_outdated(&tracking)
         {
@@ -72,15 +76,16 @@ impl ReconciledObject for SnoopingAndConntrackObject {
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
-        list_snooping_or_vlan_bridges(ctx)?
-            .iter()
-            .try_for_each(|name| ctx.lock_bridge(name).map(drop))
+        for name in list_snooping_or_vlan_bridges(ctx)? {
+            drop(ctx.lock_bridge(&name)?);
+        }
+        Ok(())
     }
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
-        let mut topics =
+        let mut watch_keys =
             WatchKey::for_links(&list_snooping_or_vlan_bridges(ctx).unwrap_or_default());
-        topics.extend([WatchKey::BridgePorts, WatchKey::Routes]);
-        topics
+        watch_keys.extend([WatchKey::BridgePorts, WatchKey::Routes]);
+        watch_keys
     }
 }

@@ -1,4 +1,5 @@
-//! The file of CDI devices, which has one device for each network, and the files of Podman's networks.
+//! Reconciles the CDI spec file, which has one device for each network, and the files of Podman's
+//! networks.
 
 use std::path::PathBuf;
 
@@ -37,16 +38,18 @@ impl ReconciledObject for CdiSpecFile {
                 "the file is missing"
             }
         });
-        let of_podman =
+
+        let podman_lines =
             cdi_devices::list_out_of_sync_podman_network_files(checker.ctx)?.into_iter();
-        let of_podman = of_podman.map(|path| {
+        let podman_lines = podman_lines.map(|path| {
             if path.exists() {
                 format!("Podman's network `{}` is outdated", path.display())
             } else {
                 format!("Podman's network `{}` is missing", path.display())
             }
         });
-        let lines = line.map(String::from).into_iter().chain(of_podman);
+
+        let lines = line.map(String::from).into_iter().chain(podman_lines);
         Ok(ObjectDiff::from_lines(lines.collect()))
     }
 
@@ -59,9 +62,9 @@ impl ReconciledObject for CdiSpecFile {
     }
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
-        let of_podman = cdi_devices::find_podman_network_dirs(ctx)
+        let podman_files = cdi_devices::find_podman_network_dirs(ctx)
             .and_then(|podman| podman.desired_network_files(ctx).ok());
-        let files = of_podman.unwrap_or_default().into_keys();
+        let files = podman_files.unwrap_or_default().into_keys();
         files.chain([self.0.clone()]).map(WatchKey::File).collect()
     }
 

@@ -1,4 +1,5 @@
-//! The claims of Compose services. The bridges and tunnels that they claim have records of their own.
+//! Reconciles the claims of Compose services. The claimed bridges and tunnels have separate
+//! records, and are reconciled separately.
 
 use serde_json::{Value, json};
 
@@ -43,6 +44,7 @@ impl ReconciledObject for ComposeServiceRecord {
                 "rolled back, its edit did not finish".into(),
             )));
         }
+
         Ok(
             compose_provider::delete_stopped_service_leftovers(ctx, &self)?
                 .then(|| PruneOutcome::Other("removed, it is down".into())),

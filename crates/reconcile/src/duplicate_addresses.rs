@@ -1,4 +1,5 @@
-//! An address of a host that somebody else has on the same segment. Only the user can choose who loses it.
+//! Reports an address that two owners have on the same segment. Only the user can choose which
+//! owner gives it up.
 
 use serde_json::{Value, json};
 
@@ -11,19 +12,21 @@ use netpipe_context::Context;
 use netpipe_host::address::duplicates::{self, DuplicateAddress};
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 
-/// The conflicts of these attachments and, if `all`, of the host's own links.
+/// Returns the address conflicts of the attachments in `records` and, with `include_host_links`,
+/// those of the host's own links.
 pub(super) fn list_ip_conflict_objects(
     ctx: &Context,
     records: &[&AttachmentRecord],
-    all: bool,
+    include_host_links: bool,
 ) -> Result<ReconciledObjects> {
-    let mut found = duplicates::find(ctx, records)?;
-    let is_meant = |held: &AddressRecord| {
+    let mut conflicts = duplicates::find(ctx, records)?;
+    let is_among_records = |address_record: &AddressRecord| {
         let mut owners = records.iter().map(|record| &record.owner);
-        owners.any(|owner| held.owner.as_ref() == Some(owner))
+        owners.any(|owner| address_record.owner.as_ref() == Some(owner))
     };
-    found.retain(|twice| all || twice.holders.iter().any(is_meant));
-    Ok(box_as_reconciled_objects(found.into_iter().map(Ok)))
+    conflicts
+        .retain(|duplicate| include_host_links || duplicate.holders.iter().any(is_among_records));
+    Ok(box_as_reconciled_objects(conflicts.into_iter().map(Ok)))
 }
 
 impl ReconciledObject for DuplicateAddress {
@@ -36,16 +39,16 @@ impl ReconciledObject for DuplicateAddress {
     }
 
     fn json_id_fields(&self) -> Value {
-        let holder = |one: &AddressRecord| json!({ "host": one.owner_host(), "holder": one.describe_owner() });
-        let holders = self.holders.each_ref().map(holder);
-        json!({ "network": self.segment.default_address_space(), "address": self.ip, "holders": holders })
+        let owner_json = |record: &AddressRecord| json!({ "host": record.owner_host(), "holder": record.describe_owner() });
+        let owners = self.holders.each_ref().map(owner_json);
+        json!({ "network": self.segment.default_address_space(), "address": self.ip, "holders": owners })
     }
 
     fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let [one, other] = self.holders.each_ref().map(AddressRecord::describe_owner);
+        let [first, second] = self.holders.each_ref().map(AddressRecord::describe_owner);
         let ip = self.ip;
         let segment = &self.segment;
-        let line = format!("{ip} is twice on {segment}: {one} has it, and {other}");
+        let line = format!("{ip} is twice on {segment}: {first} has it, and {second}");
         Ok(ObjectDiff::from_lines(vec![line]).with_remedy(Some(DriftRemedy::Choose)))
     }
 

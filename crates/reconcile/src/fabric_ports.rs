@@ -1,4 +1,5 @@
-//! The ports that every host opens: their record, and their conflicts on this host. NAT and the routers have the rest.
+//! Reconciles the fabric-wide ports: their claims in the store, and their conflicts on this host.
+//! Their nftables rules are reconciled with NAT and the routers.
 
 use serde_json::{Value, json};
 
@@ -31,11 +32,14 @@ impl ReconciledObject for FabricPortsObject {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let lost = port_claims::find_backends_missing_claims(checker.ctx)?;
-        let lost = lost.iter().map(port_claims::describe_attachment);
-        let mut diff = ObjectDiff::from_lines(Vec::from_iter(
-            lost.map(|it| format!("the store does not have a port of {it}")),
-        ));
+        let backends = port_claims::find_backends_missing_claims(checker.ctx)?;
+        let lines = backends
+            .iter()
+            .map(port_claims::describe_attachment)
+            .map(|backend| format!("the store does not have a port of {backend}"))
+            .collect();
+        let mut diff = ObjectDiff::from_lines(lines);
+
         for conflict in fabric_ports::find_ports_taken_on_this_host(checker.ctx)? {
             diff.lines.push(conflict.to_string());
             diff.remedy.get_or_insert(DriftRemedy::FreePort);
@@ -52,20 +56,20 @@ impl ReconciledObject for FabricPortsObject {
     }
 }
 
-/// Removes the ports without a backend on any host.
-pub(super) fn remove_ports_without_backends(ctx: &Context, pruned: &mut PruneReport) {
+/// Removes the fabric-wide ports that have no backend on any host.
+pub(super) fn remove_ports_without_backends(ctx: &Context, report: &mut PruneReport) {
     match fabric_port::release_and_close_unused_ports(ctx) {
-        Ok(unused) => pruned
+        Ok(unused) => report
             .done
-            .extend(unused.to_record().ports.iter().map(|one| {
-                let protocol = one.protocol;
-                let service = &one.service;
-                let ports = match (one.ports.start(), one.ports.end()) {
+            .extend(unused.to_record().ports.iter().map(|range| {
+                let protocol = range.protocol;
+                let service = &range.service;
+                let ports = match (range.ports.start(), range.ports.end()) {
                     (first, last) if first == last => first.to_string(),
                     (first, last) => format!("{first}-{last}"),
                 };
                 format!("port {ports}/{protocol} of service {service}: closed, no backend has it")
             })),
-        Err(error) => pruned.errors.push(error.with_prefix("ports on every host")),
+        Err(error) => report.errors.push(error.with_prefix("ports on every host")),
     }
 }

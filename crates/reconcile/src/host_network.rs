@@ -1,4 +1,4 @@
-//! The host's own network: bridges, tunnels, ports and direct routes.
+//! Reconciles the host's own network: bridges, tunnels, NIC ports and direct routes.
 
 use serde_json::{Value, json};
 
@@ -19,16 +19,17 @@ use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, escape_and_truncate};
 
-/// The bridges that were asked for, or have recorded VLANs. The other records only name a topology.
+/// Returns the bridges that were created on request, or that have recorded VLANs. Other bridge
+/// records only name a topology, and have nothing to reconcile.
 pub(super) fn list_bridge_objects(ctx: &Context) -> Result<ReconciledObjects> {
-    let mut all = ctx
+    let mut records = ctx
         .registry()?
         .list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
-    all.retain(|one| !matches!(one, Ok(BridgeRecord { made: None, port_vlans, .. }) if port_vlans.is_empty()));
-    Ok(box_as_reconciled_objects(all))
+    records.retain(|record| !matches!(record, Ok(BridgeRecord { made: None, port_vlans, .. }) if port_vlans.is_empty()));
+    Ok(box_as_reconciled_objects(records))
 }
 
-/// The topics of something that has addresses or routes on these links.
+/// Returns the watch keys for an object that has addresses or routes on `links`.
 fn link_and_routing_watch_keys<'n>(links: impl IntoIterator<Item = &'n IfName>) -> Vec<WatchKey> {
     [WatchKey::for_links(links), vec![WatchKey::Routing]].concat()
 }
@@ -59,21 +60,21 @@ impl ReconciledObject for BridgeRecord {
         ctx.lock_bridge(&self.name).map(drop)
     }
 
-    /// Its own link comes first.
+    /// Returns the watch keys, with the bridge's own link first.
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
-        let ports = self.made.iter().flat_map(|made| &made.ports);
-        let ports = ports.chain(self.port_vlans.iter().map(|one| &one.port));
-        let mut all = link_and_routing_watch_keys([&self.name].into_iter().chain(ports));
-        if self.made.as_ref().is_some_and(|made| made.ovs) {
-            all.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
+        let ports = self.made.iter().flat_map(|config| &config.ports);
+        let ports = ports.chain(self.port_vlans.iter().map(|vlans| &vlans.port));
+        let mut watch_keys = link_and_routing_watch_keys([&self.name].into_iter().chain(ports));
+        if self.made.as_ref().is_some_and(|config| config.ovs) {
+            watch_keys.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
         }
-        all
+        watch_keys
     }
 }
 
 pub(super) fn list_tunnel_objects(ctx: &Context) -> Result<ReconciledObjects> {
-    let object = |one: std::result::Result<_, (String, Error)>| -> Box<dyn ReconciledObject> {
-        match one {
+    let to_object = |result: std::result::Result<_, (String, Error)>| -> Box<dyn ReconciledObject> {
+        match result {
             Ok(record) => Box::<TunnelRecord>::new(record),
             Err((name, error)) => Box::new(UnreadableRecord {
                 label: format!("tunnel {}", escape_and_truncate(&name)),
@@ -82,11 +83,12 @@ pub(super) fn list_tunnel_objects(ctx: &Context) -> Result<ReconciledObjects> {
             }),
         }
     };
-    let all = ctx.registry()?.tunnel_record_results()?;
-    Ok(all.into_iter().map(object).collect())
+    let results = ctx.registry()?.tunnel_record_results()?;
+    Ok(results.into_iter().map(to_object).collect())
 }
 
-/// The methods that all records with a life cycle share.
+/// Implements the `ReconciledObject` methods that tunnels, NIC ports and direct routes have in
+/// common.
 macro_rules! impl_lifecycle_methods {
     () => {
         fn label(&self) -> String {
@@ -103,7 +105,7 @@ macro_rules! impl_lifecycle_methods {
         fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<PruneOutcome>> {
             Ok(
                 lifecycle::recover_or_delete_abandoned_resource(ctx, &*self)?
-                    .map(|what| PruneOutcome::Other(what.into())),
+                    .map(|message| PruneOutcome::Other(message.into())),
             )
         }
 
@@ -128,9 +130,11 @@ impl ReconciledObject for TunnelRecord {
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
         if let Some(name) = &self.bridge {
-            // Otherwise the tunnel would make a plain bridge in the place of the recorded one.
+            // Recreate the recorded bridge first, or repairing the tunnel would create a default
+            // bridge in its place.
             bridge::repair::recreate_if_missing(ctx, name)?;
         }
+
         netpipe_tenants::guarded_host_tunnel::finish_killed_change_and_add_rules(ctx, self)?;
         if self.ovs {
             let _lock = self.lock(ctx)?;
@@ -141,12 +145,13 @@ impl ReconciledObject for TunnelRecord {
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
         let links = self.per_link_records();
-        let own = links.iter().map(|link| &link.name);
-        let mut all = link_and_routing_watch_keys(self.bridge.iter().chain(&self.dev).chain(own));
+        let link_names = links.iter().map(|link| &link.name);
+        let mut watch_keys =
+            link_and_routing_watch_keys(self.bridge.iter().chain(&self.dev).chain(link_names));
         if self.ovs {
-            all.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
+            watch_keys.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
         }
-        all
+        watch_keys
     }
 }
 
@@ -200,7 +205,7 @@ impl ReconciledObject for DirectRouteRecord {
 
 pub(super) fn list_unrecorded_ovs_tunnels(ctx: &Context) -> Result<ReconciledObjects> {
     match ovs_tunnel::list_unrecorded(ctx) {
-        Ok(all) => Ok(box_as_reconciled_objects(all.into_iter().map(Ok))),
+        Ok(tunnels) => Ok(box_as_reconciled_objects(tunnels.into_iter().map(Ok))),
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
         Err(error) => Ok(vec![Box::new(UnreachableOvsdb {
             database: ctx.ovsdb_address().to_string(),
@@ -209,7 +214,7 @@ pub(super) fn list_unrecorded_ovs_tunnels(ctx: &Context) -> Result<ReconciledObj
     }
 }
 
-/// An Open vSwitch that cannot be asked for its tunnels.
+/// An Open vSwitch database that cannot be queried for its tunnels.
 struct UnreachableOvsdb {
     database: String,
     why: String,

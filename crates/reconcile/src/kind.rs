@@ -1,4 +1,4 @@
-//! The kinds of recorded things, in their order.
+//! The kinds of reconciled objects, and the order in which they are repaired.
 
 use crate::bridge_defaults::SnoopingAndConntrackObject;
 use crate::object::{PruneReport, ReconciledObject, ReconciledObjects, box_as_reconciled_objects};
@@ -12,41 +12,47 @@ use netpipe_registry::port::{DirectRouteRecord, NicPortRecord};
 use netpipe_spec::TenantName;
 use netpipe_tenants::ConvergeComponentId;
 
-/// A kind is repaired after those before it, and pruned before them.
+/// A kind of reconciled object. Kinds are repaired in the order listed here, and pruned in the
+/// reverse order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ObjectKind {
     /// The claim of a Compose service on bridges, networks and tunnels.
     Claim,
-    /// The file of CDI devices.
+    /// The CDI spec file and the files of Podman's networks.
     Devices,
     Bridge,
-    /// It may bring the address that a tunnel sends from.
+    /// A NIC that is a port of a bridge. It comes before tunnels, because it may provide a tunnel's
+    /// source address.
     Port,
-    /// With its peers. It comes before attachments, because it sets the MTU of its bridge.
+    /// A tunnel with its peers. It comes before attachments, because it sets the MTU of its bridge.
     Tunnel,
-    /// A tunnel of Open vSwitch that an earlier release has made without a record.
+    /// An Open vSwitch tunnel that an earlier release created without a record.
     SwitchTunnel,
-    /// The transport of a fabric. Its rules keep containers from sending as the host, so it comes before NAT.
+    /// The fabric's hub and transport. Its rules stop containers from sending with the host's
+    /// address, so it comes before NAT.
     Hub,
-    /// The host's NAT. Its rules keep routers from the host, so it comes before them.
+    /// The host's NAT. Its rules block routers from the host's services, so it comes before the
+    /// routers.
     Nat,
     /// The router of a tenant, with the routes to its containers.
     Router,
-    /// With its leases.
+    /// An attachment with its DHCP leases.
     Attachment,
-    /// The firewall rules that the attachments of one bridge share, and the tables of port security and VLANs.
+    /// The firewall rules that the attachments of one bridge share, and the nftables tables for
+    /// port security and VLANs.
     Rules,
-    /// A direct route, with its firewall rules. It may leave by a port's bridge.
+    /// A direct route with its firewall rules. It comes after NIC ports, because it may leave
+    /// through a port's bridge.
     Route,
-    /// A record that is missing, or contradicts another.
+    /// A store record that is missing, or that contradicts another record.
     Records,
 }
 
-/// Names one object, whether it is recorded or not.
+/// Identifies one reconciled object, whether or not it has a record.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ObjectId {
     pub kind: ObjectKind,
-    /// [`ReconciledObject::unique_key`]
+    /// The object's [`ReconciledObject::unique_key`].
     pub key: Vec<u8>,
 }
 
@@ -67,7 +73,7 @@ impl ObjectKind {
         Self::Records,
     ];
 
-    /// Its name in `agent status` and in metrics.
+    /// Returns the kind's name in `netpipe agent status` and in metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Claim => "compose",
@@ -85,7 +91,8 @@ impl ObjectKind {
         }
     }
 
-    /// The prefix of the records that define its objects on a host, if it has its own.
+    /// Returns the store key prefix of the records that define this kind's objects on `host`, or
+    /// `None` if the kind has no records of its own.
     pub fn store_key_prefix(self, host: &str) -> Option<Vec<u8>> {
         Some(match self {
             Self::Claim => keys::one_host_compose_prefix(host),
@@ -106,7 +113,7 @@ impl ObjectKind {
         })
     }
 
-    /// Its objects on this host.
+    /// Returns all objects of this kind on this host.
     pub fn list_objects(self, ctx: &Context) -> Result<ReconciledObjects> {
         let registry = ctx.registry()?;
         let prefix = self.store_key_prefix(&ctx.host).unwrap_or_default();
@@ -124,11 +131,11 @@ impl ObjectKind {
             Self::Router => router::list_router_objects(ctx)?,
             Self::Records => record_problems::list_store_inconsistencies(ctx)?,
             Self::Rules => {
-                let mut all = attachment::list_port_security_and_bridge_rules(ctx)?;
-                all.extend(box_as_reconciled_objects(
+                let mut objects = attachment::list_port_security_and_bridge_rules(ctx)?;
+                objects.extend(box_as_reconciled_objects(
                     SnoopingAndConntrackObject::new_if_needed(ctx)?.map(Ok),
                 ));
-                all
+                objects
             }
             Self::Port => {
                 box_as_reconciled_objects(registry.list_records::<NicPortRecord>(&prefix)?)
@@ -139,37 +146,38 @@ impl ObjectKind {
         })
     }
 
-    /// Whether its objects have anything to prune.
+    /// Returns whether objects of this kind can be pruned.
     pub(super) fn is_prunable(self) -> bool {
         use ObjectKind::{Attachment, Claim, Port, Route, Tunnel};
         matches!(self, Claim | Tunnel | Attachment | Port | Route)
     }
 
-    /// Removes the things of this kind that have netpipe's mark and no record: those that
-    /// containers use only with `force`.
+    /// Removes the objects of this kind that have netpipe's owner mark but no record. Objects that
+    /// containers still use are only removed with `force`.
     pub(super) fn remove_orphans(
         self,
         ctx: &Context,
         force: bool,
-        pruned: &mut PruneReport,
+        report: &mut PruneReport,
     ) -> Result<()> {
         match self {
-            Self::Router => router::remove_unused_routers(ctx, force, pruned),
+            Self::Router => router::remove_unused_routers(ctx, force, report),
             Self::Nat => {
-                router::remove_unused_nat(ctx, pruned);
+                router::remove_unused_nat(ctx, report);
                 Ok(())
             }
-            Self::Tunnel => orphans::remove_orphan_tunnels(ctx, force, pruned),
-            // A bridge stays while it has ports, and its rules while it has attachments.
+            Self::Tunnel => orphans::remove_orphan_tunnels(ctx, force, report),
+            // Remove links before firewall rules: a bridge is kept while it has ports, and its
+            // rules while it has attachments.
             Self::Bridge => {
-                orphans::remove_orphan_links(ctx, force, pruned)?;
-                ovs_orphans::remove_orphans_in_all_ovsdbs(ctx, force, pruned)?;
-                orphans::remove_orphan_firewall_rules(ctx, pruned)?;
-                crate::port_security::remove_unused_tables(ctx, pruned)?;
-                pruned.errors.extend(
+                orphans::remove_orphan_links(ctx, force, report)?;
+                ovs_orphans::remove_orphans_in_all_ovsdbs(ctx, force, report)?;
+                orphans::remove_orphan_firewall_rules(ctx, report)?;
+                crate::port_security::remove_unused_tables(ctx, report)?;
+                report.errors.extend(
                     vlan_notrack::sync_nft_table_with_bridges(&mut ctx.open_host_netlink()?).err(),
                 );
-                orphans::free_orphan_addresses(ctx, pruned)
+                orphans::free_orphan_addresses(ctx, report)
             }
             _ => Ok(()),
         }
@@ -177,20 +185,21 @@ impl ObjectKind {
 }
 
 impl ObjectId {
-    /// The host's NAT, and the tenant's router.
+    /// Returns the IDs of the host's NAT and, if there is a tenant, of its router.
     pub fn for_nat_and_router(tenant: Option<TenantName>) -> Vec<Self> {
-        let of = |kind, object: &dyn ReconciledObject| Self {
+        let id_of = |kind, object: &dyn ReconciledObject| Self {
             kind,
             key: object.unique_key(),
         };
-        let router = tenant.map(|name| of(ObjectKind::Router, &ConvergeComponentId::Router(name)));
-        [of(ObjectKind::Nat, &ConvergeComponentId::Nat)]
+        let router =
+            tenant.map(|name| id_of(ObjectKind::Router, &ConvergeComponentId::Router(name)));
+        [id_of(ObjectKind::Nat, &ConvergeComponentId::Nat)]
             .into_iter()
             .chain(router)
             .collect()
     }
 
-    /// The host's table and routes as a member of networks.
+    /// Returns the ID of the table and routes that the host needs as a member of tenants' networks.
     pub fn for_host_member() -> Self {
         Self {
             kind: ObjectKind::Nat,
@@ -198,9 +207,10 @@ impl ObjectId {
         }
     }
 
-    /// The object as it is recorded now. Of attachments and links without a record, only its own target's are read.
+    /// Loads the object from its current record, or returns `None` if it no longer exists. For an
+    /// attachment or a link without a record, reads only the objects of its own target.
     pub fn load_object(&self, ctx: &Context) -> Result<Option<Box<dyn ReconciledObject>>> {
-        let all = match keys::parse_attachment_id(&self.key) {
+        let candidates = match keys::parse_attachment_id(&self.key) {
             Some(owner) => attachment::attachments_to_reconciled_objects(
                 ctx.registry()?.attachment_list_of_target(&owner.target)?,
             ),
@@ -213,7 +223,8 @@ impl ObjectId {
                 Err(_) => self.kind.list_objects(ctx)?,
             },
         };
-        Ok(all
+
+        Ok(candidates
             .into_iter()
             .find(|object| object.unique_key() == self.key))
     }

@@ -1,8 +1,11 @@
-//! The reconciler: compares, repairs and prunes every kind of recorded thing, in one order. It must not know who calls
-//! it, or when.
+//! The reconciler: compares every kind of recorded object with the host, and repairs or prunes it,
+//! in a fixed order. This crate must not know who calls it, or when.
 //!
-//! [`ReconciledObject`] is the interface and [`ObjectKind`] the order. `check`, `gc`, `apply`, the boot unit and the
-//! agent differ only in the objects that they choose, and in when they act.
+//! [`ReconciledObject`] is the interface, and [`ObjectKind`] defines the order. `check`, `gc`,
+//! `apply`, the boot unit and the agent differ only in which objects they choose, and in when they
+//! act.
+//!
+//! Start reading at `pass::check_or_repair_scope`.
 
 mod attachment;
 mod bridge_defaults;
