@@ -1,8 +1,10 @@
-//! Keeps the new holder of an address apart from the hosts that still know its previous one.
+//! Blocks traffic between a reused address and the hosts that still associate the address with its
+//! previous owner.
 //!
-//! Such a host would admit the new container under the old one's names, and send it the old one's clients. So this
-//! host's router blocks all packets between the address and that host until the host has applied the release.
-//! docs/design/access.md has the reasons.
+//! A lagging host would apply the old container's access rules to the new container, and send the
+//! old container's clients to the new container. So this host's router drops all packets between
+//! the address and the lagging host until that host has applied the address's release.
+//! docs/design/access.md explains the design.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,10 +26,12 @@ use netpipe_registry::{attachment_list, keys};
 use netpipe_spec::{TenantName, escape_and_truncate};
 use netpipe_store::Revision;
 
-/// The revision that each host has applied which has reported at all. A restore deletes the reports.
+/// The lowest store revision: every host that has reported any progress has applied it. Restoring
+/// the store deletes the progress reports.
 const FIRST_REVISION: Revision = 1;
 
-/// The previous holder of an address, and the revision at which a host has forgotten it.
+/// Returns the previous owner of `ip`, and the store revision that a host must apply to learn of
+/// the address's release.
 fn find_previous_owner_of_ip(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -35,15 +39,21 @@ fn find_previous_owner_of_ip(
     ip: IpAddr,
 ) -> Result<Option<(FreedIpPreviousOwners, Revision)>> {
     if !ctx.records.is_offline() {
-        // A restored store may lack the release, and no host has applied anything of it at first.
-        let lost = ctx
+        // A restored store may lack the record of the release, so treat every host as lagging until
+        // it has reported progress again.
+        let unknown_owner = ctx
             .records
             .is_awaiting_hosts_after_restore()?
             .then(|| (FreedIpPreviousOwners::default(), FIRST_REVISION));
-        return Ok(ctx.registry()?.freed_address_record(tenant, ip)?.or(lost));
+        return Ok(ctx
+            .registry()?
+            .freed_address_record(tenant, ip)?
+            .or(unknown_owner));
     }
-    // No other host hears of what passes from one container to another during an outage.
-    let stored = |key: Vec<u8>| {
+
+    // During a store outage, no other host learns that an address has moved between containers. So
+    // take the owner from the records as they were before the outage.
+    let read_pre_outage = |key: Vec<u8>| {
         Some((
             ctx.records
                 .read_pre_outage_values(&key)
@@ -52,27 +62,36 @@ fn find_previous_owner_of_ip(
             key,
         ))
     };
-    let holder = || {
-        let (value, key) = stored(keys::address_key(record.network.as_ref()?, ip))?;
-        let (value, key) = stored(keys::attachment_key(
+
+    let read_previous_owner = || {
+        let (value, key) = read_pre_outage(keys::address_key(record.network.as_ref()?, ip))?;
+        let (value, key) = read_pre_outage(keys::attachment_key(
             &decode::<AddressRecord>(&key, &value).ok()?.owner?,
         ))?;
         attachment_list::decode_attachment(&key, &value).ok()
     };
-    Ok(holder().map(|it| (FreedIpPreviousOwners::from_attachment(&it), Revision::MAX)))
+
+    Ok(read_previous_owner().map(|attachment| {
+        (
+            FreedIpPreviousOwners::from_attachment(&attachment),
+            Revision::MAX,
+        )
+    }))
 }
 
-/// The other hosts that have not applied a revision: their names by their numbers.
+/// Returns the other hosts that have not yet applied `revision`, as a map from host number to host
+/// name.
 fn hosts_behind_revision(
     ctx: &Context,
     progress: &AppliedRevisionsByHost,
     revision: Revision,
 ) -> Result<BTreeMap<u16, String>> {
-    let hosts = mesh::read_fabric_hosts(ctx)?.0.into_iter();
-    let behind = hosts.filter(|(name, _)| {
-        *name != ctx.host && progress.revisions_of_host(name).members < revision
-    });
-    Ok(behind
+    let hosts = mesh::read_fabric_hosts(ctx)?.0;
+    Ok(hosts
+        .into_iter()
+        .filter(|(name, _)| {
+            *name != ctx.host && progress.revisions_of_host(name).members < revision
+        })
         .map(|(name, (node, _))| (node.number, name))
         .collect())
 }
@@ -84,14 +103,15 @@ fn format_ip_cut_off_from_host(ip: IpAddr, host: &str) -> String {
     )
 }
 
-/// A host with an agent catches up in a moment.
+/// Warns about each blocked host that runs no agent. A host with an agent catches up within
+/// moments, so it needs no warning.
 fn warn_of_blocked_agentless_hosts(
     ctx: &Context,
     ip: IpAddr,
     progress: &AppliedRevisionsByHost,
     hosts: &BTreeMap<u16, String>,
 ) {
-    for host in hosts.values().filter(|it| !progress.has_agent(it)) {
+    for host in hosts.values().filter(|host| !progress.has_agent(host)) {
         ctx.warn_once(format!(
             "{}; see `netpipe fabric status`",
             format_ip_cut_off_from_host(ip, host)
@@ -99,100 +119,128 @@ fn warn_of_blocked_agentless_hosts(
     }
 }
 
-/// The blocks of addresses that are in use on this host, in words.
+/// Returns one message for each pair of a local attachment's address and a host from which that
+/// address is blocked.
 pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     let hosts = mesh::read_fabric_hosts(ctx)?.0;
+
     for (tenant, blocked) in read_reused_ip_blocklist_file(ctx)? {
         for record in ctx
             .registry()?
             .find_attachments(&[AttachmentFilter::Tenant(&tenant)])?
         {
-            let own = record.tenant_addresses();
-            for (ip, numbers) in own.filter_map(|(_, ip)| blocked.get_key_value(&ip)) {
+            let addresses = record.tenant_addresses();
+            for (ip, blocked_hosts) in addresses.filter_map(|(_, ip)| blocked.get_key_value(&ip)) {
                 for (name, (node, _)) in &hosts {
-                    let line = || {
+                    let describe = || {
                         format!(
                             "in tenant `{tenant}`, {}",
                             format_ip_cut_off_from_host(*ip, name)
                         )
                     };
-                    lines.extend(numbers.contains_key(&node.number).then(line));
+                    lines.extend(blocked_hosts.contains_key(&node.number).then(describe));
                 }
             }
         }
     }
+
     Ok(lines)
 }
 
-/// Blocks the reused addresses of new attachments, before their links exist.
+/// Blocks traffic between the reused addresses of new attachments and lagging hosts. Runs before
+/// the attachments' links are created. Returns whether anything was blocked.
 pub(crate) fn block_for_lagging_hosts(
     ctx: &Context,
     records: &[&AttachmentRecord],
 ) -> Result<bool> {
-    let mut new = Vec::new();
+    let mut new_blocks = Vec::new();
     for record in records.iter().filter(|_| ctx.fabric_overlay().is_some()) {
-        let kept = Vec::from_iter(record.replaces.iter().flat_map(|it| it.tenant_addresses()));
-        for (tenant, ip) in record.tenant_addresses().filter(|it| !kept.contains(it)) {
+        let kept_addresses = Vec::from_iter(
+            record
+                .replaces
+                .iter()
+                .flat_map(|replaced| replaced.tenant_addresses()),
+        );
+        for (tenant, ip) in record
+            .tenant_addresses()
+            .filter(|address| !kept_addresses.contains(address))
+        {
             let previous = find_previous_owner_of_ip(ctx, record, tenant, ip)?;
-            let Some((holder, revision)) = previous.filter(|(it, _)| !it.is_previous_owner(record))
+            let Some((previous_owner, revision)) =
+                previous.filter(|(owner, _)| !owner.is_previous_owner(record))
             else {
                 continue;
             };
+
             let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
-            if holder.host != ctx.host && progress.revisions_of_host(&ctx.host).members < revision {
+            if previous_owner.host != ctx.host
+                && progress.revisions_of_host(&ctx.host).members < revision
+            {
                 services::converge_all_routers(ctx)?;
             }
+
             let hosts = hosts_behind_revision(ctx, &progress, revision)?;
-            // An engine has not told the container's names yet, so it may be the previous holder.
+            // Do not warn before the engine has reported the container's names: the container may
+            // turn out to be the previous owner.
             if !record.awaits_engine_move() {
                 warn_of_blocked_agentless_hosts(ctx, ip, &progress, &hosts);
             }
-            new.extend(hosts.into_keys().map(|host| (tenant, ip, host)));
+            new_blocks.extend(hosts.into_keys().map(|host| (tenant, ip, host)));
         }
     }
-    if new.is_empty() {
+    if new_blocks.is_empty() {
         return Ok(false);
     }
-    let since = if ctx.records.is_offline() {
+
+    let cause = if ctx.records.is_offline() {
         AddressReuseCause::Outage
     } else {
         AddressReuseCause::Release
     };
-    edit_blocklist_file_and_sync_routers(ctx, |all| {
-        for (tenant, ip, host) in new {
-            hosts_cut_off_from_ip_mut(all, tenant, ip)
+    edit_blocklist_file_and_sync_routers(ctx, |blocklist| {
+        for (tenant, ip, host) in new_blocks {
+            hosts_cut_off_from_ip_mut(blocklist, tenant, ip)
                 .entry(host)
-                .or_insert(since);
+                .or_insert(cause);
         }
         Ok(())
     })?;
-    // A host may have caught up meanwhile, and the agent would not look again.
+
+    // A host may have caught up since its progress was read, and the agent would not check that
+    // host again.
     unblock_caught_up_hosts(ctx).map(|_| true)
 }
 
 fn hosts_cut_off_from_ip_mut<'b>(
-    all: &'b mut BlockedHostsByReusedIp,
+    blocklist: &'b mut BlockedHostsByReusedIp,
     tenant: &TenantName,
     ip: IpAddr,
 ) -> &'b mut BTreeMap<u16, AddressReuseCause> {
-    let addresses = all.entry(tenant.clone()).or_default();
+    let addresses = blocklist.entry(tenant.clone()).or_default();
     addresses.entry(ip).or_default()
 }
 
-/// Unblocks an address whose holder has turned out to be the previous one, once an engine has told its names.
+/// Unblocks each address of `record` whose new owner turns out to be its previous owner, which is
+/// only known once the engine has reported the container's names.
 pub(crate) fn unblock_ip_traffic_if_same_owner(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<bool> {
     let blocked = read_reused_ip_blocklist_file(ctx)?;
-    let mut back = Vec::new();
+    let mut regained_addresses = Vec::new();
     for (tenant, ip) in record.tenant_addresses() {
-        if !blocked.get(tenant).is_some_and(|it| it.contains_key(&ip)) {
+        if !blocked
+            .get(tenant)
+            .is_some_and(|addresses| addresses.contains_key(&ip))
+        {
             continue;
         }
+
         match find_previous_owner_of_ip(ctx, record, tenant, ip)? {
-            Some((holder, _)) if holder.is_previous_owner(record) => back.push((tenant, ip)),
+            Some((previous_owner, _)) if previous_owner.is_previous_owner(record) => {
+                regained_addresses.push((tenant, ip))
+            }
             Some((_, revision)) => {
                 let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
                 warn_of_blocked_agentless_hosts(
@@ -205,66 +253,78 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
             None => {}
         }
     }
-    let stays =
-        |since: AddressReuseCause| ctx.records.is_offline() && since == AddressReuseCause::Release;
-    let unblock = |all: &mut BlockedHostsByReusedIp| {
-        for (tenant, ip) in &back {
-            hosts_cut_off_from_ip_mut(all, tenant, *ip).retain(|_, since| stays(*since));
+
+    let stays_blocked =
+        |cause: AddressReuseCause| ctx.records.is_offline() && cause == AddressReuseCause::Release;
+    let unblock = |blocklist: &mut BlockedHostsByReusedIp| {
+        for (tenant, ip) in &regained_addresses {
+            hosts_cut_off_from_ip_mut(blocklist, tenant, *ip)
+                .retain(|_, cause| stays_blocked(*cause));
         }
         Ok(())
     };
-    Ok(!back.is_empty() && edit_blocklist_file_and_sync_routers(ctx, unblock)?)
+    Ok(!regained_addresses.is_empty() && edit_blocklist_file_and_sync_routers(ctx, unblock)?)
 }
 
-/// Unblocks the hosts that have caught up or were removed.
+/// Unblocks the hosts that have applied the release of a reused address, or have left the fabric.
+/// Returns whether anything changed.
 pub fn unblock_caught_up_hosts(ctx: &Context) -> Result<bool> {
     if read_reused_ip_blocklist_file(ctx)?.is_empty() {
         return Ok(false);
     }
-    let Some(current) = ctx.records.up_to_date_registry()? else {
+    let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(false);
     };
-    edit_blocklist_file_and_sync_routers(ctx, |all| {
+
+    edit_blocklist_file_and_sync_routers(ctx, |blocklist| {
         let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
-        for (tenant, addresses) in all {
+        for (tenant, addresses) in blocklist {
             for (ip, hosts) in addresses {
-                let revision = current
+                let revision = registry
                     .freed_address_record(tenant, *ip)?
-                    .map_or(FIRST_REVISION, |it| it.1);
-                let behind = hosts_behind_revision(ctx, &progress, revision)?;
-                hosts.retain(|host, _| behind.contains_key(host));
+                    .map_or(FIRST_REVISION, |freed| freed.1);
+                let lagging_hosts = hosts_behind_revision(ctx, &progress, revision)?;
+                hosts.retain(|host, _| lagging_hosts.contains_key(host));
             }
         }
         Ok(())
     })
 }
 
-/// Changes the file, and then the routers that differ from it.
+/// Applies `edit` to the blocklist file, and then updates the nftables tables of the affected
+/// routers. Returns whether the blocklist changed.
 fn edit_blocklist_file_and_sync_routers(
     ctx: &Context,
     edit: impl FnOnce(&mut BlockedHostsByReusedIp) -> Result<()>,
 ) -> Result<bool> {
     let _lock = ctx.lock_routes()?;
     let before = read_reused_ip_blocklist_file(ctx)?;
-    let mut all = before.clone();
-    edit(&mut all)?;
-    all.retain(|_, addresses| {
+    let mut blocklist = before.clone();
+    edit(&mut blocklist)?;
+    blocklist.retain(|_, addresses| {
         addresses.retain(|_, hosts| !hosts.is_empty());
         !addresses.is_empty()
     });
+
     if !dry_run::is_enabled() {
-        write_reused_ip_blocklist_file(ctx, &all, all != before)?;
+        write_reused_ip_blocklist_file(ctx, &blocklist, blocklist != before)?;
     }
-    if all == before || dry_run::is_enabled() {
+    if blocklist == before || dry_run::is_enabled() {
         return Ok(false);
     }
-    let served = lookup::read_managed_networks(ctx)?;
-    let forwards = served.build_port_forwards(&ctx.registry()?.attachments_publishing_ports()?);
+
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    let forwards =
+        managed_networks.build_port_forwards(&ctx.registry()?.attachments_publishing_ports()?);
     let mut changes = Vec::new();
-    for tenant in BTreeSet::from_iter(before.keys().chain(all.keys())) {
+    for tenant in BTreeSet::from_iter(before.keys().chain(blocklist.keys())) {
         changes.extend(router::compare::plan_table_if_router_exists(
-            ctx, &served, tenant, &forwards,
+            ctx,
+            &managed_networks,
+            tenant,
+            &forwards,
         )?);
     }
+
     ConvergePlan::from(changes).apply(ctx, None).map(|_| true)
 }

@@ -1,4 +1,5 @@
-//! The differences between the kernel and the wanted state, with the steps that remove them.
+//! Lists the differences between the kernel and the desired state, and runs the steps that remove
+//! each difference.
 
 use std::collections::BTreeSet;
 
@@ -14,14 +15,17 @@ use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
 use netpipe_spec::NetworkName;
 use netpipe_sys::sysctl;
 
-/// The networks whose faults are errors; those of other networks are warnings. None stands for all.
+/// The networks for which a planning failure is an error; for other networks it is only a warning.
+/// `None` means all networks.
 pub(crate) type NetworksWithFatalErrors<'a> = Option<&'a [NetworkName]>;
 
 #[derive(Debug)]
 pub(crate) struct PlannedChange {
-    /// The difference in words; none if an earlier one explains it.
+    /// A description of the difference for the user. `None` if the description of an earlier change
+    /// already covers this change.
     pub(crate) line: Option<String>,
-    /// The network whose bridge it is about.
+    /// The network whose bridge this change configures. `None` if the change is not to a network's
+    /// bridge.
     pub(crate) network: Option<NetworkName>,
     pub(crate) steps: Result<Vec<Step>>,
 }
@@ -35,7 +39,7 @@ impl PlannedChange {
         }
     }
 
-    /// A change of a single step in a router, or in the host's NAT.
+    /// Creates a change that consists of one step in a router's namespace or the host's namespace.
     pub(crate) fn from_step(line: String, netns: &HostOrRouterNetns, step: RouterStep) -> Self {
         Self::new(line, vec![netns.wrap_step(step)])
     }
@@ -53,7 +57,8 @@ impl PlannedChange {
         Self::from_step(line, netns, RouterStep::Del(item.clone()))
     }
 
-    /// A change of a network's bridge, which may have failed to be planned. None without steps.
+    /// Creates a change to a network's bridge, from its steps or from the error that planning
+    /// returned. Returns `None` if there are no steps.
     pub(crate) fn for_network(
         name: &NetworkName,
         line: String,
@@ -75,16 +80,16 @@ impl PlannedChange {
         self.has_step(|step| matches!(step, RouterStep::WriteTable { .. }))
     }
 
-    /// Whether it creates the table of the access lists.
+    /// Returns whether this change creates the nftables table that holds the access lists.
     pub(crate) fn creates_access_table(&self) -> bool {
         self.has_step(
-            |step| matches!(step, RouterStep::PatchTable(it, StaleFlowsAndSetElements::Holders(_)) if it.is_anew),
+            |step| matches!(step, RouterStep::PatchTable(patch, StaleFlowsAndSetElements::Holders(_)) if patch.is_anew),
         )
     }
 
-    fn has_step(&self, is_meant: fn(&RouterStep) -> bool) -> bool {
+    fn has_step(&self, predicate: fn(&RouterStep) -> bool) -> bool {
         let mut steps = self.steps.iter().flatten();
-        steps.any(|step| matches!(step, Step::Router(_, step) if is_meant(step)))
+        steps.any(|step| matches!(step, Step::Router(_, step) if predicate(step)))
     }
 
     pub(crate) fn without_description(self) -> Self {
@@ -92,37 +97,42 @@ impl PlannedChange {
     }
 }
 
-/// Those of the wanted settings that this thread's namespace has. An optional one that the kernel lacks counts.
+/// Returns the sysctls in `desired` that already have the desired value in this thread's network
+/// namespace. An optional sysctl that the kernel lacks counts as set.
 pub(crate) fn find_sysctls_already_set(
-    wanted: &BTreeSet<NetnsConfigObject>,
+    desired: &BTreeSet<NetnsConfigObject>,
 ) -> BTreeSet<NetnsConfigObject> {
     let is_set = |item: &&NetnsConfigObject| match item {
         NetnsConfigObject::Setting { key, value, .. } => sysctl::get(key).map_or_else(
             || NetnsConfigObject::is_optional_sysctl(key),
-            |now| now == *value,
+            |current| current == *value,
         ),
         _ => false,
     };
-    wanted.iter().filter(is_set).cloned().collect()
+    desired.iter().filter(is_set).cloned().collect()
 }
 
-/// The differences of a scope, in the order in which they are applied.
+/// The changes that bring the kernel to the desired state, in the order in which they are applied.
 #[derive(Debug, Default)]
 pub struct ConvergePlan {
     pub(crate) changes: Vec<PlannedChange>,
-    /// NAT's note of what it has changed on other links, before the changes and after them.
+    /// The record of what NAT has changed on the host's other links: `[before, after]` this plan is
+    /// applied. `None` means that there is no state file.
     pub(crate) lent: [Option<NatUndoState>; 2],
 }
 
 impl From<Vec<PlannedChange>> for ConvergePlan {
     fn from(changes: Vec<PlannedChange>) -> Self {
-        let lent = [None, None];
-        Self { changes, lent }
+        let nat_undo_states = [None, None];
+        Self {
+            changes,
+            lent: nat_undo_states,
+        }
     }
 }
 
 impl ConvergePlan {
-    /// Whether the kernel is as wanted.
+    /// Returns whether the kernel already matches the desired state.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
@@ -131,58 +141,69 @@ impl ConvergePlan {
         self.is_empty() && self.lent[0] == self.lent[1]
     }
 
-    /// The differences in words.
+    /// Returns a description of each difference, for the user.
     pub fn into_descriptions(self) -> Vec<String> {
         Vec::from_iter(self.changes.into_iter().filter_map(|change| change.line))
     }
 
-    /// The commands that equal the steps.
+    /// Returns the shell commands that are equivalent to the plan's steps.
     pub fn into_shell_commands(self) -> Vec<String> {
-        let steps = self.changes.into_iter().flat_map(|change| change.steps);
-        steps
+        self.changes
+            .into_iter()
+            .flat_map(|change| change.steps)
             .flatten()
             .map(|step| step.to_shell_command(""))
             .collect()
     }
 
-    /// Runs the changes, and returns whether there was anything to do. The note lists a thing from before it is
-    /// made until after it is gone.
-    pub(crate) fn apply(self, ctx: &Context, focus: NetworksWithFatalErrors<'_>) -> Result<bool> {
+    /// Applies the changes, and returns whether there was anything to do. NAT's undo state file
+    /// lists each object from before the object is created until after it is deleted.
+    pub(crate) fn apply(
+        self,
+        ctx: &Context,
+        fatal_networks: NetworksWithFatalErrors<'_>,
+    ) -> Result<bool> {
         if self.has_nothing_to_apply() {
             return Ok(false);
         }
+
         let [before, after] = self.lent;
-        let both = match (&before, &after) {
+        let merged = match (&before, &after) {
             (Some(before), Some(after)) => Some(before.merged_with(after)),
             _ => before.clone().or_else(|| after.clone()),
         };
-        if both != before {
-            NatUndoState::write_or_remove(ctx, both.as_ref())?;
+        if merged != before {
+            NatUndoState::write_or_remove(ctx, merged.as_ref())?;
         }
-        apply_with_flow_cleanup_journal(ctx, self.changes, focus)?;
-        if after != both {
+
+        apply_with_flow_cleanup_journal(ctx, self.changes, fatal_networks)?;
+        if after != merged {
             NatUndoState::write_or_remove(ctx, after.as_ref())?;
         }
         Ok(true)
     }
 }
 
-/// Runs the changes in order. One that could not be planned fails after the others have run.
+/// Runs the changes in order, after journalling the connections that they make stale. If a change
+/// could not be planned, its error is returned after the other changes have run.
 fn apply_with_flow_cleanup_journal(
     ctx: &Context,
     changes: Vec<PlannedChange>,
-    focus: NetworksWithFatalErrors<'_>,
+    fatal_networks: NetworksWithFatalErrors<'_>,
 ) -> Result<()> {
     if changes.is_empty() {
         return Ok(());
     }
-    let steps = changes.iter().flat_map(|change| &change.steps).flatten();
-    let note = FlowJournalEntry::write_for_steps(ctx, steps);
 
-    let outcome = run_steps_of_changes(ctx, changes, focus);
-    if let Some(note) = note.filter(|_| outcome.is_err()) {
-        // The first error tells more.
-        let _ = note.delete_stale_flows(ctx);
+    let steps = changes.iter().flat_map(|change| &change.steps).flatten();
+    let journal_entry = FlowJournalEntry::write_for_steps(ctx, steps);
+
+    let outcome = run_steps_of_changes(ctx, changes, fatal_networks);
+    if outcome.is_err()
+        && let Some(journal_entry) = journal_entry
+    {
+        // Ignore a cleanup failure: the error of the failed change is more useful.
+        let _ = journal_entry.delete_stale_flows(ctx);
     }
     outcome
 }
@@ -190,27 +211,29 @@ fn apply_with_flow_cleanup_journal(
 fn run_steps_of_changes(
     ctx: &Context,
     changes: Vec<PlannedChange>,
-    focus: NetworksWithFatalErrors<'_>,
+    fatal_networks: NetworksWithFatalErrors<'_>,
 ) -> Result<()> {
     let mut host = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut host, None, &ctx.interrupt);
+
     let mut outcome = Ok(());
     for PlannedChange { network, steps, .. } in changes {
-        let is_aside = matches!((focus, network), (Some(all), Some(own)) if !all.contains(&own));
+        let only_warns = matches!((fatal_networks, network), (Some(fatal), Some(network)) if !fatal.contains(&network));
         match steps {
             Ok(steps) => match executor.run_steps(&steps) {
                 Err(_) if is_for_vanished_container_port(&steps) => {}
-                done => done?,
+                result => result?,
             },
-            Err(error) if is_aside => ctx.warn_once(format!("{error}; see `netpipe check`")),
+            Err(error) if only_warns => ctx.warn_once(format!("{error}; see `netpipe check`")),
             Err(error) => outcome = outcome.and(Err(error)),
         }
     }
     outcome
 }
 
-/// Whether the steps are for a container's port that no longer exists. The kernel deletes a port with its
-/// container's namespace, and no lock prevents that.
+/// Returns whether the steps configure a container's port on a router, and that port no longer
+/// exists. The kernel deletes the port together with the container's namespace, and no lock
+/// prevents that.
 fn is_for_vanished_container_port(steps: &[Step]) -> bool {
     let [Step::Router(HostOrRouterNetns::Router(router), step)] = steps else {
         return false;
@@ -218,11 +241,13 @@ fn is_for_vanished_container_port(steps: &[Step]) -> bool {
     let (RouterStep::Add(item) | RouterStep::Del(item)) = &**step else {
         return false;
     };
+
     let link = item.link_name();
     let Some(port) = link.filter(|link| !names::is_uplink_vlan_tunnel_or_bridge(link.as_str()))
     else {
         return false;
     };
+
     let Ok(Some(mut router)) = RouterNetnsHandle::open(router) else {
         return false;
     };

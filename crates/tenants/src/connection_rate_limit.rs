@@ -1,8 +1,11 @@
-//! The limit on tenants' new TCP connections. A closed one is not [counted](crate::router::connection_limit), but stays
-//! in the host's table of tracked connections for two minutes.
+//! Limits the rate of tenants' new TCP connections. A closed connection no longer counts towards
+//! the router's [connection limit](crate::router::connection_limit), but stays in the host's
+//! conntrack table for two minutes.
 //!
-//! Each tenant has a rate of its own. Above it, all tenants share a part of the table, so a tenant is slowed down only
-//! when that part is full. A connection that repeats the ends of an earlier one takes that one's place in both.
+//! Each tenant has a guaranteed rate. Connections above that rate use a part of the conntrack table
+//! that all tenants share, so a tenant is slowed down only when the shared part is full. A
+//! connection with the same addresses and ports as an earlier connection reuses the earlier entry,
+//! both in the table and in the shared quota.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,75 +19,82 @@ use netpipe_sys::firewall::{
 };
 use netpipe_sys::netlink::KernelResult;
 
-/// The chain that a new connection from an uplink passes, and the one that drops it.
+/// The nftables chain that checks each new connection from an uplink against the tenant's rate.
 pub(super) const RATE_LIMIT_CHAIN: &str = "rates";
+/// The nftables chain that drops a connection above the tenant's rate if the shared quota is full.
 pub const SHARED_QUOTA_CHAIN: &str = "shared";
 
-/// The seconds for which a closed connection is tracked.
+/// How many seconds a closed TCP connection stays in the conntrack table.
 const CONNTRACK_TIME_WAIT_SECS: u32 = 120;
 
-/// How long a tenant's drops are remembered after the last.
+/// How long the host keeps a tenant's count of dropped connections after the last drop.
 pub const DROP_HISTORY_TIMEOUT: Duration = Duration::from_hours(24);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ConntrackSizeAndTenantShares {
-    /// The size of the host's table.
+    /// The maximum number of entries in the host's conntrack table.
     pub size: u32,
-    /// The uplinks of the tenants whose own limit is above the usual share.
+    /// The connection limits of the tenants whose limit exceeds the default share, by the tenant's
+    /// uplink.
     pub larger: BTreeMap<IfName, u32>,
 }
 
 impl ConntrackSizeAndTenantShares {
-    /// The connections that a tenant may always open in two minutes, and at once.
+    /// Returns how many connections a tenant may always open within two minutes, or in one burst,
+    /// given the conntrack table's `size`.
     pub fn default_tenant_burst(size: u32) -> u32 {
         size / 8
     }
 
     pub(super) fn build_chains_and_sets(&self) -> ([NftChain; 2], Vec<NftSet>) {
-        let above = || NftExpr::Verdict(NftVerdict::Goto(SHARED_QUOTA_CHAIN.into()));
-        let done = || NftExpr::Verdict(NftVerdict::Return);
-        let mut rates =
-            vec![rule!("only TCP" => NftExpr::NotProtocol(L4Protocol::Tcp as u8), done())];
+        let goto_shared_quota = || NftExpr::Verdict(NftVerdict::Goto(SHARED_QUOTA_CHAIN.into()));
+        let return_verdict = || NftExpr::Verdict(NftVerdict::Return);
+
+        let mut rate_rules = vec![
+            rule!("only TCP" => NftExpr::NotProtocol(L4Protocol::Tcp as u8), return_verdict()),
+        ];
         for (uplink, &burst) in &self.larger {
-            let from = || match_ifname(Source, uplink.as_str());
+            let from_uplink = || match_ifname(Source, uplink.as_str());
             let per_minute = burst.div_ceil(2);
-            rates.push(rule!("above the tenant's rate" => from(), NftExpr::TooFast { per_minute, burst }, above()));
-            rates.push(rule!("within the tenant's rate" => from(), done()));
+            rate_rules.push(rule!("above the tenant's rate" => from_uplink(), NftExpr::TooFast { per_minute, burst }, goto_shared_quota()));
+            rate_rules.push(rule!("within the tenant's rate" => from_uplink(), return_verdict()));
         }
-        let usual = NftSet::new_with_timeouts("rates", &[NftDataType::Link], None);
+
+        let default_rate_set = NftSet::new_with_timeouts("rates", &[NftDataType::Link], None);
         let burst = Self::default_tenant_burst(self.size);
         let uplink = || vec![SetKeyField::Link(Source)];
         let too_often = NftExpr::TooOften {
-            set: usual.name.clone(),
+            set: default_rate_set.name.clone(),
             key: uplink(),
             seconds: CONNTRACK_TIME_WAIT_SECS,
             per_minute: burst.div_ceil(2),
             burst,
         };
-        rates.push(rule!("above the tenant's rate" => too_often, above()));
+        rate_rules.push(rule!("above the tenant's rate" => too_often, goto_shared_quota()));
 
-        let mut sets = vec![usual, drops_by_tenant_uplink_set()];
-        let mut shared = Vec::new();
+        let mut sets = vec![default_rate_set, drops_by_tenant_uplink_set()];
+        let mut shared_rules = Vec::new();
         for (family, shares) in [(IpFamily::V4, 3), (IpFamily::V6, 2)] {
-            let ends = [Source, Destination]
+            let endpoints = [Source, Destination]
                 .map(|end| [SetKeyField::Address(family, end), SetKeyField::Port(end)])
                 .concat();
-            let key = Vec::from_iter(ends.iter().map(|it| it.key_type()));
+            let key = Vec::from_iter(endpoints.iter().map(|field| field.key_type()));
             let set = NftSet::new_with_timeouts(
                 NftSet::name_with_family_suffix(SHARED_QUOTA_CHAIN, family),
                 &key,
                 Some(shares * burst),
             );
             let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
-            shared.push(rule!("the table has room" => NftExpr::IsFamily(family), tcp, NftExpr::Renew(set.name.clone(), ends, CONNTRACK_TIME_WAIT_SECS), done()));
+            shared_rules.push(rule!("the table has room" => NftExpr::IsFamily(family), tcp, NftExpr::Renew(set.name.clone(), endpoints, CONNTRACK_TIME_WAIT_SECS), return_verdict()));
             sets.push(set);
         }
-        shared.push(rule!("for doctor" => NftExpr::Note(drops_by_tenant_uplink_set().name, uplink(), DROP_HISTORY_TIMEOUT.as_secs() as u32)));
-        shared.push(rule!("too many new connections" => NftExpr::Drop));
+        shared_rules.push(rule!("for doctor" => NftExpr::Note(drops_by_tenant_uplink_set().name, uplink(), DROP_HISTORY_TIMEOUT.as_secs() as u32)));
+        shared_rules.push(rule!("too many new connections" => NftExpr::Drop));
+
         (
             [
-                regular_chain(RATE_LIMIT_CHAIN, rates),
-                regular_chain(SHARED_QUOTA_CHAIN, shared),
+                regular_chain(RATE_LIMIT_CHAIN, rate_rules),
+                regular_chain(SHARED_QUOTA_CHAIN, shared_rules),
             ],
             sets,
         )
@@ -95,28 +105,32 @@ fn drops_by_tenant_uplink_set() -> NftSet {
     NftSet::new_with_timeouts("refused", &[NftDataType::Link], None)
 }
 
-/// The uplinks of the tenants that have lately been at a limit, each with the connections that the host has dropped.
+/// Returns the number of dropped connections, by uplink, for each tenant that has recently hit a
+/// connection limit.
 pub fn read_drops_by_uplink() -> KernelResult<BTreeMap<String, u64>> {
-    let read = OpenNftTable::open(NAT_TABLE)?
-        .map(|mut table| table.read_element_counters(&drops_by_tenant_uplink_set()));
-    let named = read
-        .transpose()?
+    let Some(mut table) = OpenNftTable::open(NAT_TABLE)? else {
+        return Ok(BTreeMap::new());
+    };
+
+    let counters = table.read_element_counters(&drops_by_tenant_uplink_set())?;
+    Ok(counters
         .into_iter()
-        .flatten()
-        .filter_map(|it| match &it.key[..] {
-            [NftValue::Link(name)] => Some((name.clone(), it.packets)),
+        .filter_map(|counter| match &counter.key[..] {
+            [NftValue::Link(name)] => Some((name.clone(), counter.packets)),
             _ => None,
-        });
-    Ok(named.collect())
+        })
+        .collect())
 }
 
-/// Notes a tenant whose router has dropped connections, because the router's counter ends with the router.
+/// Records in the host's NAT table that a tenant's router has dropped connections, because the
+/// router's own counter is deleted with the router.
 pub(crate) fn add_uplink_to_dropped_set(uplink: &IfName) -> KernelResult<()> {
     let element = SetElement::new(
         drops_by_tenant_uplink_set().name,
         &[NftValue::Link(uplink.to_string())],
         &[],
     );
+
     OpenNftTable::open(NAT_TABLE)?.map_or(Ok(()), |table| {
         netpipe_exec::access_lists::update_timed_set_elements(
             table,

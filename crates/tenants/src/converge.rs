@@ -1,13 +1,14 @@
-//! Brings the hub, the host's NAT and the tenants' routers to the state that the records ask for.
+//! Brings the hub, the host's NAT and the tenants' routers to the state that the records describe.
 //!
 //! Callers use [`plan_component_convergence`] and [`converge`]; nothing else changes a router.
 //!
-//! Locks are taken in the order links, routes, services. The hub's rules
-//! come before any tunnel, and before NAT, which would let a container send as this host. NAT's rules come before
-//! an uplink, which they keep from the host's services, and are removed after the last one.
+//! Locks are taken in the order links, routes, services. The hub's rules are installed before any
+//! tunnel, and before NAT, which would otherwise let a container send with this host's address.
+//! NAT's rules block uplinks from the host's services, so they are installed before the first
+//! uplink and removed after the last.
 //!
-//! Nothing here has a record of its own, so each comparison also finishes what a crash has left. Only stale
-//! connections need [notes](flow_cleanup_journal) for that.
+//! This module keeps no record of its progress, so each comparison also finishes the work of a
+//! crashed command. Only the deletion of stale connections needs a [journal](flow_cleanup_journal).
 
 use std::collections::BTreeSet;
 use std::slice::from_ref;
@@ -33,94 +34,107 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec, TenantName};
 use netpipe_sys::lock::FileLock;
 
-/// A scope that `check` reports on its own.
+/// A part of the host's configuration that `netpipe check` reports on separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConvergeComponentId {
-    /// The hub of a fabric, with the host's rules for the transport.
+    /// The fabric's hub namespace, and the host's nftables rules for the fabric's transport.
     Hub,
-    /// The host's NAT table, forwarding switches, and gateways on bridges.
+    /// The host's NAT table, its forwarding sysctls, and the gateway addresses on its bridges.
     Nat,
-    /// The host's table and routes as a member of tenants' networks.
+    /// The nftables table and the routes that the host needs while it is connected to tenants'
+    /// networks.
     Member,
     Router(TenantName),
 }
 
-/// What to converge. A scope that concerns no router and no NAT takes no lock.
+/// Selects what `converge` updates. No lock is taken for a scope that affects neither a router nor
+/// NAT.
 #[derive(Debug, Clone, Copy)]
 pub enum ConvergeScope<'a> {
-    /// All parts. The fault of one tenant or network is only a warning.
+    /// Every component on the host. A failure in one tenant or network is only a warning.
     Host,
     Part(&'a ConvergeComponentId),
-    /// What a killed removal of networks may have left: the existing routers, and NAT.
+    /// The existing routers and NAT, where a killed command that was removing networks may have
+    /// left objects behind.
     Leftovers,
-    /// A router, if nothing needs it. With `force`, containers on a router without networks do not count.
+    /// A tenant's router, which is removed if nothing needs it. With `force`, a router without
+    /// networks is removed even if containers are still attached.
     UnusedRouter {
         tenant: &'a TenantName,
         force: bool,
     },
-    /// The host's NAT, if no network needs it.
+    /// The host's NAT, which is removed if no network needs it.
     UnusedNat,
-    /// The gateway that an attachment needs before it can be made.
+    /// The gateway that must exist before the requested attachment can be created.
     ForRequest(&'a AttachRequest),
     /// The gateway and the published ports of a recorded attachment.
     ForRecord(&'a AttachmentRecord),
     /// The host's own addresses, routes, tunnels or forwarding have changed.
     HostRouting,
-    /// An engine's published ports, or its address for the host, may have changed.
+    /// A container engine's published ports, or the address by which its containers reach the host,
+    /// may have changed.
     HostGateway,
-    /// The records of networks have changed from the first list to the second. Each is of one tenant, or of none.
+    /// Network records have changed from the first list to the second. Within each list, all
+    /// networks have the same tenant, or none.
     Networks(&'a [NamedNetworkSpec], &'a [NamedNetworkSpec]),
     /// The records of these attachments have been written, and their links are about to be created.
     NewAttachments(&'a [&'a AttachmentRecord]),
     /// The links of these attachments have been created or repaired.
     Linked(&'a [&'a AttachmentRecord]),
-    /// The records of these attachments have been changed, renamed or deleted. One that is marked as detaching has
-    /// lost its link.
+    /// The records of these attachments have been changed, renamed or deleted. An attachment that
+    /// is marked as detaching no longer has a link.
     Attachments(&'a [&'a AttachmentRecord]),
-    /// An attachment's record has changed from the first to the second, in nothing but its owner or its names.
+    /// An attachment's record has changed from the first value to the second, and only its owner or
+    /// its names differ.
     Renamed(&'a AttachmentRecord, &'a AttachmentRecord),
-    /// Only the services or the health of these attachments have changed. This does not wait for the lock of the routes.
+    /// Only the services or the health of these attachments have changed. This scope does not wait
+    /// for the routes lock.
     Backends(&'a [&'a AttachmentRecord]),
     /// An attachment leaves its services, because its link is about to be removed.
     Leaving(&'a AttachmentRecord),
-    /// The services in all routers: a host is drained or unreachable, or a service or a port on every host has gone.
+    /// The services in all routers, after a host was drained or became unreachable, or after a
+    /// service or a fabric-wide port was removed.
     Services,
-    /// The agent has seen these changes of a tenant in the store. Routes take no lock, names that of the routes, and
-    /// backends that of the services.
+    /// The agent has seen these changes to a tenant in the store. Updating routes takes no lock,
+    /// updating names takes the routes lock, and updating backends takes the services lock.
     Mesh(&'a TenantName, &'a [MeshChange]),
 }
 
 /// How much of a router's access lists and services a comparison reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ComparisonDepth {
-    /// Only the parts that belong to no attachment, unless these differ.
+    /// Compares only the chains and sets that belong to no attachment, and the rest only if those
+    /// differ.
     Frame,
     Whole,
 }
 
-/// Compares a part with the records. It changes nothing and takes no lock.
+/// Compares a component's kernel state with the records, and returns the differences. Changes
+/// nothing and takes no lock.
 pub fn plan_component_convergence(
     ctx: &Context,
-    part: &ConvergeComponentId,
+    component: &ConvergeComponentId,
 ) -> Result<ConvergePlan> {
-    plan_convergence_to_depth(ctx, part, ComparisonDepth::Whole)
+    plan_convergence_to_depth(ctx, component, ComparisonDepth::Whole)
 }
 
-/// The same to a given depth.
+/// Compares a component's kernel state with the records, reading a router's access lists and
+/// services only to the given `depth`.
 pub fn plan_convergence_to_depth(
     ctx: &Context,
-    part: &ConvergeComponentId,
+    component: &ConvergeComponentId,
     depth: ComparisonDepth,
 ) -> Result<ConvergePlan> {
-    let leeway = match depth {
+    let policy = match depth {
         ComparisonDepth::Frame => RouterCreateOrRemovePolicy::Frame,
         ComparisonDepth::Whole => RouterCreateOrRemovePolicy::None,
     };
-    let served = || lookup::read_managed_networks(ctx);
-    Ok(match part {
+    let read_networks = || lookup::read_managed_networks(ctx);
+
+    Ok(match component {
         ConvergeComponentId::Hub => hub::compare::plan_fabric_hub_netns_changes(ctx)?.into(),
         ConvergeComponentId::Nat => {
-            let mut plan = nat::compare::plan_nat_changes(ctx, &served()?, true)?;
+            let mut plan = nat::compare::plan_nat_changes(ctx, &read_networks()?, true)?;
             if flow_cleanup_journal::has_entries_of_dead_processes(ctx) {
                 let line = "an interrupted command has left connections with their old translation";
                 plan.changes
@@ -132,18 +146,20 @@ pub fn plan_convergence_to_depth(
             host_member::compare::plan_host_filter_and_route_changes(ctx)?.into()
         }
         ConvergeComponentId::Router(name) => {
-            router::compare::plan_router_changes(ctx, &served()?, name, &[], leeway)?.into()
+            router::compare::plan_router_changes(ctx, &read_networks()?, name, &[], policy)?.into()
         }
     })
 }
 
-/// Makes a scope match the records, after whatever has to be there first. Returns whether anything changed.
+/// Makes the kernel match the records within `scope`, first creating whatever the scope depends on.
+/// Returns whether anything changed.
 ///
-/// To undo it, put the earlier records back and converge again. The caller may hold the locks of targets, but
-/// those of links only with [`ConvergeScope::NewAttachments`], [`ConvergeScope::Linked`] and
-/// [`ConvergeScope::Attachments`].
+/// To undo a call, restore the earlier records and converge again. The caller may hold target
+/// locks, but may hold link locks only with [`ConvergeScope::NewAttachments`],
+/// [`ConvergeScope::Linked`] and [`ConvergeScope::Attachments`].
 pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
-    // This comes first, so that no freed address or port is used again while flows still lead there.
+    // Finish abandoned conntrack cleanups first, so that no freed address or port is reused while
+    // old flows still lead to it.
     let has_cleaned_up = flow_cleanup_journal::finish_abandoned_cleanups(ctx)?;
     Ok(converge_without_journal_recovery(ctx, scope)? || has_cleaned_up)
 }
@@ -169,9 +185,10 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
             remove_router_if_unused(ctx, tenant, force)
         }
         ConvergeScope::UnusedNat => {
-            let served = lookup::read_managed_networks(ctx)?;
-            let is_left = !served.nat_config().is_needed() && has_nat_drift(ctx, &served)?;
-            Ok(is_left
+            let managed_networks = lookup::read_managed_networks(ctx)?;
+            let has_leftovers = !managed_networks.nat_config().is_needed()
+                && has_nat_drift(ctx, &managed_networks)?;
+            Ok(has_leftovers
                 && converge_nat_and_router(ctx, None, None, &[], RouterCreateOrRemovePolicy::None)?)
         }
         ConvergeScope::ForRequest(request) => ensure_gateway_for_request(ctx, request),
@@ -183,42 +200,45 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
             && converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?),
         ConvergeScope::HostGateway => converge_docker_host_gateway_dnat(ctx, &[]),
         ConvergeScope::Networks(before, after) => converge_changed_networks(ctx, before, after),
-        ConvergeScope::NewAttachments(all) => {
-            let changed =
-                create_missing_routers(ctx, all)? | converge_host_member_if_affected(ctx, all)?;
+        ConvergeScope::NewAttachments(records) => {
+            let changed = create_missing_routers(ctx, records)?
+                | converge_host_member_if_affected(ctx, records)?;
             let changed = changed
-                | address_reuse::block_for_lagging_hosts(ctx, all)?
-                | access::converge_attachment_access_lists(ctx, all, true)?;
+                | address_reuse::block_for_lagging_hosts(ctx, records)?
+                | access::converge_attachment_access_lists(ctx, records, true)?;
             Ok(changed
-                | services::sync_services_of_local_attachments(ctx, all)?
-                | converge_port_forwards(ctx, all)?)
+                | services::sync_services_of_local_attachments(ctx, records)?
+                | converge_port_forwards(ctx, records)?)
         }
-        ConvergeScope::Linked(all) => Ok(converge_host_member_if_affected(ctx, all)?
-            | services::sync_services_of_local_attachments(ctx, all)?),
-        ConvergeScope::Attachments(all) => {
-            let changed = access::converge_attachment_access_lists(ctx, all, false)?
-                | services::sync_services_of_local_attachments(ctx, all)?;
+        ConvergeScope::Linked(records) => Ok(converge_host_member_if_affected(ctx, records)?
+            | services::sync_services_of_local_attachments(ctx, records)?),
+        ConvergeScope::Attachments(records) => {
+            let changed = access::converge_attachment_access_lists(ctx, records, false)?
+                | services::sync_services_of_local_attachments(ctx, records)?;
             Ok(changed
-                | converge_port_forwards(ctx, all)?
-                | converge_host_member_if_affected(ctx, all)?)
+                | converge_port_forwards(ctx, records)?
+                | converge_host_member_if_affected(ctx, records)?)
         }
         ConvergeScope::Renamed(before, after) => {
             Ok(access::converge_renamed_attachment(ctx, before, after)?
                 | address_reuse::unblock_ip_traffic_if_same_owner(ctx, after)?)
         }
-        ConvergeScope::Backends(all) => services::sync_services_of_local_attachments(ctx, all),
+        ConvergeScope::Backends(records) => {
+            services::sync_services_of_local_attachments(ctx, records)
+        }
         ConvergeScope::Leaving(record) => services::withdraw_backend(ctx, record),
         ConvergeScope::Services => services::converge_all_routers(ctx),
-        ConvergeScope::Mesh(tenant, all) => {
-            let changed = update_remote_container_routes(ctx, tenant, all)?
-                | access::apply_remote_container_name_changes(ctx, tenant, all)?;
-            Ok(changed | services::apply_mesh_changes_to_frontends(ctx, tenant, all)?)
+        ConvergeScope::Mesh(tenant, mesh_changes) => {
+            let changed = update_remote_container_routes(ctx, tenant, mesh_changes)?
+                | access::apply_remote_container_name_changes(ctx, tenant, mesh_changes)?;
+            Ok(changed | services::apply_mesh_changes_to_frontends(ctx, tenant, mesh_changes)?)
         }
     }
 }
 
-/// Lets NAT follow a change of the host's links, addresses or routes: it has links with an address forward, and shares
-/// those switches with direct routes. A failure only warns, because that change works without it.
+/// Updates NAT after a change to the host's links, addresses or routes. NAT enables forwarding on
+/// links that have an address, and shares those sysctls with direct routes. A failure is only a
+/// warning, because the caller's change works without NAT.
 pub fn sync_nat_with_host_routing(ctx: &Context) {
     if let Err(error) = converge(ctx, ConvergeScope::HostRouting) {
         ctx.warn(format!(
@@ -227,15 +247,16 @@ pub fn sync_nat_with_host_routing(ctx: &Context) {
     }
 }
 
-/// Sets the routes among these changes. One that fails does not hold up the others.
+/// Applies the route changes among `changes` to the tenant's router. If one route fails, the rest
+/// are still applied.
 fn update_remote_container_routes(
     ctx: &Context,
     tenant: &TenantName,
-    all: &[MeshChange],
+    changes: &[MeshChange],
 ) -> Result<bool> {
     let router = names::router_netns_name(tenant, ctx.store_id()?);
     let mut outcome = Ok(false);
-    for change in all {
+    for change in changes {
         if let MeshChange::Route(ip, route) = change {
             outcome = outcome.and(
                 overlay::set_or_delete_remote_container_route(&router, *ip, route.as_ref())
@@ -246,20 +267,26 @@ fn update_remote_container_routes(
     outcome
 }
 
-/// Returns when no command is changing this part, so that a difference that remains is drift.
-pub fn wait_for_running_commands(ctx: &Context, part: &ConvergeComponentId) -> Result<()> {
-    let tenant = match part {
+/// Waits until no command is changing `component`, so that any remaining difference is real drift.
+pub fn wait_for_running_commands(ctx: &Context, component: &ConvergeComponentId) -> Result<()> {
+    let tenant = match component {
         ConvergeComponentId::Hub | ConvergeComponentId::Member => {
             return ctx.lock_routes().map(drop);
         }
         ConvergeComponentId::Nat => None,
         ConvergeComponentId::Router(tenant) => Some(tenant),
     };
-    // Between a record's change and that of its ports, an attach or a detach holds only its link's lock.
+
+    // Between changing a record and updating its published ports, an attach or detach holds only
+    // the lock of its link.
     let published = ctx.registry()?.attachments_publishing_ports()?;
-    let busy = published.iter().filter(|record| record.is_unfinished());
-    let links = busy.map(|record| &record.link).collect();
+    let links = published
+        .iter()
+        .filter(|record| record.is_unfinished())
+        .map(|record| &record.link)
+        .collect();
     drop(ctx.lock_links(&mut ctx.open_host_netlink()?, &links)?);
+
     lock_and_read_networks(ctx, tenant, &[]).map(drop)
 }
 
@@ -271,17 +298,21 @@ fn converge_whole_host(ctx: &Context) -> Result<bool> {
         | host_member::compare::converge_host_member(ctx)?)
 }
 
-/// Converges the host as a member, if one of these attachments is its own.
+/// Converges the host's membership in tenants' networks, if one of `records` attaches the host
+/// itself.
 fn converge_host_member_if_affected(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    let is_meant = records.iter().any(|record| record.is_host_target());
-    Ok(is_meant
+    let attaches_host = records.iter().any(|record| record.is_host_target());
+    Ok(attaches_host
         && (host_member::compare::converge_host_member(ctx)?
             | converge_docker_host_gateway_dnat(ctx, records)?))
 }
 
-fn converge_docker_host_gateway_dnat(ctx: &Context, left: &[&AttachmentRecord]) -> Result<bool> {
+fn converge_docker_host_gateway_dnat(
+    ctx: &Context,
+    changed_records: &[&AttachmentRecord],
+) -> Result<bool> {
     let _lock = ctx.lock_routes()?;
-    host_member::compare::plan_host_gateway_dnat_changes(ctx, left)?.apply(ctx, None)
+    host_member::compare::plan_host_gateway_dnat_changes(ctx, changed_records)?.apply(ctx, None)
 }
 
 fn converge_tenant_routers_or_warn(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
@@ -297,74 +328,89 @@ fn converge_tenant_routers_or_warn(ctx: &Context, tenants: BTreeSet<TenantName>)
             Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
                 ctx.warn(format!("router of {tenant}: {error}"));
             }
-            done => changed |= done?,
+            result => changed |= result?,
         }
     }
     Ok(changed)
 }
 
-/// Removes the router of a tenant without networks, or in a fabric without containers on this host.
+/// Removes a tenant's router if the tenant has no networks or, in a fabric, no containers on this
+/// host.
 fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> Result<bool> {
-    let served = lookup::read_managed_networks(ctx)?;
-    if !served.tenants.contains_key(tenant) {
-        let leeway = if force {
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    if !managed_networks.tenants.contains_key(tenant) {
+        let policy = if force {
             RouterCreateOrRemovePolicy::Force
         } else {
             RouterCreateOrRemovePolicy::None
         };
-        return converge_nat_and_router(ctx, Some(tenant), None, &[], leeway);
+        return converge_nat_and_router(ctx, Some(tenant), None, &[], policy);
     }
-    if !lookup::is_router_unused(ctx, &served, tenant)? {
+
+    if !lookup::is_router_unused(ctx, &managed_networks, tenant)? {
         return Ok(false);
     }
-    let (mut served, _locks) = lock_and_read_networks(ctx, Some(tenant), &[])?;
-    if !lookup::is_router_unused(ctx, &served, tenant)? {
+
+    let (mut managed_networks, _locks) = lock_and_read_networks(ctx, Some(tenant), &[])?;
+    if !lookup::is_router_unused(ctx, &managed_networks, tenant)? {
         return Ok(false);
     }
-    let networks = served.networks_of_tenant(tenant);
-    let gone = Vec::from_iter(networks.map(|(name, spec)| (name.clone(), spec.clone())));
+
+    let networks = managed_networks.networks_of_tenant(tenant);
+    let removed_networks =
+        Vec::from_iter(networks.map(|(name, spec)| (name.clone(), spec.clone())));
     if let Some((router, number)) =
-        lookup::open_router_netns(ctx, tenant)?.zip(served.tenants.remove(tenant))
+        lookup::open_router_netns(ctx, tenant)?.zip(managed_networks.tenants.remove(tenant))
     {
         router::connection_limit::remember_if_limit_was_hit(&router, number);
     }
+
     let changes = router::compare::plan_router_changes(
         ctx,
-        &served,
+        &managed_networks,
         tenant,
-        &gone,
+        &removed_networks,
         RouterCreateOrRemovePolicy::None,
     )?;
-    // A container without a record is on the router, or one whose namespace is about to end.
+    // Planning fails if the router still has the port of a container that has no record, or whose
+    // namespace is about to be deleted.
     if changes.iter().any(|change| change.steps.is_err()) {
         return Ok(false);
     }
+
     ConvergePlan::from(changes).apply(ctx, None)?;
-    vlan_link::delete_unused_bridges(ctx, &gone).map(|()| true)
+    vlan_link::delete_unused_bridges(ctx, &removed_networks).map(|()| true)
 }
 
-/// If the gateway is there, a few requests to the kernel tell so, however many containers and tenants there are.
+/// Creates the gateway of the network that `request` attaches to, if the gateway is missing.
+/// Confirming an existing gateway takes only a few kernel requests, however many containers and
+/// tenants there are.
 fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<bool> {
     let registry = ctx.registry()?;
-    let named = |name: &NetworkName| Some((name.clone(), registry.network(name).ok()??));
+    let read_network = |name: &NetworkName| Some((name.clone(), registry.network(name).ok()??));
     let candidates = match &request.network {
-        Some(name) => Vec::from_iter(named(name)),
+        Some(name) => Vec::from_iter(read_network(name)),
         None if nat_undo::state_file_exists(ctx) => registry.readable_networks()?,
         None => Vec::new(),
     };
-    let is_meant = |spec: &NetworkSpec| {
-        let is_there =
+
+    let is_requested = |spec: &NetworkSpec| {
+        let is_on_link =
             spec.bridge.as_ref() == Some(&request.link.name) && spec.vlan == request.vlan;
-        spec.is_managed() && (is_there || spec.is_routed() && request.network.is_some())
+        spec.is_managed() && (is_on_link || spec.is_routed() && request.network.is_some())
     };
+
     let mut changed = false;
-    for (name, spec) in candidates.into_iter().filter(|(_, spec)| is_meant(spec)) {
-        let served = lookup::read_managed_networks(ctx)?;
+    for (name, spec) in candidates
+        .into_iter()
+        .filter(|(_, spec)| is_requested(spec))
+    {
+        let managed_networks = lookup::read_managed_networks(ctx)?;
         let tenant = spec.tenant.as_ref();
         let has_router = tenant.map_or(Ok(true), |name| {
-            router::compare::router_has_links_and_nft_table(ctx, &served, name)
+            router::compare::router_has_links_and_nft_table(ctx, &managed_networks, name)
         })?;
-        if !has_router || has_nat_drift(ctx, &served)? {
+        if !has_router || has_nat_drift(ctx, &managed_networks)? {
             changed |= converge_nat_and_router(
                 ctx,
                 tenant,
@@ -387,20 +433,23 @@ fn converge_router_and_nat_for_attachment(
     else {
         return Ok(false);
     };
+
     let spec = ctx.registry()?.network(name)?;
     if !spec.is_some_and(|spec| spec.is_managed()) {
         return Ok(false);
     }
-    // The agent, which has the cache, compares a router at its own events, and not for each of its containers.
-    let followed = tenant.filter(|_| ctx.records.config().cache.is_some());
-    let seems_whole = |name| {
+
+    // In the agent (the only process with a record cache), a router that looks complete is not
+    // compared for each container: the agent compares routers on separate events.
+    let agent_tenant = tenant.filter(|_| ctx.records.config().cache.is_some());
+    let looks_complete = |name| {
         router::compare::router_has_links_and_nft_table(
             ctx,
             &lookup::read_managed_networks(ctx)?,
             name,
         )
     };
-    let changed = !followed.map_or(Ok(false), seems_whole)?
+    let changed = !agent_tenant.map_or(Ok(false), looks_complete)?
         && converge_nat_and_router(
             ctx,
             tenant,
@@ -408,55 +457,65 @@ fn converge_router_and_nat_for_attachment(
             &[],
             RouterCreateOrRemovePolicy::Repair,
         )?;
+
     Ok(changed | converge(ctx, ConvergeScope::Attachments(&[record]))?)
 }
 
-/// A network that moves to another tenant leaves its old router first.
+/// Converges NAT and the routers after network records have changed. A network that moves to
+/// another tenant is removed from its old router first.
 fn converge_changed_networks(
     ctx: &Context,
     before: &[NamedNetworkSpec],
     after: &[NamedNetworkSpec],
 ) -> Result<bool> {
-    let is_served = |(_, spec): &&NamedNetworkSpec| spec.is_managed();
-    let [mut gone, new] =
-        [before, after].map(|all| Vec::from_iter(all.iter().filter(is_served).cloned()));
+    let is_managed = |(_, spec): &&NamedNetworkSpec| spec.is_managed();
+    let [mut removed_networks, new_networks] =
+        [before, after].map(|networks| Vec::from_iter(networks.iter().filter(is_managed).cloned()));
+
     let mut changed = false;
-    let to = new.first().map(|(_, spec)| &spec.tenant);
-    if let Some((_, old)) = gone.first().filter(|(_, old)| Some(&old.tenant) != to) {
+    let new_tenant = new_networks.first().map(|(_, spec)| &spec.tenant);
+    if let Some((_, old)) = removed_networks
+        .first()
+        .filter(|(_, old)| Some(&old.tenant) != new_tenant)
+    {
         changed = converge_nat_and_router(
             ctx,
             old.tenant.as_ref(),
             Some(&[]),
-            &gone,
+            &removed_networks,
             RouterCreateOrRemovePolicy::Force,
         )?;
-        gone.clear();
+        removed_networks.clear();
     }
-    if let Some(tenant) = to {
-        let names = Vec::from_iter(new.iter().map(|(name, _)| name.clone()));
+    if let Some(tenant) = new_tenant {
+        let names = Vec::from_iter(new_networks.iter().map(|(name, _)| name.clone()));
         changed |= converge_nat_and_router(
             ctx,
             tenant.as_ref(),
             Some(&names),
-            &gone,
+            &removed_networks,
             RouterCreateOrRemovePolicy::Force,
         )?;
     }
-    let is_tenants = before
+
+    let affects_tenant = before
         .iter()
         .chain(after)
-        .any(|(_, it)| it.tenant.is_some());
-    if is_tenants && !host_member::compare::list_host_attachments(ctx)?.is_empty() {
+        .any(|(_, spec)| spec.tenant.is_some());
+    if affects_tenant && !host_member::compare::list_host_attachments(ctx)?.is_empty() {
         changed |= host_member::compare::converge_host_member(ctx)?;
     }
-    // The gateway of such a network is an address of the host.
+
+    // The gateway of a NAT network is an address of the host, so the routers' sets of host
+    // addresses change with it.
     if before.iter().chain(after).any(|(_, spec)| spec.nat) {
         changed |= access::converge_host_address_sets(ctx)?;
     }
     Ok(changed)
 }
 
-/// In a fabric, a router may have been removed as idle just before an attachment's record was written.
+/// Creates the routers that `records` need but that do not exist. In a fabric, a router may have
+/// been removed as idle just before an attachment's record was written.
 fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     let mut changed = false;
     for record in records.iter().filter(|record| !record.detaching) {
@@ -477,122 +536,166 @@ fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     Ok(changed)
 }
 
-/// Converges the tables in which these attachments, or those that they replace, have elements. The routers come
-/// first, so that the host sends nothing to a port that a router does not know yet.
+/// Updates the port forwards of `records`, and of the attachments that they replace. The routers
+/// are updated before the host, so that the host forwards nothing to a port that a router does not
+/// know yet.
 fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    let records = records
+    let records: Vec<_> = records
         .iter()
-        .filter(|record| attachment_publishes_ports(record));
-    let records = records.flat_map(|record| [Some(*record), record.replaces.as_deref()]);
-    let records = Vec::from_iter(records.flatten());
+        .filter(|record| attachment_publishes_ports(record))
+        .flat_map(|record| [Some(*record), record.replaces.as_deref()])
+        .flatten()
+        .collect();
     let tenants = BTreeSet::from_iter(records.iter().map(|record| &record.tenant));
     if tenants.is_empty() {
         return Ok(false);
     }
+
     let _lock = ctx.lock_routes()?;
-    let served = lookup::read_managed_networks(ctx)?;
+    let managed_networks = lookup::read_managed_networks(ctx)?;
     let published = ctx.registry()?.attachments_publishing_ports()?;
-    let forwards = served.build_port_forwards(&published);
+    let forwards = managed_networks.build_port_forwards(&published);
+
     let mut changes = Vec::new();
     for tenant in tenants.into_iter().flatten() {
         if records.iter().any(|record| record.has_fabric_ports()) {
             changes.extend(fabric_ports::plan_ingress_setup_or_teardown(
-                ctx, &served, tenant,
+                ctx,
+                &managed_networks,
+                tenant,
             )?);
         }
         changes.extend(router::compare::plan_table_if_router_exists(
-            ctx, &served, tenant, &forwards,
+            ctx,
+            &managed_networks,
+            tenant,
+            &forwards,
         )?);
     }
+
     reservation_sockets::sync_sockets_with_published_ports(ctx, &published)?;
     if nft_diff::read_table(host_member::desired::TABLE_NAME, false)?.is_some() {
         changes.extend(host_member::compare::plan_host_gateway_dnat_changes(ctx, &[])?.changes);
     }
-    // A router's new rules may depend on those of the host.
+
+    // A router's new rules may depend on the host's rules for the hub, so converge the hub first.
     let changed = if changes.iter().any(PlannedChange::writes_nft_table) {
         converge_hub_then_apply_changes(ctx, changes, None)?
     } else {
         ConvergePlan::from(changes).apply(ctx, None)?
     };
     Ok(changed
-        | nat::compare::plan_published_port_changes(ctx, &served, &published, forwards.host)?
-            .apply(ctx, None)?)
+        | nat::compare::plan_published_port_changes(
+            ctx,
+            &managed_networks,
+            &published,
+            forwards.host,
+        )?
+        .apply(ctx, None)?)
 }
 
-/// Converges the host's NAT and a tenant's router. `gone` are networks whose links and bridges may be left.
+/// Converges the host's NAT and a tenant's router. `removed_networks` are networks whose links and
+/// bridges may still have to be deleted.
 fn converge_nat_and_router(
     ctx: &Context,
     tenant: Option<&TenantName>,
-    focus: NetworksWithFatalErrors<'_>,
-    gone: &[NamedNetworkSpec],
-    leeway: RouterCreateOrRemovePolicy,
+    fatal_networks: NetworksWithFatalErrors<'_>,
+    removed_networks: &[NamedNetworkSpec],
+    policy: RouterCreateOrRemovePolicy,
 ) -> Result<bool> {
-    let (mut served, _locks) = lock_and_read_networks(ctx, tenant, gone)?;
-    let has_moved = uplink_addressing::choose_and_store_range(ctx, &mut served)?;
-    let new = focus.unwrap_or_default();
-    for name in new.iter().filter(|name| served.is_host_local_vlan(name)) {
+    let (mut managed_networks, _locks) = lock_and_read_networks(ctx, tenant, removed_networks)?;
+    let range_changed = uplink_addressing::choose_and_store_range(ctx, &mut managed_networks)?;
+
+    let new_networks = fatal_networks.unwrap_or_default();
+    for name in new_networks
+        .iter()
+        .filter(|name| managed_networks.is_host_local_vlan(name))
+    {
         ctx.warn(format!(
             "the fabric does not carry the VLAN of `{name}`, for trunks may join its bridges; if none do, add it with --layer2"
         ));
     }
-    let nat = || -> Result<bool> {
-        Ok((has_moved || has_nat_drift(ctx, &served)?)
-            && converge_hub_and_nat(ctx, &served, Some(new))?)
+
+    let converge_nat = || -> Result<bool> {
+        Ok((range_changed || has_nat_drift(ctx, &managed_networks)?)
+            && converge_hub_and_nat(ctx, &managed_networks, Some(new_networks))?)
     };
-    let router = |name| {
-        let changes = router::compare::plan_router_changes(ctx, &served, name, gone, leeway)?;
-        apply_tenant_router_changes(ctx, name, changes, focus)
+    let converge_router = |name| {
+        let changes = router::compare::plan_router_changes(
+            ctx,
+            &managed_networks,
+            name,
+            removed_networks,
+            policy,
+        )?;
+        apply_tenant_router_changes(ctx, name, changes, fatal_networks)
     };
     let changed = match tenant {
-        None => nat()?,
-        Some(name) if served.tenants.contains_key(name) && served.nat_config().is_needed() => {
-            nat()? | router(name)?
+        None => converge_nat()?,
+        Some(name)
+            if managed_networks.tenants.contains_key(name)
+                && managed_networks.nat_config().is_needed() =>
+        {
+            converge_nat()? | converge_router(name)?
         }
-        Some(name) => router(name)? | nat()?,
+        Some(name) => converge_router(name)? | converge_nat()?,
     };
-    uplink_addressing::release_range_if_unused(ctx, &served)?;
-    vlan_link::delete_unused_bridges(ctx, gone)?;
-    for bridge in gone.iter().filter_map(|(_, spec)| spec.bridge.as_ref()) {
+
+    uplink_addressing::release_range_if_unused(ctx, &managed_networks)?;
+    vlan_link::delete_unused_bridges(ctx, removed_networks)?;
+    for bridge in removed_networks
+        .iter()
+        .filter_map(|(_, spec)| spec.bridge.as_ref())
+    {
         netpipe_host::bridge::bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
     }
     Ok(changed)
 }
 
-/// Converges the host's NAT with all published ports.
-fn converge_host_nat(ctx: &Context, focus: NetworksWithFatalErrors<'_>) -> Result<bool> {
-    let (mut served, locks) = lock_and_read_networks(ctx, None, &[])?;
-    let has_moved = uplink_addressing::choose_and_store_range(ctx, &mut served)?;
-    let changed = converge_hub_and_nat(ctx, &served, focus)?;
-    uplink_addressing::release_range_if_unused(ctx, &served)?;
+/// Converges the host's NAT, including the forwards of all published ports.
+fn converge_host_nat(ctx: &Context, fatal_networks: NetworksWithFatalErrors<'_>) -> Result<bool> {
+    let (mut managed_networks, locks) = lock_and_read_networks(ctx, None, &[])?;
+    let range_changed = uplink_addressing::choose_and_store_range(ctx, &mut managed_networks)?;
+    let changed = converge_hub_and_nat(ctx, &managed_networks, fatal_networks)?;
+    uplink_addressing::release_range_if_unused(ctx, &managed_networks)?;
     drop(locks);
-    if has_moved {
+
+    if range_changed {
         converge_tenant_routers_or_warn(ctx, lookup::list_tenants_with_router(ctx)?)?;
     }
-    Ok(changed || has_moved)
+    Ok(changed || range_changed)
 }
 
-/// Locks the host's links of the NAT networks and of a tenant, then the routes, and for a tenant the services.
-/// Returns the networks as they are under the locks.
+/// Locks the host links of the NAT networks and of `tenant`, then the routes, and then, if there is
+/// a tenant, the services. Returns the networks as read while holding the locks, and the locks.
 fn lock_and_read_networks(
     ctx: &Context,
     tenant: Option<&TenantName>,
-    gone: &[NamedNetworkSpec],
+    removed_networks: &[NamedNetworkSpec],
 ) -> Result<(ManagedNetworks, Vec<FileLock>)> {
-    let served = lookup::read_managed_networks(ctx)?;
-    let specs = gone.iter().map(|(_, spec)| spec);
-    let specs = specs.chain(served.networks.values());
-    let specs = specs.filter(|spec| spec.nat || spec.tenant.as_ref() == tenant);
-    let number = tenant.and_then(|name| served.tenants.get(name));
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    let number = tenant.and_then(|name| managed_networks.tenants.get(name));
     let uplink = number.copied().map(names::host_uplink_ifname);
-    let bridges = specs.filter_map(|spec| spec.bridge.as_ref());
-    let links = bridges.chain(&uplink).collect();
+    let links = removed_networks
+        .iter()
+        .map(|(_, spec)| spec)
+        .chain(managed_networks.networks.values())
+        .filter(|spec| spec.nat || spec.tenant.as_ref() == tenant)
+        .filter_map(|spec| spec.bridge.as_ref())
+        .chain(&uplink)
+        .collect();
+
     let (mut locks, _) = ctx.lock_links(&mut ctx.open_host_netlink()?, &links)?;
     locks.push(ctx.lock_routes()?);
-    locks.extend(tenant.map(|_| ctx.lock_services()).transpose()?);
+    if tenant.is_some() {
+        locks.push(ctx.lock_services()?);
+    }
+
     Ok((lookup::read_managed_networks(ctx)?, locks))
 }
 
-/// Whether NAT differs in more than its published ports and tunnels. It reads no attachment.
+/// Returns whether NAT differs from the desired state, ignoring published ports and tunnels. Reads
+/// no attachment records.
 fn has_nat_drift(ctx: &Context, managed_networks: &ManagedNetworks) -> Result<bool> {
     Ok(!nat::compare::plan_nat_changes(ctx, managed_networks, false)?.has_nothing_to_apply())
 }
@@ -601,37 +704,41 @@ fn apply_tenant_router_changes(
     ctx: &Context,
     tenant: &TenantName,
     changes: Vec<PlannedChange>,
-    focus: NetworksWithFatalErrors<'_>,
+    fatal_networks: NetworksWithFatalErrors<'_>,
 ) -> Result<bool> {
-    let creates_lists = changes.iter().any(PlannedChange::creates_access_table);
-    let changed = converge_hub_then_apply_changes(ctx, changes, focus);
-    let caught_up = creates_lists.then(|| access::reconverge_new_access_table(ctx, tenant));
-    changed.and_then(|changed| caught_up.transpose().map(|_| changed))
+    let creates_access_table = changes.iter().any(PlannedChange::creates_access_table);
+    let changed = converge_hub_then_apply_changes(ctx, changes, fatal_networks);
+    let reconverge_result =
+        creates_access_table.then(|| access::reconverge_new_access_table(ctx, tenant));
+    changed.and_then(|changed| reconverge_result.transpose().map(|_| changed))
 }
 
 fn converge_hub_then_apply_changes(
     ctx: &Context,
     changes: Vec<PlannedChange>,
-    focus: NetworksWithFatalErrors<'_>,
+    fatal_networks: NetworksWithFatalErrors<'_>,
 ) -> Result<bool> {
     if ctx.fabric_overlay().is_some() && !changes.is_empty() {
         hub::compare::converge_fabric_hub_netns(ctx)?;
     }
-    ConvergePlan::from(changes).apply(ctx, focus)
+    ConvergePlan::from(changes).apply(ctx, fatal_networks)
 }
 
 fn converge_hub_and_nat(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
-    focus: NetworksWithFatalErrors<'_>,
+    fatal_networks: NetworksWithFatalErrors<'_>,
 ) -> Result<bool> {
     let mut changed =
         ctx.fabric_overlay().is_some() && hub::compare::converge_fabric_hub_netns(ctx)?;
-    changed |= nat::compare::plan_nat_changes(ctx, managed_networks, true)?.apply(ctx, focus)?;
-    // A bridge that has lost its gateway in the first round need not forward any longer.
+    changed |=
+        nat::compare::plan_nat_changes(ctx, managed_networks, true)?.apply(ctx, fatal_networks)?;
+
+    // Run a second round: a bridge whose gateway was removed in the first round no longer needs
+    // forwarding.
     if has_nat_drift(ctx, managed_networks)? {
-        changed |=
-            nat::compare::plan_nat_changes(ctx, managed_networks, true)?.apply(ctx, focus)?;
+        changed |= nat::compare::plan_nat_changes(ctx, managed_networks, true)?
+            .apply(ctx, fatal_networks)?;
     }
     Ok(changed)
 }

@@ -1,7 +1,9 @@
-//! Finds a firewall rule that would guard a published port on Docker's bridge, but misses a tenant's.
+//! Finds a firewall rule that would protect a published port on Docker's bridge, but does not match
+//! a tenant's published port.
 //!
-//! The host forwards a connection for Docker's container to the container's own address and port. For a tenant's, it
-//! sees only the router's uplink and the published port, because tenants may have the same addresses.
+//! For a Docker container, the host forwards a connection to the container's own address and port.
+//! For a tenant's container, the host sees only the router's uplink address and the published port,
+//! because tenants' addresses may overlap.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,13 +11,13 @@ use netpipe_base::Result;
 use netpipe_plan::router::PortForward;
 use netpipe_sys::firewall::{FirewallSimulator, FlowProtocol, L4Protocol, SimulatedFlow};
 
-/// The first container of Docker's default bridge.
+/// The address of the first container on Docker's default bridge.
 const SAMPLE_DOCKER_CONTAINER_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 0, 2));
 
-/// A link that no rule names.
+/// A link name that no firewall rule matches by name.
 const PLACEHOLDER_LINK_NAME: &str = "?";
 
-/// The protocol and port of a forwarded connection, after its translation.
+/// Returns the protocol and destination port that a forwarded connection has after DNAT.
 pub(crate) fn translated_protocol_and_port(forward: &PortForward) -> FlowProtocol {
     match forward.transport {
         L4Protocol::Tcp => FlowProtocol::Tcp(forward.to.port()),
@@ -23,53 +25,66 @@ pub(crate) fn translated_protocol_and_port(forward: &PortForward) -> FlowProtoco
     }
 }
 
-/// The chain of such a rule. `flow` is the connection as the host sees it, and `next` is the router's translation.
+/// Returns the chain of a rule that would drop a connection addressed directly to the container,
+/// but misses `flow`. `flow` is the connection as the host sees it, and `router_forward` is the
+/// router's DNAT entry for it.
 ///
-/// A rule for the uplinks that may stop this port shows that the administrator has thought of it.
+/// Returns `None` if a rule for the uplinks may drop `flow`, because the administrator has then
+/// accounted for tenants.
 pub(crate) fn find_chain_with_bypassed_rule(
-    probe: &mut FirewallSimulator,
+    simulator: &mut FirewallSimulator,
     flow: &SimulatedFlow,
-    next: &PortForward,
+    router_forward: &PortForward,
 ) -> Result<Option<String>> {
     let flow = SimulatedFlow {
         has_any_source: true,
         ..flow.clone()
     };
-    let met = probe.find_chains_that_may_drop(&flow, false)?;
-    let matched = probe.find_chains_that_may_drop(&flow, true)?;
-    let own = next.to.ip();
-    for destination in [own]
+    let reached_chains = simulator.find_chains_that_may_drop(&flow, false)?;
+    let matching_chains = simulator.find_chains_that_may_drop(&flow, true)?;
+
+    let container_ip = router_forward.to.ip();
+    for destination in [container_ip]
         .into_iter()
-        .chain(own.is_ipv4().then_some(SAMPLE_DOCKER_CONTAINER_IP))
+        .chain(container_ip.is_ipv4().then_some(SAMPLE_DOCKER_CONTAINER_IP))
     {
         let direct = SimulatedFlow {
             destination,
-            service: translated_protocol_and_port(next),
+            service: translated_protocol_and_port(router_forward),
             ..flow.clone()
         };
-        // A rule that matches both, such as a final REJECT, is not missed because an earlier one lets the port pass.
-        if find_chain_not_in_others(probe.find_chains_that_may_drop(&direct, false)?, &met)
-            .is_some()
-            && let Some(chain) =
-                find_chain_not_in_others(probe.find_chains_that_may_drop(&direct, true)?, &matched)
+
+        // A rule that matches both flows, such as a final REJECT, does not count as bypassed merely
+        // because an earlier rule accepts the published port.
+        if find_chain_not_in_others(
+            simulator.find_chains_that_may_drop(&direct, false)?,
+            &reached_chains,
+        )
+        .is_some()
+            && let Some(chain) = find_chain_not_in_others(
+                simulator.find_chains_that_may_drop(&direct, true)?,
+                &matching_chains,
+            )
         {
             let output = PLACEHOLDER_LINK_NAME.to_owned();
-            let of_any_link =
-                probe.find_chains_that_may_drop(&SimulatedFlow { output, ..flow }, true)?;
-            return Ok(find_chain_not_in_others(matched, &of_any_link)
-                .is_none()
-                .then_some(chain));
+            let chains_for_any_link =
+                simulator.find_chains_that_may_drop(&SimulatedFlow { output, ..flow }, true)?;
+            return Ok(
+                find_chain_not_in_others(matching_chains, &chains_for_any_link)
+                    .is_none()
+                    .then_some(chain),
+            );
         }
     }
     Ok(None)
 }
 
-/// A chain that is more often in `all` than in `others`.
-fn find_chain_not_in_others(mut all: Vec<String>, others: &[String]) -> Option<String> {
+/// Returns a chain that occurs more often in `chains` than in `others`.
+fn find_chain_not_in_others(mut chains: Vec<String>, others: &[String]) -> Option<String> {
     for other in others {
-        if let Some(at) = all.iter().position(|chain| chain == other) {
-            all.swap_remove(at);
+        if let Some(position) = chains.iter().position(|chain| chain == other) {
+            chains.swap_remove(position);
         }
     }
-    all.pop()
+    chains.pop()
 }

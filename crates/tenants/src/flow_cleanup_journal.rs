@@ -1,8 +1,9 @@
-//! Notes of the tracked connections that a change is about to make stale.
+//! A journal of the tracked connections that a change is about to make stale.
 //!
-//! Once a table has changed, no comparison with the records shows that flows still follow the old one. So a process
-//! writes a note before the change, and removes it after it has deleted the flows. It keeps the note locked meanwhile.
-//! An unlocked note is that of a killed process, and the next change or the agent finishes it.
+//! Once an nftables table has changed, no comparison with the records reveals that conntrack
+//! entries still follow the old rules. So a process writes a journal entry before the change, keeps
+//! the entry's file locked, and removes the file after deleting the flows. An unlocked entry
+//! belongs to a killed process, and the next change or the agent finishes its cleanup.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -17,15 +18,16 @@ use netpipe_exec::dry_run;
 use netpipe_exec::stale_flows::ConntrackCleanup;
 use netpipe_plan::Step;
 
-/// The extension of a complete note.
+/// The file extension of a completely written journal entry.
 const ENTRY_FILE_EXTENSION: &str = "json";
 
-/// The notes end with the boot, as the flows do.
+/// Returns the journal's directory. The directory is per boot, because conntrack entries do not
+/// survive a reboot.
 pub fn journal_dir(state_dir: &Path) -> PathBuf {
     agent::per_boot_state_dir_path(state_dir, "flows")
 }
 
-/// A note that this process holds. Dropping the value removes the note.
+/// A journal entry whose file this process keeps locked. Dropping the value removes the file.
 pub(crate) struct FlowJournalEntry {
     path: PathBuf,
     cleanups: Vec<ConntrackCleanup>,
@@ -33,7 +35,8 @@ pub(crate) struct FlowJournalEntry {
 }
 
 impl FlowJournalEntry {
-    /// Writes a note for these steps; none if they make no flow stale.
+    /// Writes a journal entry for the flows that `steps` make stale. Returns `None` if there are no
+    /// such flows, in a dry run, or if writing fails.
     pub(crate) fn write_for_steps<'s>(
         ctx: &Context,
         steps: impl Iterator<Item = &'s Step>,
@@ -42,12 +45,14 @@ impl FlowJournalEntry {
         if cleanups.is_empty() || dry_run::is_enabled() {
             return None;
         }
-        // A full /run must not keep a port open.
-        let note = Self::create_locked_file(&journal_dir(&ctx.state_dir), cleanups);
-        note.inspect_err(
-            |error| tracing::warn!(%error, "cannot write the note of stale connections"),
-        )
-        .ok()
+
+        // A write failure is only logged: a full /run must not prevent a published port from being
+        // closed.
+        Self::create_locked_file(&journal_dir(&ctx.state_dir), cleanups)
+            .inspect_err(
+                |error| tracing::warn!(%error, "cannot write the note of stale connections"),
+            )
+            .ok()
     }
 
     fn create_locked_file(directory: &Path, cleanups: Vec<ConntrackCleanup>) -> io::Result<Self> {
@@ -58,27 +63,30 @@ impl FlowJournalEntry {
             since_epoch().as_micros(),
             std::process::id()
         );
-        let unfinished = directory.join(name);
-        let path = unfinished.with_extension(ENTRY_FILE_EXTENSION);
+        let temp_path = directory.join(name);
+        let path = temp_path.with_extension(ENTRY_FILE_EXTENSION);
 
         create_private_dir(directory)?;
-        let mut lock = private_open_options().create_new(true).open(&unfinished)?;
-        lock.lock()?;
-        let written = lock.write_all(&serde_json::to_vec(&cleanups)?);
-        if let Err(error) = written.and_then(|()| fs::rename(&unfinished, &path)) {
-            let _ = fs::remove_file(&unfinished);
+        let mut file = private_open_options().create_new(true).open(&temp_path)?;
+        file.lock()?;
+        let write_result = file.write_all(&serde_json::to_vec(&cleanups)?);
+        if let Err(error) = write_result.and_then(|()| fs::rename(&temp_path, &path)) {
+            let _ = fs::remove_file(&temp_path);
             return Err(error);
         }
+
         Ok(Self {
             path,
             cleanups,
-            _lock: lock,
+            _lock: file,
         })
     }
 
-    /// Deletes the flows after a failure, which may have come between a change and its own cleanup.
+    /// Deletes the journalled flows after a change has failed, because the failure may have
+    /// happened between a step and that step's cleanup.
     pub(crate) fn delete_stale_flows(&self, ctx: &Context) -> Result<()> {
-        // A note that stayed after this fails too would make every later change fail.
+        // The entry is removed on drop even if this cleanup fails: a leftover entry would make
+        // every later change fail.
         delete_stale_flows(ctx, &self.cleanups)
     }
 }
@@ -97,45 +105,52 @@ fn delete_stale_flows(ctx: &Context, cleanups: &[ConntrackCleanup]) -> Result<()
     Ok(())
 }
 
-/// The notes of killed processes, each with its text.
+/// Returns the path and contents of each journal entry that a killed process has left behind.
 fn read_entries_of_dead_processes(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let paths = entries.map(|entry| entry.path());
-    let read = |path: PathBuf| {
-        let mut note = File::open(&path).ok()?;
-        note.try_lock_shared().ok()?;
+    let read_if_abandoned = |path: PathBuf| {
+        let mut file = File::open(&path).ok()?;
+        file.try_lock_shared().ok()?;
         let mut text = Vec::new();
-        note.read_to_end(&mut text).ok()?;
-        // A writer that has finished removes its note before it unlocks the note.
+        file.read_to_end(&mut text).ok()?;
+        // A writer that finishes normally removes the file before unlocking it, so a file that
+        // still exists is abandoned.
         path.exists().then_some((path, text))
     };
-    let notes = paths.filter(|path| {
-        path.extension()
-            .is_some_and(|it| it == ENTRY_FILE_EXTENSION)
-    });
-    notes.filter_map(read).collect()
+
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries
+        .map(|entry| entry.path())
+        .filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == ENTRY_FILE_EXTENSION)
+        })
+        .filter_map(read_if_abandoned)
+        .collect()
 }
 
 pub(crate) fn has_entries_of_dead_processes(ctx: &Context) -> bool {
     !read_entries_of_dead_processes(&journal_dir(&ctx.state_dir)).is_empty()
 }
 
-/// Deletes the flows that killed processes have left. Returns whether there was a note.
+/// Deletes the stale flows that killed processes have journalled. Returns whether there were any
+/// journal entries.
 pub fn finish_abandoned_cleanups(ctx: &Context) -> Result<bool> {
     if dry_run::is_enabled() {
         return Ok(false);
     }
-    let notes = read_entries_of_dead_processes(&journal_dir(&ctx.state_dir));
-    for (path, text) in &notes {
-        // Nobody else could finish the note of another release.
+
+    let entries = read_entries_of_dead_processes(&journal_dir(&ctx.state_dir));
+    for (path, text) in &entries {
+        // Discard an entry that does not parse, such as one from another release: no other process
+        // could finish it either.
         let cleanups: Vec<ConntrackCleanup> = serde_json::from_slice(text).unwrap_or_default();
         delete_stale_flows(ctx, &cleanups)?;
         file::remove_if_exists(path)?;
     }
-    Ok(!notes.is_empty())
+    Ok(!entries.is_empty())
 }
 
-/// Creates the directory, so that the agent can watch it.
+/// Creates the journal's directory, so that the agent can watch it, and returns its path.
 pub fn create_journal_dir(state_dir: &Path) -> Result<PathBuf> {
     let directory = journal_dir(state_dir);
     create_private_dir(&directory).or_file_error("create", &directory)?;
@@ -149,15 +164,15 @@ mod tests {
     #[test]
     fn only_a_note_without_its_writer_is_abandoned() {
         let directory = tempfile::tempdir().unwrap();
-        let note = FlowJournalEntry::create_locked_file(directory.path(), Vec::new()).unwrap();
+        let entry = FlowJournalEntry::create_locked_file(directory.path(), Vec::new()).unwrap();
         assert!(read_entries_of_dead_processes(directory.path()).is_empty());
 
-        let left = directory.path().join("killed.json");
-        std::fs::copy(&note.path, &left).unwrap();
-        drop(note);
+        let abandoned_path = directory.path().join("killed.json");
+        std::fs::copy(&entry.path, &abandoned_path).unwrap();
+        drop(entry);
         assert_eq!(
             read_entries_of_dead_processes(directory.path()),
-            [(left, b"[]".to_vec())]
+            [(abandoned_path, b"[]".to_vec())]
         );
     }
 }

@@ -1,7 +1,8 @@
-//! Adds, changes and removes a tunnel together with the rules that keep containers out of it. Every entry point
-//! uses these functions.
+//! Adds, changes and removes a host tunnel together with the nftables rules that stop containers
+//! from sending packets into it. Every entry point uses these functions.
 //!
-//! The rules are written after the record and before the link. If they fail, the operation fails and is undone.
+//! The rules are written after the tunnel's record and before its link. If writing the rules fails,
+//! the operation fails and is rolled back.
 
 use std::net::IpAddr;
 
@@ -13,12 +14,14 @@ use netpipe_host::tunnel::{self, TunnelAddOutcome};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec};
 
-/// See [`tunnel::add`].
+/// Adds a tunnel with [`tunnel::add`], and installs the rules that keep containers' packets out of
+/// it.
 pub fn add_with_container_drop_rules(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
     delete_stale_tunnel_drop_rules(ctx, tunnel::add(ctx, spec, write_container_drop_nft_rules))
 }
 
-/// See [`tunnel::exact::create_or_reconfigure_tunnel`].
+/// Creates or reconfigures a tunnel with [`tunnel::exact::create_or_reconfigure_tunnel`], and
+/// updates the rules that keep containers' packets out of it.
 pub fn apply_exact_options(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
     delete_stale_tunnel_drop_rules(
         ctx,
@@ -26,12 +29,13 @@ pub fn apply_exact_options(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAdd
     )
 }
 
-/// See [`tunnel::delete`].
+/// Deletes a tunnel with [`tunnel::delete`], and removes its drop rules from the NAT table.
 pub fn delete_and_update_nat(ctx: &Context, name: &IfName) -> Result<bool> {
     delete_stale_tunnel_drop_rules(ctx, tunnel::delete(ctx, name))
 }
 
-/// See [`tunnel::add_peer`].
+/// Adds a tunnel peer with [`tunnel::add_peer`], and updates the rules that keep containers'
+/// packets out of the tunnel.
 pub fn add_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     delete_stale_tunnel_drop_rules(
         ctx,
@@ -39,7 +43,8 @@ pub fn add_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     )
 }
 
-/// See [`tunnel::delete_peer`].
+/// Deletes a tunnel peer with [`tunnel::delete_peer`], and updates the rules that keep containers'
+/// packets out of the tunnel.
 pub fn delete_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     delete_stale_tunnel_drop_rules(
         ctx,
@@ -47,31 +52,35 @@ pub fn delete_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     )
 }
 
-/// Finishes a killed command, and guards the tunnel before a repair recreates it.
+/// Finishes a killed tunnel command, and installs the tunnel's drop rules before a repair recreates
+/// the link.
 pub fn finish_killed_change_and_add_rules(ctx: &Context, record: &TunnelRecord) -> Result<()> {
     tunnel::resume_interrupted_command(ctx, record, write_container_drop_nft_rules)?;
     write_container_drop_nft_rules(ctx)
 }
 
 fn write_container_drop_nft_rules(ctx: &Context) -> Result<()> {
-    // Without NAT, no container sends from the host's address.
+    // Without NAT, no container can send packets from the host's address, so no drop rules are
+    // needed.
     if !nat_undo::state_file_exists(ctx) {
         return Ok(());
     }
+
     let _lock = ctx.lock_routes()?;
-    let written = nat::compare::plan_container_to_tunnel_drop_rules(ctx)
-        .and_then(|plan| plan.apply(ctx, None));
-    written
+    nat::compare::plan_container_to_tunnel_drop_rules(ctx)
+        .and_then(|plan| plan.apply(ctx, None))
         .map(drop)
         .map_err(|error| error.with_prefix("cannot keep containers out of the tunnel"))
 }
 
-/// Drops the rules of ends that are gone or undone. A rule too many opens nothing, so a failure only warns.
+/// Deletes the drop rules of tunnel endpoints that were removed or rolled back, and returns
+/// `outcome`. A leftover drop rule is harmless, so a failure is only a warning.
 fn delete_stale_tunnel_drop_rules<T>(ctx: &Context, outcome: Result<T>) -> Result<T> {
     if outcome.is_ok() {
         sync_nat_with_host_routing(ctx);
     } else if nat_undo::state_file_exists(ctx) {
-        // The error carries the signal, which would stop this part of the undo.
+        // A received signal would abort this part of the rollback. Clear the signal: the error in
+        // `outcome` already reports it.
         ctx.interrupt.clear_received_signal();
         if let Err(error) = write_container_drop_nft_rules(ctx) {
             ctx.warn(format!("{error}; see `netpipe check`"));

@@ -1,4 +1,5 @@
-//! Compares the two tables of a router that are too large to be replaced for each change: access lists and services.
+//! Plans patches for a router's access list table and service table, which are too large to be
+//! replaced on each change.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ use netpipe_sys::netns::Netns;
 
 pub(crate) struct PatchableNftTableDefinition {
     pub name: &'static str,
-    /// One of the things that the table has, for messages.
+    /// What the table holds, as a singular noun for messages.
     pub noun: &'static str,
     pub layout: fn(StoreId) -> NftTable,
     pub describe: fn(&NftTablePatch) -> String,
@@ -30,11 +31,14 @@ impl PatchableNftTableDefinition {
         || format!("cannot read the nftables table `{}`", self.name)
     }
 
-    /// None if the router or the table is missing.
+    /// Opens the table in a router's namespace. Returns `None` if the router or the table does not
+    /// exist.
     pub fn open_in_netns(&self, router: Option<&Netns>) -> Result<Option<OpenNftTable>> {
-        let open = router.map(|netns| netns.run_inside(|| OpenNftTable::open(self.name)));
-        open.transpose()?
-            .unwrap_or(Ok(None))
+        let Some(netns) = router else {
+            return Ok(None);
+        };
+        netns
+            .run_inside(|| OpenNftTable::open(self.name))?
             .or_fail_with(self.read_error_message())
     }
 
@@ -49,82 +53,93 @@ impl PatchableNftTableDefinition {
         )
     }
 
-    /// The change that turns the `seen` part of the table into the `wanted` one.
+    /// Returns the change that turns the part of the table in `snapshot` into `desired`, or `None`
+    /// if they already match.
     pub fn plan_patch(
         &self,
         store: StoreId,
         tenant: &TenantName,
         snapshot: &NftTableSnapshot,
-        wanted: DesiredChainsAndElements,
+        desired: DesiredChainsAndElements,
     ) -> Option<PlannedChange> {
-        let patch = NftTablePatch::from_diff((self.layout)(store), snapshot, wanted);
+        let patch = NftTablePatch::from_diff((self.layout)(store), snapshot, desired);
         (!patch.is_empty())
             .then(|| self.patch_to_change(store, tenant, (self.describe)(&patch), patch))
     }
 
-    /// Reads the whole table, and compares it with the answer of `wanted`, which is none if no table is needed. The
-    /// kernel is read first, so the records that `wanted` reads are at least as new as the table.
+    /// Reads the whole table, and compares it with the result of `build_desired`, which returns
+    /// `None` if no table is needed. The kernel is read first, so the records that `build_desired`
+    /// reads are at least as new as the table.
     pub fn plan_full_sync(
         &self,
         store: StoreId,
         tenant: &TenantName,
         table: Option<OpenNftTable>,
-        wanted: impl FnOnce(&mut NftTableSnapshot) -> Result<Option<DesiredChainsAndElements>>,
+        build_desired: impl FnOnce(&mut NftTableSnapshot) -> Result<Option<DesiredChainsAndElements>>,
     ) -> Result<Option<PlannedChange>> {
         let layout = (self.layout)(store);
         let Self { name, noun, .. } = self;
-        let seen = table.map(|mut table| table.read_snapshot(&layout));
-        let seen = seen.transpose().or_fail_with(self.read_error_message())?;
-        let exists = seen.is_some();
-        let has_layout = matches!(seen, Some(Some(_)));
-        let mut seen = seen.flatten().unwrap_or_default();
-        Ok(match wanted(&mut seen)? {
+
+        let snapshot = table.map(|mut table| table.read_snapshot(&layout));
+        let snapshot = snapshot
+            .transpose()
+            .or_fail_with(self.read_error_message())?;
+        let exists = snapshot.is_some();
+        let has_layout = matches!(snapshot, Some(Some(_)));
+        let mut snapshot = snapshot.flatten().unwrap_or_default();
+
+        Ok(match build_desired(&mut snapshot)? {
             None => exists.then(|| self.plan_deletion(store, tenant)),
-            Some(wanted) if has_layout => self.plan_patch(store, tenant, &seen, wanted),
-            Some(wanted) => {
-                let how = if exists { "is damaged" } else { "is missing" };
-                let line = format!("the nftables table `{name}` of the {noun}s {how}");
+            Some(desired) if has_layout => self.plan_patch(store, tenant, &snapshot, desired),
+            Some(desired) => {
+                let problem = if exists { "is damaged" } else { "is missing" };
+                let description = format!("the nftables table `{name}` of the {noun}s {problem}");
                 Some(self.patch_to_change(
                     store,
                     tenant,
-                    line,
-                    NftTablePatch::new_replacement(layout, wanted),
+                    description,
+                    NftTablePatch::new_replacement(layout, desired),
                 ))
             }
         })
     }
 
     pub fn plan_deletion(&self, store: StoreId, tenant: &TenantName) -> PlannedChange {
-        let line = format!("no {} needs the nftables table `{}`", self.noun, self.name);
-        let within = HostOrRouterNetns::Router(names::router_netns_name(tenant, store));
-        PlannedChange::from_step(line, &within, RouterStep::DelTable(self.name, [].into()))
+        let description = format!("no {} needs the nftables table `{}`", self.noun, self.name);
+        let netns = HostOrRouterNetns::Router(names::router_netns_name(tenant, store));
+        PlannedChange::from_step(
+            description,
+            &netns,
+            RouterStep::DelTable(self.name, [].into()),
+        )
     }
 
     pub fn patch_to_change(
         &self,
         store: StoreId,
         tenant: &TenantName,
-        line: String,
+        description: String,
         patch: NftTablePatch,
     ) -> PlannedChange {
-        let within = HostOrRouterNetns::Router(names::router_netns_name(tenant, store));
+        let netns = HostOrRouterNetns::Router(names::router_netns_name(tenant, store));
         let stale = (self.stale)(&patch);
-        PlannedChange::from_step(line, &within, RouterStep::PatchTable(patch, stale))
+        PlannedChange::from_step(description, &netns, RouterStep::PatchTable(patch, stale))
     }
 }
 
-/// These attachments and those that they replace, by tenant.
+/// Groups `records`, and the attachments that they replace, by tenant. Attachments without a tenant
+/// are skipped.
 pub(crate) fn group_attachments_by_tenant<'r>(
     records: &[&'r AttachmentRecord],
 ) -> BTreeMap<&'r TenantName, Vec<&'r AttachmentRecord>> {
-    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut by_tenant: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let records = records
         .iter()
-        .flat_map(|it| [Some(*it), it.replaces.as_deref()]);
+        .flat_map(|record| [Some(*record), record.replaces.as_deref()]);
     for record in records.flatten() {
         if let Some(tenant) = &record.tenant {
-            all.entry(tenant).or_default().push(record);
+            by_tenant.entry(tenant).or_default().push(record);
         }
     }
-    all
+    by_tenant
 }

@@ -1,4 +1,5 @@
-//! The hosts whose routers lack a change: how this host checks its own, and what a command says of the others.
+//! Detects routers that have not yet applied a change: checks this host's routers, and warns about
+//! other hosts that lag behind.
 
 use std::collections::BTreeSet;
 
@@ -11,15 +12,20 @@ use netpipe_context::Context;
 use netpipe_registry::keys;
 use netpipe_spec::{TenantName, escape_and_truncate};
 
-/// Whether this host's routers have the names and backends of the store.
+/// Returns whether this host's routers match the container names and service backends in the store.
 pub fn routers_have_names_and_backends(ctx: &Context) -> Result<bool> {
-    let served = lookup::read_managed_networks(ctx)?;
+    let managed_networks = lookup::read_managed_networks(ctx)?;
     for tenant in lookup::list_tenants_with_router(ctx)? {
-        let differs =
-            router_snapshot::with_freshly_read_snapshot(ctx, served.for_tenant(&tenant), |site| {
-                Ok(access::plan_access_table_change(ctx, site, true)?.is_some()
-                    || !services::plan_service_changes(ctx, site, true)?.is_empty())
-            })?;
+        let differs = router_snapshot::with_freshly_read_snapshot(
+            ctx,
+            managed_networks.for_tenant(&tenant),
+            |snapshot| {
+                Ok(
+                    access::plan_access_table_change(ctx, snapshot, true)?.is_some()
+                        || !services::plan_service_changes(ctx, snapshot, true)?.is_empty(),
+                )
+            },
+        )?;
         if differs {
             return Ok(false);
         }
@@ -27,21 +33,27 @@ pub fn routers_have_names_and_backends(ctx: &Context) -> Result<bool> {
     Ok(true)
 }
 
-/// Whether this host has the networks of these tenants in force. What it cannot plan is another fault.
+/// Returns whether this host has applied the networks of `tenants`. A change that cannot be planned
+/// is a separate fault, and is ignored here.
 pub fn has_this_host_applied_networks(
     ctx: &Context,
     tenants: &BTreeSet<TenantName>,
 ) -> Result<bool> {
-    let present = tenants & &lookup::list_tenants_with_router(ctx)?;
-    let routers = Vec::from_iter(present.into_iter().map(ConvergeComponentId::Router));
-    for part in routers
+    let tenants_with_router = tenants & &lookup::list_tenants_with_router(ctx)?;
+    let routers = Vec::from_iter(
+        tenants_with_router
+            .into_iter()
+            .map(ConvergeComponentId::Router),
+    );
+
+    for component in routers
         .iter()
         .chain(routers.first().map(|_| &ConvergeComponentId::Nat))
     {
-        if plan_component_convergence(ctx, part)?
+        if plan_component_convergence(ctx, component)?
             .changes
             .iter()
-            .any(|it| it.steps.is_ok())
+            .any(|change| change.steps.is_ok())
         {
             return Ok(false);
         }
@@ -49,16 +61,18 @@ pub fn has_this_host_applied_networks(
     Ok(true)
 }
 
-/// Waits briefly for the other hosts with containers of a tenant whose networks have just been changed, and warns of
-/// each that has not followed. The change stands either way.
+/// Waits briefly for the other hosts that run a tenant's containers to apply a change to the
+/// tenant's networks, and warns about each host that has not. The change is kept either way.
 pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName) {
-    // The agent changes networks for an engine, which must not wait.
+    // Do not wait in the agent: the agent changes networks on behalf of a container engine, which
+    // must not be delayed.
     if ctx.fabric_overlay().is_none()
         || ctx.records.config().cache.is_some()
         || netpipe_exec::dry_run::is_enabled()
     {
         return;
     }
+
     match wait_for_hosts_to_apply(ctx, tenant) {
         Ok(hosts) => hosts.iter().for_each(|host| {
             ctx.warn_once(format!(
@@ -72,18 +86,25 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
 }
 
 fn wait_for_hosts_to_apply(ctx: &Context, tenant: &TenantName) -> Result<BTreeSet<String>> {
-    let served = lookup::read_managed_networks(ctx)?;
+    let managed_networks = lookup::read_managed_networks(ctx)?;
     let mut revision = 0;
-    let names = Vec::from_iter(served.networks_of_tenant(tenant).map(|(name, _)| name));
+    let names = Vec::from_iter(
+        managed_networks
+            .networks_of_tenant(tenant)
+            .map(|(name, _)| name),
+    );
     for name in &names {
-        let pair = ctx.records.kv()?.get(&keys::network_key(name))?;
-        revision = pair.map_or(revision, |it| it.mod_revision.max(revision));
+        let entry = ctx.records.kv()?.get(&keys::network_key(name))?;
+        revision = entry.map_or(revision, |entry| entry.mod_revision.max(revision));
     }
-    let places = mesh::read_hosts_and_container_locations(ctx, &names)?
+
+    let locations = mesh::read_hosts_and_container_locations(ctx, &names)?
         .mesh
         .places
         .into_values();
-    let hosts = places.flat_map(|it| it.into_values()).collect();
+    let hosts = locations
+        .flat_map(|hosts_by_ip| hosts_by_ip.into_values())
+        .collect();
     ctx.records
         .wait_for_hosts_to_apply(hosts, revision, &ctx.interrupt)
 }

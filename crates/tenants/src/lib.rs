@@ -1,8 +1,12 @@
-//! Tenants: their networks and routers, and the host's NAT. It must not know containers' links or engines.
+//! Configures tenants' networks and routers, and the host's NAT. This crate must not know about
+//! containers' links or container engines.
 //!
-//! Each subject has a folder. In it, `validate` checks a request, `desired` computes the state of the kernel from
-//! the records without I/O, and the other files compare the kernel with that state. [`converge`] makes every change of
-//! a router. docs/design/routers.md has the reasons.
+//! Each subject has a folder. In each folder, `validate` checks a request, `desired` computes the
+//! desired kernel state from the records without I/O, and the other files compare the kernel with
+//! the desired state. [`converge`] applies every change to a router. docs/design/routers.md
+//! explains the design.
+//!
+//! Start reading at `converge::converge`.
 
 pub mod access;
 pub mod address_reuse;

@@ -1,9 +1,12 @@
-//! A served network as one of a container's several.
+//! Builds the routes for a container that is attached to a managed network and to other networks
+//! too.
 //!
-//! Published ports have to answer by their own link: a router drops what comes by another. Engines connect
-//! networks one by one, so their attachments get a routing table for that. For other attachments, later
-//! default routes stand behind that of the ports. A backend always gets such a table, because its clients may be in the
-//! subnet of a link that comes later.
+//! Replies from a published port must leave through the link that publishes the port, because a
+//! router drops packets that arrive through another link. Engines connect networks one at a time,
+//! so their attachments get a separate routing table for replies. For other attachments, later
+//! default routes get a higher metric than the default route of the publishing link. A service
+//! backend always gets a reply table, because its clients may be in the subnet of a link that is
+//! added later.
 
 use std::net::IpAddr;
 
@@ -18,55 +21,72 @@ use netpipe_spec::{
     link_creation_group_for_owner_mark,
 };
 
-/// The routing table for answers from published ports: `np` as a number.
+/// The ID of the routing table for replies from published ports: the ASCII bytes of `np`.
 const REPLY_ROUTING_TABLE: u32 = 0x6e70;
 
-/// The metric of the default routes of an internal network. They lead to the tenant's other networks, and
-/// stand behind those of a network with a way out.
+/// The metric of an internal network's default routes. These routes only reach the tenant's other
+/// networks, so the default routes of a network with outbound access take precedence.
 pub const INTERNAL_DEFAULT_ROUTE_METRIC: u32 = 2048;
 
-/// The metric that leaves a container's default routes first; none if it has none that lead outside.
+/// Returns a metric that ranks behind all of a container's outbound default routes, or `None` if
+/// the container has no such route.
 pub fn metric_after_default_routes(netns_state: &NetnsSnapshot) -> Option<u32> {
-    let defaults = netns_state.routes.iter().filter(|route| route.is_default());
-    let defaults = defaults.filter(|route| route.metric < INTERNAL_DEFAULT_ROUTE_METRIC);
-    defaults.map(|route| route.metric + 1).max()
+    netns_state
+        .routes
+        .iter()
+        .filter(|route| route.is_default() && route.metric < INTERNAL_DEFAULT_ROUTE_METRIC)
+        .map(|route| route.metric + 1)
+        .max()
 }
 
-/// Has the answers from a request's published ports leave by its own link. By another they would miss
-/// the translation of their source.
+/// Adds routes that send replies from the request's published ports out through the requested link.
+/// Replies through another link would not get their source address translated back.
 pub fn add_reply_routes_to_request(request: &mut AttachRequest, network: &NetworkSpec) {
     if request.publish.is_empty() {
         return;
     }
-    let defaults = request.static_addresses().map(|address| address.ip);
-    let free = network
+
+    let static_addresses = request.static_addresses().map(|address| address.ip);
+    let auto_subnets = network
         .subnets
         .iter()
         .filter(|_| request.wants_auto_address());
-    let routes =
-        build_default_routes_for_table(defaults.chain(free.copied()), network, REPLY_ROUTING_TABLE);
+    let routes = build_default_routes_for_table(
+        static_addresses.chain(auto_subnets.copied()),
+        network,
+        REPLY_ROUTING_TABLE,
+    );
     request.routes.extend(routes);
 }
 
-/// The routes by which a backend answers. A container may be a backend in several tenants, so the number of the
-/// table depends on the link.
+/// Returns the routes for a service backend's replies. A container may be a backend in several
+/// tenants, so the routing table's ID is derived from the link's network and address.
 pub fn build_backend_reply_routes(
     record: &AttachmentRecord,
     network: &NetworkSpec,
 ) -> Vec<RouteSpec> {
-    let (Some(name), Some(first)) = (&record.network, record.addresses.first()) else {
+    let (Some(name), Some(first_address)) = (&record.network, record.addresses.first()) else {
         return Vec::new();
     };
-    // Only the lack of a default route keeps the containers of such an engine's network inside.
-    if record.engine_network.as_ref().is_some_and(|it| it.internal) && !network.internal {
+
+    // Add no routes for an engine's internal network: only the lack of a default route keeps its
+    // containers from reaching the outside.
+    if record
+        .engine_network
+        .as_ref()
+        .is_some_and(|engine_network| engine_network.internal)
+        && !network.internal
+    {
         return Vec::new();
     }
+
     let table = (REPLY_ROUTING_TABLE << 16)
-        | (link_creation_group_for_owner_mark(&format!("{name} {first}")) & 0xffff);
+        | (link_creation_group_for_owner_mark(&format!("{name} {first_address}")) & 0xffff);
     build_default_routes_for_table(record.addresses.iter().copied(), network, table)
 }
 
-/// Adds [`build_backend_reply_routes`] to a record that has no table yet.
+/// Adds the routes from [`build_backend_reply_routes`] to `record`, unless the record already has
+/// routes in a separate table.
 pub fn add_reply_routes_to_record(record: &mut AttachmentRecord, network: &NetworkSpec) {
     if record.routes.iter().all(|route| route.table.is_none()) {
         record
@@ -75,41 +95,50 @@ pub fn add_reply_routes_to_record(record: &mut AttachmentRecord, network: &Netwo
     }
 }
 
-/// The highest metric of a backend's routes to its own services. Each later link of the container gets the next lower one.
+/// The highest metric of a backend's routes to its own service addresses. Each later link of the
+/// container gets the next lower metric.
 const MAX_SERVICE_ROUTE_METRIC: u32 = 0x6e70;
 
-/// Whether [`add_service_routes_to_record`] has made this route.
+/// Returns whether `route` was created by [`add_service_routes_to_record`].
 pub fn is_host_route_to_service_ip(route: &RouteSpec) -> bool {
-    let is_host = route.destination == IpNetwork::from(route.destination.ip());
-    is_host
-        && route.metric.is_some_and(|it| {
-            (MAX_SERVICE_ROUTE_METRIC - 256..=MAX_SERVICE_ROUTE_METRIC).contains(&it)
+    let is_host_route = route.destination == IpNetwork::from(route.destination.ip());
+    is_host_route
+        && route.metric.is_some_and(|metric| {
+            (MAX_SERVICE_ROUTE_METRIC - 256..=MAX_SERVICE_ROUTE_METRIC).contains(&metric)
         })
 }
 
-/// Has a backend reach these addresses of its services by its own link. By another link, a connection that the router
-/// gives to the backend itself would arrive from one of its own addresses, and the kernel would drop that.
+/// Adds routes so that a backend reaches its own service `addresses` through the link in `record`.
+/// Through another link, a connection that the router balances back to the same backend would
+/// arrive from one of the backend's own addresses, and the kernel would drop it.
 pub fn add_service_routes_to_record(
     record: &mut AttachmentRecord,
     network: &NetworkSpec,
     addresses: &[IpAddr],
     others: &[AttachmentRecord],
 ) {
-    let earlier = others.iter().flat_map(|other| &other.routes);
-    let earlier = earlier.filter(|route| is_host_route_to_service_ip(route));
-    let lowest = earlier.filter_map(|route| route.metric).min();
-    let metric = Some(lowest.map_or(MAX_SERVICE_ROUTE_METRIC, |it| it - 1));
+    let lowest_metric = others
+        .iter()
+        .flat_map(|other| &other.routes)
+        .filter(|route| is_host_route_to_service_ip(route))
+        .filter_map(|route| route.metric)
+        .min();
+    let metric = Some(lowest_metric.map_or(MAX_SERVICE_ROUTE_METRIC, |lowest| lowest - 1));
+
     record
         .routes
         .retain(|route| !is_host_route_to_service_ip(route));
     for address in addresses {
-        let mut own = record.addresses.iter();
-        let via = own.find(|own| own.is_ipv4() == address.is_ipv4());
-        // The route to its own subnet is enough, unless it has to win over the route of an earlier link.
-        let is_near = lowest.is_none() && via.is_some_and(|own| own.contains(*address));
-        if let Some(via) = via
-            .and_then(|own| network.gateway_for(*own))
-            .filter(|_| !is_near)
+        let link_address = record
+            .addresses
+            .iter()
+            .find(|ip| ip.is_ipv4() == address.is_ipv4());
+        // The route to the link's subnet is enough, unless an earlier link has a service route
+        // that must be overridden.
+        let subnet_route_suffices =
+            lowest_metric.is_none() && link_address.is_some_and(|ip| ip.contains(*address));
+        if !subnet_route_suffices
+            && let Some(via) = link_address.and_then(|ip| network.gateway_for(*ip))
         {
             let route = RouteSpec::new((*address).into(), Some(via));
             record.routes.push(RouteSpec { metric, ..route });
@@ -117,14 +146,15 @@ pub fn add_service_routes_to_record(
     }
 }
 
-/// Replaces the routes that netpipe has derived from a served network's subnets and gateways.
+/// Replaces the routes in `updated` that netpipe derived from the `old` network's subnets and
+/// gateways with those derived from `new`.
 pub(crate) fn update_derived_routes_in_record(
     updated: &mut AttachmentRecord,
     before: &AttachmentRecord,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) {
-    let list_tables = |record: &AttachmentRecord, spec| {
+    let build_reply_tables = |record: &AttachmentRecord, spec| {
         [
             build_default_routes_for_table(
                 record.addresses.iter().copied(),
@@ -134,40 +164,47 @@ pub(crate) fn update_derived_routes_in_record(
             build_backend_reply_routes(record, spec),
         ]
     };
-    for (old_table, new_table) in list_tables(before, old)
+    for (old_table, new_table) in build_reply_tables(before, old)
         .into_iter()
-        .zip(list_tables(updated, new))
+        .zip(build_reply_tables(updated, new))
     {
-        if let Some(start) = updated.routes.iter().position(|it| old_table.contains(it)) {
-            updated.routes.retain(|it| !old_table.contains(it));
+        if let Some(start) = updated
+            .routes
+            .iter()
+            .position(|route| old_table.contains(route))
+        {
+            updated.routes.retain(|route| !old_table.contains(route));
             updated.routes.splice(start..start, new_table);
         }
     }
 
     let addresses = &updated.addresses;
-    let old_inside = managed_network::ipv6_subnet_routes_via_gateway(old);
-    let mut inside = managed_network::ipv6_subnet_routes_via_gateway(new);
-    inside.retain(|route| {
+    let old_subnet_routes = managed_network::ipv6_subnet_routes_via_gateway(old);
+    let mut subnet_routes = managed_network::ipv6_subnet_routes_via_gateway(new);
+    subnet_routes.retain(|route| {
         addresses
             .iter()
-            .any(|it| it.contains(route.destination.ip()))
+            .any(|address| address.contains(route.destination.ip()))
     });
-    updated.routes.retain(|it| !old_inside.contains(it));
-    updated.routes.splice(..0, inside);
+    updated
+        .routes
+        .retain(|route| !old_subnet_routes.contains(route));
+    updated.routes.splice(..0, subnet_routes);
 
     updated.routes.retain_mut(|route| {
         if !is_host_route_to_service_ip(route) {
             return true;
         }
-        let own = addresses
+        let link_address = addresses
             .iter()
-            .find(|it| it.is_ipv4() == route.destination.is_ipv4());
-        route.via = own.and_then(|it| new.gateway_for(*it));
+            .find(|address| address.is_ipv4() == route.destination.is_ipv4());
+        route.via = link_address.and_then(|address| new.gateway_for(*address));
         route.via.is_some()
     });
 }
 
-/// A table that leads all packets from these addresses to the network's gateways.
+/// Returns the routes of a routing table that sends all packets from `addresses` to the network's
+/// gateways.
 fn build_default_routes_for_table(
     addresses: impl Iterator<Item = IpNetwork>,
     network: &NetworkSpec,
@@ -177,56 +214,71 @@ fn build_default_routes_for_table(
         let via = network.gateway_for(ip)?;
         Some(RouteSpec::new(default_route_prefix(ip.ip()), Some(via)))
     });
+
     let mut routes: Vec<RouteSpec> = Vec::new();
     for route in defaults {
-        if routes.iter().all(|it| it.destination != route.destination) {
+        if routes
+            .iter()
+            .all(|existing| existing.destination != route.destination)
+        {
             routes.push(route);
         }
     }
     if routes.iter().any(|route| route.destination.is_ipv6()) {
         routes.extend(managed_network::ipv6_subnet_routes_via_gateway(network));
     }
+
     let table = Some(table);
-    Vec::from_iter(routes.into_iter().map(|one| RouteSpec { table, ..one }))
+    Vec::from_iter(routes.into_iter().map(|route| RouteSpec { table, ..route }))
 }
 
-/// The metric of default routes that leave the first place to those of published ports. It is above the kernel's
-/// for IPv6, and below that of internal networks.
+/// The metric of default routes that must rank behind the default route of a link with published
+/// ports. It is higher than the kernel's default metric for IPv6, and lower than the metric of
+/// internal networks.
 pub const BACKUP_DEFAULT_ROUTE_METRIC: u32 = 1536;
 
-/// The interfaces of a target whose ports depend on the main table's default route.
+/// Returns the attachments that publish ports but have no reply table, and so depend on the main
+/// table's default route.
 pub fn port_publishers_without_reply_table(
     records: &[AttachmentRecord],
 ) -> impl Iterator<Item = &AttachmentRecord> {
-    let has_table = |one: &AttachmentRecord| one.routes.iter().any(|route| route.table.is_some());
-    let all = records.iter();
-    all.filter(move |one| !one.publish.is_empty() && !has_table(one))
+    let has_table =
+        |record: &AttachmentRecord| record.routes.iter().any(|route| route.table.is_some());
+    records
+        .iter()
+        .filter(move |record| !record.publish.is_empty() && !has_table(record))
 }
 
-/// Whether the default routes that a network gives to a request have to stand behind those of `records`.
+/// Returns whether the default routes that `request` inherits from its network must rank behind the
+/// default routes of `records`.
 pub fn needs_backup_route_metric(request: &AttachRequest, records: &[AttachmentRecord]) -> bool {
-    let is_asked = request.default_route
+    let requests_default_route = request.default_route
         || !request.gateways.is_empty()
-        || request.static_addresses().any(|one| one.gateway.is_some());
-    !is_asked
+        || request
+            .static_addresses()
+            .any(|address| address.gateway.is_some());
+    !requests_default_route
         && request.publish.is_empty()
         && port_publishers_without_reply_table(records)
             .next()
             .is_some()
 }
 
-/// A warning if these steps take the default route from another interface's ports.
+/// Returns a warning if `steps` delete the default route on which another interface's published
+/// ports depend.
 pub fn ports_lose_default_route_warning(
     steps: &[Step],
     records: &[AttachmentRecord],
 ) -> Option<String> {
-    let loses = |ifname: &IfName| {
+    let loses_default_route = |ifname: &IfName| {
         steps.iter().any(
-            |step| matches!(step, Step::DelRoute(it) if it.route.is_default() && it.dev == *ifname),
+            |step| matches!(step, Step::DelRoute(deletion) if deletion.route.is_default() && deletion.dev == *ifname),
         )
     };
-    let mut all = port_publishers_without_reply_table(records).map(|one| &one.owner.ifname);
-    all.find(|ifname| loses(ifname)).map(|ifname| {
+
+    let mut publishers =
+        port_publishers_without_reply_table(records).map(|record| &record.owner.ifname);
+    publishers.find(|ifname| loses_default_route(ifname)).map(|ifname| {
         format!(
             "the published ports of `{ifname}` lose their default route, and cannot answer: attach \
              `{ifname}` with `--route default,via=GATEWAY,table=N`, or publish all on one network"

@@ -1,4 +1,5 @@
-//! Compares what is in one of netpipe's namespaces, a router or the hub, with what is wanted there.
+//! Compares the links, addresses, routes and sysctls in a router's or the hub's namespace with the
+//! desired state.
 
 use std::collections::BTreeSet;
 
@@ -17,146 +18,167 @@ pub(crate) fn is_not_loopback_or_link_local6(address: &InterfaceAddress) -> bool
     !address.is_ipv6_link_local() && !address.ip.ip().is_loopback()
 }
 
-/// The change that makes a missing namespace.
+/// Plans the creation of a missing network namespace, first deleting a leftover name that no longer
+/// refers to a namespace.
 pub(crate) fn plan_empty_netns_creation(name: &str) -> PlannedChange {
-    let old = named_netns::exists(name).then(|| Step::DelNetns { name: name.into() });
-    let steps = old
+    let delete_leftover = named_netns::exists(name).then(|| Step::DelNetns { name: name.into() });
+    let steps = delete_leftover
         .into_iter()
         .chain([Step::AddNetns { name: name.into() }]);
-    let line = format!("its network namespace `{name}` is missing");
-    PlannedChange::new(line, steps.collect())
+    let description = format!("its network namespace `{name}` is missing");
+    PlannedChange::new(description, steps.collect())
 }
 
-/// The names of the links that `is_meant` picks.
+/// Returns the names of the links for which `predicate` is true.
 pub(crate) fn link_names_matching(
     router_state: &RouterNetlinkDump,
-    is_meant: fn(&str) -> bool,
+    predicate: fn(&str) -> bool,
 ) -> BTreeSet<IfName> {
-    let links = router_state
+    router_state
         .links
         .values()
-        .filter(|link| is_meant(&link.name));
-    links.filter_map(|link| link.name.parse().ok()).collect()
+        .filter(|link| predicate(&link.name))
+        .filter_map(|link| link.name.parse().ok())
+        .collect()
 }
 
 fn netlink_dump_to_config_objects(router_state: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
-    let name = |index: u32| router_state.links.get(&index)?.name.parse::<IfName>().ok();
-    let mut all = BTreeSet::new();
+    let name_of = |index: u32| router_state.links.get(&index)?.name.parse::<IfName>().ok();
+    let mut objects = BTreeSet::new();
+
     for link in router_state.links.values() {
-        let Some(own) = name(link.index) else {
+        let Some(ifname) = name_of(link.index) else {
             continue;
         };
-        let master = link.master.and_then(name);
-        all.extend(master.map(|bridge| NetnsConfigObject::Master(own.clone(), bridge)));
-        all.extend(
-            link.is_bridge()
-                .then(|| NetnsConfigObject::Bridge(own.clone())),
-        );
-        let floods = link.is_bridge() && link.snooping == MulticastSnooping::Off;
-        all.extend(floods.then(|| NetnsConfigObject::NoSnooping(own.clone())));
-        let is_uplink = link.name == names::ROUTER_UPLINK_IFNAME;
-        all.extend(is_uplink.then(|| NetnsConfigObject::Mtu(own.clone(), link.mtu)));
-        all.extend(link.up.then_some(NetnsConfigObject::Up(own)));
+        if let Some(bridge) = link.master.and_then(name_of) {
+            objects.insert(NetnsConfigObject::Master(ifname.clone(), bridge));
+        }
+        if link.is_bridge() {
+            objects.insert(NetnsConfigObject::Bridge(ifname.clone()));
+        }
+        if link.is_bridge() && link.snooping == MulticastSnooping::Off {
+            objects.insert(NetnsConfigObject::NoSnooping(ifname.clone()));
+        }
+        if link.name == names::ROUTER_UPLINK_IFNAME {
+            objects.insert(NetnsConfigObject::Mtu(ifname.clone(), link.mtu));
+        }
+        if link.up {
+            objects.insert(NetnsConfigObject::Up(ifname));
+        }
     }
+
     let addresses = router_state
         .addresses
         .iter()
         .filter(|address| is_not_loopback_or_link_local6(address));
-    all.extend(
-        addresses.filter_map(|held| Some(NetnsConfigObject::Address(name(held.link)?, held.ip))),
-    );
-    all.extend(router_state.routes.iter().filter_map(|route| {
-        let link = route
-            .link
-            .map_or(Some(None), |index| name(index).map(Some))?;
-        Some(NetnsConfigObject::Route(route.with_link(link)))
-    }));
-    all.extend(router_state.marked.iter().filter_map(|(mark, route)| {
-        Some(NetnsConfigObject::MarkedRoute(
-            *mark,
-            route.with_link(Some(name(route.link?)?)),
+    objects.extend(addresses.filter_map(|address| {
+        Some(NetnsConfigObject::Address(
+            name_of(address.link)?,
+            address.ip,
         ))
     }));
+
+    objects.extend(router_state.routes.iter().filter_map(|route| {
+        let link = route
+            .link
+            .map_or(Some(None), |index| name_of(index).map(Some))?;
+        Some(NetnsConfigObject::Route(route.with_link(link)))
+    }));
+    objects.extend(router_state.marked.iter().filter_map(|(mark, route)| {
+        Some(NetnsConfigObject::MarkedRoute(
+            *mark,
+            route.with_link(Some(name_of(route.link?)?)),
+        ))
+    }));
+
     let fdb = router_state.fdb.iter();
     let neighbours = router_state.neighbours.iter();
-    all.extend(
-        fdb.filter_map(|(link, mac, to)| Some(NetnsConfigObject::Fdb(name(*link)?, *mac, *to))),
-    );
-    all.extend(
-        neighbours.filter_map(|(link, ip, mac)| {
-            Some(NetnsConfigObject::Neighbour(name(*link)?, *ip, *mac))
-        }),
-    );
-    all
+    objects.extend(fdb.filter_map(|(link, mac, destination)| {
+        Some(NetnsConfigObject::Fdb(name_of(*link)?, *mac, *destination))
+    }));
+    objects.extend(neighbours.filter_map(|(link, ip, mac)| {
+        Some(NetnsConfigObject::Neighbour(name_of(*link)?, *ip, *mac))
+    }));
+    objects
 }
 
-/// Whether an item must be deleted before a wanted address is added.
+/// Returns whether `object` must be deleted before one of the `desired` addresses can be added.
 fn blocks_adding_desired_address(
-    item: &NetnsConfigObject,
-    wanted: &BTreeSet<NetnsConfigObject>,
+    object: &NetnsConfigObject,
+    desired: &BTreeSet<NetnsConfigObject>,
 ) -> bool {
-    let obstructs = |other: &NetnsConfigObject| match (item, other) {
-        // A link cannot have one IPv6 address with two prefix lengths, and the first IPv4 address of a subnet takes
-        // the later ones along when it goes (`__inet_del_ifa` in net/ipv4/devinet.c).
-        (NetnsConfigObject::Address(link, old), NetnsConfigObject::Address(on, new)) => {
+    let obstructs = |other: &NetnsConfigObject| match (object, other) {
+        // A link cannot have the same IPv6 address with two prefix lengths. Deleting the primary
+        // IPv4 address of a subnet also deletes its secondary addresses (`__inet_del_ifa` in
+        // net/ipv4/devinet.c).
+        (NetnsConfigObject::Address(link, old), NetnsConfigObject::Address(new_link, new)) => {
             let is_same_subnet = old.prefix() == new.prefix() && old.contains(new.ip());
-            on == link && (old.is_ipv6() && new.ip() == old.ip() || old.is_ipv4() && is_same_subnet)
+            new_link == link
+                && (old.is_ipv6() && new.ip() == old.ip() || old.is_ipv4() && is_same_subnet)
         }
-        // The new route to the subnet would replace this one, and leave the kernel's beside it.
+        // The new route to the subnet would replace the old route, and leave the kernel's own
+        // subnet route in place as well.
         (NetnsConfigObject::Route(old), NetnsConfigObject::Address(_, new)) => {
             old.link.is_none() && old.to == names::build_ip_network(new.network(), new.prefix())
         }
         _ => false,
     };
-    let may_obstruct = matches!(item, NetnsConfigObject::Address(..)) || item.link_name().is_none();
-    may_obstruct && !wanted.contains(item) && wanted.iter().any(obstructs)
+
+    let may_obstruct =
+        matches!(object, NetnsConfigObject::Address(..)) || object.link_name().is_none();
+    may_obstruct && !desired.contains(object) && desired.iter().any(obstructs)
 }
 
 pub(crate) struct NetnsDiff {
     within: HostOrRouterNetns,
     pub wanted: BTreeSet<NetnsConfigObject>,
     has: BTreeSet<NetnsConfigObject>,
-    /// The links that are made anew, and so have nothing.
+    /// The links that this plan creates or recreates, and that therefore have no addresses or
+    /// routes yet.
     pub new: BTreeSet<IfName>,
 }
 
 impl NetnsDiff {
     pub fn new(
         name: &str,
-        wanted: BTreeSet<NetnsConfigObject>,
+        desired: BTreeSet<NetnsConfigObject>,
         netns: Option<&Netns>,
         router_state: &RouterNetlinkDump,
     ) -> Result<Self> {
-        let mut has = netlink_dump_to_config_objects(router_state);
+        let mut actual = netlink_dump_to_config_objects(router_state);
         if let Some(netns) = netns {
-            has.extend(netns.run_inside(|| change_plan::find_sysctls_already_set(&wanted))?);
+            actual.extend(netns.run_inside(|| change_plan::find_sysctls_already_set(&desired))?);
         }
         Ok(Self {
             within: HostOrRouterNetns::Router(name.into()),
-            wanted,
-            has,
+            wanted: desired,
+            has: actual,
             new: BTreeSet::new(),
         })
     }
 
-    /// The settings of the namespace. They come first, because new links copy them.
+    /// Plans the namespace-wide sysctls. They must be set first, because new links copy their
+    /// values.
     pub fn plan_global_sysctls(&self) -> Vec<PlannedChange> {
-        let missing = self.wanted.difference(&self.has);
-        let global = missing.filter(|item| item.is_global_sysctl());
-        Vec::from_iter(global.map(|item| PlannedChange::for_missing_object(&self.within, item)))
+        self.wanted
+            .difference(&self.has)
+            .filter(|object| object.is_global_sysctl())
+            .map(|object| PlannedChange::for_missing_object(&self.within, object))
+            .collect()
     }
 
-    /// Makes the tunnels that are missing or differ.
+    /// Plans to create each tunnel that is missing, and to recreate each tunnel whose settings
+    /// differ.
     pub fn plan_tunnel_changes(
         &mut self,
-        wanted: &[DesiredOverlayLink],
+        desired: &[DesiredOverlayLink],
         router_state: &RouterNetlinkDump,
     ) -> Vec<PlannedChange> {
         let mut changes = Vec::new();
-        for tunnel in wanted {
+        for tunnel in desired {
             let name = &tunnel.name;
-            let found = router_state.link_by_name(name);
-            let is_same = found.is_some_and(|link| {
+            let existing = router_state.link_by_name(name);
+            let is_same = existing.is_some_and(|link| {
                 router_state.encaps.get(&link.index) == tunnel.encap.as_ref()
                     && link.mtu == tunnel.mtu
                     && tunnel.mac.is_none_or(|mac| link.mac == Some(mac))
@@ -164,14 +186,15 @@ impl NetnsDiff {
             if is_same {
                 continue;
             }
-            let old = found.map(|_| RouterStep::DelPort(name.clone()));
-            let steps = old
+
+            let delete_existing = existing.map(|_| RouterStep::DelPort(name.clone()));
+            let steps = delete_existing
                 .into_iter()
                 .chain([RouterStep::AddTunnel(tunnel.clone())]);
-            let how = found.map_or("is missing", |_| "has other settings");
+            let problem = existing.map_or("is missing", |_| "has other settings");
             let steps = steps.map(|step| self.within.wrap_step(step)).collect();
             changes.push(PlannedChange::new(
-                format!("its tunnel `{name}` {how}"),
+                format!("its tunnel `{name}` {problem}"),
                 steps,
             ));
             self.new.insert(name.clone());
@@ -179,14 +202,14 @@ impl NetnsDiff {
         changes
     }
 
-    /// Deletes what is in the way of the wanted addresses.
+    /// Plans to delete the addresses and routes that conflict with the desired addresses.
     fn plan_address_conflict_removal(&mut self) -> Vec<PlannedChange> {
         let is_obstacle =
-            |item: &NetnsConfigObject| blocks_adding_desired_address(item, &self.wanted);
+            |object: &NetnsConfigObject| blocks_adding_desired_address(object, &self.wanted);
         let obstacles = Vec::from_iter(self.has.extract_if(.., is_obstacle));
 
-        // The kernel drops a link's IPv4 routes with its last IPv4 address.
-        let is_ipv4 = |item: &&NetnsConfigObject| matches!(item, NetnsConfigObject::Address(_, ip) if ip.is_ipv4());
+        // The kernel deletes a link's IPv4 routes together with the link's last IPv4 address.
+        let is_ipv4 = |object: &&NetnsConfigObject| matches!(object, NetnsConfigObject::Address(_, ip) if ip.is_ipv4());
         for link in obstacles
             .iter()
             .filter(is_ipv4)
@@ -196,73 +219,88 @@ impl NetnsDiff {
                 .has
                 .iter()
                 .filter(is_ipv4)
-                .any(|it| it.link_name() == link)
+                .any(|remaining| remaining.link_name() == link)
             {
-                self.has.retain(|it| {
-                    it.link_name() != link
-                        || !matches!(it, NetnsConfigObject::Route(route) if route.to.is_ipv4())
+                self.has.retain(|remaining| {
+                    remaining.link_name() != link
+                        || !matches!(remaining, NetnsConfigObject::Route(route) if route.to.is_ipv4())
                 });
             }
         }
+
         obstacles
             .iter()
-            .map(|item| PlannedChange::for_extra_object(&self.within, item))
+            .map(|object| PlannedChange::for_extra_object(&self.within, object))
             .collect()
     }
 
-    /// All other differences. Unless the other hosts are known for certain, what leads to them stays.
+    /// Plans all differences except namespace-wide sysctls and tunnels. Unless `is_current` says
+    /// that the records of the other hosts are up to date, existing routes and entries on tunnels
+    /// are kept.
     pub fn plan_remaining_changes(mut self, is_current: bool) -> Vec<PlannedChange> {
-        let new = std::mem::take(&mut self.new);
-        let is_on_new =
-            |item: &NetnsConfigObject| item.link_name().is_some_and(|link| new.contains(link));
-        self.has.retain(|item| !is_on_new(item));
-        let is_far = |item: &NetnsConfigObject| {
-            item.link_name()
+        let recreated_links = std::mem::take(&mut self.new);
+        let is_on_recreated_link = |object: &NetnsConfigObject| {
+            object
+                .link_name()
+                .is_some_and(|link| recreated_links.contains(link))
+        };
+        self.has.retain(|object| !is_on_recreated_link(object));
+
+        let is_on_tunnel = |object: &NetnsConfigObject| {
+            object
+                .link_name()
                 .is_some_and(|link| names::is_tunnel_ifname(link.as_str()))
         };
-        let slots = |all: &BTreeSet<NetnsConfigObject>| {
-            all.iter()
+        let replacement_keys = |objects: &BTreeSet<NetnsConfigObject>| {
+            objects
+                .iter()
                 .filter_map(NetnsConfigObject::replacement_key)
                 .collect::<BTreeSet<_>>()
         };
+
         let mut changes = self.plan_address_conflict_removal();
-        let taken = if is_current {
+        let occupied_keys = if is_current {
             BTreeSet::new()
         } else {
-            slots(&self.has)
+            replacement_keys(&self.has)
         };
-        for item in self.wanted.difference(&self.has) {
-            if item.is_global_sysctl()
-                || is_far(item)
-                    && item
+        for object in self.wanted.difference(&self.has) {
+            if object.is_global_sysctl()
+                || is_on_tunnel(object)
+                    && object
                         .replacement_key()
-                        .is_some_and(|slot| taken.contains(&slot))
+                        .is_some_and(|key| occupied_keys.contains(&key))
             {
                 continue;
             }
-            let change = PlannedChange::for_missing_object(&self.within, item);
-            changes.push(if is_on_new(item) {
+            let change = PlannedChange::for_missing_object(&self.within, object);
+            changes.push(if is_on_recreated_link(object) {
                 change.without_description()
             } else {
                 change
             });
         }
-        // The items of a port without a record stay, like the port itself.
-        let known: BTreeSet<_> = self
+
+        // Keep the addresses and routes of a port that has no record, because the port itself is
+        // kept too.
+        let desired_links: BTreeSet<_> = self
             .wanted
             .iter()
             .filter_map(NetnsConfigObject::link_name)
             .collect();
-        let replaced = slots(&self.wanted);
-        let is_surplus = |item: &&NetnsConfigObject| {
-            item.link_name().is_none_or(|link| known.contains(link))
-                && item
+        let replaced_keys = replacement_keys(&self.wanted);
+        let is_surplus = |object: &&NetnsConfigObject| {
+            object
+                .link_name()
+                .is_none_or(|link| desired_links.contains(link))
+                && object
                     .replacement_key()
-                    .is_none_or(|slot| !replaced.contains(&slot))
-                && (is_current || !is_far(item))
+                    .is_none_or(|key| !replaced_keys.contains(&key))
+                && (is_current || !is_on_tunnel(object))
         };
+
         let surplus = self.has.difference(&self.wanted).filter(is_surplus);
-        changes.extend(surplus.map(|item| PlannedChange::for_extra_object(&self.within, item)));
+        changes.extend(surplus.map(|object| PlannedChange::for_extra_object(&self.within, object)));
         changes
     }
 }

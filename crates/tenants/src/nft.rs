@@ -1,8 +1,9 @@
-//! The parts from which the rules of all nftables tables are built.
+//! Building blocks for the rules of all of netpipe's nftables tables.
 //!
-//! A rule's comment is part of the kernel's state: with other words, each upgraded host replaces the table.
+//! A rule's comment is part of the kernel state that is compared, so rewording a comment makes each
+//! upgraded host replace the table.
 //!
-//! An `accept` ends only its own chain, so the drops in other tables still hold.
+//! An `accept` ends only its own chain, so drops in other tables still apply.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -24,32 +25,34 @@ pub(crate) const RAW_PRIORITY: i32 = -300;
 pub(crate) const FILTER_PRIORITY: i32 = 0;
 pub(crate) const SRCNAT_PRIORITY: i32 = 100;
 
-/// Before the masquerading of iptables, firewalld and netpipe.
+/// A SNAT priority that runs before the masquerading rules of iptables, firewalld and netpipe.
 pub(crate) const EARLY_SRCNAT_PRIORITY: i32 = 90;
 
-/// Behind the administrator's rules in iptables (100) and firewalld (110). The first translation of a connection counts.
+/// A SNAT priority that runs after the administrator's rules in iptables (100) and firewalld (110).
+/// The first translation of a connection wins.
 pub(crate) const LATE_SRCNAT_PRIORITY: i32 = 120;
 
-/// Behind all translations of the source. In `postrouting`, only a routed packet has a link by which it came, so a
-/// rule for that link leaves alone the frames that br_netfilter shows to `forward`.
+/// A priority that runs after all source NAT. In `postrouting`, only routed packets have an input
+/// link, so a rule on the input link does not match the bridged frames that br_netfilter passes to
+/// `forward`.
 pub(crate) const AFTER_SRCNAT_PRIORITY: i32 = 200;
 
-/// Behind the agent's port 53, and before the engines' translations at -100: an engine does not know
-/// netpipe's ports, so it may publish one of them again.
+/// The DNAT priority. It runs after the agent's redirect of port 53, and before the engines' DNAT
+/// at -100, because an engine does not know netpipe's ports and may publish the same port again.
 pub(crate) const DSTNAT_PRIORITY: i32 = -105;
 
 /// ICMPv6's neighbour solicitation and advertisement, which connection tracking ignores.
 pub(crate) const NDP_ICMPV6_TYPES: [u8; 2] = [135, 136];
 
-pub(crate) fn match_ifname(end: PacketSide, name: &str) -> NftExpr {
-    NftExpr::Link(end, name.to_owned())
+pub(crate) fn match_ifname(side: PacketSide, name: &str) -> NftExpr {
+    NftExpr::Link(side, name.to_owned())
 }
 
-pub(crate) fn match_not_ifname(end: PacketSide, name: &str) -> NftExpr {
-    NftExpr::NotLink(end, name.to_owned())
+pub(crate) fn match_not_ifname(side: PacketSide, name: &str) -> NftExpr {
+    NftExpr::NotLink(side, name.to_owned())
 }
 
-/// A rule as its comment and its terms.
+/// Builds an `NftRule` from its comment and its expressions.
 macro_rules! rule {
     ($why:expr => $($term:expr),+) => {
         netpipe_sys::firewall::NftRule { why: $why, terms: vec![$($term),+] }
@@ -57,7 +60,7 @@ macro_rules! rule {
 }
 pub(crate) use rule;
 
-/// A chain that is jumped to.
+/// Returns a chain without a hook, which packets reach only by a jump or goto.
 pub(crate) fn regular_chain(name: &'static str, rules: Vec<NftRule>) -> NftChain {
     NftChain {
         name,
@@ -69,13 +72,13 @@ pub(crate) fn regular_chain(name: &'static str, rules: Vec<NftRule>) -> NftChain
 
 pub(crate) fn base_chain(
     name: &'static str,
-    at: NfHook,
+    hook: NfHook,
     priority: i32,
     rules: Vec<NftRule>,
 ) -> NftChain {
     NftChain {
         name,
-        hook: Some((at, priority)),
+        hook: Some((hook, priority)),
         is_nat: matches!(
             priority,
             DSTNAT_PRIORITY | EARLY_SRCNAT_PRIORITY | SRCNAT_PRIORITY | LATE_SRCNAT_PRIORITY
@@ -84,12 +87,12 @@ pub(crate) fn base_chain(
     }
 }
 
-/// The comment by which a table shows whose it is.
+/// Returns the table comment that identifies the store that owns an nftables table.
 pub fn table_owner_comment(store: StoreId) -> String {
     format!("{OWNER_MARK_PREFIX}{store}")
 }
 
-/// A table without sets.
+/// Returns a table that has the given chains and no sets.
 pub(crate) fn build_table(name: &'static str, store: StoreId, chains: Vec<NftChain>) -> NftTable {
     NftTable::new(name, table_owner_comment(store), chains)
 }
@@ -98,8 +101,8 @@ pub(crate) fn match_ipv6() -> NftExpr {
     NftExpr::IsFamily(IpFamily::V6)
 }
 
-pub(crate) fn match_link_kind_bridge(end: PacketSide) -> NftExpr {
-    NftExpr::LinkKind(end, "bridge")
+pub(crate) fn match_link_kind_bridge(side: PacketSide) -> NftExpr {
+    NftExpr::LinkKind(side, "bridge")
 }
 
 pub(crate) fn ipv4_loopback_subnet() -> IpNetwork {
@@ -113,28 +116,34 @@ pub(crate) fn link_local_subnets() -> [IpNetwork; 2] {
     ]
 }
 
-/// Nothing that arrives by these links may begin a connection to this namespace.
-pub(crate) fn build_unsolicited_input_drop_rules(links: &str, why: &'static str) -> Vec<NftRule> {
+/// Returns input rules that drop new connections to this namespace from the `links`, but accept
+/// replies and neighbour discovery.
+pub(crate) fn build_unsolicited_input_drop_rules(
+    links: &str,
+    comment: &'static str,
+) -> Vec<NftRule> {
     let mut rules = vec![rule!("other links" => match_not_ifname(Source, links), Accept)];
     rules.extend(
         NDP_ICMPV6_TYPES.map(|kind| rule!("neighbour discovery" => NftExpr::Icmp6(kind), Accept)),
     );
     rules.extend([
         rule!("answers" => NftExpr::Established, Accept),
-        rule!(why => Drop),
+        rule!(comment => Drop),
     ]);
     rules
 }
 
-/// Translates the published ports at all addresses of the host but these.
+/// Returns the rules that DNAT published ports on all of the host's addresses, except addresses in
+/// `except`.
 pub(crate) fn published_port_dnat_rules(except: &[IpNetwork]) -> Vec<NftRule> {
-    let skip =
+    let skip_subnet =
         |subnet: &IpNetwork| rule!("no published ports" => Within(Destination, *subnet), Accept);
-    let mut rules: Vec<_> = except.iter().map(skip).collect();
+    let mut rules: Vec<_> = except.iter().map(skip_subnet).collect();
     for by_address in [true, false] {
-        let map = |family| DnatPortMapKind { family, by_address }.dnat_expr();
+        let dnat_expr = |family| DnatPortMapKind { family, by_address }.dnat_expr();
         rules.extend(
-            IpFamily::ALL.map(|family| rule!("published ports" => NftExpr::ToLocal, map(family))),
+            IpFamily::ALL
+                .map(|family| rule!("published ports" => NftExpr::ToLocal, dnat_expr(family))),
         );
     }
     rules

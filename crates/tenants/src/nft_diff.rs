@@ -1,4 +1,4 @@
-//! Compares a table of nftables with the wanted one.
+//! Compares an nftables table in the kernel with the desired table.
 
 use ipnetwork::IpNetwork;
 
@@ -12,7 +12,8 @@ use netpipe_sys::firewall::{
 };
 use netpipe_sys::netns::Netns;
 
-/// Reads a table in the namespace of this thread.
+/// Reads an `inet` table in this thread's network namespace. Returns `None` if the table does not
+/// exist.
 pub(crate) fn read_table(
     name: &'static str,
     with_elements: bool,
@@ -21,84 +22,90 @@ pub(crate) fn read_table(
         .or_fail_with(|| format!("cannot read the nftables table `{name}`"))
 }
 
-/// Compares a router's table that has no elements. `netns` is none for a router that is yet to be created. A kernel
-/// that lacks the table's family does without it.
+/// Plans the change to a router's table that has rules but no set elements. `netns` is `None` for a
+/// router that does not exist yet. Plans nothing if the kernel does not support the table's family.
 pub(crate) fn plan_rules_only_table_change(
-    within: &HostOrRouterNetns,
+    step_netns: &HostOrRouterNetns,
     netns: Option<&Netns>,
     table: NftTable,
 ) -> Result<Option<PlannedChange>> {
-    let layer = table.layer;
+    let family = table.layer;
     let name = table.name;
-    let read = netns.map(|netns| netns.run_inside(|| NftTableSnapshot::read(layer, name, false)));
-    let found = read.transpose()?.transpose();
-    let found = found.or_fail_with(|| format!("cannot read the nftables table `{name}`"))?;
-    if found == Some(None) && layer != NftFamily::Inet && !layer.is_supported() {
+    let read_result =
+        netns.map(|netns| netns.run_inside(|| NftTableSnapshot::read(family, name, false)));
+    let existing = read_result.transpose()?.transpose();
+    let existing = existing.or_fail_with(|| format!("cannot read the nftables table `{name}`"))?;
+
+    if existing == Some(None) && family != NftFamily::Inet && !family.is_supported() {
         return Ok(None);
     }
     Ok(plan_table_change(
-        within,
-        found.flatten(),
+        step_netns,
+        existing.flatten(),
         table,
         Vec::new(),
     ))
 }
 
-/// Replaces the table, or edits its elements if only they differ. `translated` are the subnets behind its NAT.
+/// Plans to replace the table, or to edit its set elements if only those differ. `translated` lists
+/// the subnets behind the table's NAT.
 pub(crate) fn plan_table_change(
     netns: &HostOrRouterNetns,
-    found: Option<NftTableSnapshot>,
+    existing: Option<NftTableSnapshot>,
     table: NftTable,
     translated: Vec<IpNetwork>,
 ) -> Option<PlannedChange> {
     let name = table.name;
-    let (how, before) = match found {
+    let (problem, old_elements) = match existing {
         None => ("is missing", [].into()),
-        Some(found) => match found.diff_against_desired(&table)? {
-            NftTableDiff::Definition => ("has other rules", found.elements),
+        Some(existing) => match existing.diff_against_desired(&table)? {
+            NftTableDiff::Definition => ("has other rules", existing.elements),
             NftTableDiff::Elements(edit) => {
-                let line = describe_element_edit(name, &edit)?;
-                // After an event of the firewall in a router, the agent would compare all its access lists.
+                let description = describe_element_edit(name, &edit)?;
+                // Edit a router's table without an nftables event: an event would make the agent
+                // compare all of the router's access lists.
                 let is_quiet = name == ROUTER_TABLE;
                 let step = RouterStep::EditTable {
                     name,
                     edit,
                     is_quiet,
                 };
-                return Some(PlannedChange::from_step(line, netns, step));
+                return Some(PlannedChange::from_step(description, netns, step));
             }
         },
     };
-    let line = format!("the nftables table `{name}` {how}");
+
+    let description = format!("the nftables table `{name}` {problem}");
     let step = RouterStep::WriteTable {
         table,
-        before,
+        before: old_elements,
         translated,
     };
-    Some(PlannedChange::from_step(line, netns, step))
+    Some(PlannedChange::from_step(description, netns, step))
 }
 
-/// Deletes a table of the host that `nobody` needs.
+/// Plans the deletion of an unneeded table on the host. `subject` starts the description,
+/// "`<subject>` needs the nftables table".
 pub(crate) fn plan_host_table_deletion(
     name: &'static str,
-    found: NftTableSnapshot,
-    nobody: &str,
+    existing: NftTableSnapshot,
+    subject: &str,
 ) -> PlannedChange {
-    let line = format!("{nobody} needs the nftables table `{name}`");
-    let step = RouterStep::DelTable(name, found.elements);
-    PlannedChange::from_step(line, &HostOrRouterNetns::Host, step)
+    let description = format!("{subject} needs the nftables table `{name}`");
+    let step = RouterStep::DelTable(name, existing.elements);
+    PlannedChange::from_step(description, &HostOrRouterNetns::Host, step)
 }
 
-/// The error for a table of the host that belongs to another store.
-pub(crate) fn table_owned_by_other_store_error(name: &str, how: &str) -> Error {
+/// Returns the error for a table on the host that belongs to another store.
+pub(crate) fn table_owned_by_other_store_error(name: &str, verb: &str) -> Error {
     let hint = format!("use that one; if it no longer exists: nft delete table inet {name}");
-    let why = format!("another state directory {how} the nftables table `{name}`");
-    Error::conflict(why).with_hint(hint)
+    let message = format!("another state directory {verb} the nftables table `{name}`");
+    Error::conflict(message).with_hint(hint)
 }
 
 fn describe_element_edit(table: &str, edit: &SetElementChanges) -> Option<String> {
     let first = edit.new.first().or(edit.gone.first())?;
-    let line = match PortForward::from_element(first) {
+    let description = match PortForward::from_element(first) {
         Some(port) if edit.new.is_empty() => format!("{port} is published without a record"),
         Some(port) => format!("{port} is not published"),
         None => format!(
@@ -106,8 +113,9 @@ fn describe_element_edit(table: &str, edit: &SetElementChanges) -> Option<String
             first.set
         ),
     };
+
     Some(match edit.gone.len() + edit.new.len() {
-        1 => line,
-        all => format!("{line}, and {} more entries differ", all - 1),
+        1 => description,
+        count => format!("{description}, and {} more entries differ", count - 1),
     })
 }

@@ -1,5 +1,6 @@
-//! Commands, topologies, Compose services and Docker networks can all ask for the same network, bridge or tunnel.
-//! It stays until the last of them has released it; after a command, until a command removes it.
+//! Tracks who uses a network, bridge or tunnel. Commands, topologies, Compose services and Docker
+//! networks can all claim the same object, which is kept until its last user has released it. An
+//! object that a command has claimed is kept until a command removes it.
 
 pub use crate::object_usage::ownership::{
     NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers,
@@ -17,30 +18,34 @@ use netpipe_host::setup;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_sys::lock::{self, FileLock};
 
-/// Keeps this host's users from coming and going. It comes before the locks of targets, tunnels and bridges.
+/// Takes the lock that stops users on this host from claiming or releasing objects. Take it before
+/// the locks of targets, tunnels and bridges.
 pub fn lock_all_claims_on_host(ctx: &Context) -> Result<FileLock> {
-    // The Compose provider of earlier releases takes it under this name.
+    // The lock is named `compose` because the Compose provider of earlier releases takes it under
+    // that name.
     lock::acquire_exclusive(&ctx.state_dir, "compose", "all", &ctx.interrupt)
 }
 
-/// Records that the context's topology, or else a command, needs these objects, whoever has created them.
+/// Records that the context's topology, or a command if there is no topology, uses `objects`, no
+/// matter who created them.
 pub fn claim_for_topology_or_command(
     ctx: &Context,
     objects: &[NetworkBridgeOrTunnelName],
 ) -> Result<()> {
     let topology = ctx.origin.topology_name();
-    let mut query = ObjectUsageReader::new(ctx);
+    let mut usage_reader = ObjectUsageReader::new(ctx);
 
     for object in objects {
         let Some(record) = NetworkBridgeOrTunnelRecord::find(ctx, object)? else {
             continue;
         };
-        let usage = query.read_usage_for_record(object, Some(&record))?;
+        let usage = usage_reader.read_usage_for_record(object, Some(&record))?;
         if usage.users_after_claim(topology) == usage.recorded {
             continue;
         }
 
-        // The bridge comes first, because a repeat after a crash stops at a tunnel that is already claimed.
+        // Claim the tunnel's bridge first: a retry after a crash skips a tunnel that is already
+        // claimed.
         if let NetworkBridgeOrTunnelRecord::Tunnel(tunnel) = &record
             && let Some(bridge) = &tunnel.bridge
         {
@@ -55,7 +60,8 @@ pub fn claim_for_topology_or_command(
     Ok(())
 }
 
-/// Lets any user remove a temporary object as its last, not only its creator. The caller holds [`lock_all_claims_on_host`].
+/// Allows the last user of a temporary object to remove it, even if that user did not create it.
+/// The caller must hold [`lock_all_claims_on_host`].
 pub(crate) fn mark_removable_by_last_user(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
@@ -64,9 +70,9 @@ pub(crate) fn mark_removable_by_last_user(
         return Ok(());
     }
     update_object_users_with_retry(ctx, object, |usage| {
-        let mut after = usage.recorded.clone();
-        after.sharing.inherited = true;
-        after
+        let mut users = usage.recorded.clone();
+        users.sharing.inherited = true;
+        users
     })
 }
 
@@ -87,12 +93,13 @@ fn update_object_users_with_retry(
     Err(concurrent_change_error(object))
 }
 
-/// Ends one use of an object, and removes the object if it [ends with](ObjectUsage::is_removed_when_released_by) that
-/// user. Returns whether it did. The caller holds [`lock_all_claims_on_host`], unless the object is a network, and has marked
-/// a service or Docker network as leaving.
+/// Releases one user's claim on an object, and removes the object if [the release ends its
+/// life](ObjectUsage::is_removed_when_released_by). Returns whether the object was removed. The
+/// caller must hold [`lock_all_claims_on_host`], unless the object is a network, and must have
+/// marked a releasing service or Docker network as leaving.
 ///
 /// # Errors
-/// A conflict if attachments, ports or addresses keep it from being removed.
+/// Returns a conflict if attachments, ports or addresses prevent the removal.
 pub fn release_and_delete_if_last_user(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
@@ -116,26 +123,30 @@ pub fn release_and_delete_if_last_user(
         if !is_creator && recorded.sharing.is_empty() {
             return Ok(false);
         }
-        let mut query = ObjectUsageReader::new(ctx);
-        let usage = query.read_usage_for_record(object, record.as_ref())?;
+
+        let mut usage_reader = ObjectUsageReader::new(ctx);
+        let usage = usage_reader.read_usage_for_record(object, record.as_ref())?;
 
         if !usage.is_removed_when_released_by(user, is_creator) {
-            let after = usage.users_after_release(user, is_creator);
-            let Some(record) = record.filter(|_| after != recorded) else {
+            let remaining_users = usage.users_after_release(user, is_creator);
+            let Some(record) = record.filter(|_| remaining_users != recorded) else {
                 return Ok(false);
             };
-            // The next round notices a user on another host that left before this write.
-            write_object_users_if_unchanged(ctx, &record, after)?;
+            // Loop again after the write, to notice a user on another host that has left in the
+            // meantime.
+            write_object_users_if_unchanged(ctx, &record, remaining_users)?;
             continue;
         }
 
-        match (object, record, query.of_all_hosts) {
-            (_, Some(NetworkBridgeOrTunnelRecord::Network(name, record)), Some(seen))
-                if !record.spec.is_managed() =>
-            {
+        match (object, record, usage_reader.of_all_hosts) {
+            (
+                _,
+                Some(NetworkBridgeOrTunnelRecord::Network(name, record)),
+                Some(usage_on_all_hosts),
+            ) if !record.spec.is_managed() => {
                 if ctx
                     .registry()?
-                    .delete_network_if_unused(&name, &record, &seen)?
+                    .delete_network_if_unused(&name, &record, &usage_on_all_hosts)?
                 {
                     setup::sync_cdi_and_podman_networks_or_warn(ctx);
                     return Ok(true);
@@ -148,7 +159,7 @@ pub fn release_and_delete_if_last_user(
     Err(concurrent_change_error(object))
 }
 
-/// Removes an object whoever has asked for it, and returns whether it existed.
+/// Removes an object regardless of who has claimed it, and returns whether it existed.
 pub fn delete_object_despite_claims(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
@@ -164,7 +175,8 @@ pub fn delete_object_despite_claims(
     }
 }
 
-/// Returns false if the record is no longer as it was read.
+/// Writes `users` into the object's record. Returns false if the record has changed since it was
+/// read.
 fn write_object_users_if_unchanged(
     ctx: &Context,
     record: &NetworkBridgeOrTunnelRecord,
@@ -176,18 +188,21 @@ fn write_object_users_if_unchanged(
             let mut after = before.clone();
             after.topology = users.owner;
             after.sharing = users.sharing;
-            // This makes a Compose service of an earlier release remove the network, whoever else uses it.
+            // The `compose` flag makes a Compose service of an earlier release remove the network
+            // regardless of other users, so set it only if no command or topology uses the network.
             after.compose = after.sharing.inherited
                 && !after.sharing.permanent
                 && after.sharing.topologies.is_empty()
                 && after.topology.is_none();
 
-            // Docker gets a copy of a network only if it has not declared it.
+            // netpipe copies a network into Docker only if the network is not marked as declared by
+            // Docker.
             let needs_copy = after.is_declared_by_docker()
                 && (after.sharing.permanent || after.topology.is_some());
             if needs_copy {
                 after.users.clear();
             }
+
             let is_written = registry.update_network_users(name, before, &after)?;
             if needs_copy {
                 setup::sync_cdi_and_podman_networks_or_warn(ctx);

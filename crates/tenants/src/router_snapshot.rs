@@ -1,4 +1,4 @@
-//! One tenant's router, as a comparison sees it.
+//! The kernel state and the records of one tenant's router, read together for a comparison.
 
 use crate::managed_network::{ManagedNetworks, TenantNameAndManagedNetworks};
 use netpipe_base::Result;
@@ -12,16 +12,16 @@ use netpipe_sys::netns::Netns;
 pub(crate) struct RouterSnapshot<'s> {
     pub served: &'s ManagedNetworks,
     pub tenant: &'s TenantName,
-    /// None for a router that is yet to be created.
+    /// The router's network namespace. `None` if the router does not exist yet.
     pub netns: Option<&'s Netns>,
-    /// The links, addresses and routes in the kernel.
+    /// The router's current links, addresses and routes.
     pub there: &'s RouterNetlinkDump,
     /// The tenant's routed attachments on this host.
     pub routed: &'s [AttachmentRecord],
 }
 
-/// Reads a tenant's router for `compare`. A missing router has no differences. Nor has one without networks, because
-/// the store may be the wrong one.
+/// Reads a tenant's router and passes it to `compare`. Returns the default value if the router does
+/// not exist, or if the tenant has no networks, which may mean that the wrong store is in use.
 pub(crate) fn with_freshly_read_snapshot<T: Default>(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,
@@ -32,18 +32,21 @@ pub(crate) fn with_freshly_read_snapshot<T: Default>(
     else {
         return Ok(T::default());
     };
-    // The kernel is read before the records, so each link that a command has created has its record.
-    let there = router.read_snapshot()?;
+
+    // Read the kernel before the records, so that every link that a command has created already has
+    // its record.
+    let router_state = router.read_snapshot()?;
     compare(&RouterSnapshot {
         served: tenant.served,
         tenant: tenant.name,
         netns: Some(&router.netns),
-        there: &there,
+        there: &router_state,
         routed: &list_routed_attachments(ctx, tenant, true)?,
     })
 }
 
-/// The tenant's routed attachments on this host. A new tenant has none, and does not pay for a search.
+/// Returns the tenant's routed attachments on this host. Skips the search for a new tenant, which
+/// has no router and an unused uplink.
 pub(crate) fn list_routed_attachments(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,

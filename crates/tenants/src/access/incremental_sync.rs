@@ -1,4 +1,5 @@
-//! Replaces all that a router's table has for single addresses. The cost does not grow with the table.
+//! Updates the chains and set elements of individual addresses in a router's access list table. The
+//! cost does not grow with the size of the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,35 +21,41 @@ use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{DesiredChainsAndElements, NftTableSnapshot, OpenNftTable};
 use netpipe_sys::netlink::KernelResult;
 
-/// The holder of an address, and the chains and elements that the table has for it.
+/// Returns the owner and names of `ip` according to the table, and the chains and elements that the
+/// table has for `ip`.
 fn read_nft_entries_for_ip(
     table: &mut OpenNftTable,
     ip: IpAddr,
 ) -> KernelResult<(Option<AddressOwnerAndNames>, NftTableSnapshot)> {
-    let mut seen = NftTableSnapshot::default();
+    let mut actual = NftTableSnapshot::default();
     for (set, key) in (0..).map(|position| access::desired::owner_map_key_at_position(ip, position))
     {
         let Some(element) = table.get_element(&set, &key)? else {
             break;
         };
-        seen.elements.insert(element);
+        actual.elements.insert(element);
     }
-    let holding = AddressOwnerAndNames::parse_map_elements(&seen.elements).remove(&ip);
-    let names = holding.iter().flat_map(|it| it.name_set_keys(ip));
-    for (set, key) in names.chain(access::desired::nft_set_keys_for_address(ip)) {
-        seen.elements.extend(table.get_element(&set, &key)?);
+
+    let ownership = AddressOwnerAndNames::parse_map_elements(&actual.elements).remove(&ip);
+    let name_keys = ownership
+        .iter()
+        .flat_map(|ownership| ownership.name_set_keys(ip));
+    for (set, key) in name_keys.chain(access::desired::nft_set_keys_for_address(ip)) {
+        actual.elements.extend(table.get_element(&set, &key)?);
     }
+
     for chain in access::desired::chain_names_for_address(ip) {
-        seen.chains.extend(
+        actual.chains.extend(
             table
                 .read_rule_comments(&chain)?
-                .map(|found| (chain, found)),
+                .map(|comments| (chain, comments)),
         );
     }
-    Ok((holding, seen))
+
+    Ok((ownership, actual))
 }
 
-/// Converges the lists and names of these attachments, and of those that they replace.
+/// Converges the access lists and names of `records`, and of the attachments that they replace.
 pub(crate) fn converge_attachment_access_lists(
     ctx: &Context,
     records: &[&AttachmentRecord],
@@ -66,7 +73,9 @@ pub(crate) fn converge_attachment_access_lists(
     Ok(changed)
 }
 
-/// The next holder of an address would get its previous holder's answers. With lists, the table's patch sees to that.
+/// Deletes the conntrack entries of detached attachments' addresses, so that the next owner of an
+/// address receives no replies meant for the previous owner. In a router with access lists, the
+/// table's patch does this instead.
 fn delete_flows_of_detached(
     ctx: &Context,
     tenant: &TenantName,
@@ -75,17 +84,18 @@ fn delete_flows_of_detached(
     let mut vacated = BTreeSet::new();
     for record in records
         .iter()
-        .filter(|it| it.detaching && !dry_run::is_enabled())
+        .filter(|record| record.detaching && !dry_run::is_enabled())
     {
         let lost = ctx.registry()?.find_lost_addresses(record)?;
         vacated.extend(
             record
                 .addresses
                 .iter()
-                .map(|it| it.ip())
+                .map(|address| address.ip())
                 .filter(|ip| !lost.contains(ip)),
         );
     }
+
     if !vacated.is_empty()
         && let Some(router) = lookup::open_router_netns(ctx, tenant)?
     {
@@ -95,13 +105,14 @@ fn delete_flows_of_detached(
     Ok(())
 }
 
-/// Converges an attachment whose record has been changed or renamed, if its names or its owner differ.
+/// Updates the access list table for an attachment whose record has changed, if its names or its
+/// owner differ.
 pub(crate) fn converge_renamed_attachment(
     ctx: &Context,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> Result<bool> {
-    // A record that is detaching may still have its link, and so needs its lists.
+    // Skip a detaching attachment: it may still have its link, and so still needs its access lists.
     if after.detaching
         || AttachmentIdAndAccessListNames::from_record(before)
             == AttachmentIdAndAccessListNames::from_record(after)
@@ -111,124 +122,160 @@ pub(crate) fn converge_renamed_attachment(
     converge_attachment_access_lists(ctx, &[before, after], false)
 }
 
-/// A new attachment also looks at its network, whose lists the agent may not have written yet.
+/// Returns whether any of `records` has access lists. New attachments also count their network's
+/// lists, which the agent may not have written yet.
 fn needs_access_table(ctx: &Context, records: &[&AttachmentRecord], are_new: bool) -> Result<bool> {
-    let has_own = |it: &&AttachmentRecord| it.inbound.is_some() || it.outbound.is_some();
-    if records.iter().filter(|it| !it.detaching).any(has_own) {
+    let has_own_lists =
+        |record: &&AttachmentRecord| record.inbound.is_some() || record.outbound.is_some();
+    if records
+        .iter()
+        .filter(|record| !record.detaching)
+        .any(has_own_lists)
+    {
         return Ok(true);
     }
-    let networks = records.iter().filter_map(|it| it.network.as_ref());
+
+    let networks = records.iter().filter_map(|record| record.network.as_ref());
     for name in BTreeSet::from_iter(networks.filter(|_| are_new)) {
         let spec = ctx.registry()?.network(name)?;
-        if spec.is_some_and(|it| it.inbound.is_some() || it.outbound.is_some()) {
+        if spec.is_some_and(|spec| spec.inbound.is_some() || spec.outbound.is_some()) {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-/// The records as they are now, without those whose links a detach has removed.
+/// Rereads `records` from the store, leaving out attachments whose link a detach has removed and
+/// those of other tenants.
 fn read_current_attachment_records(
     ctx: &Context,
     tenant: &TenantName,
-    given: &[&AttachmentRecord],
+    records: &[&AttachmentRecord],
 ) -> Result<Vec<AttachmentRecord>> {
-    let is_gone = |owner: &AttachmentId| given.iter().any(|it| it.detaching && it.owner == *owner);
-    let owners = given.iter().map(|it| &it.owner).filter(|it| !is_gone(it));
-    let mut all = Vec::new();
+    let is_detached = |owner: &AttachmentId| {
+        records
+            .iter()
+            .any(|record| record.detaching && record.owner == *owner)
+    };
+    let owners = records
+        .iter()
+        .map(|record| &record.owner)
+        .filter(|owner| !is_detached(owner));
+
+    let mut current = Vec::new();
     for owner in BTreeSet::from_iter(owners) {
-        all.extend(ctx.registry()?.attachment(owner)?);
+        current.extend(ctx.registry()?.attachment(owner)?);
     }
-    all.retain(|record| record.tenant.as_ref() == Some(tenant));
-    Ok(all)
+    current.retain(|record| record.tenant.as_ref() == Some(tenant));
+    Ok(current)
 }
 
 fn patch_table_for_attachments(
     ctx: &Context,
     tenant: &TenantName,
-    given: &[&AttachmentRecord],
+    records: &[&AttachmentRecord],
 ) -> Result<bool> {
     let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
         return full_sync::converge_tenant_access_table(ctx, tenant);
     };
-    let now = read_current_attachment_records(ctx, tenant, given)?;
-    let mut served = ManagedNetworks::default();
-    if !now.is_empty() {
-        served = lookup::read_managed_networks(ctx)?;
-        if served.tenants.contains_key(tenant)
-            && !full_sync::is_base_ruleset_intact(ctx, &mut table, &served, tenant)?
+
+    let current_records = read_current_attachment_records(ctx, tenant, records)?;
+    let mut managed_networks = ManagedNetworks::default();
+    if !current_records.is_empty() {
+        managed_networks = lookup::read_managed_networks(ctx)?;
+        if managed_networks.tenants.contains_key(tenant)
+            && !full_sync::is_base_ruleset_intact(ctx, &mut table, &managed_networks, tenant)?
         {
             return full_sync::converge_tenant_access_table(ctx, tenant);
         }
     }
+
     let mut addresses = BTreeMap::new();
-    let former = given.iter().map(|record| (*record, None));
-    for (record, holder) in former.chain(now.iter().map(|record| (record, Some(record)))) {
-        for own in record.routed_addresses() {
-            addresses.insert(own.ip(), holder);
+    let former_records = records.iter().map(|record| (*record, None));
+    for (record, current_owner) in
+        former_records.chain(current_records.iter().map(|record| (record, Some(record))))
+    {
+        for address in record.routed_addresses() {
+            addresses.insert(address.ip(), current_owner);
         }
     }
-    let mut seen = NftTableSnapshot::default();
-    let mut wanted = DesiredChainsAndElements::default();
+
+    let mut actual = NftTableSnapshot::default();
+    let mut desired = DesiredChainsAndElements::default();
     for (ip, record) in addresses {
-        let (found, mut pieces) = read_nft_entries_for_ip(&mut table, ip)
+        let (ownership, mut entries) = read_nft_entries_for_ip(&mut table, ip)
             .or_fail_with(ACCESS_TABLE.read_error_message())?;
-        let is_given = |holder: &AddressOwnerHash| {
-            given
+        let is_among_records = |owner_hash: &AddressOwnerHash| {
+            records
                 .iter()
-                .any(|it| holder.matches_attachment(&it.owner, true))
+                .any(|record| owner_hash.matches_attachment(&record.owner, true))
         };
-        let other = found.map(|it| it.holder).filter(|it| !is_given(it));
-        match (other, record) {
+        let other_owner = ownership
+            .map(|entry| entry.holder)
+            .filter(|entry| !is_among_records(entry));
+
+        match (other_owner, record) {
             // The address has passed to another attachment.
             (Some(_), None) => continue,
-            (Some(other), Some(record))
-                if store_confirms_ip_has_other_owner(ctx, record, ip, other)? =>
+            (Some(other_owner), Some(record))
+                if store_confirms_ip_has_other_owner(ctx, record, ip, other_owner)? =>
             {
                 continue;
             }
             (_, Some(record)) => {
-                collect_desired_nft_entries_for_ip(&mut wanted, &mut pieces, &served, record, ip);
+                collect_desired_nft_entries_for_ip(
+                    &mut desired,
+                    &mut entries,
+                    &managed_networks,
+                    record,
+                    ip,
+                );
             }
             (None, None) => {}
         }
-        seen.chains.extend(pieces.chains);
-        seen.elements.extend(pieces.elements);
+        actual.chains.extend(entries.chains);
+        actual.elements.extend(entries.elements);
     }
-    // An interrupted change may have removed the chains, but not the table.
-    let had_lists = given
+
+    // The table may be unneeded now. Check `had_lists` too, because an interrupted change may have
+    // removed the chains but not the table.
+    let had_lists = records
         .iter()
-        .filter_map(|it| it.record_before_update())
-        .any(|it| !it.own_access_lists().is_empty());
-    let is_last = wanted.chains.is_empty()
-        && (had_lists || !seen.chains.is_empty())
-        && table.size <= access::desired::base_chain_and_set_count() + seen.chains.len();
+        .filter_map(|record| record.record_before_update())
+        .any(|record| !record.own_access_lists().is_empty());
+    let was_last_list = desired.chains.is_empty()
+        && (had_lists || !actual.chains.is_empty())
+        && table.size <= access::desired::base_chain_and_set_count() + actual.chains.len();
     drop(table);
-    // The last patch is applied too, because it deletes the tracked connections of its addresses.
+
+    // Apply the patch even if the table is about to be deleted, because the patch deletes the
+    // tracked connections of its addresses.
     let store = ctx.store_id()?;
-    let mut changes = Vec::from_iter(ACCESS_TABLE.plan_patch(store, tenant, &seen, wanted));
-    if is_last && tenant_has_no_access_lists(ctx, tenant)? {
+    let mut changes = Vec::from_iter(ACCESS_TABLE.plan_patch(store, tenant, &actual, desired));
+    if was_last_list && tenant_has_no_access_lists(ctx, tenant)? {
         changes.push(ACCESS_TABLE.plan_deletion(store, tenant));
     }
     ConvergePlan::from(changes).apply(ctx, None)
 }
 
-/// Adds the wanted pieces for an address of a local attachment. Pieces that must not be deleted are removed from `seen`.
+/// Adds the desired chains and elements for one address of a local attachment to `desired`. Removes
+/// from `snapshot` the entries that must not be deleted.
 fn collect_desired_nft_entries_for_ip(
-    wanted: &mut DesiredChainsAndElements,
+    desired: &mut DesiredChainsAndElements,
     snapshot: &mut NftTableSnapshot,
     managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
 ) {
-    let holding =
+    let ownership =
         AddressOwnerAndNames::new(&AttachmentIdAndAccessListNames::from_record(record), true);
-    wanted.elements.extend(holding.build_set_elements(ip));
-    access::desired::add_desired_chains_for_attachment_ip(wanted, managed_networks, record, ip);
+    desired.elements.extend(ownership.build_set_elements(ip));
+    access::desired::add_desired_chains_for_attachment_ip(desired, managed_networks, record, ip);
     access::desired::preserve_lost_network_chains(snapshot, managed_networks, record, ip);
 }
 
-/// Whether the router has other lists or names for an attachment than its record. It takes no lock.
+/// Returns whether the router's access lists or names for an attachment differ from its record.
+/// Takes no lock.
 pub fn attachment_has_access_list_drift(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(tenant) = &record.tenant else {
         return Ok(false);
@@ -237,14 +284,25 @@ pub fn attachment_has_access_list_drift(ctx: &Context, record: &AttachmentRecord
     let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
         return needs_access_table(ctx, &[record], false);
     };
-    let served = lookup::read_managed_networks(ctx)?;
-    for ip in record.routed_addresses().into_iter().map(|own| own.ip()) {
-        let (_, mut seen) = read_nft_entries_for_ip(&mut table, ip)
+
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    for ip in record
+        .routed_addresses()
+        .into_iter()
+        .map(|address| address.ip())
+    {
+        let (_, mut actual) = read_nft_entries_for_ip(&mut table, ip)
             .or_fail_with(ACCESS_TABLE.read_error_message())?;
-        let mut wanted = DesiredChainsAndElements::default();
-        collect_desired_nft_entries_for_ip(&mut wanted, &mut seen, &served, record, ip);
+        let mut desired = DesiredChainsAndElements::default();
+        collect_desired_nft_entries_for_ip(
+            &mut desired,
+            &mut actual,
+            &managed_networks,
+            record,
+            ip,
+        );
         if ACCESS_TABLE
-            .plan_patch(store, tenant, &seen, wanted)
+            .plan_patch(store, tenant, &actual, desired)
             .is_some()
         {
             return Ok(true);
@@ -253,12 +311,13 @@ pub fn attachment_has_access_list_drift(ctx: &Context, record: &AttachmentRecord
     Ok(false)
 }
 
-/// Whether the registry has given a recorded address to the attachment that the table has for it.
+/// Returns whether the store has assigned `ip`, which `record` still lists, to the attachment that
+/// the table names as the owner.
 fn store_confirms_ip_has_other_owner(
     ctx: &Context,
     record: &AttachmentRecord,
     ip: IpAddr,
-    other: AddressOwnerHash,
+    table_owner: AddressOwnerHash,
 ) -> Result<bool> {
     let Some(network) = &record.network else {
         return Ok(false);
@@ -266,73 +325,92 @@ fn store_confirms_ip_has_other_owner(
     let owner = ctx
         .registry()?
         .address_record(network, ip)?
-        .and_then(|held| held.owner);
-    Ok(owner.is_some_and(|owner| other.matches_attachment(&owner, owner.host == ctx.host)))
+        .and_then(|address_record| address_record.owner);
+    Ok(owner.is_some_and(|owner| table_owner.matches_attachment(&owner, owner.host == ctx.host)))
 }
 
 fn tenant_has_no_access_lists(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    let served = lookup::read_managed_networks(ctx)?;
-    let routed = router_snapshot::list_routed_attachments(ctx, served.for_tenant(tenant), true)?;
-    let staying = routed.iter().filter(|it| !it.detaching);
-    Ok(!access::desired::has_access_lists(&served, tenant, staying))
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    let routed =
+        router_snapshot::list_routed_attachments(ctx, managed_networks.for_tenant(tenant), true)?;
+    let remaining = routed.iter().filter(|record| !record.detaching);
+    Ok(!access::desired::has_access_lists(
+        &managed_networks,
+        tenant,
+        remaining,
+    ))
 }
 
-/// Applies the changes of other hosts' names to a tenant's router, in their order. It fails if an attachment of this
-/// host has one of the addresses: only a whole comparison can tell which of the two is right.
+/// Applies other hosts' changes of container names to a tenant's router, in order. Fails if a local
+/// attachment has one of the addresses, because only a full comparison can decide which owner is
+/// right.
 pub(crate) fn apply_remote_container_name_changes(
     ctx: &Context,
     tenant: &TenantName,
-    all: &[MeshChange],
+    changes: &[MeshChange],
 ) -> Result<bool> {
-    let is_about_name =
-        |it: &MeshChange| matches!(it, MeshChange::Named(..) | MeshChange::Unnamed(..));
-    if !all.iter().any(is_about_name) || !router_has_access_table(ctx, tenant)? {
+    let is_name_change =
+        |change: &MeshChange| matches!(change, MeshChange::Named(..) | MeshChange::Unnamed(..));
+    if !changes.iter().any(is_name_change) || !router_has_access_table(ctx, tenant)? {
         return Ok(false);
     }
-    // A whole comparison that has read the store before these changes ends first.
+
+    // The lock waits for any full comparison that read the store before these changes.
     let _lock = ctx.lock_routes()?;
     let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
         return Ok(false);
     };
-    let mut seen = NftTableSnapshot::default();
-    let mut holdings = BTreeMap::new();
-    let mut disputed = None;
-    for change in all {
+
+    let mut actual = NftTableSnapshot::default();
+    let mut ownerships = BTreeMap::new();
+    let mut disputed_ip = None;
+    for change in changes {
         let (MeshChange::Named(ip, _) | MeshChange::Unnamed(ip, _)) = change else {
             continue;
         };
-        if !holdings.contains_key(ip) {
-            let (found, pieces) = read_nft_entries_for_ip(&mut table, *ip)
+
+        if !ownerships.contains_key(ip) {
+            let (current, entries) = read_nft_entries_for_ip(&mut table, *ip)
                 .or_fail_with(ACCESS_TABLE.read_error_message())?;
-            if !pieces.chains.is_empty() || found.as_ref().is_some_and(|it| it.holder.is_local()) {
-                disputed = disputed.or(matches!(change, MeshChange::Named(..)).then_some(ip));
+            if !entries.chains.is_empty()
+                || current
+                    .as_ref()
+                    .is_some_and(|entry| entry.holder.is_local())
+            {
+                disputed_ip = disputed_ip.or(matches!(change, MeshChange::Named(..)).then_some(ip));
                 continue;
             }
-            seen.elements.extend(pieces.elements);
-            holdings.insert(*ip, found);
+            actual.elements.extend(entries.elements);
+            ownerships.insert(*ip, current);
         }
-        let holding = holdings.entry(*ip).or_default();
+
+        let ownership = ownerships.entry(*ip).or_default();
         match change {
             MeshChange::Named(_, member) => {
-                *holding = Some(AddressOwnerAndNames::new(member, false));
+                *ownership = Some(AddressOwnerAndNames::new(member, false));
             }
-            // A renamed record is written before its former key is deleted.
+            // Clear the names only if this attachment still owns the address: a renamed record is
+            // written before its former key is deleted.
             MeshChange::Unnamed(_, owner) => {
-                drop(holding.take_if(|it| it.holder.matches_attachment(owner, false)));
+                drop(ownership.take_if(|entry| entry.holder.matches_attachment(owner, false)));
             }
             _ => {}
         }
     }
     drop(table);
-    let mut wanted = DesiredChainsAndElements::default();
-    for (ip, holding) in holdings {
-        wanted
-            .elements
-            .extend(holding.iter().flat_map(|it| it.build_set_elements(ip)));
+
+    let mut desired = DesiredChainsAndElements::default();
+    for (ip, ownership) in ownerships {
+        desired.elements.extend(
+            ownership
+                .iter()
+                .flat_map(|entry| entry.build_set_elements(ip)),
+        );
     }
-    let change = ACCESS_TABLE.plan_patch(ctx.store_id()?, tenant, &seen, wanted);
+
+    let change = ACCESS_TABLE.plan_patch(ctx.store_id()?, tenant, &actual, desired);
     let changed = ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)?;
-    disputed.map_or(Ok(changed), |ip| {
+    disputed_ip.map_or(Ok(changed), |ip| {
         Err(Error::conflict(format!("this host has {ip} too")))
     })
 }

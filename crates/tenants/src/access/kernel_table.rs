@@ -1,4 +1,5 @@
-//! Opens a router's table, and reads and writes those parts of it that follow from no record.
+//! Opens a router's access list table, and reads and writes the parts that do not come from
+//! records: resolved addresses, the deny log and counters.
 
 use ipnetwork::IpNetwork;
 
@@ -33,16 +34,18 @@ pub fn router_has_access_table(ctx: &Context, tenant: &TenantName) -> Result<boo
     Ok(ACCESS_TABLE.open_for_tenant(ctx, tenant)?.is_some())
 }
 
-/// The LAN of the host whose namespace this thread is in.
+/// Reads the addresses that define `lan` and `host` from this thread's network namespace, which
+/// must be the host's.
 pub fn read_host_lan_addresses_by_netlink() -> Result<HostLanAddresses> {
     let netlink = NetlinkSocket::open().or_fail_with(|| "cannot read the host's addresses".into());
-    let all = links::list_non_tenant_addresses(&mut netlink?)?;
+    let addresses = links::list_non_tenant_addresses(&mut netlink?)?;
     Ok(HostLanAddresses::new(
-        all.iter().map(widen_dhcpv6_address_to_subnet),
+        addresses.iter().map(widen_dhcpv6_address_to_subnet),
     ))
 }
 
-/// DHCPv6 gives an address without its subnet, which is a /64 (RFC 4291 section 2.5.1).
+/// Widens a DHCPv6 address to its subnet. DHCPv6 assigns a /128, but the subnet is a /64 (RFC 4291
+/// section 2.5.1).
 fn widen_dhcpv6_address_to_subnet(address: &InterfaceAddress) -> IpNetwork {
     if address.temporary && address.ip.prefix() == 128 {
         names::build_ip_network(address.ip.ip(), 64)
@@ -51,77 +54,85 @@ fn widen_dhcpv6_address_to_subnet(address: &InterfaceAddress) -> IpNetwork {
     }
 }
 
-/// Adds or renews learnt addresses in the router with this name, and deletes those that are `gone` and not in use. It
-/// takes no lock, and does nothing in a router without lists.
+/// Adds or renews the `new` resolved addresses in the named router, and deletes the `expired`
+/// addresses that are not in use. Takes no lock, and does nothing if the router has no access
+/// lists.
 pub fn update_resolved_ips(
     router: &str,
     new: &[AllowedDnsAnswer],
-    gone: &[AllowedDnsAnswer],
+    expired: &[AllowedDnsAnswer],
 ) -> Result<()> {
-    let [new, mut gone] = [new, gone]
-        .map(|all| Vec::from_iter(all.iter().filter_map(AllowedDnsAnswer::to_set_element)));
-    ACCESS_TABLE
-        .open_in_netns(open_named_netns_if_exists(router)?.as_ref())?
-        .map_or(Ok(()), |mut table| {
-            gone.retain(|it| {
-                matches!(table.expires_later_than(it, RESOLVED_IP_TIMEOUT), Ok(false))
-            });
-            let done = netpipe_exec::access_lists::update_timed_set_elements(
-                table,
-                &new,
-                &gone,
-                RESOLVED_IP_TIMEOUT,
-            );
-            done.or_fail_with(|| {
-                format!("cannot write learnt addresses into the nftables table `{TABLE_NAME}`")
-            })
-        })
+    let [new, mut expired] = [new, expired]
+        .map(|answers| Vec::from_iter(answers.iter().filter_map(AllowedDnsAnswer::to_set_element)));
+    let Some(mut table) =
+        ACCESS_TABLE.open_in_netns(open_named_netns_if_exists(router)?.as_ref())?
+    else {
+        return Ok(());
+    };
+
+    expired.retain(|element| {
+        matches!(
+            table.expires_later_than(element, RESOLVED_IP_TIMEOUT),
+            Ok(false)
+        )
+    });
+    netpipe_exec::access_lists::update_timed_set_elements(
+        table,
+        &new,
+        &expired,
+        RESOLVED_IP_TIMEOUT,
+    )
+    .or_fail_with(|| {
+        format!("cannot write learnt addresses into the nftables table `{TABLE_NAME}`")
+    })
 }
 
-/// Those of these that the router with this name has learnt.
+/// Returns the `answers` that are in the named router's set of resolved addresses.
 pub fn filter_dns_answers_in_nft_set(
     router: &str,
-    mut all: Vec<AllowedDnsAnswer>,
+    mut answers: Vec<AllowedDnsAnswer>,
 ) -> Result<Vec<AllowedDnsAnswer>> {
     let mut table = ACCESS_TABLE.open_in_netns(open_named_netns_if_exists(router)?.as_ref())?;
-    all.retain(|one| {
-        let left = table
+    answers.retain(|answer| {
+        let time_left = table
             .as_mut()
-            .zip(one.to_set_element())
-            .map(|(table, it)| table.time_until_expiry(&it));
-        matches!(left, Some(Ok(Some(_))))
+            .zip(answer.to_set_element())
+            .map(|(table, element)| table.time_until_expiry(&element));
+        matches!(time_left, Some(Ok(Some(_))))
     });
-    Ok(all)
+    Ok(answers)
 }
 
-/// The pairs that a tenant's lists have denied or watched on this host.
+/// Returns the flows that a tenant's access lists have denied, or logged in watch mode, on this
+/// host.
 pub fn read_deny_log(ctx: &Context, tenant: &TenantName) -> Result<Vec<DeniedFlowLogEntry>> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     if let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? {
         for set in deny_log_sets() {
-            let counted = table
+            let elements = table
                 .read_element_counters(&set)
                 .or_fail_with(ACCESS_TABLE.read_error_message())?;
-            all.extend(
-                counted
+            entries.extend(
+                elements
                     .iter()
                     .filter_map(DeniedFlowLogEntry::from_set_element),
             );
         }
     }
-    Ok(all)
+    Ok(entries)
 }
 
-/// The totals of those packets. None if the tenant has no lists on this host.
+/// Returns how many packets a tenant's access lists have denied or logged in watch mode. Returns
+/// `None` if the tenant has no lists on this host.
 pub fn read_deny_counters(
     ctx: &Context,
     tenant: &TenantName,
 ) -> Result<Option<DeniedPacketTotals>> {
-    let read = |mut table: OpenNftTable| {
+    let read_totals = |mut table: OpenNftTable| {
         DeniedPacketTotals::from_chain_counters(|chain| table.read_chain_packet_count(chain))
     };
-    let denied = ACCESS_TABLE.open_for_tenant(ctx, tenant)?.map(read);
-    denied
+    let totals = ACCESS_TABLE.open_for_tenant(ctx, tenant)?.map(read_totals);
+    totals
         .transpose()
         .or_fail_with(ACCESS_TABLE.read_error_message())
 }

@@ -1,6 +1,8 @@
-//! Keeps the table of a router's access lists as the records want it, and reads what the table has noted.
+//! Keeps the nftables table that holds a router's access lists in sync with the records, and reads
+//! the table's counters and deny log.
 //!
-//! Every change of the table but that of learnt addresses holds the lock of the routes.
+//! Every change to the table holds the routes lock, except for updates to the addresses resolved
+//! through DNS.
 
 pub mod desired;
 mod full_sync;

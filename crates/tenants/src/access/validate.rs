@@ -1,11 +1,13 @@
-//! Decides whether access lists can be enforced. Every way to give a list asks here first.
+//! Checks whether access lists can be enforced. Every code path that sets an access list calls this
+//! module first.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, agent};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::{AccessLists, NetworkName, NetworkSpec};
 
-/// Refuses lists where they cannot hold, and warns about older hosts of the fabric. Changes nothing.
+/// Rejects access lists that cannot be enforced on the link, and warns about fabric hosts whose
+/// release ignores access lists. Changes nothing.
 pub fn validate_access_lists(
     ctx: &Context,
     lists: &AccessLists,
@@ -14,13 +16,15 @@ pub fn validate_access_lists(
     if lists.is_empty() {
         return Ok(());
     }
+
     lists.check_enforceable_on_link(network)?;
-    lists
-        .lint_warnings()
-        .into_iter()
-        .for_each(|it| ctx.warn_once(it));
+    for warning in lists.lint_warnings() {
+        ctx.warn_once(warning);
+    }
     reject_outdated_agent(ctx, "access lists")?;
-    // This host enforces the lists whatever the others run, so a failed read does not stop a container.
+
+    // Ignore a failed read: this host enforces the lists whichever release the other hosts run, so
+    // the container may start.
     for host in find_hosts_on_older_release(ctx).unwrap_or_default() {
         ctx.warn_once(format!(
             "host `{}` runs an earlier release of netpipe, which ignores the access lists of its \
@@ -31,7 +35,8 @@ pub fn validate_access_lists(
     Ok(())
 }
 
-/// The same for the defaults that a network is about to get. `before` is the network as it is now.
+/// Validates the default access lists that a network is about to get. `before` is the network's
+/// current spec, if it exists.
 pub(crate) fn validate_network_default_lists(
     ctx: &Context,
     name: &NetworkName,
@@ -44,7 +49,7 @@ pub(crate) fn validate_network_default_lists(
     validate_access_lists(ctx, &spec.default_access_lists(), Some((name, spec)))
 }
 
-/// The other hosts of the fabric whose release does not know access lists.
+/// Returns the other hosts of the fabric whose release does not support access lists.
 pub fn find_hosts_on_older_release(ctx: &Context) -> Result<Vec<String>> {
     if ctx.fabric_overlay().is_none() {
         return Ok(Vec::new());
@@ -54,13 +59,13 @@ pub fn find_hosts_on_older_release(ctx: &Context) -> Result<Vec<String>> {
     Ok(older)
 }
 
-/// Fails if this host's agent is of an earlier release, which does not know `feature`.
+/// Fails if this host's agent is from release 0.2 or earlier, which does not support `feature`.
 pub(crate) fn reject_outdated_agent(ctx: &Context, feature: &str) -> Result<()> {
     if !agent::is_agent_0_2_or_older_running(&ctx.state_dir) {
         return Ok(());
     }
-    let why = format!(
+    let message = format!(
         "the agent of this host is of an earlier release, which does not support {feature}"
     );
-    Err(Error::conflict(why).with_hint("restart it: systemctl restart netpipe-agent"))
+    Err(Error::conflict(message).with_hint("restart it: systemctl restart netpipe-agent"))
 }

@@ -14,19 +14,20 @@ use netpipe_registry::record::AttachmentId;
 #[derive(Debug, Default)]
 pub struct ComposeDownOutcome {
     pub removed: Vec<String>,
-    /// Objects that are still in use and will be removed later, one line each.
+    /// A message for each object that is still in use and will be removed later.
     pub stays: Vec<String>,
-    /// Addresses that were handed over to the attachments that use them, one line each.
+    /// A message for each reserved address that was handed over to the attachment that uses it.
     pub left: Vec<String>,
 }
 
 impl ComposeDownOutcome {
-    /// Records the result of one removal. A conflict means that the object is still in use.
-    fn record_removal_result(&mut self, what: String, outcome: Result<bool>) -> Result<bool> {
-        match outcome {
-            Ok(gone) => {
-                if gone {
-                    self.removed.push(what);
+    /// Records the result of removing one object, and returns whether its claim can be dropped. A
+    /// conflict error means that the object is still in use.
+    fn record_removal_result(&mut self, description: String, result: Result<bool>) -> Result<bool> {
+        match result {
+            Ok(was_removed) => {
+                if was_removed {
+                    self.removed.push(description);
                 }
                 fault_injection::inject_if_due("a removal")?;
                 Ok(true)
@@ -40,56 +41,60 @@ impl ComposeDownOutcome {
     }
 }
 
-/// Removes the unused objects that were created for a record, and then the record unless an object
-/// stays. The caller holds the lock.
+/// Removes the unused objects that were created for a service, and then the service's record,
+/// unless an object is still in use. The caller must hold the claims lock.
 pub(super) fn delete_unused_objects_and_record(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<ComposeDownOutcome> {
-    let (left, outcome) = release_claims_and_delete_unused(ctx, record)?;
+    let (remaining, outcome) = release_claims_and_delete_unused(ctx, record)?;
     if outcome.stays.is_empty() {
         ctx.registry()?.delete_record(record)?;
         fault_injection::inject_if_due("the commit")?;
-    } else if left != *record {
-        ctx.registry()?.update_record(record, &left)?;
+    } else if remaining != *record {
+        ctx.registry()?.update_record(record, &remaining)?;
     }
+
     Ok(outcome)
 }
 
-/// Releases the objects that an edit `drops`. Returns the record without them, and what was removed.
+/// Releases the objects for which `is_dropped` is true. Returns the record without those objects,
+/// and a description of each removed object.
 pub(super) fn delete_objects_no_longer_declared(
     ctx: &Context,
     record: &ComposeServiceRecord,
-    drops: impl Fn(&NetworkBridgeOrTunnelName) -> bool,
+    is_dropped: impl Fn(&NetworkBridgeOrTunnelName) -> bool,
 ) -> Result<(ComposeServiceRecord, Vec<String>)> {
     let mut kept = record.clone();
     let dropped = ComposeServiceRecord {
         bridge: kept
             .bridge
-            .take_if(|claim| drops(&NetworkBridgeOrTunnelName::Bridge(claim.name.clone()))),
+            .take_if(|claim| is_dropped(&NetworkBridgeOrTunnelName::Bridge(claim.name.clone()))),
         network: kept
             .network
-            .take_if(|claim| drops(&NetworkBridgeOrTunnelName::Network(claim.name.clone()))),
+            .take_if(|claim| is_dropped(&NetworkBridgeOrTunnelName::Network(claim.name.clone()))),
         tunnel: kept
             .tunnel
-            .take_if(|claim| drops(&NetworkBridgeOrTunnelName::Tunnel(claim.name.clone()))),
+            .take_if(|claim| is_dropped(&NetworkBridgeOrTunnelName::Tunnel(claim.name.clone()))),
         ..record.clone()
     };
 
     let (_, outcome) = release_claims_and_delete_unused(ctx, &dropped)?;
-    if let Some(stays) = outcome.stays.first() {
+    if let Some(reason) = outcome.stays.first() {
         return Err(Error::conflict(format!(
-            "objects of its previous options are still in use: {stays}"
+            "objects of its previous options are still in use: {reason}"
         ))
         .with_hint("see `netpipe list` and `netpipe ip list`; remove what uses them"));
     }
+
     if kept != *record {
         ctx.registry()?.update_record(record, &kept)?;
     }
     Ok((kept, outcome.removed))
 }
 
-/// Returns the record with only the claims of objects that are still in use.
+/// Releases all of a service's claims, and deletes the objects that nothing else uses. Returns the
+/// record with only the claims of objects that are still in use.
 fn release_claims_and_delete_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -97,68 +102,75 @@ fn release_claims_and_delete_unused(
     let mut outcome = ComposeDownOutcome::default();
     let others = super::list_other_active_services_on_host(ctx, record)?;
     transfer_ownership_to_other_services(ctx, record, &others)?;
-    let mut left = record.clone();
+
+    let mut remaining = record.clone();
     release_reserved_addresses(ctx, record, &mut outcome)?;
-    // Remove a port before its bridge.
+
+    // Remove the tunnel before the bridge, because the tunnel may be a port of the bridge.
     if let Some(claim) = &record.tunnel
         && release_tunnel_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
     {
-        left.tunnel = None;
+        remaining.tunnel = None;
     }
     if let Some(claim) = &record.network
         && release_network_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
     {
-        left.network = None;
+        remaining.network = None;
     }
     if let Some(claim) = &record.bridge
         && release_bridge_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
     {
-        left.bridge = None;
+        remaining.bridge = None;
     }
-    Ok((left, outcome))
+
+    Ok((remaining, outcome))
 }
 
-/// Transfers the objects created for this record to other services that use them.
+/// Transfers each object that was created for this service to the first other service that uses the
+/// object.
 fn transfer_ownership_to_other_services(
     ctx: &Context,
     record: &ComposeServiceRecord,
     others: &[ComposeServiceRecord],
 ) -> Result<()> {
     for other in others {
-        let mut heir = other.clone();
-        if let (Some(mine), Some(its)) = (&record.bridge, &mut heir.bridge)
-            && mine.made
-            && mine.name == its.name
+        let mut updated = other.clone();
+        if let (Some(claim), Some(other_claim)) = (&record.bridge, &mut updated.bridge)
+            && claim.made
+            && claim.name == other_claim.name
             && is_first_in_list_sharing_object(others, other, claimed_bridge_name)
         {
-            (its.made, its.index) = (true, mine.index);
-            // The index identifies the bridge only together with the boot id.
-            heir.boot_id.clone_from(&record.boot_id);
+            (other_claim.made, other_claim.index) = (true, claim.index);
+            // An interface index identifies the bridge only together with the boot ID.
+            updated.boot_id.clone_from(&record.boot_id);
         }
-        if let (Some(mine), Some(its)) = (&record.network, &mut heir.network)
-            && mine.made
-            && mine.name == its.name
+
+        if let (Some(claim), Some(other_claim)) = (&record.network, &mut updated.network)
+            && claim.made
+            && claim.name == other_claim.name
             && is_first_in_list_sharing_object(others, other, claimed_network_name)
         {
-            its.made = true;
+            other_claim.made = true;
         }
-        if let (Some(mine), Some(its)) = (&record.tunnel, &mut heir.tunnel)
-            && mine.made
-            && mine.name == its.name
+
+        if let (Some(claim), Some(other_claim)) = (&record.tunnel, &mut updated.tunnel)
+            && claim.made
+            && claim.name == other_claim.name
             && is_first_in_list_sharing_object(others, other, claimed_tunnel_name)
         {
-            its.made = true;
-            its.encap.clone_from(&mine.encap);
+            other_claim.made = true;
+            other_claim.encap.clone_from(&claim.encap);
         }
-        if heir != *other {
-            ctx.registry()?.update_record(other, &heir)?;
+
+        if updated != *other {
+            ctx.registry()?.update_record(other, &updated)?;
             fault_injection::inject_if_due("a hand-over")?;
         }
     }
     Ok(())
 }
 
-/// The name of a record's bridge, network or tunnel.
+/// A function that returns the name of a record's claimed bridge, network or tunnel.
 type ClaimNameGetter = fn(&ComposeServiceRecord) -> Option<&str>;
 
 fn claimed_bridge_name(record: &ComposeServiceRecord) -> Option<&str> {
@@ -173,21 +185,29 @@ fn claimed_tunnel_name(record: &ComposeServiceRecord) -> Option<&str> {
     record.tunnel.as_ref().map(|claim| claim.name.as_str())
 }
 
-/// Whether a record is the first of those that share its bridge, network or tunnel.
+/// Returns whether `record` is the first of `records` to claim the object that `claim_name`
+/// selects.
 fn is_first_in_list_sharing_object(
-    all: &[ComposeServiceRecord],
-    one: &ComposeServiceRecord,
-    of: ClaimNameGetter,
+    records: &[ComposeServiceRecord],
+    record: &ComposeServiceRecord,
+    claim_name: ClaimNameGetter,
 ) -> bool {
-    all.iter().find(|other| of(other) == of(one)) == Some(one)
+    records
+        .iter()
+        .find(|other| claim_name(other) == claim_name(record))
+        == Some(record)
 }
 
-fn is_claimed_by_others(others: &[ComposeServiceRecord], of: ClaimNameGetter, name: &str) -> bool {
-    others.iter().any(|other| of(other) == Some(name))
+fn is_claimed_by_others(
+    others: &[ComposeServiceRecord],
+    claim_name: ClaimNameGetter,
+    name: &str,
+) -> bool {
+    others.iter().any(|other| claim_name(other) == Some(name))
 }
 
-/// Frees a record's reserved addresses. One that is in use passes to its attachment and is freed
-/// with it.
+/// Frees a service's reserved addresses. An address that is in use is handed over to its
+/// attachment, and is freed with that attachment.
 fn release_reserved_addresses(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -196,24 +216,26 @@ fn release_reserved_addresses(
     let Some(claim) = &record.network else {
         return Ok(());
     };
+
     let registry = ctx.registry()?;
     for (ip, _) in registry.compose_reservations(record, &claim.name)? {
-        let what = format!("address {ip} of {}", claim.name);
+        let description = format!("address {ip} of {}", claim.name);
         let freed = registry.free_compose_reservation(record, &claim.name, ip)?;
-        match freed.map(|held| held.owner) {
+        match freed.map(|address_record| address_record.owner) {
             Some(Some(owner)) => {
                 let AttachmentId { target, ifname, .. } = owner;
-                let left = format!("{what}, to `{ifname}` of `{target}`");
-                outcome.left.push(left);
+                let message = format!("{description}, to `{ifname}` of `{target}`");
+                outcome.left.push(message);
                 fault_injection::inject_if_due("a removal")?;
             }
-            freed => drop(outcome.record_removal_result(what, Ok(freed.is_some()))?),
+            freed => drop(outcome.record_removal_result(description, Ok(freed.is_some()))?),
         }
     }
     Ok(())
 }
 
-/// Removes a tunnel. Returns whether the claim can be dropped.
+/// Releases a service's tunnel, and deletes the tunnel if nothing else uses it. Returns whether the
+/// claim can be dropped.
 fn release_tunnel_and_delete_if_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -225,19 +247,21 @@ fn release_tunnel_and_delete_if_unused(
     if is_claimed_by_others(others, claimed_tunnel_name, name.as_str()) {
         return Ok(true);
     }
-    let known = ctx.registry()?.tunnel(name)?;
+
+    let tunnel = ctx.registry()?.tunnel(name)?;
     let is_replaced = record.edit.is_none()
-        && known
+        && tunnel
             .zip(claim.encap.as_ref())
-            .is_some_and(|(known, encap)| known.encap != *encap);
+            .is_some_and(|(tunnel, encap)| tunnel.encap != *encap);
 
     let object = NetworkBridgeOrTunnelName::Tunnel(name.clone());
-    let gone =
+    let removal =
         release_and_delete_if_last_user(ctx, &object, &record.into(), claim.made && !is_replaced);
-    outcome.record_removal_result(object.to_string(), gone)
+    outcome.record_removal_result(object.to_string(), removal)
 }
 
-/// Unregisters a network. Returns whether the claim can be dropped.
+/// Releases a service's network, and unregisters the network if nothing else uses it. Returns
+/// whether the claim can be dropped.
 fn release_network_and_delete_if_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -249,18 +273,21 @@ fn release_network_and_delete_if_unused(
     if is_claimed_by_others(others, claimed_network_name, name.as_str()) {
         return Ok(true);
     }
-    // A Docker pool adds its gateway and exclusions to a network.
-    let known = ctx.registry()?.network_record(name)?;
+
+    // A differing spec means that the network was replaced, unless a Docker pool has added its
+    // gateway and exclusions to the network.
+    let network = ctx.registry()?.network_record(name)?;
     let is_replaced = record.edit.is_none()
-        && known.is_some_and(|known| known.spec != claim.spec && known.kept_off.is_empty());
+        && network.is_some_and(|network| network.spec != claim.spec && network.kept_off.is_empty());
 
     let object = NetworkBridgeOrTunnelName::Network(name.clone());
-    let gone =
+    let removal =
         release_and_delete_if_last_user(ctx, &object, &record.into(), claim.made && !is_replaced);
-    outcome.record_removal_result(object.to_string(), gone)
+    outcome.record_removal_result(object.to_string(), removal)
 }
 
-/// Removes a bridge, or only the addresses that no other service wants. Returns whether the claim
+/// Releases a service's bridge, and deletes the bridge if nothing else uses it. From a bridge that
+/// other services use, removes only the addresses that they do not need. Returns whether the claim
 /// can be dropped.
 fn release_bridge_and_delete_if_unused(
     ctx: &Context,
@@ -270,71 +297,80 @@ fn release_bridge_and_delete_if_unused(
     outcome: &mut ComposeDownOutcome,
 ) -> Result<bool> {
     let name = &claim.name;
-    let is_user = |one: &&ComposeServiceRecord| claimed_bridge_name(one) == Some(name.as_str());
+    let is_user = |other: &&ComposeServiceRecord| claimed_bridge_name(other) == Some(name.as_str());
     let users: Vec<_> = others.iter().filter(is_user).collect();
     let object = NetworkBridgeOrTunnelName::Bridge(name.clone());
     let usage = ObjectUsageReader::new(ctx).read_usage(&object)?;
 
-    // No repair may make a missing bridge between the look and the end of its record.
+    // Hold the bridge's lock, so that no repair recreates a missing bridge between this lookup and
+    // the deletion of its record.
     let lock = ctx.lock_bridge(name)?;
-    let found = super::find_claimed_bridge(ctx, claim)?;
-    if found.is_none() && usage.is_removed_when_released_by(&record.into(), claim.made) {
+    let existing = super::find_claimed_bridge(ctx, claim)?;
+    if existing.is_none() && usage.is_removed_when_released_by(&record.into(), claim.made) {
         return bridge_record::delete(ctx, name).map(|_| true);
     }
     drop(lock);
 
     if !users.is_empty() {
-        // Only services record which addresses they need.
-        if let Some(found) =
-            found.filter(|_| usage.users_besides(&record.into()).len() == users.len())
+        // Remove addresses only if all other users are services: only services record which
+        // addresses they need.
+        if let Some(existing) =
+            existing.filter(|_| usage.users_besides(&record.into()).len() == users.len())
         {
-            remove_unshared_bridge_addresses(ctx, record, claim, &users, &found)?;
+            remove_unshared_bridge_addresses(ctx, record, claim, &users, &existing)?;
         }
         return Ok(true);
     }
 
-    let is_creator = match &found {
-        Some(found) => is_bridge_created_by_service(ctx, record, claim, found)?,
+    let is_creator = match &existing {
+        Some(existing) => is_bridge_created_by_service(ctx, record, claim, existing)?,
         None => claim.made,
     };
-    if is_creator && !claim.ovs && found.is_some_and(|found| !found.stays) {
-        // `up` was killed before marking the bridge, or an attachment created it. Finish it as `up`
-        // would.
-        let wanted = DesiredBridgeConfig {
+    if is_creator && !claim.ovs && existing.is_some_and(|existing| !existing.stays) {
+        // The bridge is not marked as permanent: `up` was killed before marking it, or an
+        // attachment created it. Finish creating the bridge as `up` would.
+        let config = DesiredBridgeConfig {
             compose: true,
             ..DesiredBridgeConfig::with_defaults(name)
         };
-        bridge::add(ctx, &wanted)?;
+        bridge::add(ctx, &config)?;
     }
-    let gone = release_and_delete_if_last_user(ctx, &object, &record.into(), is_creator);
-    outcome.record_removal_result(format!("bridge {name}"), gone)
+
+    let removal = release_and_delete_if_last_user(ctx, &object, &record.into(), is_creator);
+    outcome.record_removal_result(format!("bridge {name}"), removal)
 }
 
-/// Removes from a shared bridge the addresses that only this service wants.
+/// Removes from a shared bridge the addresses that only this service requested.
 fn remove_unshared_bridge_addresses(
     ctx: &Context,
     record: &ComposeServiceRecord,
     claim: &BridgeClaim,
     users: &[&ComposeServiceRecord],
-    found: &super::ObservedBridge,
+    existing: &super::ObservedBridge,
 ) -> Result<()> {
-    // A bridge that no service created had its addresses before.
-    let all = users.iter().copied().chain([record]);
-    let mut claims = all.filter_map(|one| one.bridge.as_ref());
+    // Leave the addresses of a bridge that no service created: the bridge had them before.
+    let mut claims = users
+        .iter()
+        .copied()
+        .chain([record])
+        .filter_map(|service| service.bridge.as_ref());
     if !claims.any(|claim| claim.made) {
         return Ok(());
     }
-    let wants = |one: &ComposeServiceRecord, ip: &ipnetwork::IpNetwork| {
-        one.asked.contains(&format!("bridge-address={ip}"))
+
+    let requests_address = |service: &ComposeServiceRecord, ip: &ipnetwork::IpNetwork| {
+        service.asked.contains(&format!("bridge-address={ip}"))
     };
-    let only_mine =
-        |ip: &ipnetwork::IpNetwork| wants(record, ip) && !users.iter().any(|user| wants(user, ip));
+    let is_unshared = |ip: &ipnetwork::IpNetwork| {
+        requests_address(record, ip) && !users.iter().any(|user| requests_address(user, ip))
+    };
+
     let recorded = bridge_record::find(ctx, &claim.name)?.and_then(|bridge| bridge.made);
-    let mut leaving = recorded.map(|made| made.addresses).unwrap_or_default();
-    leaving.retain(|ip| !found.addresses.contains(ip));
-    leaving.extend(&found.addresses);
-    leaving.retain(only_mine);
-    bridge::addresses::remove_from_record_and_bridge(ctx, &claim.name, &leaving)
+    let mut to_remove = recorded.map(|config| config.addresses).unwrap_or_default();
+    to_remove.retain(|ip| !existing.addresses.contains(ip));
+    to_remove.extend(&existing.addresses);
+    to_remove.retain(is_unshared);
+    bridge::addresses::remove_from_record_and_bridge(ctx, &claim.name, &to_remove)
 }
 
 pub(super) fn mark_service_record_for_removal(
@@ -344,9 +380,10 @@ pub(super) fn mark_service_record_for_removal(
     if record.leaving {
         return Ok(record.clone());
     }
-    let mut after = record.clone();
-    after.leaving = true;
-    ctx.registry()?.update_record(record, &after)?;
+
+    let mut marked = record.clone();
+    marked.leaving = true;
+    ctx.registry()?.update_record(record, &marked)?;
     fault_injection::inject_if_due("the mark of the removal")?;
-    Ok(after)
+    Ok(marked)
 }

@@ -2,14 +2,15 @@
 //! addresses, and `down` removes them.
 //!
 //! Services may share a bridge, a network or a tunnel. Each service's record lists the objects that
-//! it uses (its claims), and which of them were created for it. A service that goes down transfers
-//! those to another user; the last one removes them. If an object is still in use then, usually by
-//! attachments, the record stays as `leaving` until the last detach or `gc` removes both.
+//! the service uses (its claims), and which of them were created for it. A service that goes down
+//! transfers the objects created for it to another user, and the last user removes them. If an
+//! object is still in use at that point, usually by attachments, the record stays as `leaving`
+//! until the last detach or `gc` removes the object and the record.
 //!
-//! Objects may have other users than this host's services: see [`crate::object_claims`].
+//! Objects may also have users other than this host's services: see [`crate::object_claims`].
 //!
-//! One lock per host covers all of this, so services that Compose starts in parallel see each
-//! other's complete records.
+//! One lock per host covers every operation in this module, so services that Compose starts in
+//! parallel see each other's complete records.
 
 mod down;
 mod edit;
@@ -32,48 +33,51 @@ use netpipe_registry::keys;
 use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, RecordState};
 use netpipe_spec::{ComposeName, DeclaredNetworkResources, IfName};
 
-/// Creates the objects that a service requests, or those that are missing, and applies edited options.
+/// Creates the objects that a service declares and that are still missing, and applies changed
+/// options.
 ///
 /// # Errors
-/// A conflict if an object belongs to someone else, or if attachments cannot follow an edit.
-/// After any other error nothing is changed.
+/// Returns a conflict if an object belongs to someone else, or if attachments cannot follow the
+/// changed options. After any other error, nothing has changed.
 pub fn ensure_service_network_objects(
     ctx: &Context,
-    support: &dyn OptionParserAndNetworkUpdater,
+    updater: &dyn OptionParserAndNetworkUpdater,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &DeclaredNetworkResources,
+    declared: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
     with_error_context(&format!("cannot bring up `{project}/{service}`"), || {
         let _lock = lock_all_claims_on_host(ctx)?;
-        let known = match find_service_or_reject_other_netns(ctx, project, service)? {
-            Some(record) => undo_unfinished_operation(ctx, support, record, wanted)?,
+        let existing = match find_service_or_reject_other_netns(ctx, project, service)? {
+            Some(record) => undo_unfinished_operation(ctx, updater, record, declared)?,
             None => None,
         };
-        if let Some(known) = known
+        if let Some(existing) = existing
             .as_ref()
-            .filter(|known| has_changed_options(known, wanted))
+            .filter(|existing| has_changed_options(existing, declared))
         {
-            return edit::apply_changed_options_or_roll_back(ctx, support, known, wanted);
+            return edit::apply_changed_options_or_roll_back(ctx, updater, existing, declared);
         }
 
-        // A running service keeps the link names with which it came up.
-        let wanted = match &known {
-            Some(_) => wanted.clone(),
-            None => resolve_link_altnames(ctx, wanted.clone())?,
+        // Resolve alternative link names only for a new service: a running service keeps the names
+        // with which it came up.
+        let declared = match &existing {
+            Some(_) => declared.clone(),
+            None => resolve_link_altnames(ctx, declared.clone())?,
         };
-        up::create_missing_network_objects(ctx, known.as_ref(), project, service, &wanted)
+        up::create_missing_network_objects(ctx, existing.as_ref(), project, service, &declared)
     })
 }
 
-/// Removes or undoes what `down` or a killed `up` with other options has left. Returns the record if it remains.
+/// Cleans up after a `down`, or a killed `up` with other options, before a service comes up.
+/// Returns the service's record if it still exists.
 fn undo_unfinished_operation(
     ctx: &Context,
-    support: &dyn OptionParserAndNetworkUpdater,
+    updater: &dyn OptionParserAndNetworkUpdater,
     record: ComposeServiceRecord,
-    wanted: &DeclaredNetworkResources,
+    declared: &DeclaredNetworkResources,
 ) -> Result<Option<ComposeServiceRecord>> {
-    if *record.edit.as_ref().unwrap_or(&record.asked) == wanted.asked {
+    if *record.edit.as_ref().unwrap_or(&record.asked) == declared.asked {
         return Ok(Some(record));
     }
 
@@ -86,48 +90,58 @@ fn undo_unfinished_operation(
         remaining = find_service_record(ctx, &record.project, &record.service)?;
     }
     remaining
-        .map(|record| edit::restore_options_after_killed_edit(ctx, support, record))
+        .map(|record| edit::restore_options_after_killed_edit(ctx, updater, record))
         .transpose()
 }
 
-/// Returns a service to the options that it had before a killed edit. Returns whether there was such an edit.
+/// Restores the options that a service had before a killed command began to change them. Returns
+/// whether there was an interrupted change.
 pub fn undo_interrupted_edit(
     ctx: &Context,
-    support: &dyn OptionParserAndNetworkUpdater,
-    seen: &ComposeServiceRecord,
+    updater: &dyn OptionParserAndNetworkUpdater,
+    listed_record: &ComposeServiceRecord,
 ) -> Result<bool> {
     let _lock = lock_all_claims_on_host(ctx)?;
-    let record = find_service_or_reject_other_netns(ctx, &seen.project, &seen.service)?;
+    let record =
+        find_service_or_reject_other_netns(ctx, &listed_record.project, &listed_record.service)?;
     let Some(record) = record.filter(|record| record.edit.is_some() && !record.is_unfinished())
     else {
         return Ok(false);
     };
-    edit::restore_options_after_killed_edit(ctx, support, record)?;
+
+    edit::restore_options_after_killed_edit(ctx, updater, record)?;
     crate::sync_nat_with_host_routing(ctx);
     Ok(true)
 }
 
-/// A service's request with alternative link names replaced by the recorded ones.
+/// Returns `declared` with each bridge's alternative name replaced by the bridge's canonical name.
 fn resolve_link_altnames(
     ctx: &Context,
-    mut wanted: DeclaredNetworkResources,
+    mut declared: DeclaredNetworkResources,
 ) -> Result<DeclaredNetworkResources> {
-    if let Some(bridge) = &mut wanted.bridge {
+    if let Some(bridge) = &mut declared.bridge {
         bridge.link.name = ctx.canonical_link_name(&bridge.link.name)?;
     }
-    let network = wanted.network.iter_mut();
-    let named = network.filter_map(|(_, spec)| spec.bridge.as_mut());
-    let tunnel = wanted.tunnel.iter_mut();
-    for name in named.chain(tunnel.filter_map(|spec| spec.bridge.as_mut())) {
+
+    let network_bridge = declared
+        .network
+        .iter_mut()
+        .filter_map(|(_, spec)| spec.bridge.as_mut());
+    let tunnel_bridge = declared
+        .tunnel
+        .iter_mut()
+        .filter_map(|spec| spec.bridge.as_mut());
+    for name in network_bridge.chain(tunnel_bridge) {
         *name = ctx.canonical_link_name(name)?;
     }
-    Ok(wanted)
+    Ok(declared)
 }
 
-/// Removes the objects created for a service. Objects in use stay until they are free.
+/// Removes the objects that were created for a service. An object that is in use stays until it is
+/// free.
 ///
 /// # Errors
-/// A part could not be removed. The same command continues from there.
+/// Fails if an object cannot be removed. Repeating the command continues with that object.
 pub fn remove_service_network_objects(
     ctx: &Context,
     project: &ComposeName,
@@ -138,7 +152,8 @@ pub fn remove_service_network_objects(
         let Some(record) = find_service_or_reject_other_netns(ctx, project, service)? else {
             return Ok(ComposeDownOutcome::default());
         };
-        // The last point at which a signal cancels the command.
+
+        // This is the last point at which a signal cancels the command.
         ctx.interrupt.fail_if_interrupted()?;
         let leaving = down::mark_service_record_for_removal(ctx, &record)?;
         down::delete_unused_objects_and_record(&ctx.to_uninterruptible(), &leaving)
@@ -154,7 +169,7 @@ pub fn find_service_record(
     ctx.registry()?.get_record(&key)
 }
 
-/// The addresses reserved for a service.
+/// Returns the addresses that are reserved for a service.
 pub fn list_reserved_addresses(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -162,22 +177,24 @@ pub fn list_reserved_addresses(
     let Some(claim) = &record.network else {
         return Ok(Vec::new());
     };
-    let all = ctx.registry()?.compose_reservations(record, &claim.name)?;
-    let key = |(ip, _): &(std::net::IpAddr, _)| NetworkAndIp::new(&claim.name, *ip);
-    Ok(all.iter().map(key).collect())
+    let reservations = ctx.registry()?.compose_reservations(record, &claim.name)?;
+    Ok(reservations
+        .iter()
+        .map(|(ip, _)| NetworkAndIp::new(&claim.name, *ip))
+        .collect())
 }
 
-/// The objects that [`remove_service_network_objects()`] would remove.
+/// Returns the objects that [`remove_service_network_objects()`] would remove.
 pub fn list_objects_down_would_remove(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<Vec<NetworkBridgeOrTunnelName>> {
-    let mut query = ObjectUsageReader::new(ctx);
+    let mut usage_reader = ObjectUsageReader::new(ctx);
     let mut objects = Vec::new();
-    for (object, made) in object_claims::network_objects_of_compose_service(record) {
-        if query
+    for (object, is_creator) in object_claims::network_objects_of_compose_service(record) {
+        if usage_reader
             .read_usage(&object)?
-            .is_removed_when_released_by(&record.into(), made)
+            .is_removed_when_released_by(&record.into(), is_creator)
         {
             objects.push(object);
         }
@@ -185,19 +202,21 @@ pub fn list_objects_down_would_remove(
     Ok(objects)
 }
 
-/// The services of projects on this host, with a warning for each unreadable record.
+/// Returns the records of all Compose services on this host, and warns about each unreadable
+/// record.
 pub fn list_services_of_all_projects(ctx: &Context) -> Result<Vec<ComposeServiceRecord>> {
-    let mut all = Vec::new();
+    let mut records = Vec::new();
     for record in ctx.registry()?.list_compose_records()? {
         match record {
-            Ok(record) => all.push(record),
+            Ok(record) => records.push(record),
             Err(error) => ctx.warn(error.to_string()),
         }
     }
-    Ok(all)
+    Ok(records)
 }
 
-/// Removes objects that stopped services left because they were in use. Called after a detach.
+/// Removes the objects that stopped services left behind because the objects were in use. Called
+/// after a detach.
 pub fn delete_all_stopped_service_leftovers(ctx: &Context) -> Result<()> {
     for record in ctx
         .registry()?
@@ -212,31 +231,33 @@ pub fn delete_all_stopped_service_leftovers(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Removes what a service that is down, or a command that was killed, has left and nothing uses.
-/// Returns whether all of it is gone now.
+/// Removes the unused objects that a stopped service or a killed command has left behind. Returns
+/// whether no leftovers remain.
 pub fn delete_stopped_service_leftovers(
     ctx: &Context,
-    seen: &ComposeServiceRecord,
+    listed_record: &ComposeServiceRecord,
 ) -> Result<bool> {
     let _lock = lock_all_claims_on_host(ctx)?;
     let Some(record) = ctx
         .registry()?
-        .get_record::<ComposeServiceRecord>(&seen.key())?
+        .get_record::<ComposeServiceRecord>(&listed_record.key())?
     else {
         return Ok(false);
     };
     if !record.is_unfinished() || ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
         return Ok(false);
     }
-    let left = down::mark_service_record_for_removal(ctx, &record)?;
+
+    let leaving_record = down::mark_service_record_for_removal(ctx, &record)?;
     Ok(
-        down::delete_unused_objects_and_record(&ctx.to_uninterruptible(), &left)?
+        down::delete_unused_objects_and_record(&ctx.to_uninterruptible(), &leaving_record)?
             .stays
             .is_empty(),
     )
 }
 
-/// A service's record; an error if it belongs to another network namespace of this host.
+/// Returns a service's record. Fails if the service is up in another network namespace of this
+/// host.
 fn find_service_or_reject_other_netns(
     ctx: &Context,
     project: &ComposeName,
@@ -247,16 +268,17 @@ fn find_service_or_reject_other_netns(
             Error::conflict("it is up in another network namespace of this host")
                 .with_hint("take it down from there: `docker compose down`"),
         ),
-        known => Ok(known),
+        record => Ok(record),
     }
 }
 
 #[derive(Debug)]
 pub(super) struct ObservedBridge {
-    /// The interface index; zero if it is unknown.
+    /// The bridge's interface index, or zero if it is unknown.
     pub index: u32,
+    /// Whether netpipe created the bridge.
     pub ours: bool,
-    /// Whether it is permanent; other bridges are removed with their last port.
+    /// Whether the bridge is permanent. Other bridges are removed with their last port.
     pub stays: bool,
     pub addresses: Vec<ipnetwork::IpNetwork>,
     pub ports: Vec<String>,
@@ -267,28 +289,41 @@ pub(super) fn find_claimed_bridge(
     claim: &BridgeClaim,
 ) -> Result<Option<ObservedBridge>> {
     if claim.ovs {
-        let found = ovs_bridge::find(ctx, &claim.name)?;
-        return Ok(found.map(|found| ObservedBridge {
+        let existing = ovs_bridge::find(ctx, &claim.name)?;
+        return Ok(existing.map(|existing| ObservedBridge {
             // ovs-vswitchd recreates the link at each start, so the index identifies nothing.
             index: 0,
-            ours: ovs_port_owner::is_netpipe_bridge(&found.bridge),
-            stays: found.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK),
-            addresses: found.addresses.iter().map(|one| one.ip).collect(),
-            ports: found
+            ours: ovs_port_owner::is_netpipe_bridge(&existing.bridge),
+            stays: existing.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK),
+            addresses: existing
+                .addresses
+                .iter()
+                .map(|address| address.ip)
+                .collect(),
+            ports: existing
                 .bridge
                 .ports_except_local()
-                .map(|one| one.name.clone())
+                .map(|port| port.name.clone())
                 .collect(),
         }));
     }
-    let found = linux_bridge::find(ctx, &claim.name)?;
-    Ok(found.map(|found| ObservedBridge {
-        index: found.link.index,
-        ours: linux_bridge::is_created_by_netpipe(&found.link)
-            || linux_bridge::is_half_created(ctx, &found.link, &claim.name),
-        stays: found.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK),
-        addresses: found.addresses.iter().map(|one| one.ip).collect(),
-        ports: found.ports.iter().map(|one| one.name.clone()).collect(),
+
+    let existing = linux_bridge::find(ctx, &claim.name)?;
+    Ok(existing.map(|existing| ObservedBridge {
+        index: existing.link.index,
+        ours: linux_bridge::is_created_by_netpipe(&existing.link)
+            || linux_bridge::is_half_created(ctx, &existing.link, &claim.name),
+        stays: existing.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK),
+        addresses: existing
+            .addresses
+            .iter()
+            .map(|address| address.ip)
+            .collect(),
+        ports: existing
+            .ports
+            .iter()
+            .map(|port| port.name.clone())
+            .collect(),
     }))
 }
 
@@ -296,38 +331,37 @@ pub(super) fn is_ifname_used_on_host(ctx: &Context, name: &IfName) -> Result<boo
     Ok(links::find(&mut ctx.open_host_netlink()?, name)?.is_some())
 }
 
-/// Whether the existing bridge is the one created for this record. A bridge's mark names no
-/// service, so the interface index and the boot id decide.
+/// Returns whether the existing bridge was created for this service. A bridge's owner mark does not
+/// name the service, so the interface index and the boot ID decide.
 pub(super) fn is_bridge_created_by_service(
     ctx: &Context,
     record: &ComposeServiceRecord,
     claim: &BridgeClaim,
-    found: &ObservedBridge,
+    bridge: &ObservedBridge,
 ) -> Result<bool> {
-    if !claim.made || !found.ours {
+    if !claim.made || !bridge.ours {
         return Ok(false);
     }
     if claim.ovs {
-        // Open vSwitch's database survives a reboot.
+        // Skip the boot ID check: Open vSwitch's database survives a reboot.
         return Ok(true);
     }
-    let unknown =
+
+    let index_is_unknown =
         claim.index == 0 && (record.state == RecordState::Pending || record.edit.is_some());
-    Ok(record.boot_id == ctx.boot_id()? && (unknown || claim.index == found.index))
+    Ok(record.boot_id == ctx.boot_id()? && (index_is_unknown || claim.index == bridge.index))
 }
 
-/// The other services of this host that are up.
+/// Returns this host's Compose services that are up, other than the service in `record`.
 pub(super) fn list_other_active_services_on_host(
     ctx: &Context,
     record: &ComposeServiceRecord,
 ) -> Result<Vec<ComposeServiceRecord>> {
-    let all = ctx
+    Ok(ctx
         .registry()?
         .list_compose_records()?
         .into_iter()
-        .flatten();
-    let other = |one: &ComposeServiceRecord| {
-        !one.leaving && one.qualified_name() != record.qualified_name()
-    };
-    Ok(all.filter(other).collect())
+        .flatten()
+        .filter(|other| !other.leaving && other.qualified_name() != record.qualified_name())
+        .collect())
 }

@@ -29,69 +29,87 @@ pub struct ComposeUpOutcome {
     pub removed: Vec<String>,
     /// The reserved addresses with their labels, in the order of the request.
     pub addresses: Vec<(Option<String>, IpAddr)>,
-    /// The tunnel's MTU.
+    /// The MTU of the service's tunnel, or `None` if the service has no tunnel.
     pub mtu: Option<u32>,
 }
 
-/// Creates the missing objects, and rolls back on failure. The caller holds the lock.
+/// Creates a service's missing objects, and rolls back on failure. The caller must hold the claims
+/// lock.
 pub(super) fn create_missing_network_objects(
     ctx: &Context,
-    known: Option<&ComposeServiceRecord>,
+    existing: Option<&ComposeServiceRecord>,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &DeclaredNetworkResources,
+    declared: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
-    let was_up = known.is_some_and(|old| old.state == RecordState::Active && !old.leaving);
-    let mut record = restore_bridge_and_build_record(ctx, known, project, service, wanted)?;
-    if let Some(known) = known.filter(|_| was_up) {
+    let was_up = existing.is_some_and(|old| old.state == RecordState::Active && !old.leaving);
+    let mut record = restore_bridge_and_build_record(ctx, existing, project, service, declared)?;
+    if let Some(existing) = existing.filter(|_| was_up) {
         // The record keeps the old options until all new objects exist.
-        record.asked.clone_from(&known.asked);
+        record.asked.clone_from(&existing.asked);
     }
-    if known != Some(&record) {
-        ctx.registry()?.upsert_record(known, &record)?;
+    if existing != Some(&record) {
+        ctx.registry()?.upsert_record(existing, &record)?;
     }
-    let mut work = UpOperation::new(ctx, record);
-    match work.create_and_commit(wanted, was_up) {
+
+    let mut operation = UpOperation::new(ctx, record);
+    match operation.create_and_commit(declared, was_up) {
         Ok(()) => {
-            if let (Some(bridge), Some((_, spec))) = (&wanted.bridge, &wanted.network)
-                && wanted.addresses.iter().any(|it| it.ip.is_none())
+            if let (Some(bridge), Some((_, spec))) = (&declared.bridge, &declared.network)
+                && declared
+                    .addresses
+                    .iter()
+                    .any(|address| address.ip.is_none())
             {
                 let segment =
-                    netpipe_registry::segment::Segment::new(&bridge.link.name, wanted.vlan);
+                    netpipe_registry::segment::Segment::new(&bridge.link.name, declared.vlan);
                 netpipe_host::ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
             }
-            Ok(work.outcome)
+            Ok(operation.outcome)
         }
-        Err(error) => Err(work.roll_back(known.filter(|_| was_up), error)),
+        Err(error) => Err(operation.roll_back(existing.filter(|_| was_up), error)),
     }
 }
 
-/// Creates the objects that an edit adds, and commits the edit. The caller undoes a failure.
+/// Creates the objects that an edit adds, and commits the edit. On failure, the caller undoes the
+/// edit.
 pub(super) fn create_objects_and_commit_edit(
     ctx: &Context,
-    known: &ComposeServiceRecord,
-    wanted: &DeclaredNetworkResources,
+    existing: &ComposeServiceRecord,
+    declared: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
     let mut record = ComposeServiceRecord {
-        asked: known.asked.clone(),
-        edit: known.edit.clone(),
-        ..restore_bridge_and_build_record(ctx, Some(known), &known.project, &known.service, wanted)?
+        asked: existing.asked.clone(),
+        edit: existing.edit.clone(),
+        ..restore_bridge_and_build_record(
+            ctx,
+            Some(existing),
+            &existing.project,
+            &existing.service,
+            declared,
+        )?
     };
-    // The undo takes the order of the network's lists from its claim, because the options are sorted.
-    if let Some((claim, former)) = record.network.as_mut().zip(known.network.as_ref()) {
+    // Keep the old network spec in the claim until the commit: an undo takes the order of the
+    // network's lists from the claim, because the recorded options are sorted.
+    if let Some((claim, former)) = record.network.as_mut().zip(existing.network.as_ref()) {
         claim.spec.clone_from(&former.spec);
     }
-    ctx.registry()?.update_record(known, &record)?;
+    ctx.registry()?.update_record(existing, &record)?;
 
-    let mut work = UpOperation::new(ctx, record);
-    work.create_and_commit(wanted, true).map(|()| work.outcome)
+    let mut operation = UpOperation::new(ctx, record);
+    operation
+        .create_and_commit(declared, true)
+        .map(|()| operation.outcome)
 }
 
 pub(super) fn build_bridge_request(
-    asked: &ProviderBridge,
+    declared_bridge: &ProviderBridge,
     ovs: bool,
 ) -> Result<DesiredBridgeConfig> {
-    let item = asked.options.clone().into_bridge_item(&asked.link)?;
+    let item = declared_bridge
+        .options
+        .clone()
+        .into_bridge_item(&declared_bridge.link)?;
     Ok(DesiredBridgeConfig {
         ovs,
         compose: true,
@@ -99,13 +117,14 @@ pub(super) fn build_bridge_request(
     })
 }
 
-/// Builds the pending record, whose claims say which objects are to be created.
+/// Builds the service's record, whose claims say which objects are to be created. First recreates a
+/// missing bridge that belongs to another user.
 fn restore_bridge_and_build_record(
     ctx: &Context,
-    known: Option<&ComposeServiceRecord>,
+    existing: Option<&ComposeServiceRecord>,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &DeclaredNetworkResources,
+    declared: &DeclaredNetworkResources,
 ) -> Result<ComposeServiceRecord> {
     let mut record = ComposeServiceRecord {
         version: RECORD_VERSION,
@@ -113,68 +132,80 @@ fn restore_bridge_and_build_record(
         project: project.clone(),
         service: service.clone(),
         // A service that was leaving comes up like a new one.
-        state: match known {
-            Some(known) if !known.leaving => known.state,
+        state: match existing {
+            Some(existing) if !existing.leaving => existing.state,
             _ => RecordState::Pending,
         },
         leaving: false,
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
-        asked: wanted.asked.clone(),
+        asked: declared.asked.clone(),
         edit: None,
         bridge: None,
         network: None,
         tunnel: None,
     };
-    if let Some(asked) = &wanted.bridge {
-        record.bridge = Some(restore_bridge_and_build_claim(ctx, known, asked)?);
+
+    if let Some(declared_bridge) = &declared.bridge {
+        record.bridge = Some(restore_bridge_and_build_claim(
+            ctx,
+            existing,
+            declared_bridge,
+        )?);
     }
-    if let Some((name, spec)) = &wanted.network {
-        let claim = known.and_then(|known| known.network.as_ref());
+    if let Some((name, spec)) = &declared.network {
+        let claim = existing.and_then(|existing| existing.network.as_ref());
         let name = name.clone();
         let spec = spec.clone();
-        let made = network::find(ctx, &name)?.is_none() || claim.is_some_and(|claim| claim.made);
-        record.network = Some(NetworkClaim { name, spec, made });
+        let is_creator =
+            network::find(ctx, &name)?.is_none() || claim.is_some_and(|claim| claim.made);
+        record.network = Some(NetworkClaim {
+            name,
+            spec,
+            made: is_creator,
+        });
     }
-    if let Some(spec) = &wanted.tunnel {
-        let claim = known.and_then(|known| known.tunnel.as_ref());
-        if claim.is_none() && wanted.network.is_some() {
+    if let Some(spec) = &declared.tunnel {
+        let claim = existing.and_then(|existing| existing.tunnel.as_ref());
+        if claim.is_none() && declared.network.is_some() {
             tunnels::reject_tagged_only_trunk(ctx, spec)?;
         }
         record.tunnel = Some(build_tunnel_claim(ctx, claim, spec)?);
     }
+
     Ok(record)
 }
 
 fn build_tunnel_claim(
     ctx: &Context,
-    known: Option<&TunnelClaim>,
+    existing: Option<&TunnelClaim>,
     spec: &TunnelSpec,
 ) -> Result<TunnelClaim> {
     Ok(TunnelClaim {
         name: spec.name.clone(),
-        made: known.is_some_and(|claim| claim.made) || tunnels::find(ctx, &spec.name)?.is_none(),
-        encap: known.and_then(|claim| claim.encap.clone()),
+        made: existing.is_some_and(|claim| claim.made) || tunnels::find(ctx, &spec.name)?.is_none(),
+        encap: existing.and_then(|claim| claim.encap.clone()),
     })
 }
 
 fn restore_bridge_and_build_claim(
     ctx: &Context,
-    known: Option<&ComposeServiceRecord>,
-    asked: &ProviderBridge,
+    existing: Option<&ComposeServiceRecord>,
+    declared_bridge: &ProviderBridge,
 ) -> Result<BridgeClaim> {
-    let name = &asked.link.name;
-    // Somebody else's bridge does not become the service's because a reboot has removed it.
-    let was_made = known
-        .and_then(|known| known.bridge.as_ref())
+    let name = &declared_bridge.link.name;
+    // Recreate another user's bridge that a reboot has removed, so that the missing bridge is not
+    // claimed as created by this service.
+    let was_created_by_service = existing
+        .and_then(|existing| existing.bridge.as_ref())
         .is_some_and(|claim| claim.made);
-    if !was_made {
+    if !was_created_by_service {
         bridge::repair::recreate_if_missing(ctx, name)?;
     }
 
-    let ovs = match asked.link.kind {
+    let ovs = match declared_bridge.link.kind {
         None if super::is_ifname_used_on_host(ctx, name)? => ovs_bridge::exists(ctx, name)?,
-        _ => asked.is_ovs(),
+        _ => declared_bridge.is_ovs(),
     };
     let mut claim = BridgeClaim {
         name: name.clone(),
@@ -182,25 +213,28 @@ fn restore_bridge_and_build_claim(
         made: false,
         index: 0,
     };
-    let Some(found) = super::find_claimed_bridge(ctx, &claim)? else {
+
+    let Some(observed) = super::find_claimed_bridge(ctx, &claim)? else {
         claim.made = true;
         return Ok(claim);
     };
-    claim.index = found.index;
-    let was = known.and_then(|known| Some((known, known.bridge.as_ref()?)));
-    let own = match was {
-        Some((record, claim)) => is_bridge_created_by_service(ctx, record, claim, &found)?,
+
+    claim.index = observed.index;
+    let previous = existing.and_then(|existing| Some((existing, existing.bridge.as_ref()?)));
+    let is_created_by_service = match previous {
+        Some((record, claim)) => is_bridge_created_by_service(ctx, record, claim, &observed)?,
         None => false,
     };
-    // An automatic bridge becomes permanent, as with `bridge add`.
-    claim.made = own || (found.ours && !found.stays);
+    // An automatically created bridge becomes permanent, as with `netpipe bridge add`, and then
+    // counts as created by the service.
+    claim.made = is_created_by_service || (observed.ours && !observed.stays);
     Ok(claim)
 }
 
 struct UpOperation<'a> {
     ctx: &'a Context,
     outcome: ComposeUpOutcome,
-    /// The record as it is in the store.
+    /// The service's record as currently stored, for compare-and-swap.
     stored: ComposeServiceRecord,
 }
 
@@ -220,12 +254,18 @@ impl<'a> UpOperation<'a> {
         }
     }
 
-    fn create_and_commit(&mut self, wanted: &DeclaredNetworkResources, was_up: bool) -> Result<()> {
+    fn create_and_commit(
+        &mut self,
+        declared: &DeclaredNetworkResources,
+        was_up: bool,
+    ) -> Result<()> {
         fault_injection::inject_if_due("the reservation")?;
-        self.create_objects(wanted)?;
+        self.create_objects(declared)?;
         self.ctx.interrupt.fail_if_interrupted()?;
-        self.commit_record_and_addresses(wanted)?;
-        // A service that was already up has no rollback after the commit.
+        self.commit_record_and_addresses(declared)?;
+
+        // Inject no fault for a service that was already up, because it cannot be rolled back after
+        // the commit.
         if was_up {
             Ok(())
         } else {
@@ -233,51 +273,55 @@ impl<'a> UpOperation<'a> {
         }
     }
 
-    fn create_objects(&mut self, wanted: &DeclaredNetworkResources) -> Result<()> {
-        if let Some(asked) = &wanted.bridge {
-            self.ensure_bridge(asked)?;
+    fn create_objects(&mut self, declared: &DeclaredNetworkResources) -> Result<()> {
+        if let Some(declared_bridge) = &declared.bridge {
+            self.ensure_bridge(declared_bridge)?;
             self.check_interrupt()?;
         }
-        if let Some((name, spec)) = &wanted.network {
+        if let Some((name, spec)) = &declared.network {
             if network::add(self.ctx, name, spec.clone())? {
                 self.outcome.made.push(format!("network {name}"));
             }
             self.check_interrupt()?;
         }
-        if let Some(spec) = &wanted.tunnel {
+        if let Some(spec) = &declared.tunnel {
             self.ensure_tunnel(spec)?;
             self.check_interrupt()?;
         }
         Ok(())
     }
 
-    /// The point between two objects at which a signal is handled.
+    /// Fails if a signal has arrived. Called between the creation of two objects.
     fn check_interrupt(&self) -> Result<()> {
         fault_injection::inject_if_due("a part of a service")?;
         self.ctx.interrupt.fail_if_interrupted()
     }
 
-    fn ensure_bridge(&mut self, asked: &ProviderBridge) -> Result<()> {
+    fn ensure_bridge(&mut self, declared_bridge: &ProviderBridge) -> Result<()> {
         let Some(claim) = self.outcome.record.bridge.clone() else {
             return Ok(());
         };
-        let found = super::find_claimed_bridge(self.ctx, &claim)?;
+
+        let observed = super::find_claimed_bridge(self.ctx, &claim)?;
         let others = super::list_other_active_services_on_host(self.ctx, &self.outcome.record)?;
-        let of_compose = claim.made
+        let is_created_by_compose = claim.made
             || others
                 .iter()
                 .filter_map(|other| other.bridge.as_ref())
-                .any(|its| its.made && its.name == claim.name);
-        if let Some(found) = found.as_ref().filter(|_| !of_compose) {
-            return require_bridge_has_ips_and_ports(found, asked);
+                .any(|other_claim| other_claim.made && other_claim.name == claim.name);
+        if let Some(observed) = observed.as_ref().filter(|_| !is_created_by_compose) {
+            return require_bridge_has_ips_and_ports(observed, declared_bridge);
         }
-        let mut wanted = build_bridge_request(asked, claim.ovs)?;
-        // A tunnel may have lowered an existing bridge's MTU.
-        wanted.mtu.take_if(|_| found.is_some());
-        if bridge::add(self.ctx, &wanted)?.made {
+
+        let mut config = build_bridge_request(declared_bridge, claim.ovs)?;
+        // Keep an existing bridge's MTU, because a tunnel may have lowered it.
+        config.mtu.take_if(|_| observed.is_some());
+        if bridge::add(self.ctx, &config)?.made {
             self.outcome.made.push(format!("bridge {}", claim.name));
         }
-        let index = super::find_claimed_bridge(self.ctx, &claim)?.map_or(0, |found| found.index);
+
+        let index =
+            super::find_claimed_bridge(self.ctx, &claim)?.map_or(0, |observed| observed.index);
         if let Some(claim) = &mut self.outcome.record.bridge {
             claim.index = index;
         }
@@ -290,6 +334,7 @@ impl<'a> UpOperation<'a> {
         if made {
             self.outcome.made.push(format!("tunnel {}", spec.name));
         }
+
         self.outcome.mtu = Some(record.mtu);
         if let Some(claim) = &mut self.outcome.record.tunnel {
             claim.encap = Some(record.encap);
@@ -298,38 +343,54 @@ impl<'a> UpOperation<'a> {
     }
 
     /// Marks the record active, and reserves and frees its addresses, in one transaction.
-    fn commit_record_and_addresses(&mut self, wanted: &DeclaredNetworkResources) -> Result<()> {
-        let mut done = self.outcome.record.clone();
-        done.state = RecordState::Active;
-        done.edit = None;
-        if let Some((claim, (_, spec))) = done.network.as_mut().zip(wanted.network.as_ref()) {
+    fn commit_record_and_addresses(&mut self, declared: &DeclaredNetworkResources) -> Result<()> {
+        let mut active_record = self.outcome.record.clone();
+        active_record.state = RecordState::Active;
+        active_record.edit = None;
+        if let Some((claim, (_, spec))) = active_record
+            .network
+            .as_mut()
+            .zip(declared.network.as_ref())
+        {
             claim.spec.clone_from(spec);
         }
-        done.asked.clone_from(&wanted.asked);
+        active_record.asked.clone_from(&declared.asked);
+
         let registry = self.ctx.registry()?;
         loop {
             self.ctx.interrupt.fail_if_interrupted()?;
-            let chosen = match &wanted.network {
-                Some((name, spec)) => {
-                    AddressSelection::choose_for_service(self.ctx, &done, name, spec, wanted)?
-                }
+            let chosen = match &declared.network {
+                Some((name, spec)) => AddressSelection::choose_for_service(
+                    self.ctx,
+                    &active_record,
+                    name,
+                    spec,
+                    declared,
+                )?,
                 None => AddressSelection::default(),
             };
-            if registry.commit_compose_record(&self.stored, &done, &chosen.new, &chosen.free)? {
-                let new = chosen.new.iter();
+
+            if registry.commit_compose_record(
+                &self.stored,
+                &active_record,
+                &chosen.new,
+                &chosen.free,
+            )? {
+                let new_addresses = chosen.new.iter();
                 self.outcome
                     .made
-                    .extend(new.map(|(ip, _)| format!("address {ip}")));
+                    .extend(new_addresses.map(|(ip, _)| format!("address {ip}")));
                 self.outcome.addresses = chosen.all;
-                self.outcome.record = done;
+                self.outcome.record = active_record;
                 return Ok(());
             }
-            // Another process took an address. The retry chooses another, or refuses a fixed one.
+            // Another process took one of the addresses. The retry chooses a different one, or
+            // rejects a fixed address.
         }
     }
 
-    /// Removes what was created, and returns the original error. A service that was already up
-    /// keeps its objects, since it still requests them.
+    /// Removes the objects that this operation created, and returns the original error. A service
+    /// that was already up keeps its objects, since it still declares them.
     fn roll_back(&self, before: Option<&ComposeServiceRecord>, error: Error) -> Error {
         let undo = || {
             let ctx = self.ctx.to_uninterruptible();
@@ -340,23 +401,26 @@ impl<'a> UpOperation<'a> {
                     .roll_back_record(before, Some(before))
                     .map(|()| Vec::new());
             }
+
             if let Some(claim) = leaving.bridge.as_mut().filter(|claim| claim.index != 0) {
-                // A bridge that was there and is still automatic belongs to its attachments.
+                // A bridge that existed before and is still automatic belongs to its attachments,
+                // so do not remove it.
                 claim.made &=
-                    super::find_claimed_bridge(&ctx, claim)?.is_none_or(|found| found.stays);
+                    super::find_claimed_bridge(&ctx, claim)?.is_none_or(|observed| observed.stays);
             }
             leaving.leaving = true;
             registry.roll_back_record(&leaving, Some(&leaving))?;
             down::delete_unused_objects_and_record(&ctx, &leaving).map(|outcome| outcome.stays)
         };
+
         match undo() {
-            Ok(stays) => stays.iter().fold(error, |error, stays| {
+            Ok(reasons) => reasons.iter().fold(error, |error, reasons| {
                 error.with_hint(format!(
-                    "not all was taken back: {stays}; `netpipe gc` removes it once it is unused"
+                    "not all was taken back: {reasons}; `netpipe gc` removes it once it is unused"
                 ))
             }),
-            Err(second) => error.with_hint(format!(
-                "not everything could be removed again ({second}): run `netpipe gc`"
+            Err(undo_error) => error.with_hint(format!(
+                "not everything could be removed again ({undo_error}): run `netpipe gc`"
             )),
         }
     }
@@ -365,18 +429,22 @@ impl<'a> UpOperation<'a> {
 /// The addresses chosen for a service.
 #[derive(Default)]
 struct AddressSelection {
-    /// All addresses with their labels, in the order of the request.
+    /// All of the service's addresses with their labels, in the order of the request.
     all: Vec<(Option<String>, IpAddr)>,
-    /// The addresses to reserve, each with its note.
+    /// The addresses to reserve, each with the annotation to store in its reservation.
     new: Vec<(NetworkAndIp, String)>,
     free: Vec<NetworkAndIp>,
 }
 
-/// The bridge's own addresses and the given ones.
-fn addresses_excluded_from_auto(wanted: &DeclaredNetworkResources) -> Vec<IpAddr> {
-    let on_bridge = wanted.bridge.iter().flat_map(|bridge| &bridge.addresses);
-    let on_bridge = on_bridge.map(|address| address.ip.ip());
-    let fixed = wanted.addresses.iter().filter_map(|one| one.ip);
+/// Returns the addresses that `auto` must not choose: the bridge's addresses, and the service's
+/// fixed addresses.
+fn addresses_excluded_from_auto(declared: &DeclaredNetworkResources) -> Vec<IpAddr> {
+    let on_bridge = declared
+        .bridge
+        .iter()
+        .flat_map(|bridge| &bridge.addresses)
+        .map(|address| address.ip.ip());
+    let fixed = declared.addresses.iter().filter_map(|address| address.ip);
     on_bridge.chain(fixed).collect()
 }
 
@@ -386,38 +454,52 @@ impl AddressSelection {
         record: &ComposeServiceRecord,
         name: &NetworkName,
         spec: &NetworkSpec,
-        wanted: &DeclaredNetworkResources,
+        declared: &DeclaredNetworkResources,
     ) -> Result<Self> {
         let registry = &ctx.registry()?;
-        let mut held = registry.compose_reservations(record, name)?;
+        let mut reservations = registry.compose_reservations(record, name)?;
         let mut chosen = Self::default();
-        let fixed: Vec<IpAddr> = wanted.addresses.iter().filter_map(|one| one.ip).collect();
-        let mut used = addresses_excluded_from_auto(wanted);
+        let fixed: Vec<IpAddr> = declared
+            .addresses
+            .iter()
+            .filter_map(|request| request.ip)
+            .collect();
+        let mut used = addresses_excluded_from_auto(declared);
         used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
             &mut ctx.open_host_netlink()?,
         )?);
-        for one in &wanted.addresses {
-            let fits = |(ip, label): &(IpAddr, Option<String>)| {
-                let same = one.ip.map_or(!fixed.contains(ip), |wanted| wanted == *ip);
-                *label == one.label && same
+
+        for request in &declared.addresses {
+            let satisfies_request = |(ip, label): &(IpAddr, Option<String>)| {
+                let ip_matches = request
+                    .ip
+                    .map_or(!fixed.contains(ip), |fixed_ip| fixed_ip == *ip);
+                *label == request.label && ip_matches
             };
-            let known = held.iter().position(fits).map(|at| held.swap_remove(at).0);
-            let ip = match (known, one.ip) {
+            let reserved_ip = reservations
+                .iter()
+                .position(satisfies_request)
+                .map(|position| reservations.swap_remove(position).0);
+            let ip = match (reserved_ip, request.ip) {
                 (Some(ip), _) => ip,
                 (None, Some(ip)) => reclaim_and_require_ip_free(ctx, record, name, spec, ip)?,
                 (None, None) => find_free_address(registry, name, spec, &used)?,
             };
-            if known.is_none() {
-                let note = record.reservation_note(one.label.as_deref());
-                chosen.new.push((NetworkAndIp::new(name, ip), note));
+
+            if reserved_ip.is_none() {
+                let annotation = record.reservation_note(request.label.as_deref());
+                chosen.new.push((NetworkAndIp::new(name, ip), annotation));
             }
             used.push(ip);
-            chosen.all.push((one.label.clone(), ip));
+            chosen.all.push((request.label.clone(), ip));
         }
+
         // An address whose label changed is overwritten, not freed.
-        held.retain(|(ip, _)| !chosen.new.iter().any(|(key, _)| key.ip == *ip));
-        let free = held.into_iter().map(|(ip, _)| NetworkAndIp::new(name, ip));
+        reservations.retain(|(ip, _)| !chosen.new.iter().any(|(key, _)| key.ip == *ip));
+        let free = reservations
+            .into_iter()
+            .map(|(ip, _)| NetworkAndIp::new(name, ip));
         chosen.free = free.collect();
         Ok(chosen)
     }
@@ -429,18 +511,19 @@ fn find_free_address(
     spec: &NetworkSpec,
     used: &[IpAddr],
 ) -> Result<IpAddr> {
-    let mut beside = registry.network_address_spaces(name)?;
-    beside.retain(|space| space != name);
+    let mut other_spaces = registry.network_address_spaces(name)?;
+    other_spaces.retain(|space| space != name);
     let pool = pool::AddressPool {
-        beside: &beside,
+        beside: &other_spaces,
         ..pool::AddressPool::new(name, spec, used)
     };
+
     let free = pool.find_free_addresses(registry, 0)?;
-    let none = || Error::conflict(format!("network `{name}` has no free address"));
-    free.first().map(IpNetwork::ip).ok_or_else(none)
+    let no_free_address = || Error::conflict(format!("network `{name}` has no free address"));
+    free.first().map(IpNetwork::ip).ok_or_else(no_free_address)
 }
 
-/// Returns the address unless another owner has it.
+/// Returns `ip` if it is free or can be reclaimed. Fails if another owner has it.
 fn reclaim_and_require_ip_free(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -448,10 +531,13 @@ fn reclaim_and_require_ip_free(
     spec: &NetworkSpec,
     ip: IpAddr,
 ) -> Result<IpAddr> {
-    // Its own reservation in another address space of the segment counts as taken too: it is in use,
-    // or another change frees it.
-    let held = ctx.registry()?.address_record(name, ip)?;
-    if held.is_none_or(|held| record.reservation_label(&held).is_none()) {
+    // Skip the check only for the service's own reservation in this network. Its reservation in
+    // another address space of the segment counts as taken: that address is in use, or another
+    // change frees it.
+    let address_record = ctx.registry()?.address_record(name, ip)?;
+    if address_record
+        .is_none_or(|address_record| record.reservation_label(&address_record).is_none())
+    {
         network::reclaim_and_require_ips_free(
             ctx,
             name,
@@ -463,15 +549,15 @@ fn reclaim_and_require_ip_free(
     Ok(ip)
 }
 
-/// Refuses a foreign bridge that lacks a requested property, because netpipe could not undo adding
-/// it.
+/// Rejects a bridge that the service did not create if it lacks a declared address or port. netpipe
+/// does not add them, because it could not undo the addition.
 fn require_bridge_has_ips_and_ports(
-    found: &super::ObservedBridge,
-    asked: &ProviderBridge,
+    observed: &super::ObservedBridge,
+    declared_bridge: &ProviderBridge,
 ) -> Result<()> {
-    let name = &asked.link.name;
-    let mut addresses = asked.addresses.iter().map(|address| address.ip);
-    if let Some(ip) = addresses.find(|ip| !found.addresses.contains(ip)) {
+    let name = &declared_bridge.link.name;
+    let mut addresses = declared_bridge.addresses.iter().map(|address| address.ip);
+    if let Some(ip) = addresses.find(|ip| !observed.addresses.contains(ip)) {
         return Err(Error::conflict(format!(
             "the bridge `{name}` was there before and has no address {ip}"
         ))
@@ -479,8 +565,14 @@ fn require_bridge_has_ips_and_ports(
             "add it with `ip address add {ip} dev {name}`, or specify another bridge"
         )));
     }
-    let mut ports = asked.ports.iter();
-    if let Some(port) = ports.find(|port| !found.ports.iter().any(|has| has == port.as_str())) {
+
+    let mut ports = declared_bridge.ports.iter();
+    if let Some(port) = ports.find(|port| {
+        !observed
+            .ports
+            .iter()
+            .any(|existing_port| existing_port == port.as_str())
+    }) {
         return Err(Error::conflict(format!(
             "the bridge `{name}` was there before and has no port `{port}`"
         ))

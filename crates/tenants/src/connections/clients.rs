@@ -1,7 +1,8 @@
-//! Who still has connections to the containers of a drained host.
+//! Finds the clients that still have connections to the containers of a drained host.
 //!
-//! A proxy that uses discovery sends no further request to a drained container, but keeps its idle connections for
-//! minutes. Only the container's own sockets tell those from the ones with a request, so these are read too.
+//! A proxy that uses discovery sends no further requests to a drained container, but keeps its idle
+//! connections for minutes. Only the container's own sockets distinguish an idle connection from
+//! one with a pending request, so this module reads the sockets too.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,21 +16,24 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::tcp_connections::{self, AcceptedConnection};
 
-/// A connection is idle after this time without data, unless it awaits an answer.
+/// A connection counts as idle after this time without data, unless its client is waiting for a
+/// response.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// The same if it may await one. Proxies keep idle connections for longer than a drain's usual timeout.
+/// A connection counts as idle after this time without data if it is unknown whether its client is
+/// waiting for a response. Proxies keep idle connections for longer than a drain's default timeout.
 const UNCERTAIN_IDLE_THRESHOLD: Duration = Duration::from_secs(50);
 
-/// The most clients that a report names for one container.
+/// The maximum number of clients that a report lists for one container.
 const MAX_REPORTED_CLIENTS: usize = 8;
 
-/// The inbound connections of a backend, whichever address they were made to.
+/// The inbound connections of a backend, counted over all addresses by which clients reach it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BackendConnectionCounts {
     pub owner: AttachmentId,
     pub open: usize,
-    /// Only for a drain: its first clients.
+    /// The connections of the backend's first few clients, by client address. Empty unless the host
+    /// is drained.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
     pub clients: BTreeMap<IpAddr, OpenAndIdleCounts>,
 }
@@ -39,92 +43,132 @@ pub struct BackendConnectionCounts {
 pub struct OpenAndIdleCounts {
     pub open: usize,
     pub idle: usize,
-    /// Whether it is an asker.
+    /// Whether the client uses netpipe's discovery to find its servers.
     pub asks: bool,
 }
 
-fn is_connection_idle(one: &AcceptedConnection) -> bool {
-    let is_over = |awaits: bool| !awaits && one.quiet >= IDLE_THRESHOLD;
-    one.awaits_answer
-        .map_or(one.quiet >= UNCERTAIN_IDLE_THRESHOLD, is_over)
+fn is_connection_idle(connection: &AcceptedConnection) -> bool {
+    let is_idle_given =
+        |awaits_response: bool| !awaits_response && connection.quiet >= IDLE_THRESHOLD;
+    connection
+        .awaits_answer
+        .map_or(connection.quiet >= UNCERTAIN_IDLE_THRESHOLD, is_idle_given)
 }
 
-/// Calls `each` for the followed containers of this host, with the connections that a drain is about: all of a backend's,
-/// and otherwise those of askers. Each connection comes with whether its client is an asker.
+/// Calls `visit` for each health-tracked container on this host, with the connections that matter
+/// for a drain: all connections of a backend, and otherwise only those from discovery clients. Each
+/// connection is paired with whether its client uses discovery.
 fn visit_drain_relevant_tcp_sockets(
     ctx: &Context,
-    mut each: impl FnMut(
+    mut visit: impl FnMut(
         &AttachmentRecord,
         Option<&Netns>,
         Vec<(bool, AcceptedConnection)>,
     ) -> Result<()>,
 ) -> Result<()> {
-    let mut askers = ctx.registry()?.attachments_with_listing()?;
-    askers.retain(|it| it.listing.as_ref().is_some_and(|listing| listing.asks));
+    let mut discovery_clients = ctx.registry()?.attachments_with_listing()?;
+    discovery_clients.retain(|attachment| {
+        attachment
+            .listing
+            .as_ref()
+            .is_some_and(|listing| listing.asks)
+    });
+
     for record in ctx.registry()?.health_tracked_attachments()? {
         let boot = ctx.boot_id()?;
         let cookie = record.netns_cookie;
-        let is_its = |it: &Netns| {
-            it.cookie()
-                .is_ok_and(|found| record.is_in_netns(boot, found))
+        let is_container_netns = |netns: &Netns| {
+            netns
+                .cookie()
+                .is_ok_and(|netns_cookie| record.is_in_netns(boot, netns_cookie))
         };
         let path = ctx.find_netns_path(cookie);
-        let netns = path.and_then(|it| Netns::open(&it).ok()).filter(is_its);
-        let all = (netns.as_ref()).map_or(Ok(Ok(Vec::new())), |it| {
-            it.run_inside(tcp_connections::list_accepted)
+        let netns = path
+            .and_then(|path| Netns::open(&path).ok())
+            .filter(is_container_netns);
+
+        let connections = (netns.as_ref()).map_or(Ok(Ok(Vec::new())), |netns| {
+            netns.run_inside(tcp_connections::list_accepted)
         })?;
-        let mut all = all.or_fail_with(|| "cannot list a container's connections".into())?;
-        let has = |holder: &AttachmentRecord, ip| holder.has_address(record.network.as_ref(), ip);
-        all.retain(|it| has(&record, it.server) && !has(&record, it.client));
-        let asks = |ip| askers.iter().any(|asker| has(asker, ip));
-        let mut all = Vec::from_iter(all.into_iter().map(|it| (asks(it.client), it)));
-        all.retain(|(asks, _)| *asks || record.backend.is_some());
-        each(&record, netns.as_ref(), all)?;
+        let mut connections =
+            connections.or_fail_with(|| "cannot list a container's connections".into())?;
+
+        let has_address =
+            |attachment: &AttachmentRecord, ip| attachment.has_address(record.network.as_ref(), ip);
+        connections.retain(|connection| {
+            has_address(&record, connection.server) && !has_address(&record, connection.client)
+        });
+        let uses_discovery = |ip| {
+            discovery_clients
+                .iter()
+                .any(|client| has_address(client, ip))
+        };
+        let mut connections = Vec::from_iter(
+            connections
+                .into_iter()
+                .map(|connection| (uses_discovery(connection.client), connection)),
+        );
+        connections.retain(|(uses_discovery, _)| *uses_discovery || record.backend.is_some());
+        visit(&record, netns.as_ref(), connections)?;
     }
     Ok(())
 }
 
-/// The connections that hold up this host's drain. `tracked` has those of the backends, as their routers count them.
+/// Returns the connections that delay this host's drain. `tracked` has the backends' connection
+/// counts from their routers' conntrack tables.
 pub(super) fn count_connections_blocking_host_drain(
     ctx: &Context,
     tracked: &[BackendConnectionCounts],
 ) -> Result<Vec<BackendConnectionCounts>> {
-    let mut all = Vec::new();
+    let mut counts = Vec::new();
     visit_drain_relevant_tcp_sockets(ctx, |record, _, connections| {
         let mut clients = BTreeMap::<IpAddr, OpenAndIdleCounts>::new();
-        let mut let_go = 0;
-        for (asks, one) in &connections {
-            if *asks && is_connection_idle(one) {
-                let_go += 1;
-            } else if clients.len() < MAX_REPORTED_CLIENTS || clients.contains_key(&one.client) {
-                let client = clients.entry(one.client).or_default();
+        let mut idle_proxy_connections = 0;
+        for (uses_discovery, connection) in &connections {
+            if *uses_discovery && is_connection_idle(connection) {
+                idle_proxy_connections += 1;
+            } else if clients.len() < MAX_REPORTED_CLIENTS
+                || clients.contains_key(&connection.client)
+            {
+                let client = clients.entry(connection.client).or_default();
                 client.open += 1;
-                client.idle += usize::from(is_connection_idle(one));
-                client.asks = *asks;
+                client.idle += usize::from(is_connection_idle(connection));
+                client.asks = *uses_discovery;
             }
         }
-        let tracked = tracked.iter().find(|it| it.owner == record.owner);
-        // A router that has lost a connection's entry makes a new one only at the next packet.
-        let of_askers = connections.iter().filter(|(asks, _)| *asks).count();
-        let open = tracked.map_or(connections.len(), |it| it.open.max(of_askers));
-        all.extend((open > let_go).then(|| BackendConnectionCounts {
-            owner: record.owner.clone(),
-            open: open - let_go,
-            clients,
-        }));
+
+        let tracked = tracked.iter().find(|backend| backend.owner == record.owner);
+        // Count at least the discovery clients' sockets: a router that has lost a connection's
+        // conntrack entry recreates it only at the next packet.
+        let proxy_connections = connections
+            .iter()
+            .filter(|(uses_discovery, _)| *uses_discovery)
+            .count();
+        let open = tracked.map_or(connections.len(), |backend| {
+            backend.open.max(proxy_connections)
+        });
+        counts.extend(
+            (open > idle_proxy_connections).then(|| BackendConnectionCounts {
+                owner: record.owner.clone(),
+                open: open - idle_proxy_connections,
+                clients,
+            }),
+        );
         Ok(())
     })?;
-    Ok(all)
+    Ok(counts)
 }
 
-/// Closes the connections that hold up this host's drain, and returns their number.
+/// Resets the connections that delay this host's drain, and returns how many were reset.
 pub(super) fn close_connections_blocking_host_drain(ctx: &Context) -> Result<usize> {
     let mut count = 0;
     visit_drain_relevant_tcp_sockets(ctx, |_, netns, mut connections| {
-        connections.retain(|(asks, one)| !(*asks && is_connection_idle(one)));
-        let all = Vec::from_iter(connections.into_iter().map(|(_, it)| it));
-        count += netns.map_or(Ok(0), |it| {
-            netpipe_exec::connections::reset_tcp_connections(it, &all)
+        connections.retain(|(uses_discovery, connection)| {
+            !(*uses_discovery && is_connection_idle(connection))
+        });
+        let to_reset = Vec::from_iter(connections.into_iter().map(|(_, connection)| connection));
+        count += netns.map_or(Ok(0), |netns| {
+            netpipe_exec::connections::reset_tcp_connections(netns, &to_reset)
         })?;
         Ok(())
     })?;

@@ -1,4 +1,5 @@
-//! The open connections and port conflicts of a host's services. Only its own kernel has them, so it reports them to others.
+//! Reports the open connections and port conflicts of a host's services. Only the host's own kernel
+//! has this information, so other hosts query it through the store.
 
 mod clients;
 
@@ -23,56 +24,62 @@ use netpipe_sys::conntrack;
 #[serde(default)]
 pub struct HostConnectionCountsReport {
     version: u32,
-    /// One entry for each backend of the host.
+    /// The connection counts of each service backend on the host.
     pub connections: Vec<BackendConnectionCounts>,
-    /// The ports on every host that something else holds on this one.
+    /// The fabric-wide ports that something else already uses on this host.
     pub conflicts: Vec<FabricPortConflict>,
-    /// On a drained host, the containers whose connections hold up the drain.
+    /// On a drained host, the containers whose connections delay the drain. `None` if the host is
+    /// not drained or cannot list sockets.
     pub awaited: Option<Vec<BackendConnectionCounts>>,
-    /// The number of connections that it has closed on request, or why it could not.
+    /// How many connections the host has closed on request, or the error message. `None` if no
+    /// closing was requested or the host is not drained.
     pub closed: Option<std::result::Result<usize, String>>,
 }
 
 impl HostConnectionCountsReport {
-    fn collect_and_close_if_requested(ctx: &Context, subject: HostQueryKind) -> Result<Self> {
+    fn collect_and_close_if_requested(ctx: &Context, query_kind: HostQueryKind) -> Result<Self> {
         let is_drained = ctx.registry()?.drained_hosts()?.contains_key(&ctx.host);
-        let closed = (is_drained && subject == HostQueryKind::Close)
+        let closed = (is_drained && query_kind == HostQueryKind::Close)
             .then(|| clients::close_connections_blocking_host_drain(ctx));
-        let in_words = |error: Error| [&[error.to_string()], error.hints()].concat().join("; ");
+        let describe_error =
+            |error: Error| [&[error.to_string()], error.hints()].concat().join("; ");
+
         let connections = count_backend_connections(ctx)?;
         let awaited =
             is_drained.then(|| clients::count_connections_blocking_host_drain(ctx, &connections));
         Ok(Self {
             version: RECORD_VERSION,
-            // On a kernel that lists no sockets, all tracked connections count.
+            // If the kernel cannot list sockets, report `None`, so that the drain waits for all
+            // tracked connections.
             awaited: awaited.and_then(Result::ok),
-            closed: closed.map(|it| it.map_err(in_words)),
+            closed: closed.map(|result| result.map_err(describe_error)),
             connections,
             conflicts: fabric_ports::find_ports_taken_on_this_host(ctx)?,
         })
     }
 }
 
-/// Counts the connections of this host's backends, with one dump for each router.
+/// Counts the connections of this host's backends, with one conntrack dump for each router.
 pub fn count_backend_connections(ctx: &Context) -> Result<Vec<BackendConnectionCounts>> {
-    let mut routers = BTreeMap::new();
-    let mut all = Vec::new();
+    let mut flows_by_tenant = BTreeMap::new();
+    let mut counts = Vec::new();
     for record in ctx.registry()?.local_backends()? {
         let Some(tenant) = &record.tenant else {
             continue;
         };
-        if !routers.contains_key(tenant) {
-            routers.insert(tenant.clone(), count_router_flows_by_server(ctx, tenant)?);
+        if !flows_by_tenant.contains_key(tenant) {
+            flows_by_tenant.insert(tenant.clone(), count_router_flows_by_server(ctx, tenant)?);
         }
-        let own = record.static_and_leased_addresses().into_iter();
-        let open = own.filter_map(|held| routers.get(tenant)?.get(&held.ip()));
-        all.push(BackendConnectionCounts {
+
+        let addresses = record.static_and_leased_addresses().into_iter();
+        let open = addresses.filter_map(|address| flows_by_tenant.get(tenant)?.get(&address.ip()));
+        counts.push(BackendConnectionCounts {
             open: open.sum(),
             owner: record.owner.clone(),
             clients: BTreeMap::new(),
         });
     }
-    Ok(all)
+    Ok(counts)
 }
 
 fn count_router_flows_by_server(
@@ -82,47 +89,51 @@ fn count_router_flows_by_server(
     let Some(router) = open_router_netns(ctx, tenant)? else {
         return Ok(BTreeMap::new());
     };
-    let counted = router.run_inside(conntrack::count_open_flows_by_server)?;
-    counted.or_fail_with(|| format!("cannot list the connections of tenant `{tenant}`"))
+    let counts = router.run_inside(conntrack::count_open_flows_by_server)?;
+    counts.or_fail_with(|| format!("cannot list the connections of tenant `{tenant}`"))
 }
 
-/// Writes this host's report to the store, for the hosts that have asked for it.
-pub fn close_if_asked_and_publish_report(ctx: &Context, subject: HostQueryKind) -> Result<()> {
+/// Closes the connections that delay a drain if the query asks for that, and writes this host's
+/// report to the store for the querying hosts.
+pub fn close_if_asked_and_publish_report(ctx: &Context, query_kind: HostQueryKind) -> Result<()> {
     let value = encode(&HostConnectionCountsReport::collect_and_close_if_requested(
-        ctx, subject,
+        ctx, query_kind,
     )?)?;
-    ctx.records.publish_query_response(subject, value)
+    ctx.records.publish_query_response(query_kind, value)
 }
 
-/// The reports of these hosts: this host's from its kernel, and the others' from their agents. A host without an
-/// agent is not asked, and one that does not answer in time is missing.
+/// Returns the connection reports of `hosts`: this host's from its kernel, and the other hosts'
+/// from their agents. A host without an agent, or one that does not answer in time, is missing from
+/// the result.
 pub fn ask_hosts_to_count_or_close_flows(
     ctx: &Context,
-    subject: HostQueryKind,
+    query_kind: HostQueryKind,
     hosts: &BTreeSet<String>,
 ) -> Result<BTreeMap<String, HostConnectionCountsReport>> {
-    let mut all = BTreeMap::new();
+    let mut reports = BTreeMap::new();
     let mut others = hosts.clone();
     if others.remove(&ctx.host) {
-        all.insert(
+        reports.insert(
             ctx.host.clone(),
-            HostConnectionCountsReport::collect_and_close_if_requested(ctx, subject)?,
+            HostConnectionCountsReport::collect_and_close_if_requested(ctx, query_kind)?,
         );
     }
     if others.is_empty() {
-        return Ok(all);
+        return Ok(reports);
     }
+
     let agents = host::list_running_agents(ctx.records.kv()?)?;
     others.retain(|host| agents.contains_key(host) && !ctx.records.is_offline());
-    let answers = ctx
+    let responses = ctx
         .records
-        .publish_query_and_wait(subject, &others, &ctx.interrupt);
+        .publish_query_and_wait(query_kind, &others, &ctx.interrupt);
     ctx.interrupt.fail_if_interrupted()?;
-    let answers = answers.inspect_err(|error| tracing::info!(%error, "cannot ask other hosts"));
-    for (host, value) in answers.unwrap_or_default() {
-        if let Ok(report) = decode(&subject.response_key(&host), &value) {
-            all.insert(host, report);
+
+    let responses = responses.inspect_err(|error| tracing::info!(%error, "cannot ask other hosts"));
+    for (host, value) in responses.unwrap_or_default() {
+        if let Ok(report) = decode(&query_kind.response_key(&host), &value) {
+            reports.insert(host, report);
         }
     }
-    Ok(all)
+    Ok(reports)
 }

@@ -1,4 +1,5 @@
-//! Begins and ends the drain of a host. This host's routers follow at once, and the others through their agents.
+//! Begins and ends the drain of a host. This host's routers are updated at once, and other hosts'
+//! routers by their agents.
 
 mod wait;
 
@@ -17,30 +18,32 @@ use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_registry::service::HostDrainRecord;
 use netpipe_store::{Compare, Op, Txn};
 
-/// The drained hosts.
+/// Returns the drain record of each drained host, by host name.
 pub fn list_drained_hosts(ctx: &Context) -> Result<BTreeMap<String, HostDrainRecord>> {
     ctx.registry()?.drained_hosts()
 }
 
-/// Drains a host until somebody undoes it, or with `boot` until that boot is over. Returns whether anything changed.
+/// Drains a host until the drain is explicitly ended or, if `boot` is given, until the host has
+/// left that boot. Returns whether anything changed.
 pub fn begin_host_drain(ctx: &Context, host: &str, boot: Option<&str>) -> Result<bool> {
     write_host_drain_and_converge(ctx, host, |before| {
         Some(build_drain_record(before, boot, unix_now_secs()))
     })
 }
 
-/// Ends a host's drain if `is_over` says so. Returns whether anything changed.
+/// Ends a host's drain if `is_over` is true for its record. Returns whether anything changed.
 pub fn end_host_drain_if(
     ctx: &Context,
     host: &str,
     is_over: impl Fn(&HostDrainRecord) -> bool,
 ) -> Result<bool> {
     write_host_drain_and_converge(ctx, host, |before| {
-        before.filter(|it| !is_over(it)).cloned()
+        before.filter(|drain| !is_over(drain)).cloned()
     })
 }
 
-/// A shutdown leaves an administrator's drain as it is, because the next boot would otherwise end it.
+/// Returns the record for a new drain. An administrator's drain is kept unchanged, because
+/// replacing it with a shutdown's drain would end it at the next boot.
 fn build_drain_record(
     before: Option<&HostDrainRecord>,
     boot: Option<&str>,
@@ -59,37 +62,45 @@ fn build_drain_record(
 fn write_host_drain_and_converge(
     ctx: &Context,
     host: &str,
-    wanted: impl Fn(Option<&HostDrainRecord>) -> Option<HostDrainRecord>,
+    update: impl Fn(Option<&HostDrainRecord>) -> Option<HostDrainRecord>,
 ) -> Result<bool> {
     let kv = ctx.records.kv()?;
     let key = keys::drained_host_key(host);
-    let write = |value: Option<Vec<u8>>| match value {
+    let write_op = |value: Option<Vec<u8>>| match value {
         Some(value) => Op::put(key.clone(), value),
         None => Op::delete(key.clone()),
     };
     let unchanged_since =
         |revision| Txn::when([Compare::mod_revision_equals(key.clone(), revision)]);
-    let (before, written) = loop {
-        let pair = kv.get(&key)?;
-        let before = pair.as_ref().and_then(|it| decode(&key, &it.value).ok());
-        let after = wanted(before.as_ref());
-        if after == before && pair.is_some() == after.is_some() {
-            // An earlier command may have been killed between the record and the routers.
+
+    let (before, written_revision) = loop {
+        let entry = kv.get(&key)?;
+        let before = entry
+            .as_ref()
+            .and_then(|entry| decode(&key, &entry.value).ok());
+        let after = update(before.as_ref());
+        if after == before && entry.is_some() == after.is_some() {
+            // Converge although the record is unchanged: an earlier command may have been killed
+            // after writing the record but before updating the routers.
             return converge(ctx, ConvergeScope::Services).map(|_| false);
         }
+
         let value = after.as_ref().map(encode).transpose()?;
-        let txn = unchanged_since(pair.as_ref().map_or(0, |it| it.mod_revision));
-        let answer = kv.txn(&txn.then([write(value)]))?;
-        if answer.succeeded {
-            break (pair, after.map_or(0, |_| answer.revision));
+        let txn = unchanged_since(entry.as_ref().map_or(0, |entry| entry.mod_revision));
+        let response = kv.txn(&txn.then([write_op(value)]))?;
+        if response.succeeded {
+            break (entry, after.map_or(0, |_| response.revision));
         }
         ctx.interrupt.fail_if_interrupted()?;
     };
+
     let Err(error) = converge(ctx, ConvergeScope::Services) else {
         return Ok(true);
     };
-    kv.txn(&unchanged_since(written).then([write(before.map(|it| it.value))]))?;
-    // The routers that have refused the change may refuse this too, and then still have the earlier backends.
+
+    kv.txn(&unchanged_since(written_revision).then([write_op(before.map(|entry| entry.value))]))?;
+    // Ignore a failure here: a router that rejected the change may reject the rollback too, but
+    // then it still has the earlier backends.
     let _ = converge(&ctx.to_uninterruptible(), ConvergeScope::Services);
     Err(error
         .with_hint("nothing has changed; `netpipe check` shows what is wrong with the routers"))
@@ -101,11 +112,18 @@ mod tests {
 
     #[test]
     fn an_administrators_drain_outlasts_a_shutdown_and_replaces_its_drain() {
-        let lasting = build_drain_record(None, None, 1);
-        let passing = build_drain_record(None, Some("a"), 1);
-        assert_eq!(build_drain_record(Some(&lasting), Some("a"), 2), lasting);
-        assert_eq!(build_drain_record(Some(&passing), None, 2).boot, None);
-        let later = build_drain_record(Some(&passing), Some("b"), 2);
+        let admin_drain = build_drain_record(None, None, 1);
+        let shutdown_drain = build_drain_record(None, Some("a"), 1);
+
+        assert_eq!(
+            build_drain_record(Some(&admin_drain), Some("a"), 2),
+            admin_drain
+        );
+        assert_eq!(
+            build_drain_record(Some(&shutdown_drain), None, 2).boot,
+            None
+        );
+        let later = build_drain_record(Some(&shutdown_drain), Some("b"), 2);
         assert_eq!(later.boot.as_deref(), Some("b"));
     }
 }

@@ -1,4 +1,5 @@
-//! What a host's drain means for its services, and the wait for its connections.
+//! Works out how draining a host affects its services, and waits for the host's connections to
+//! close.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,31 +13,33 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{BackendState, ServiceCatalog, ServiceId};
 use netpipe_spec::{escape_and_truncate, join_with_commas};
 
-/// The usual limit of the wait.
+/// The default time to wait for a drained host's connections to close.
 pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The time between two counts. The first one waits as long, for the connections that were on their way.
+/// The time between two counts of open connections. The first count waits as long, to include
+/// connections that were still being opened.
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The least time that a drain takes. Traefik sends requests for up to 2.6 s after an event, and others until they
-/// look `tasks.NAME` up again.
+/// The minimum duration of a drain. Traefik sends requests for up to 2.6 s after an event, and
+/// other proxies do so until they resolve `tasks.NAME` again.
 pub const PROXY_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
-/// The most backends that a message names.
+/// The maximum number of backends that a message lists by name.
 const MAX_NAMES_IN_MESSAGE: usize = 5;
 
-/// The backends of a host, and what becomes of their services without them.
+/// The backends of a host, and how their services are affected when the host is drained.
 #[derive(Debug, Default)]
 pub struct HostDrainImpactOnServices {
     pub backends: BTreeSet<AttachmentId>,
-    /// The backends, and the containers that discovery lists.
+    /// The containers whose connections the drain waits for: the backends, and the containers that
+    /// discovery lists.
     pub awaited: BTreeSet<AttachmentId>,
-    /// Those of them that have a ready replica on another host. Clients elsewhere may reach a host that this one
-    /// does not, so only the records count.
+    /// The awaited containers that have a ready replica on another host. Only the records decide
+    /// this, because clients elsewhere may reach a host that this host cannot.
     pub replaced: BTreeSet<AttachmentId>,
-    /// The services whose only healthy backends are on that host.
+    /// The services whose only healthy backends are on the drained host.
     pub unserved: Vec<ServiceId>,
-    /// The listed containers without a replica.
+    /// The names of the containers that discovery lists and that have no replica on another host.
     unlisted: BTreeSet<String>,
 }
 
@@ -45,25 +48,42 @@ impl HostDrainImpactOnServices {
         let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
         let mut impact = Self::default();
         let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
-        let state = |it: &&AttachmentRecord| catalog.backend_state(it, &unreachable);
+        let state_of = |backend: &&AttachmentRecord| catalog.backend_state(backend, &unreachable);
+
         for (name, entry) in &catalog.services {
-            let (own, others): (Vec<_>, Vec<_>) =
-                entry.backends.iter().partition(|it| it.owner.host == host);
-            let running = own.iter().filter(|it| state(it) != BackendState::Stopped);
-            let running = Vec::from_iter(running.map(|it| it.owner.clone()));
-            let is_healthy = |it: &&AttachmentRecord| {
-                catalog.backend_state(it, &BTreeSet::new()) == BackendState::Healthy
+            let (on_host, others): (Vec<_>, Vec<_>) = entry
+                .backends
+                .iter()
+                .partition(|backend| backend.owner.host == host);
+            let running: Vec<_> = on_host
+                .iter()
+                .filter(|backend| state_of(backend) != BackendState::Stopped)
+                .map(|backend| backend.owner.clone())
+                .collect();
+
+            let is_healthy = |backend: &&AttachmentRecord| {
+                catalog.backend_state(backend, &BTreeSet::new()) == BackendState::Healthy
             };
             if others.iter().any(is_healthy) {
                 impact.replaced.extend(running.iter().cloned());
             }
-            let serves = |it| matches!(state(it), BackendState::Healthy | BackendState::Drained);
-            if own.iter().any(serves) && !others.iter().any(|it| state(it) == BackendState::Healthy)
+
+            let was_serving = |backend| {
+                matches!(
+                    state_of(backend),
+                    BackendState::Healthy | BackendState::Drained
+                )
+            };
+            if on_host.iter().any(was_serving)
+                && !others
+                    .iter()
+                    .any(|backend| state_of(backend) == BackendState::Healthy)
             {
                 impact.unserved.push(name.clone());
             }
             impact.backends.extend(running);
         }
+
         impact.awaited.clone_from(&impact.backends);
         impact.include_discovery_listings(
             ctx.registry()?.attachments_with_listing()?,
@@ -75,18 +95,24 @@ impl HostDrainImpactOnServices {
 
     fn include_discovery_listings(
         &mut self,
-        mut all: Vec<AttachmentRecord>,
+        mut records: Vec<AttachmentRecord>,
         host: &str,
         catalog: &ServiceCatalog,
     ) {
-        all.retain(AttachmentRecord::is_discoverable);
-        let listed = all.iter().filter_map(|it| Some((it, it.listing.as_ref()?)));
-        let (own, mut others): (Vec<_>, Vec<_>) = listed.partition(|(it, _)| it.owner.host == host);
-        others.retain(|(it, _)| !catalog.drained.contains_key(&it.owner.host));
-        for (record, listing) in own.into_iter().filter(|(_, it)| !it.asks) {
+        records.retain(AttachmentRecord::is_discoverable);
+        let listed = records
+            .iter()
+            .filter_map(|attachment| Some((attachment, attachment.listing.as_ref()?)));
+        let (on_host, mut others): (Vec<_>, Vec<_>) =
+            listed.partition(|(attachment, _)| attachment.owner.host == host);
+        others.retain(|(attachment, _)| !catalog.drained.contains_key(&attachment.owner.host));
+
+        for (record, listing) in on_host.into_iter().filter(|(_, listing)| !listing.asks) {
             self.awaited.insert(record.owner.clone());
-            let mut near = others.iter().filter(|(it, _)| it.network == record.network);
-            if near.any(|(_, it)| it.container.is_replica_of(&listing.container)) {
+            let mut same_network = others
+                .iter()
+                .filter(|(attachment, _)| attachment.network == record.network);
+            if same_network.any(|(_, other)| other.container.is_replica_of(&listing.container)) {
                 self.replaced.insert(record.owner.clone())
             } else {
                 self.unlisted
@@ -96,40 +122,43 @@ impl HostDrainImpactOnServices {
     }
 
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let unlisted = (!self.unlisted.is_empty()).then(|| {
+        let container_warning = (!self.unlisted.is_empty()).then(|| {
             let names = format_truncated_list(self.unlisted.iter().map(|name| format!("`{name}`")));
             format!("discovery no longer lists these containers, which have no ready replica on another host: {names}")
         });
-        let unserved = self.unserved.iter().map(|(tenant, service)| {
+        let service_warnings = self.unserved.iter().map(|(tenant, service)| {
             format!(
                 "service `{service}` of tenant `{tenant}` has no healthy backend on another host, so it refuses \
                  new connections"
             )
         });
-        unserved.chain(unlisted)
+        service_warnings.chain(container_warning)
     }
 }
 
-fn format_truncated_list(all: impl ExactSizeIterator<Item = String>) -> String {
-    let more = (all.len() > MAX_NAMES_IN_MESSAGE)
-        .then(|| format!("{} more", all.len() - MAX_NAMES_IN_MESSAGE));
-    join_with_commas(all.take(MAX_NAMES_IN_MESSAGE).chain(more))
+fn format_truncated_list(items: impl ExactSizeIterator<Item = String>) -> String {
+    let more = (items.len() > MAX_NAMES_IN_MESSAGE)
+        .then(|| format!("{} more", items.len() - MAX_NAMES_IN_MESSAGE));
+    join_with_commas(items.take(MAX_NAMES_IN_MESSAGE).chain(more))
 }
 
-/// The backends that still have connections; none if the host does not answer.
+/// The backends of a drained host that still have connections. `None` if the host does not answer.
 #[derive(Debug)]
 pub struct ConnectionsLeftOnDrainedHost(pub Option<Vec<BackendConnectionCounts>>);
 
 impl ConnectionsLeftOnDrainedHost {
     pub fn count(&self) -> Option<usize> {
-        Some(self.0.as_ref()?.iter().map(|it| it.open).sum())
+        Some(self.0.as_ref()?.iter().map(|backend| backend.open).sum())
     }
 
     pub fn describe(&self) -> String {
-        let (Some(all), Some(count)) = (&self.0, self.count()) else {
+        let (Some(backends), Some(count)) = (&self.0, self.count()) else {
             return "the host's agent does not answer, so its connections are unknown".into();
         };
-        let one = |it: &BackendConnectionCounts| format!("{} to `{}`", it.open, it.owner.target);
+
+        let describe_backend = |backend: &BackendConnectionCounts| {
+            format!("{} to `{}`", backend.open, backend.owner.target)
+        };
         let verb = if count == 1 {
             "connection is"
         } else {
@@ -137,54 +166,70 @@ impl ConnectionsLeftOnDrainedHost {
         };
         format!(
             "{count} {verb} open ({})",
-            format_truncated_list(all.iter().map(one))
+            format_truncated_list(backends.iter().map(describe_backend))
         )
     }
 
-    /// For the first clients, one sentence each: who it is, and why it has not let go.
+    /// Returns one sentence for each of the first few clients, which says who the client is and why
+    /// its connections are still open.
     pub fn describe_clients(&self, ctx: &Context) -> Vec<String> {
-        let known = ctx.registry().and_then(|it| it.read_all_hosts_records());
-        let known = known.map(|it| it.attachments.records).unwrap_or_default();
-        let mut all = Vec::new();
+        let attachments = ctx
+            .registry()
+            .and_then(|registry| registry.read_all_hosts_records());
+        let attachments = attachments
+            .map(|records| records.attachments.records)
+            .unwrap_or_default();
+
+        let mut sentences = Vec::new();
         for BackendConnectionCounts { owner, clients, .. } in self.0.iter().flatten() {
-            let server = known.iter().find(|it| it.owner == *owner);
-            let tenant = server.map(|it| &it.tenant);
-            let near = known.iter().filter(|it| Some(&it.tenant) == tenant);
+            let server = attachments
+                .iter()
+                .find(|attachment| attachment.owner == *owner);
+            let tenant = server.map(|attachment| &attachment.tenant);
+            let same_tenant = attachments
+                .iter()
+                .filter(|attachment| Some(&attachment.tenant) == tenant);
             for (ip, client) in clients {
-                let holder = near
+                let client_record = same_tenant
                     .clone()
-                    .find(|it| it.has_address(it.network.as_ref(), *ip));
-                let who = holder.map_or(ip.to_string(), |it| {
+                    .find(|attachment| attachment.has_address(attachment.network.as_ref(), *ip));
+                let client_name = client_record.map_or(ip.to_string(), |attachment| {
                     format!(
                         "`{}` on host `{}`",
-                        it.owner.target,
-                        escape_and_truncate(&it.owner.host)
+                        attachment.owner.target,
+                        escape_and_truncate(&attachment.owner.host)
                     )
                 });
+
                 let open = client.open;
-                let why = match (client.idle == open, client.asks) {
+                let reason = match (client.idle == open, client.asks) {
                     (true, _) => "idle, and kept for reuse; shorten that client's keep-alive time",
                     (_, true) => "a request is running or has just ended; raise --timeout",
                     _ => "in use; if that client is a proxy, point it at `tasks.SERVICE`",
                 };
-                all.push(format!("{open} from {who} to `{}`: {why}", owner.target));
+                sentences.push(format!(
+                    "{open} from {client_name} to `{}`: {reason}",
+                    owner.target
+                ));
             }
         }
-        all.truncate(MAX_NAMES_IN_MESSAGE);
-        all
+
+        sentences.truncate(MAX_NAMES_IN_MESSAGE);
+        sentences
     }
 }
 
-/// How to wait for a drained host.
+/// The options for waiting until a drained host has no connections.
 #[derive(Clone, Copy)]
 pub struct DrainWaitOptions<'a> {
     pub timeout: Duration,
-    /// Gets a line for people whenever there is news.
+    /// Receives a progress message for the user whenever the status changes.
     pub progress: &'a dyn Fn(&str),
 }
 
 impl DrainWaitOptions<'_> {
-    /// Returns when all hosts know of the drain and these backends have no connections, or at the timeout.
+    /// Waits until all hosts have confirmed the drain and `backends` have no connections, or until
+    /// the timeout. Returns the remaining connections.
     pub fn wait_until_drained(
         self,
         ctx: &Context,
@@ -194,39 +239,43 @@ impl DrainWaitOptions<'_> {
         if backends.is_empty() {
             return Ok(ConnectionsLeftOnDrainedHost(Some(Vec::new())));
         }
-        let end = Instant::now() + self.timeout;
-        let mut told = String::new();
+
+        let deadline = Instant::now() + self.timeout;
+        let mut last_message = String::new();
         let unaware = find_hosts_unaware_of_drain(ctx, host)?;
         if !unaware.is_empty() {
             let names = join_with_commas(
                 unaware
                     .iter()
-                    .map(|it| format!("`{}`", escape_and_truncate(it))),
+                    .map(|name| format!("`{}`", escape_and_truncate(name))),
             );
             (self.progress)(&format!(
                 "warning: no agent answers on {names}, so new connections may still come from there"
             ));
         }
-        let earliest = Instant::now() + PROXY_GRACE_PERIOD;
+
+        let grace_end = Instant::now() + PROXY_GRACE_PERIOD;
         loop {
             ctx.interrupt.sleep_for(CONNECTION_POLL_INTERVAL)?;
-            let left = query_remaining_connections(ctx, host, backends)?;
+            let remaining = query_remaining_connections(ctx, host, backends)?;
             let now = Instant::now();
-            let text = match left.count() {
-                _ if now >= end => return Ok(left),
-                Some(0) if now >= earliest => return Ok(left),
+            let message = match remaining.count() {
+                _ if now >= deadline => return Ok(remaining),
+                Some(0) if now >= grace_end => return Ok(remaining),
                 Some(0) => "waiting: for proxies to notice the drain".to_owned(),
-                _ => format!("waiting: {}", left.describe()),
+                _ => format!("waiting: {}", remaining.describe()),
             };
-            if text != told {
-                (self.progress)(&text);
-                told = text;
+
+            if message != last_message {
+                (self.progress)(&message);
+                last_message = message;
             }
         }
     }
 }
 
-/// Has a drained host close the TCP connections that are left. Returns their number, and what is open a moment later.
+/// Makes a drained host close its remaining TCP connections. Returns how many were closed, and the
+/// connections that are still open a moment later.
 pub fn close_connections_on_drained_host(
     ctx: &Context,
     host: &str,
@@ -237,24 +286,28 @@ pub fn close_connections_on_drained_host(
         HostQueryKind::Close,
         &BTreeSet::from([host.to_owned()]),
     )?;
-    let closed = report.into_values().next().and_then(|it| it.closed);
-    let silent = || Err("the host's agent does not answer, or is of an earlier release".into());
-    let cannot = |why: String| format!("cannot close the connections: {}", why.escape_debug());
-    let closed = closed.unwrap_or_else(silent).map_err(cannot);
+    let closed = report.into_values().next().and_then(|report| report.closed);
+    let no_answer = || Err("the host's agent does not answer, or is of an earlier release".into());
+    let to_message =
+        |reason: String| format!("cannot close the connections: {}", reason.escape_debug());
+    let closed = closed.unwrap_or_else(no_answer).map_err(to_message);
     let closed = closed.map_err(Error::failed)?;
+
     ctx.interrupt.sleep_for(CONNECTION_POLL_INTERVAL)?;
     Ok((closed, query_remaining_connections(ctx, host, backends)?))
 }
 
-/// The hosts that do not confirm the drain. An agent hears of changes in their order, so any answer confirms it.
+/// Returns the hosts that do not confirm the drain. An agent receives store changes in order, so
+/// any response to a later query confirms the drain.
 fn find_hosts_unaware_of_drain(ctx: &Context, drained: &str) -> Result<BTreeSet<String>> {
     if ctx.membership.is_none() {
         return Ok(BTreeSet::new());
     }
+
     let mut others = BTreeSet::from_iter(mesh::read_fabric_hosts(ctx)?.0.into_keys());
-    others.retain(|it| *it != ctx.host && it != drained);
-    let answers = ask_hosts_to_count_or_close_flows(ctx, HostQueryKind::Services, &others)?;
-    others.retain(|it| !answers.contains_key(it));
+    others.retain(|host| *host != ctx.host && host != drained);
+    let responses = ask_hosts_to_count_or_close_flows(ctx, HostQueryKind::Services, &others)?;
+    others.retain(|host| !responses.contains_key(host));
     Ok(others)
 }
 
@@ -272,10 +325,14 @@ fn query_remaining_connections(
         Err(error) if error.kind() == ErrorKind::Unreachable => None,
         reports => reports?.remove(host),
     };
-    let is_awaited = |it: &BackendConnectionCounts| it.open > 0 && backends.contains(&it.owner);
-    let open = report.map(|it| it.awaited.unwrap_or(it.connections));
-    let open = open.map(|all| all.into_iter().filter(is_awaited).collect());
-    // No connection to a dead host will end by itself, and no request on it can succeed.
+
+    let is_awaited =
+        |backend: &BackendConnectionCounts| backend.open > 0 && backends.contains(&backend.owner);
+    let open = report.map(|report| report.awaited.unwrap_or(report.connections));
+    let open = open.map(|backends| backends.into_iter().filter(is_awaited).collect());
+
+    // Do not wait for an unreachable host: its connections will never close by themselves, and no
+    // request on them can succeed.
     let is_dead = || unreachable_hosts::read_from_state_file(&ctx.state_dir).contains(host);
     Ok(ConnectionsLeftOnDrainedHost(
         open.or_else(|| is_dead().then(Vec::new)),

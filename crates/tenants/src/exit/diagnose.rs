@@ -1,4 +1,5 @@
-//! Explains why a tenant's exit does not work on this host. No repair can change these things.
+//! Explains why a tenant's exit does not work on this host. The faults are in the host's
+//! configuration, which no repair changes.
 
 use std::net::SocketAddr;
 
@@ -18,22 +19,23 @@ pub struct ExitFault {
 }
 
 impl ExitFault {
-    /// The text of a warning.
+    /// Formats the fault and its hint as one warning.
     pub fn format_warning(&self) -> String {
         format!("{}; {}", self.what, self.hint)
     }
 
-    /// The fault of one family, if it has any.
-    pub fn detect(outbound: &ResolvedExit) -> Option<Self> {
-        let tenant = &outbound.tenant;
-        let family = IpFamily::from_ip(outbound.address);
-        let closed = format!("tenant `{tenant}` has no outbound access over {family}");
-        let other = format!("netpipe tenant set {tenant} --exit");
-        let (what, hint) = match (&outbound.way, outbound.required_egress_link()) {
-            (Err(lack), _) => {
-                let hint = match lack {
+    /// Returns the fault of an exit in one IP family, or `None` if the exit works.
+    pub fn detect(exit: &ResolvedExit) -> Option<Self> {
+        let tenant = &exit.tenant;
+        let family = IpFamily::from_ip(exit.address);
+        let no_access = format!("tenant `{tenant}` has no outbound access over {family}");
+        let set_exit_command = format!("netpipe tenant set {tenant} --exit");
+
+        let (message, hint) = match (&exit.way, exit.required_egress_link()) {
+            (Err(reason), _) => {
+                let hint = match reason {
                     ExitUnavailable::NoLink(_) => {
-                        format!("create the link, or choose another exit: {other} EXIT")
+                        format!("create the link, or choose another exit: {set_exit_command} EXIT")
                     }
                     ExitUnavailable::Down(name) => {
                         format!("bring it up: ip link set {} up", escape_and_truncate(name))
@@ -43,30 +45,33 @@ impl ExitFault {
                     }
                     ExitUnavailable::NotNamed | ExitUnavailable::NotHeld => {
                         format!(
-                            "add an address of this host to the exit: {other} {},ADDRESS",
-                            outbound.exit
+                            "add an address of this host to the exit: {set_exit_command} {},ADDRESS",
+                            exit.exit
                         )
                     }
                 };
-                (format!("{closed}: {lack}"), hint)
+                (format!("{no_access}: {reason}"), hint)
             }
-            (_, Some(bound)) if !bound.has_carrier => (
-                format!("{closed}: `{}` has no carrier", bound.link),
+            (_, Some(egress)) if !egress.has_carrier => (
+                format!("{no_access}: `{}` has no carrier", egress.link),
                 "check its cable, or start the program of its VPN".into(),
             ),
-            (_, Some(bound)) if bound.lacks_gateway => (
+            (_, Some(egress)) if egress.lacks_gateway => (
                 format!(
                     "the exit `{}` of tenant `{tenant}` has no gateway for {family}",
-                    bound.link
+                    egress.link
                 ),
                 format!(
                     "add one: ip route add default via GATEWAY dev {} metric 9999",
-                    bound.link
+                    egress.link
                 ),
             ),
             _ => return None,
         };
-        Some(Self { what, hint })
+        Some(Self {
+            what: message,
+            hint,
+        })
     }
 }
 
@@ -74,50 +79,60 @@ impl ExitFault {
 #[derive(Debug)]
 pub struct ExitStatusReport {
     pub tenant: TenantName,
-    /// The families that work, in words.
+    /// A description of the source address and link, for each IP family in which the exit works.
     pub ways: Vec<String>,
     pub faults: Vec<ExitFault>,
-    /// Set if only containers with their own DNS servers can resolve outside names.
+    /// A fault if the exit reaches none of the host's DNS servers, so that only containers with
+    /// their own DNS servers can resolve external names.
     pub dns: Option<ExitFault>,
 }
 
-/// Reports on the exit of one tenant, or on those of all tenants that need a router on this host.
+/// Reports on the exit of the tenant `only` or, if `only` is `None`, on the exits of all tenants
+/// that need a router on this host.
 pub fn diagnose_exits_on_this_host(
     ctx: &Context,
     only: Option<&TenantName>,
 ) -> Result<Vec<ExitStatusReport>> {
-    let served = lookup::read_managed_networks(ctx)?;
-    if served.exits.is_empty() {
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    if managed_networks.exits.is_empty() {
         return Ok(Vec::new());
     }
-    let (state, _) = exit::compare::read_host_routing_state(ctx, &served)?;
-    let all = served.resolve_exits(&state);
+
+    let (state, _) = exit::compare::read_host_routing_state(ctx, &managed_networks)?;
+    let exits = managed_networks.resolve_exits(&state);
+
     let mut reports = Vec::new();
-    for tenant in served.exits.keys() {
-        if !only.map_or_else(
-            || lookup::host_needs_router_for_networks(ctx, &served, tenant),
-            |it| Ok(it == tenant),
-        )? {
+    for tenant in managed_networks.exits.keys() {
+        let is_selected = match only {
+            Some(selected) => selected == tenant,
+            None => lookup::host_needs_router_for_networks(ctx, &managed_networks, tenant)?,
+        };
+        if !is_selected {
             continue;
         }
-        let own = Vec::from_iter(all.iter().filter(|it| it.tenant == *tenant));
-        let described = |it: &&ResolvedExit| {
-            let by = it
+
+        let tenant_exits = Vec::from_iter(exits.iter().filter(|exit| exit.tenant == *tenant));
+        let describe_path = |exit: &&ResolvedExit| {
+            let link_suffix = exit
                 .required_egress_link()
-                .map(|bound| format!(" by `{}`", bound.link));
+                .map(|egress| format!(" by `{}`", egress.link));
             Some(format!(
                 "as {}{}",
-                it.way.as_ref().ok()?.source,
-                by.unwrap_or_default()
+                exit.way.as_ref().ok()?.source,
+                link_suffix.unwrap_or_default()
             ))
         };
         reports.push(ExitStatusReport {
             tenant: tenant.clone(),
-            ways: own.iter().filter_map(described).collect(),
-            faults: own.iter().copied().filter_map(ExitFault::detect).collect(),
+            ways: tenant_exits.iter().filter_map(describe_path).collect(),
+            faults: tenant_exits
+                .iter()
+                .copied()
+                .filter_map(ExitFault::detect)
+                .collect(),
             dns: detect_unreachable_dns_servers(
                 &state,
-                &own,
+                &tenant_exits,
                 &UpstreamDnsConfig::read_non_local_servers().servers,
             ),
         });
@@ -125,32 +140,47 @@ pub fn diagnose_exits_on_this_host(
     Ok(reports)
 }
 
-/// Detects that each of the host's DNS `servers` is in a subnet of another link than the exit.
+/// Returns a fault if the exit reaches none of the host's DNS `servers`, for example because each
+/// is in the subnet of another link.
 fn detect_unreachable_dns_servers(
     state: &HostRoutingState,
-    own: &[&ResolvedExit],
+    exits: &[&ResolvedExit],
     servers: &[SocketAddr],
 ) -> Option<ExitFault> {
-    let tenant = &own.iter().find(|it| it.way.is_ok())?.tenant;
-    let may_reach = |server: &SocketAddr, outbound: &ResolvedExit| {
-        let leads_there = |it: &Route| {
-            !it.is_default() && it.gateway.is_none() && it.destination.contains(server.ip())
+    let tenant = &exits.iter().find(|exit| exit.way.is_ok())?.tenant;
+    let may_reach = |server: &SocketAddr, exit: &ResolvedExit| {
+        let is_direct_route = |route: &Route| {
+            !route.is_default()
+                && route.gateway.is_none()
+                && route.destination.contains(server.ip())
         };
-        let is_near = state.routes.iter().any(leads_there);
-        outbound.way.is_ok()
-            && outbound.address.is_ipv6() == server.is_ipv6()
-            && outbound.required_egress_link().is_none_or(|bound| {
-                let is_by_exit = |it: &&Route| bound.routes.iter().any(|own| own.link == it.link);
-                !is_near || state.routes.iter().filter(is_by_exit).any(leads_there)
+        let is_on_link = state.routes.iter().any(is_direct_route);
+        exit.way.is_ok()
+            && exit.address.is_ipv6() == server.is_ipv6()
+            && exit.required_egress_link().is_none_or(|egress| {
+                let uses_exit_link = |route: &&Route| {
+                    egress
+                        .routes
+                        .iter()
+                        .any(|exit_route| exit_route.link == route.link)
+                };
+                !is_on_link
+                    || state
+                        .routes
+                        .iter()
+                        .filter(uses_exit_link)
+                        .any(is_direct_route)
             })
     };
+
     if servers
         .iter()
-        .any(|server| own.iter().any(|it| may_reach(server, it)))
+        .any(|server| exits.iter().any(|exit| may_reach(server, exit)))
     {
         return None;
     }
-    let why = match servers {
+
+    let reason = match servers {
         [] => "the host's only DNS server is on the host itself".into(),
         _ => format!(
             "its exit does not lead to the host's DNS server {}",
@@ -158,7 +188,7 @@ fn detect_unreachable_dns_servers(
         ),
     };
     Some(ExitFault {
-        what: format!("tenant `{tenant}` may be unable to resolve external DNS names: {why}"),
+        what: format!("tenant `{tenant}` may be unable to resolve external DNS names: {reason}"),
         hint: "give its containers a server that the exit reaches: docker run --dns ADDRESS".into(),
     })
 }

@@ -1,7 +1,8 @@
-//! The host as a member of tenants' networks: the table that guards its links, and its routes to a tenant's other
-//! networks.
+//! Computes what the host needs as a member of tenants' networks: an nftables table that protects
+//! its links, and routes to a tenant's other networks.
 //!
-//! The tenant's router sends only packets for the member's own addresses to such a link, and applies the list `in`.
+//! The tenant's router sends only packets for the host's own member addresses to the host's link,
+//! and applies the host's inbound access list.
 
 use ipnetwork::IpNetwork;
 
@@ -16,27 +17,32 @@ use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{NfHook, NftTable};
 use netpipe_sys::route::static_route::StaticRoute;
 
-/// It is apart from NAT's table, which a tenant with only internal networks does not have.
+/// The name of the host's filter table. It is separate from the NAT table, which does not exist if
+/// all networks are internal.
 pub const TABLE_NAME: &str = "netpipe-host";
 
-/// The host's table for these attachments of its own.
+/// Builds the host's filter table for `members`, the attachments of the host itself.
 pub fn build_host_filter_table(store: StoreId, members: &[AttachmentRecord]) -> NftTable {
-    // NAT would give a forwarded packet the member's address, and with it the host's place in the lists.
+    // Never forward through a member link: NAT would give the packet the host's member address, and
+    // with it the host's rights in the access lists.
     let forward = [Source, Destination].map(
-        |end| rule!("the host is no router" => match_ifname(end, HOST_MEMBER_IFNAME_PATTERN), Drop),
+        |side| rule!("the host is no router" => match_ifname(side, HOST_MEMBER_IFNAME_PATTERN), Drop),
     );
+
     let mut input = vec![
         rule!("the host itself" => match_ifname(Source, "lo"), Accept),
         rule!("answers" => Established, Accept),
         rule!("no other address" => match_ifname(Source, HOST_MEMBER_IFNAME_PATTERN), Translated, Drop),
     ];
     for member in members {
-        // Linux takes packets for each of its addresses on every link.
-        input.extend(member.addresses.iter().map(|own| {
-            let elsewhere = match_not_ifname(Source, member.owner.ifname.as_str());
-            rule!("only the tenant" => elsewhere, Within(Destination, own.ip().into()), Drop)
+        // Linux accepts packets for any of its addresses on any link, so restrict each member
+        // address to its own link.
+        input.extend(member.addresses.iter().map(|address| {
+            let from_other_link = match_not_ifname(Source, member.owner.ifname.as_str());
+            rule!("only the tenant" => from_other_link, Within(Destination, address.ip().into()), Drop)
         }));
     }
+
     let chains = vec![
         base_chain("input", NfHook::Input, FILTER_PRIORITY, input),
         base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward.into()),
@@ -45,34 +51,40 @@ pub fn build_host_filter_table(store: StoreId, members: &[AttachmentRecord]) -> 
 }
 
 impl ManagedNetworks {
-    /// The routes from a member's link to the other subnets of its tenant, in the families of its addresses. `link`
-    /// is the index of that link.
+    /// Returns the routes through a member's link to the other subnets of its tenant, for the IP
+    /// families in which the member has an address. `link` is the index of the member's link.
     pub fn host_routes_to_tenant_subnets(
         &self,
         member: &AttachmentRecord,
         link: u32,
     ) -> Vec<StaticRoute<u32>> {
-        let own = member.network.as_ref();
-        let own = own.and_then(|name| self.networks.get(name));
-        let Some((own, tenant)) = own.zip(member.tenant.as_ref()) else {
+        let network = member
+            .network
+            .as_ref()
+            .and_then(|name| self.networks.get(name));
+        let Some((network, tenant)) = network.zip(member.tenant.as_ref()) else {
             return Vec::new();
         };
-        let route = |to: &IpNetwork| {
-            let mut held = member.addresses.iter();
-            let source = held.find(|held| held.is_ipv4() == to.is_ipv4())?;
+
+        let route_to = |subnet: &IpNetwork| {
+            let source = member
+                .addresses
+                .iter()
+                .find(|address| address.is_ipv4() == subnet.is_ipv4())?;
             let is_connected =
-                allocation::first_overlapping_subnets(&[*to], &member.addresses).is_some();
-            let gateway = own.gateway_for(*source).filter(|_| !is_connected)?;
+                allocation::first_overlapping_subnets(&[*subnet], &member.addresses).is_some();
+            let gateway = network.gateway_for(*source).filter(|_| !is_connected)?;
             Some(StaticRoute {
                 via: Some(gateway),
-                to: *to,
+                to: *subnet,
                 link: Some(link),
                 mtu: None,
             })
         };
-        let subnets = self
-            .networks_of_tenant(tenant)
-            .flat_map(|(_, spec)| &spec.subnets);
-        subnets.filter_map(route).collect()
+
+        self.networks_of_tenant(tenant)
+            .flat_map(|(_, spec)| &spec.subnets)
+            .filter_map(route_to)
+            .collect()
     }
 }

@@ -1,5 +1,6 @@
-//! The router's table that leads the usual addresses of the host to its address in the tenant, where its list
-//! decides. Docker writes its `host-gateway` into /etc/hosts, and some programs use their default gateway.
+//! Builds the router's DNAT table that redirects the addresses at which containers expect the host
+//! to the host's address in the tenant, where the host's inbound list applies. Docker writes its
+//! `host-gateway` address into /etc/hosts, and some programs connect to their default gateway.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -27,58 +28,66 @@ use netpipe_sys::firewall::{
 const TABLE_NAME: &str = "netpipe-host-gateway";
 const PUBLISHED_PORTS_SET: &str = "published";
 
-/// Compares the table of a tenant's router. The host's attachment is among `records`, if it has one.
+/// Plans the change to the `host-gateway` DNAT table of a tenant's router. `records` must include
+/// the host's attachment, if there is one.
 ///
-/// Docker changes its ports in ordinary work, and a running agent follows them. `is_check` then
-/// leaves them out.
+/// If `is_check` is set and an agent is running, the published ports are not compared: Docker
+/// changes them in normal operation, and the agent keeps up with it.
 pub(crate) fn plan_router_dnat_table_change(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,
     records: &[AttachmentRecord],
     is_check: bool,
 ) -> Result<Option<PlannedChange>> {
-    let within = HostOrRouterNetns::Router(names::router_netns_name(tenant.name, ctx.store_id()?));
-    let found = read_dnat_table_in_router(ctx, tenant.name)?;
-    let mut members = records
+    let netns = HostOrRouterNetns::Router(names::router_netns_name(tenant.name, ctx.store_id()?));
+    let existing = read_dnat_table_in_router(ctx, tenant.name)?;
+
+    let member = records
         .iter()
-        .filter(|it| it.is_host_target() && !it.detaching);
-    let member = members.find(|it| it.tenant.as_ref() == Some(tenant.name));
-    if let Some(member) = member.filter(|it| !allowed_inbound_port_ranges(it).is_empty()) {
-        let mut wanted = build_host_gateway_dnat_table(ctx, tenant, member)?;
-        let is_followed = is_check && agent::running_pid(&ctx.state_dir).is_some();
-        if let Some(found) = found.as_ref().filter(|_| is_followed) {
-            let ports = found
+        .filter(|record| record.is_host_target() && !record.detaching)
+        .find(|record| record.tenant.as_ref() == Some(tenant.name));
+    if let Some(member) = member.filter(|record| !allowed_inbound_port_ranges(record).is_empty()) {
+        let mut desired = build_host_gateway_dnat_table(ctx, tenant, member)?;
+        let agent_syncs_ports = is_check && agent::running_pid(&ctx.state_dir).is_some();
+        if let Some(existing) = existing.as_ref().filter(|_| agent_syncs_ports) {
+            let ports = existing
                 .elements
                 .iter()
-                .filter(|it| it.set == PUBLISHED_PORTS_SET);
-            wanted.elements.extend(ports.cloned());
+                .filter(|element| element.set == PUBLISHED_PORTS_SET);
+            desired.elements.extend(ports.cloned());
         } else {
-            wanted
+            desired
                 .elements
                 .extend(list_published_ports_exempt_from_dnat(ctx, member)?);
         }
         return Ok(nft_diff::plan_table_change(
-            &within,
-            found,
-            wanted,
+            &netns,
+            existing,
+            desired,
             Vec::new(),
         ));
     }
-    let line = format!("no open port of the host needs the nftables table `{TABLE_NAME}`");
-    Ok(found.map(|_| {
-        PlannedChange::from_step(line, &within, RouterStep::DelTable(TABLE_NAME, [].into()))
+
+    let description = format!("no open port of the host needs the nftables table `{TABLE_NAME}`");
+    Ok(existing.map(|_| {
+        PlannedChange::from_step(
+            description,
+            &netns,
+            RouterStep::DelTable(TABLE_NAME, [].into()),
+        )
     }))
 }
 
-/// The address of the host's attachment, if its router now leads TCP connections for `to` there.
+/// Returns the address of the host's attachment if the tenant's router currently redirects TCP
+/// connections for `destination` to it.
 pub fn find_dnat_destination(
     ctx: &Context,
     member: &AttachmentRecord,
-    to: SocketAddr,
+    destination: SocketAddr,
 ) -> Result<Option<IpAddr>> {
     let tcp = to_l4_protocol(PortProtocol::Tcp) as u8;
-    let port = to.port();
-    let has_port = |&(by, first, last): &_| by == tcp && (first..=last).contains(&port);
+    let port = destination.port();
+    let has_port = |&(protocol, first, last): &_| protocol == tcp && (first..=last).contains(&port);
     let is_open = allowed_inbound_port_ranges(member).iter().any(has_port);
     let Some(tenant) = member
         .tenant
@@ -87,14 +96,18 @@ pub fn find_dnat_destination(
     else {
         return Ok(None);
     };
+
     let elements = read_dnat_table_in_router(ctx, tenant)?
-        .map(|it| it.elements)
+        .map(|table| table.elements)
         .unwrap_or_default();
-    let has = |key: &[NftValue]| elements.iter().any(|it| it.key == key);
-    let is_led = has(&[NftValue::Address(to.ip())])
-        && !has(&[NftValue::Protocol(tcp), NftValue::Port(port)]);
-    let mut own = member.addresses.iter().map(|own| own.ip());
-    Ok(own.find(|ip| is_led && ip.is_ipv4() == to.is_ipv4()))
+    let has_key = |key: &[NftValue]| elements.iter().any(|element| element.key == key);
+    let is_redirected = has_key(&[NftValue::Address(destination.ip())])
+        && !has_key(&[NftValue::Protocol(tcp), NftValue::Port(port)]);
+    Ok(member
+        .addresses
+        .iter()
+        .map(|address| address.ip())
+        .find(|ip| is_redirected && ip.is_ipv4() == destination.is_ipv4()))
 }
 
 fn read_dnat_table_in_router(
@@ -107,42 +120,66 @@ fn read_dnat_table_in_router(
     })
 }
 
-/// The ranges that the host's list opens to any client, each as its IP protocol and its first and last port.
+/// Returns the port ranges that the host's inbound list opens to at least one client, each as its
+/// IP protocol, first port and last port.
 fn allowed_inbound_port_ranges(member: &AttachmentRecord) -> Vec<(u8, u16, u16)> {
     let entries = member.inbound.iter().flat_map(|list| &list.entries);
-    if member.inbound.iter().any(|it| it.watch) || entries.clone().any(|it| it.ports.is_empty()) {
-        return Vec::from(PortProtocol::ALL.map(|it| (to_l4_protocol(it) as u8, 1, u16::MAX)));
+    if member.inbound.iter().any(|list| list.watch)
+        || entries.clone().any(|entry| entry.ports.is_empty())
+    {
+        return Vec::from(
+            PortProtocol::ALL.map(|protocol| (to_l4_protocol(protocol) as u8, 1, u16::MAX)),
+        );
     }
-    let ports = entries.flat_map(|entry| &entry.ports);
-    Vec::from_iter(ports.map(|it| (to_l4_protocol(it.protocol) as u8, it.first, it.last)))
+
+    entries
+        .flat_map(|entry| &entry.ports)
+        .map(|range| {
+            (
+                to_l4_protocol(range.protocol) as u8,
+                range.first,
+                range.last,
+            )
+        })
+        .collect()
 }
 
-/// Those of the opened ports that netpipe or an engine publishes. They keep their way through the uplink.
+/// Returns a set element for each port that the host's inbound list opens and that netpipe or an
+/// engine also publishes. Connections to those ports are not redirected, and still go through the
+/// uplink.
 fn list_published_ports_exempt_from_dnat(
     ctx: &Context,
     member: &AttachmentRecord,
 ) -> Result<Vec<SetElement>> {
-    let foreign = firewall::list_dnat_ports()?.into_iter();
-    let mut all = Vec::from_iter(foreign.map(|(by, first, last)| (by, first..=last)));
-    let own = ctx.registry()?.attachments_publishing_ports()?.into_iter();
-    let own = own.filter(|it| !it.detaching).flat_map(|it| it.publish);
-    all.extend(own.map(|it| (to_l4_protocol(it.protocol) as u8, it.host_ports())));
+    let engine_ports = firewall::list_dnat_ports()?.into_iter();
+    let mut published =
+        Vec::from_iter(engine_ports.map(|(protocol, first, last)| (protocol, first..=last)));
+    let netpipe_ports = ctx
+        .registry()?
+        .attachments_publishing_ports()?
+        .into_iter()
+        .filter(|record| !record.detaching)
+        .flat_map(|record| record.publish);
+    published
+        .extend(netpipe_ports.map(|port| (to_l4_protocol(port.protocol) as u8, port.host_ports())));
     let claims = port_claims::read_fabric_port_claims(ctx)?.0.into_keys();
-    all.extend(claims.map(|(by, port)| (to_l4_protocol(by) as u8, port..=port)));
+    published.extend(claims.map(|(protocol, port)| (to_l4_protocol(protocol) as u8, port..=port)));
+
     let mut elements = Vec::new();
-    for (by, first, last) in allowed_inbound_port_ranges(member) {
+    for (protocol, first, last) in allowed_inbound_port_ranges(member) {
         let element = |port| {
             SetElement::new(
                 PUBLISHED_PORTS_SET,
-                &[NftValue::Protocol(by), NftValue::Port(port)],
+                &[NftValue::Protocol(protocol), NftValue::Port(port)],
                 &[],
             )
         };
-        let ports = all
+        let ports = published
             .iter()
-            .filter(|it| it.0 == by)
-            .flat_map(|it| it.1.clone());
-        elements.extend(ports.filter(|it| (first..=last).contains(it)).map(element));
+            .filter(|(published_protocol, _)| *published_protocol == protocol)
+            .flat_map(|(_, range)| range.clone())
+            .filter(|port| (first..=last).contains(port));
+        elements.extend(ports.map(element));
     }
     Ok(elements)
 }
@@ -155,19 +192,21 @@ fn build_host_gateway_dnat_table(
     let ports = |first, last| NftExpr::Connection(ConntrackExpr::Ports(Destination, first, last));
     let mut rules =
         vec![rule!("from outside" => match_ifname(Source, ROUTER_UPLINK_IFNAME), Accept)];
-    for by in PortProtocol::ALL.map(to_l4_protocol) {
+    for protocol in PortProtocol::ALL.map(to_l4_protocol) {
         rules.push(
-            rule!("the gateway's DNS" => NftExpr::Port(by, Destination, DNS_PORT), ToLocal, Accept),
+            rule!("the gateway's DNS" => NftExpr::Port(protocol, Destination, DNS_PORT), ToLocal, Accept),
         );
     }
     let key = vec![SetKeyField::Protocol, SetKeyField::Port(Destination)];
     rules.push(rule!("published ports" => NftExpr::In(PUBLISHED_PORTS_SET.into(), key), Accept));
+
     let mut table = build_table(TABLE_NAME, ctx.store_id()?, Vec::new());
     let mut addresses = find_docker_host_gateway_ips(ctx)?;
     for (_, spec) in tenant.served.networks_of_tenant(tenant.name) {
         addresses.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
         addresses.extend(&spec.gateways);
     }
+
     table.sets = vec![NftSet::new(
         PUBLISHED_PORTS_SET,
         &[NftDataType::Protocol, NftDataType::Port],
@@ -175,22 +214,28 @@ fn build_host_gateway_dnat_table(
     )];
     for family in IpFamily::ALL {
         let map = NftSet::name_with_family_suffix("host", family);
-        let kind = [NftDataType::Address(family)];
-        let fits = |ip: &IpAddr| IpFamily::from_ip(*ip) == family;
-        let own = member.addresses.iter().map(|own| own.ip()).find(fits);
+        let data_type = [NftDataType::Address(family)];
+        let is_of_family = |ip: &IpAddr| IpFamily::from_ip(*ip) == family;
+        let member_ip = member
+            .addresses
+            .iter()
+            .map(|address| address.ip())
+            .find(is_of_family);
         let value = |ip| [NftValue::Address(ip)];
-        let element = |ip| Some(SetElement::new(&map, &value(ip), &value(own?)));
-        let keys = addresses.iter().copied().filter(fits);
+        let element = |ip| Some(SetElement::new(&map, &value(ip), &value(member_ip?)));
+        let keys = addresses.iter().copied().filter(is_of_family);
         table.elements.extend(keys.filter_map(element));
-        table.sets.push(NftSet::new(&map, &kind, &kind));
-        let to =
+        table.sets.push(NftSet::new(&map, &data_type, &data_type));
+
+        let dnat =
             NftExpr::DnatAddressMap(family, map, vec![SetKeyField::Address(family, Destination)]);
-        for (by, first, last) in allowed_inbound_port_ranges(member) {
+        for (protocol, first, last) in allowed_inbound_port_ranges(member) {
             rules.push(
-                rule!("an open port" => NftExpr::Protocol(by), ports(first, last), to.clone()),
+                rule!("an open port" => NftExpr::Protocol(protocol), ports(first, last), dnat.clone()),
             );
         }
     }
+
     table.chains = vec![base_chain(
         "host",
         NfHook::Prerouting,
@@ -200,33 +245,41 @@ fn build_host_gateway_dnat_table(
     Ok(table)
 }
 
-/// The host's addresses that may be `host-gateway`. Docker's API does not tell it.
+/// Returns the host's addresses that Docker may use as `host-gateway`. Docker's API does not report
+/// that address.
 fn find_docker_host_gateway_ips(ctx: &Context) -> Result<Vec<IpAddr>> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let words = read(&format!("/proc/{}/cmdline", read("/run/docker.pid").trim()));
-    let named = parse_host_gateway_ips(&(words + &read("/etc/docker/daemon.json")));
+    let cmdline = read(&format!("/proc/{}/cmdline", read("/run/docker.pid").trim()));
+    let configured_ips = parse_host_gateway_ips(&(cmdline + &read("/etc/docker/daemon.json")));
+
     let mut host = ctx.open_host_netlink()?;
     let bridge = links::find(&mut host, &"docker0".parse()?)?.map(|link| link.index);
-    let mut held = links::list_non_tenant_addresses(&mut host)?;
-    held.retain(|it| Some(it.link) == bridge && !it.link_scope || named.contains(&it.ip.ip()));
-    Ok(held.iter().map(|it| it.ip.ip()).collect())
+    let mut addresses = links::list_non_tenant_addresses(&mut host)?;
+    addresses.retain(|address| {
+        Some(address.link) == bridge && !address.link_scope
+            || configured_ips.contains(&address.ip.ip())
+    });
+    Ok(addresses.iter().map(|address| address.ip.ip()).collect())
 }
 
-/// The values of `host-gateway-ip` and `host-gateway-ips` in dockerd's options or JSON.
+/// Parses the values of `host-gateway-ip` and `host-gateway-ips` from dockerd's command line or
+/// JSON configuration.
 fn parse_host_gateway_ips(text: &str) -> Vec<IpAddr> {
-    let values = text.split("host-gateway-ip").skip(1).flat_map(|rest| {
-        let words = rest.split(|c: char| !c.is_alphanumeric() && !".:".contains(c));
-        let words = words.filter(|word| word.len() > 1);
-        words.map_while(|word| word.parse::<IpAddr>().ok())
-    });
-    values.collect()
+    text.split("host-gateway-ip")
+        .skip(1)
+        .flat_map(|rest| {
+            rest.split(|c: char| !c.is_alphanumeric() && !".:".contains(c))
+                .filter(|word| word.len() > 1)
+                .map_while(|word| word.parse::<IpAddr>().ok())
+        })
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn only_the_values_of_dockers_option_count() {
-        for (text, found) in [
+        for (text, expected) in [
             (
                 "dockerd\0--host-gateway-ip=10.0.0.1\0--dns=10.0.0.2\0",
                 "[10.0.0.1]",
@@ -243,7 +296,7 @@ mod tests {
         ] {
             assert_eq!(
                 format!("{:?}", super::parse_host_gateway_ips(text)),
-                found,
+                expected,
                 "{text}"
             );
         }

@@ -1,4 +1,4 @@
-//! The host as a member of a tenant's network.
+//! Connects the host itself to a tenant's network, as a member like any container.
 
 pub mod compare;
 pub mod desired;

@@ -1,7 +1,8 @@
-//! The hub: a namespace with the link by which hosts probe each other, and with the carriers of VXLAN.
+//! Computes the desired state of the hub: a namespace with the link on which hosts probe each
+//! other, and with the GRE or WireGuard links that carry VXLAN.
 //!
-//! With GRE or WireGuard, the routers' VXLAN leaves from here. Only a carrier leads out, so no fault can
-//! send it in the clear.
+//! With GRE or WireGuard, the routers' VXLAN packets leave from the hub. The GRE or WireGuard links
+//! are the hub's only way out, so no fault can send VXLAN outside them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,16 +17,18 @@ use netpipe_sys::route::static_route::StaticRoute;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredHub {
     pub netns: String,
-    /// The carriers come first.
+    /// The hub's tunnel links. The GRE or WireGuard links come before the VXLAN link that they
+    /// carry.
     pub tunnels: Vec<DesiredOverlayLink>,
     pub items: BTreeSet<NetnsConfigObject>,
-    /// The peers of the WireGuard link, by their hosts' numbers.
+    /// The peers of the WireGuard link, by host number.
     pub peers: BTreeMap<u16, WireguardPeer>,
 }
 
 impl DesiredHub {
-    /// The TTL of its answers while other hosts must not trust the records of this host's backends. A ping has no
-    /// other field that the answering kernel can be told to set.
+    /// The TTL of the hub's ping replies while other hosts must not trust the records of this
+    /// host's backends. The TTL is the only field of a ping reply that the kernel can be configured
+    /// to set.
     pub const TTL_NOT_READY: u8 = 128;
 
     pub fn set_readiness_ttl(&mut self, is_ready: bool) {
@@ -55,24 +58,27 @@ pub fn build_desired_hub_netns_config(
         ]),
         peers: BTreeMap::new(),
     };
+
     if overlay.transport != FabricTransport::Vxlan {
-        let own = names::host_inner_tunnel_ip(overlay.number).into();
+        let inner_ip = names::host_inner_tunnel_ip(overlay.number).into();
         hub.items
-            .insert(NetnsConfigObject::Address(names::lo_ifname(), own));
+            .insert(NetnsConfigObject::Address(names::lo_ifname(), inner_ip));
     }
     match overlay.transport {
         FabricTransport::Vxlan => {}
         FabricTransport::Gre => add_desired_gre_tunnels(overlay, &mut hub, hosts),
         FabricTransport::Wireguard => add_desired_wireguard_tunnel(overlay, &mut hub, hosts),
     }
-    let carriers = hub
+
+    let carriers_up = hub
         .tunnels
         .iter()
         .map(|tunnel| NetnsConfigObject::Up(tunnel.name.clone()));
-    hub.items.extend(carriers);
-    let (probes, state) = overlay.desired_routed_vxlan(0, store);
-    hub.tunnels.push(probes);
-    hub.items.extend(state);
+    hub.items.extend(carriers_up);
+
+    let (probe_tunnel, probe_objects) = overlay.desired_routed_vxlan(0, store);
+    hub.tunnels.push(probe_tunnel);
+    hub.items.extend(probe_objects);
     hub.items
         .extend(overlay.desired_next_hop_entries(&names::hub_probe_ifname(), hosts, false));
     hub
@@ -94,6 +100,7 @@ fn add_desired_gre_tunnels(
             port: None,
             learning: false,
         };
+
         let link = names::gre_to_peer_host_ifname(node.number);
         hub.tunnels
             .push(outer_tunnel_spec(overlay, link.clone(), Some(encap)));
@@ -121,22 +128,26 @@ fn add_desired_wireguard_tunnel(
             names::unrelayed_path_probe_ip(overlay.number).into(),
         )
     } else {
-        // Only peers get a packet out of this link, so the hub relays for nobody else.
+        // Enabling forwarding is safe: only WireGuard peers can inject packets through this link,
+        // so the hub relays for nobody else.
         NetnsConfigObject::new_link_sysctl("ipv4/conf", &link, "forwarding", "1")
     });
-    let own = overlay.find_own_host_records(hosts);
+
+    let local_host = overlay.find_own_host_records(hosts);
     let relays = relay_candidate_hosts(hosts);
     for host @ (node, vtep) in overlay.peer_hosts(hosts) {
         let Some(peer) = hub.peers.get(&node.number) else {
             continue;
         };
-        let relay = own.and_then(|own| choose_relay_between_hosts(own, host, &relays));
-        let way = [vtep].into_iter().chain(relay.map(|(_, vtep)| vtep));
+
+        let relay =
+            local_host.and_then(|local_host| choose_relay_between_hosts(local_host, host, &relays));
+        let path = [vtep].into_iter().chain(relay.map(|(_, vtep)| vtep));
         hub.items.insert(route_to_host_via_outer_tunnel(
             overlay,
             node.number,
             link.clone(),
-            way,
+            path,
         ));
         if peer.ping.1 != names::host_inner_tunnel_ip(node.number) {
             hub.items
@@ -145,16 +156,20 @@ fn add_desired_wireguard_tunnel(
     }
 }
 
-/// The route to a host inside a carrier, by these hosts. WireGuard pads a packet to a multiple of 16 bytes, but
-/// not beyond the MTU of its route (`calculate_skb_padding` in drivers/net/wireguard/send.c).
+/// Returns the route to `host` through the GRE or WireGuard link, with the smallest MTU of the
+/// hosts on `path`. WireGuard pads a packet to a multiple of 16 bytes, but not beyond the MTU of
+/// its route (`calculate_skb_padding` in drivers/net/wireguard/send.c).
 fn route_to_host_via_outer_tunnel<'v>(
     overlay: &LocalOverlayConfig,
     host: u16,
     link: IfName,
-    way: impl IntoIterator<Item = &'v VtepRecord>,
+    path: impl IntoIterator<Item = &'v VtepRecord>,
 ) -> NetnsConfigObject {
-    let narrowest = way.into_iter().map(|vtep| vtep.mtu).min();
-    let narrowest = narrowest.filter(|mtu| *mtu < overlay.mtu);
+    let narrowest = path
+        .into_iter()
+        .map(|vtep| vtep.mtu)
+        .min()
+        .filter(|mtu| *mtu < overlay.mtu);
     NetnsConfigObject::Route(StaticRoute {
         via: None,
         to: names::host_inner_tunnel_ip(host).into(),
@@ -163,8 +178,8 @@ fn route_to_host_via_outer_tunnel<'v>(
     })
 }
 
-fn gre_or_wireguard_mtu(overlay: &LocalOverlayConfig, path: u32) -> u32 {
-    path.saturating_sub(
+fn gre_or_wireguard_mtu(overlay: &LocalOverlayConfig, path_mtu: u32) -> u32 {
+    path_mtu.saturating_sub(
         overlay
             .transport
             .outer_tunnel_overhead(overlay.local.is_ipv6()),

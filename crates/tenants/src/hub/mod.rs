@@ -1,4 +1,5 @@
-//! The hub of a fabric: the namespace that carries the probes and the tunnels between hosts.
+//! The hub of a fabric: the network namespace that holds the link for probes and the tunnels
+//! between hosts.
 
 pub mod compare;
 pub mod desired;

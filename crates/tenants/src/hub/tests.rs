@@ -1,3 +1,5 @@
+//! Tests of the hub's WireGuard peers, relays and routes.
+
 use serde_json::json;
 
 use super::wireguard_peers::build_desired_peers;
@@ -6,8 +8,10 @@ use netpipe_plan::router::{LocalOverlayConfig, NetnsConfigObject, names};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::{FabricTransport, StoreId};
 
-/// Hosts 1 and 2 are servers. Hosts 3 and 4 are in one home, and host 5 is in another with the same subnet.
-fn sample_fabric_hosts(hears: [&[u16]; 3]) -> FabricHosts {
+/// Returns five hosts. Hosts 1 and 2 are public servers. Hosts 3 and 4 are behind NAT in one home
+/// network, and host 5 is in another with the same subnet. `reachable` lists the hosts that answer
+/// hosts 3, 4 and 5.
+fn sample_fabric_hosts(reachable: [&[u16]; 3]) -> FabricHosts {
     let host = |number: u16| {
         let key = format!("{number:064x}");
         let at_home = number > 2;
@@ -16,7 +20,7 @@ fn sample_fabric_hosts(hears: [&[u16]; 3]) -> FabricHosts {
             "version": 1, "address": format!("192.0.2.{number}"), "mtu": 1500, "wireguard": key,
             "behind_nat": at_home, "leaving": false, "member_fails": false, "port": 51820,
             "subnets": ["192.168.1.0/24"], "local": at_home.then(|| format!("192.168.1.{number}")),
-            "hears": if at_home { hears[usize::from(number - 3)] } else { &[] },
+            "hears": if at_home { reachable[usize::from(number - 3)] } else { &[] },
         });
         let records = serde_json::from_value(json!([node, vtep])).unwrap();
         (number.to_string(), records)
@@ -36,7 +40,7 @@ fn sample_overlay(number: u16) -> LocalOverlayConfig {
     }
 }
 
-/// The peer by which one host sends to another, and from which it takes that one's packets.
+/// Returns the WireGuard peer through which host `from` exchanges packets with host `to`.
 fn next_hop_peer(hosts: &FabricHosts, from: u16, to: u16) -> Option<u16> {
     let mut peers = build_desired_peers(&sample_overlay(from), hosts);
     peers.retain(|_, peer| {
@@ -50,24 +54,33 @@ fn next_hop_peer(hosts: &FabricHosts, from: u16, to: u16) -> Option<u16> {
 
 #[test]
 fn hosts_behind_nat_talk_directly_or_through_the_same_relay() {
-    let ways = |hears| {
-        let hosts = sample_fabric_hosts(hears);
+    let next_hops = |reachable| {
+        let hosts = sample_fabric_hosts(reachable);
         [(3, 4), (4, 3), (3, 5), (5, 3), (3, 2), (2, 3)]
             .map(|(from, to)| next_hop_peer(&hosts, from, to).unwrap())
     };
-    assert_eq!(ways([&[], &[], &[]]), [1, 1, 1, 1, 2, 3]);
-    assert_eq!(ways([&[1, 2, 4], &[1, 2], &[1, 2]]), [1, 1, 1, 1, 2, 3]);
-    assert_eq!(ways([&[1, 2, 4], &[1, 2, 3], &[2]]), [4, 3, 2, 2, 2, 3]);
+
+    assert_eq!(next_hops([&[], &[], &[]]), [1, 1, 1, 1, 2, 3]);
+    assert_eq!(
+        next_hops([&[1, 2, 4], &[1, 2], &[1, 2]]),
+        [1, 1, 1, 1, 2, 3]
+    );
+    assert_eq!(
+        next_hops([&[1, 2, 4], &[1, 2, 3], &[2]]),
+        [4, 3, 2, 2, 2, 3]
+    );
 }
 
 #[test]
 fn a_removed_host_is_neither_relayed_nor_a_relay() {
     let mut hosts = sample_fabric_hosts([&[1, 2], &[1, 2], &[1, 2]]);
     hosts.0.remove("5");
+
     assert_eq!(
         [next_hop_peer(&hosts, 3, 5), next_hop_peer(&hosts, 1, 5)],
         [None, None]
     );
+
     hosts.0.remove("1");
     assert_eq!(
         [next_hop_peer(&hosts, 3, 4), next_hop_peer(&hosts, 3, 1)],
@@ -81,10 +94,12 @@ fn a_host_of_an_older_release_keeps_its_peers_and_relays_nothing() {
     for old in ["1", "5"] {
         hosts.0.get_mut(old).unwrap().1.port = None;
     }
+
     assert_eq!(
         [next_hop_peer(&hosts, 3, 4), next_hop_peer(&hosts, 3, 5)],
         [Some(2), Some(5)]
     );
+
     let first = &build_desired_peers(&sample_overlay(3), &hosts)[&1];
     assert_eq!(first.settings.endpoint, "192.0.2.1:51820".parse().ok());
 }
@@ -97,6 +112,7 @@ fn only_a_host_in_a_home_tries_the_lan() {
             .settings
             .endpoint
     };
+
     assert_eq!(endpoint(3, 4), "192.168.1.4:51820".parse().ok());
     assert_eq!(endpoint(1, 4), None);
 }
@@ -105,6 +121,7 @@ fn only_a_host_in_a_home_tries_the_lan() {
 fn the_route_to_a_host_has_the_mtu_of_the_narrowest_on_the_way() {
     let mut hosts = sample_fabric_hosts([&[1], &[1], &[1]]);
     hosts.0.get_mut("1").unwrap().1.mtu = 1400;
+
     let items =
         desired::build_desired_hub_netns_config(&sample_overlay(3), &hosts, StoreId::random())
             .items;
@@ -119,5 +136,6 @@ fn the_route_to_a_host_has_the_mtu_of_the_narrowest_on_the_way() {
         });
         route.unwrap().mtu
     };
+
     assert_eq!([1, 2, 4].map(mtu), [Some(1340), None, Some(1340)]);
 }

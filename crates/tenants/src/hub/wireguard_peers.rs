@@ -1,7 +1,9 @@
-//! The peers of the hub's WireGuard link, and the way between two hosts that are both behind NAT.
+//! Computes the peers of the hub's WireGuard link, and the path between two hosts that are both
+//! behind NAT.
 //!
-//! WireGuard takes a source address from one peer only, so both hosts must choose the same way. They decide it from
-//! the same two records, in which each says which hosts it hears.
+//! WireGuard accepts a source address from one peer only, so both hosts must choose the same path.
+//! Both compute the path from the same two records, in which each host lists the hosts that answer
+//! its pings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,107 +12,136 @@ use netpipe_plan::router::{LocalOverlayConfig, names};
 use netpipe_registry::fabric::{FabricHosts, NodeRecord, VtepRecord};
 use netpipe_sys::wireguard::KernelWireguardPeer;
 
-/// The seconds between the packets by which a host keeps the mappings of NAT and firewalls open.
+/// The interval, in seconds, of the keepalive packets that keep NAT and firewall mappings open.
 const KEEPALIVE_INTERVAL_SECS: u16 = 25;
 
-/// The number of hosts that may relay. Each host behind NAT pings all of them.
+/// The maximum number of hosts that act as relays. Each host behind NAT pings every relay.
 const MAX_RELAYS: usize = 3;
 
 type NodeAndVtepRecords = (NodeRecord, VtepRecord);
 
-/// Another host, as a peer of the WireGuard link.
+/// Another host of the fabric, as a peer of the hub's WireGuard link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WireguardPeer {
     pub settings: KernelWireguardPeer,
-    /// The source and the destination of a ping that no relay carries.
+    /// The source and destination addresses of a ping that tests the direct path to this peer,
+    /// bypassing any relay.
     pub ping: (IpAddr, IpAddr),
-    /// Whether the way to a host behind NAT depends on the answer to that ping.
+    /// Whether this peer must be pinged regularly, because the result decides the path to a host
+    /// behind NAT.
     pub is_watched: bool,
 }
 
-/// The hosts that may relay, in the order of preference. A host that states no port has a release that does not.
+/// Returns the hosts that can act as relays, in order of preference. A host whose record has no
+/// port runs a release that cannot relay.
 pub fn relay_candidate_hosts(hosts: &FabricHosts) -> Vec<&NodeAndVtepRecords> {
-    let all = hosts.0.values();
-    let mut all = Vec::from_iter(all.filter(|(_, vtep)| !vtep.behind_nat && vtep.port.is_some()));
-    all.sort_unstable_by_key(|(node, _)| node.number);
-    all.truncate(MAX_RELAYS);
-    all
+    let mut relays: Vec<_> = hosts
+        .0
+        .values()
+        .filter(|(_, vtep)| !vtep.behind_nat && vtep.port.is_some())
+        .collect();
+    relays.sort_unstable_by_key(|(node, _)| node.number);
+    relays.truncate(MAX_RELAYS);
+    relays
 }
 
-/// Whether neither host can be sure to reach the other, and both know of relays.
-fn may_need_relay(one: &VtepRecord, other: &VtepRecord) -> bool {
-    [one, other]
+/// Returns whether both hosts are behind NAT, so that they may be unable to reach each other, and
+/// both run a release that supports relays.
+fn may_need_relay(a: &VtepRecord, b: &VtepRecord) -> bool {
+    [a, b]
         .iter()
         .all(|vtep| vtep.behind_nat && vtep.port.is_some())
 }
 
-/// The relay between two hosts; none if they talk directly. Until both hear one, the first is the best guess.
+/// Returns the relay between two hosts, or `None` if they communicate directly. Until both hosts
+/// reach a common relay, the first relay is the best guess.
 pub fn choose_relay_between_hosts<'h>(
-    one: &NodeAndVtepRecords,
-    other: &NodeAndVtepRecords,
+    a: &NodeAndVtepRecords,
+    b: &NodeAndVtepRecords,
     relays: &[&'h NodeAndVtepRecords],
 ) -> Option<&'h NodeAndVtepRecords> {
-    let hears = |host: &NodeAndVtepRecords, whom: &NodeAndVtepRecords| {
-        host.1.hears.contains(&whom.0.number)
+    let reaches = |host: &NodeAndVtepRecords, target: &NodeAndVtepRecords| {
+        host.1.hears.contains(&target.0.number)
     };
-    if !may_need_relay(&one.1, &other.1) || hears(one, other) && hears(other, one) {
+    if !may_need_relay(&a.1, &b.1) || reaches(a, b) && reaches(b, a) {
         return None;
     }
-    let heard = relays.iter().find(|it| hears(one, it) && hears(other, it));
-    heard.or(relays.first()).copied()
+
+    let common_relay = relays
+        .iter()
+        .find(|relay| reaches(a, relay) && reaches(b, relay));
+    common_relay.or(relays.first()).copied()
 }
 
-/// The other host's address in a LAN that both may be in. Many homes have the same subnet, so it is only a guess.
-fn guess_peer_lan_address(own: &VtepRecord, other: &VtepRecord) -> Option<IpAddr> {
-    let (ours, theirs) = own.local.zip(other.local)?;
-    let is_in = |vtep: &VtepRecord, ip| vtep.subnets.iter().any(|subnet| subnet.contains(ip));
-    (ours != theirs && is_in(own, theirs) && is_in(other, ours)).then_some(theirs)
+/// Returns the peer's address in a LAN that both hosts may share. Many home networks use the same
+/// subnet, so this is only a guess.
+fn guess_peer_lan_address(local: &VtepRecord, peer: &VtepRecord) -> Option<IpAddr> {
+    let (local_ip, peer_ip) = local.local.zip(peer.local)?;
+    let has_subnet_for =
+        |vtep: &VtepRecord, ip| vtep.subnets.iter().any(|subnet| subnet.contains(ip));
+    (local_ip != peer_ip && has_subnet_for(local, peer_ip) && has_subnet_for(peer, local_ip))
+        .then_some(peer_ip)
 }
 
-/// The peers by their hosts' numbers.
+/// Returns the desired WireGuard peers, by host number.
 pub fn build_desired_peers(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
 ) -> BTreeMap<u16, WireguardPeer> {
-    let own = overlay.find_own_host_records(hosts);
+    let local_host = overlay.find_own_host_records(hosts);
     let relays = relay_candidate_hosts(hosts);
     let mut peers = BTreeMap::new();
-    let mut ways = Vec::new();
+    let mut next_hops = Vec::new();
+
     for host @ (node, vtep) in overlay.peer_hosts(hosts) {
         let Some((key, port)) = vtep.wireguard.zip(vtep.port.or(overlay.fabric_port)) else {
             continue;
         };
-        let in_lan = own.and_then(|(_, own)| guess_peer_lan_address(own, vtep));
-        let in_lan = in_lan.filter(|_| vtep.behind_nat);
-        let address = in_lan.or((!vtep.behind_nat).then_some(vtep.address));
-        // Nobody has opened a port that this host has chosen by itself, and older releases do not know it.
-        let begins = overlay.behind_nat || in_lan.is_some() || overlay.port != overlay.fabric_port;
-        let is_doubtful = own.is_some_and(|(_, own)| may_need_relay(own, vtep));
-        let inner = if is_doubtful {
+
+        let lan_address =
+            local_host.and_then(|(_, local_vtep)| guess_peer_lan_address(local_vtep, vtep));
+        let lan_address = lan_address.filter(|_| vtep.behind_nat);
+        let address = lan_address.or((!vtep.behind_nat).then_some(vtep.address));
+        // A host on a non-default port must initiate too: no firewall has opened a port that the
+        // host chose itself, and older releases do not know the port.
+        let sends_keepalives =
+            overlay.behind_nat || lan_address.is_some() || overlay.port != overlay.fabric_port;
+        let may_be_unreachable =
+            local_host.is_some_and(|(_, local_vtep)| may_need_relay(local_vtep, vtep));
+        let inner_ip = if may_be_unreachable {
             names::unrelayed_path_probe_ip
         } else {
             names::host_inner_tunnel_ip
         };
-        let is_relay = relays.iter().any(|(it, _)| it.number == node.number);
+
+        let is_relay = relays.iter().any(|(relay, _)| relay.number == node.number);
         let peer = WireguardPeer {
             settings: KernelWireguardPeer {
                 key,
-                allowed: BTreeSet::from([inner(node.number).into()]),
+                allowed: BTreeSet::from([inner_ip(node.number).into()]),
                 endpoint: address.map(|ip| SocketAddr::new(ip, port)),
-                keepalive: if begins { KEEPALIVE_INTERVAL_SECS } else { 0 },
+                keepalive: if sends_keepalives {
+                    KEEPALIVE_INTERVAL_SECS
+                } else {
+                    0
+                },
             },
-            ping: (inner(overlay.number), inner(node.number)),
-            is_watched: overlay.behind_nat && (is_relay || is_doubtful && in_lan.is_some()),
+            ping: (inner_ip(overlay.number), inner_ip(node.number)),
+            is_watched: overlay.behind_nat
+                && (is_relay || may_be_unreachable && lan_address.is_some()),
         };
         peers.insert(node.number, peer);
-        let next = own.and_then(|own| choose_relay_between_hosts(own, host, &relays));
-        ways.push((node.number, next.unwrap_or(host).0.number));
+
+        let next_hop =
+            local_host.and_then(|local_host| choose_relay_between_hosts(local_host, host, &relays));
+        next_hops.push((node.number, next_hop.unwrap_or(host).0.number));
     }
-    for (to, next) in ways {
-        if let Some(peer) = peers.get_mut(&next) {
+
+    for (destination, next_hop) in next_hops {
+        if let Some(peer) = peers.get_mut(&next_hop) {
             peer.settings
                 .allowed
-                .insert(names::host_inner_tunnel_ip(to).into());
+                .insert(names::host_inner_tunnel_ip(destination).into());
         }
     }
     peers

@@ -1,5 +1,5 @@
-//! Compares the hub's WireGuard link with the wanted one, and keeps its key the same in the kernel, in the state
-//! directory and in the store.
+//! Compares the hub's WireGuard link with the desired state, and keeps the link's key consistent
+//! between the kernel, the state directory and the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -22,41 +22,51 @@ use netpipe_sys::netns::Netns;
 use netpipe_sys::reachability;
 use netpipe_sys::wireguard::{self, WireguardDevice};
 
-/// The most peers that are pinged at once.
+/// The maximum number of peers that are pinged concurrently.
 const MAX_CONCURRENT_PINGS: usize = 64;
 
-/// The numbers of those peers that answer a ping which no relay carries.
+/// Pings `peers` directly, bypassing any relay, and returns the host numbers of the peers that
+/// answer.
 pub fn ping_peers_in_tunnel_without_relay(
     hub: &Netns,
     peers: &BTreeMap<u16, WireguardPeer>,
 ) -> Result<BTreeSet<u16>> {
     let pings = Vec::from_iter(peers.iter().map(|(number, peer)| (*number, peer.ping)));
-    // A thread is in the namespace of the one that starts it.
-    let some = |some: &[(u16, _)]| {
+    // A new thread inherits the network namespace of its parent, so these threads ping from inside
+    // the hub.
+    let ping_batch = |batch: &[(u16, _)]| {
         std::thread::scope(|scope| {
-            let all = some.iter().map(|&(number, (from, to))| {
+            // Start all threads before joining any, so that the pings run concurrently.
+            let threads = Vec::from_iter(batch.iter().map(|&(number, (from, to))| {
                 scope.spawn(move || {
                     reachability::answers_ping_from_source_ip(from, to).then_some(number)
                 })
-            });
-            let all = Vec::from_iter(all).into_iter();
-            Vec::from_iter(all.filter_map(|thread| thread.join().ok()?))
+            }));
+            Vec::from_iter(threads.into_iter().filter_map(|thread| thread.join().ok()?))
         })
     };
-    hub.run_inside(|| pings.chunks(MAX_CONCURRENT_PINGS).flat_map(some).collect())
+
+    hub.run_inside(|| {
+        pings
+            .chunks(MAX_CONCURRENT_PINGS)
+            .flat_map(ping_batch)
+            .collect()
+    })
 }
 
 fn read_wireguard_device(hub: Option<&Netns>) -> Result<WireguardDevice> {
-    let read = hub.map(|hub| hub.run_inside(|| wireguard::get_device(&names::wireguard_ifname())));
-    match read.transpose()? {
-        Some(Err(error)) if error.errno == libc::ENODEV => Ok(WireguardDevice::default()),
-        read => read
-            .unwrap_or_else(|| Ok(WireguardDevice::default()))
-            .or_fail_with(|| "cannot read the WireGuard link".into()),
+    let Some(hub) = hub else {
+        return Ok(WireguardDevice::default());
+    };
+
+    match hub.run_inside(|| wireguard::get_device(&names::wireguard_ifname()))? {
+        Err(error) if error.errno == libc::ENODEV => Ok(WireguardDevice::default()),
+        result => result.or_fail_with(|| "cannot read the WireGuard link".into()),
     }
 }
 
-/// The private key in the state directory, as the kernel would keep it. None if it is lost or damaged.
+/// Reads the private key from the state directory, clamped as the kernel would store it. Returns
+/// `None` if the file is missing or damaged.
 fn read_saved_private_key(ctx: &Context) -> Option<HexBytes32> {
     let text = FabricFileName::WireguardKey
         .read_if_exists(&ctx.state_dir)
@@ -64,98 +74,131 @@ fn read_saved_private_key(ctx: &Context) -> Option<HexBytes32> {
     text.trim().parse().ok().map(wireguard::clamp_private_key)
 }
 
-/// The changes to the link's key, port and peers. `kept` is the hub, if that has the link.
+/// Plans the changes to the WireGuard link's key, port and peers. `netns` is the hub's namespace,
+/// or `None` if the link does not exist yet or is about to be recreated.
 pub(crate) fn plan_wireguard_change(
     ctx: &Context,
     overlay: &LocalOverlayConfig,
     hub: &DesiredHub,
-    kept: Option<&Netns>,
-    known: &mesh::MeshSnapshot,
+    netns: Option<&Netns>,
+    mesh_snapshot: &mesh::MeshSnapshot,
 ) -> Result<Option<PlannedChange>> {
-    let mut there = read_wireguard_device(kept)?;
-    let mut moved = hub.peers.clone();
-    moved.retain(|_, WireguardPeer { settings, .. }| {
-        let found = there.peers.get(&settings.key).and_then(|it| it.endpoint);
-        let both = found.zip(settings.endpoint);
-        known.is_current && both.is_some_and(|(found, wanted)| found != wanted)
+    let mut device = read_wireguard_device(netns)?;
+    let mut moved_peers = hub.peers.clone();
+    moved_peers.retain(|_, WireguardPeer { settings, .. }| {
+        let actual = device
+            .peers
+            .get(&settings.key)
+            .and_then(|peer| peer.endpoint);
+        let endpoints = actual.zip(settings.endpoint);
+        mesh_snapshot.is_current && endpoints.is_some_and(|(actual, desired)| actual != desired)
     });
-    // The kernel follows a peer that sends from elsewhere. That is drift only if nobody answers there.
-    let roaming = kept.filter(|_| !moved.is_empty());
-    let roaming = roaming
-        .map(|hub| ping_peers_in_tunnel_without_relay(hub, &moved))
-        .transpose()?;
-    let roaming = roaming.unwrap_or_default();
-    let mut new = Vec::new();
+
+    // The kernel updates the endpoint of a peer that sends from a new address. That is only drift
+    // if the peer does not answer at the new endpoint.
+    let roaming = match netns {
+        Some(netns) if !moved_peers.is_empty() => {
+            ping_peers_in_tunnel_without_relay(netns, &moved_peers)?
+        }
+        _ => BTreeSet::new(),
+    };
+
+    let mut changed_peers = Vec::new();
     for (number, peer) in &hub.peers {
-        let mut wanted = peer.settings.clone();
-        if let Some(found) = there.peers.remove(&wanted.key) {
-            let keeps = found.endpoint == wanted.endpoint || roaming.contains(number);
-            wanted.endpoint.take_if(|_| keeps);
-            let is_same = (&found.allowed, found.keepalive) == (&wanted.allowed, wanted.keepalive);
-            if !known.is_current || is_same && wanted.endpoint.is_none() {
+        let mut desired = peer.settings.clone();
+        if let Some(actual) = device.peers.remove(&desired.key) {
+            let keeps_endpoint = actual.endpoint == desired.endpoint || roaming.contains(number);
+            desired.endpoint.take_if(|_| keeps_endpoint);
+            let is_same =
+                (&actual.allowed, actual.keepalive) == (&desired.allowed, desired.keepalive);
+            if !mesh_snapshot.is_current || is_same && desired.endpoint.is_none() {
                 continue;
             }
         }
-        new.push(wanted);
+        changed_peers.push(desired);
     }
-    let gone = Vec::from_iter(there.peers.into_keys().filter(|_| known.is_current));
+    let removed_peers = Vec::from_iter(
+        device
+            .peers
+            .into_keys()
+            .filter(|_| mesh_snapshot.is_current),
+    );
+
     let port = overlay.port.unwrap_or_default();
-    let saved = read_saved_private_key(ctx);
+    let saved_key = read_saved_private_key(ctx);
     let key_file = FabricFileName::WireguardKey.path(&ctx.state_dir);
-    let published = overlay.find_own_host_records(&known.mesh.hosts);
-    let line = if saved.is_none() {
+    let published = overlay.find_own_host_records(&mesh_snapshot.mesh.hosts);
+    let description = if saved_key.is_none() {
         format!("its key `{}` is lost or damaged", key_file.display())
-    } else if there.private_key != saved {
+    } else if device.private_key != saved_key {
         format!(
             "its WireGuard link does not have the key `{}`",
             key_file.display()
         )
-    } else if known.is_current && published.is_some_and(|(_, it)| it.wireguard != there.public_key)
+    } else if mesh_snapshot.is_current
+        && published.is_some_and(|(_, vtep)| vtep.wireguard != device.public_key)
     {
         "the other hosts know another WireGuard key of this host".into()
-    } else if there.port != port || !new.is_empty() || !gone.is_empty() {
+    } else if device.port != port || !changed_peers.is_empty() || !removed_peers.is_empty() {
         "its WireGuard link has other keys or peers".into()
     } else {
         return Ok(None);
     };
+
     let step = RouterStep::SetWireguard {
         key_file,
         port,
-        gone,
-        new,
+        gone: removed_peers,
+        new: changed_peers,
     };
-    let within = HostOrRouterNetns::Router(hub.netns.clone());
-    Ok(Some(PlannedChange::from_step(line, &within, step)))
+    let step_netns = HostOrRouterNetns::Router(hub.netns.clone());
+    Ok(Some(PlannedChange::from_step(
+        description,
+        &step_netns,
+        step,
+    )))
 }
 
-/// The host's membership, if it has a key and this context is up to date. An agent notices a leave late.
+/// Returns the host's fabric membership if the fabric uses WireGuard and the context's copy still
+/// matches the state directory. An agent's copy may be stale, because the agent notices late that
+/// the host has left.
 fn read_membership_if_wireguard(ctx: &Context) -> Result<Option<FabricMembership>> {
-    let own = ctx.membership.as_deref();
-    let Some(own) = own.filter(|own| own.fabric.transport == FabricTransport::Wireguard) else {
+    let membership = ctx.membership.as_deref();
+    let Some(membership) =
+        membership.filter(|membership| membership.fabric.transport == FabricTransport::Wireguard)
+    else {
         return Ok(None);
     };
-    Ok(FabricMembership::read(&ctx.state_dir)?.filter(|now| now == own))
+    Ok(FabricMembership::read(&ctx.state_dir)?.filter(|current| current == membership))
 }
 
-/// Repairs the key's file: from the kernel if that still has the key that the others know, or else with a new key.
+/// Repairs the private key file. Restores the key from the kernel if the kernel still has the key
+/// that the other hosts know, and otherwise generates a new key if the file is lost.
 pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
-    let Some(own) = read_membership_if_wireguard(ctx)? else {
+    let Some(membership) = read_membership_if_wireguard(ctx)? else {
         return Ok(());
     };
-    let saved = read_saved_private_key(ctx);
-    let there = read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?;
-    if saved.is_some() && there.private_key.is_none_or(|key| Some(key) == saved) {
+
+    let saved_key = read_saved_private_key(ctx);
+    let device = read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?;
+    if saved_key.is_some() && device.private_key.is_none_or(|key| Some(key) == saved_key) {
         return Ok(());
     }
+
     let hosts = mesh::read_hosts_and_container_locations(ctx, &[])?
         .mesh
         .hosts;
-    let published = own
+    let published = membership
         .overlay_config()
         .find_own_host_records(&hosts)
-        .map(|(_, it)| it.wireguard);
-    let is_known = published.map_or(saved.is_none(), |key| key == there.public_key);
-    let key = match (there.private_key.filter(|_| is_known), saved) {
+        .map(|(_, vtep)| vtep.wireguard);
+    let kernel_key_is_published =
+        published.map_or(saved_key.is_none(), |key| key == device.public_key);
+
+    let key = match (
+        device.private_key.filter(|_| kernel_key_is_published),
+        saved_key,
+    ) {
         (Some(key), _) => key,
         (None, Some(_)) => return Ok(()),
         (None, None) => generate_private_key()?,
@@ -165,36 +208,46 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
 
 pub fn generate_private_key() -> Result<HexBytes32> {
     let mut key = [0; 32];
-    let read = std::fs::File::open("/dev/urandom").and_then(|mut it| it.read_exact(&mut key));
-    read.or_fail_with(|| "cannot create a key for WireGuard".into())?;
+    let read_result =
+        std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut key));
+    read_result.or_fail_with(|| "cannot create a key for WireGuard".into())?;
     Ok(HexBytes32(key))
 }
 
-/// Tells the other hosts the link's public key, if they know another.
+/// Writes the WireGuard link's public key to this host's record in the store, if the record has a
+/// different key.
 pub(crate) fn publish_public_key_to_store(ctx: &Context) -> Result<()> {
-    let Some(own) = read_membership_if_wireguard(ctx)? else {
+    let Some(membership) = read_membership_if_wireguard(ctx)? else {
         return Ok(());
     };
+
     let kv = ctx.records.kv()?;
-    let key = keys::vtep_key(&own.name);
+    let key = keys::vtep_key(&membership.name);
     let public_key =
         read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?.public_key;
     if ctx.records.is_offline() || public_key.is_none() {
         return Ok(());
     }
-    let Some(pair) = kv.get(&key)? else {
+
+    let Some(entry) = kv.get(&key)? else {
         return Ok(());
     };
-    let mut vtep: VtepRecord = decode(&key, &pair.value)?;
-    // The record may be that of a later host with this name.
-    let is_own = vtep.address == own.address && vtep.local.is_none_or(|ip| ip == own.local);
-    if vtep.wireguard == public_key || !is_own {
+    let mut vtep: VtepRecord = decode(&key, &entry.value)?;
+    // Check the addresses, because the record may belong to a host that joined later under the same
+    // name.
+    let is_this_host =
+        vtep.address == membership.address && vtep.local.is_none_or(|ip| ip == membership.local);
+    if vtep.wireguard == public_key || !is_this_host {
         return Ok(());
     }
+
     vtep.wireguard = public_key;
-    let same = Txn::when([Compare::mod_revision_equals(key.clone(), pair.mod_revision)]);
+    let if_unchanged = Txn::when([Compare::mod_revision_equals(
+        key.clone(),
+        entry.mod_revision,
+    )]);
     let put = Op::put(key, encode(&vtep)?);
-    if kv.txn(&same.then([put]))?.succeeded {
+    if kv.txn(&if_unchanged.then([put]))?.succeeded {
         Ok(())
     } else {
         Err(Error::failed("this host's record has just changed").with_hint("try again"))

@@ -1,4 +1,4 @@
-//! Gives addresses to a container whose engine makes the link itself, or has it made later.
+//! Reserves addresses for a container whose link is created by its engine, or is created later.
 
 use std::net::IpAddr;
 
@@ -18,16 +18,16 @@ use netpipe_spec::{IfName, NetworkName, NetworkSpec};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// One container's request in a network.
+/// One container's request for addresses in a network.
 pub struct ContainerAddressRequest<'a> {
     ctx: &'a Context,
     name: &'a NetworkName,
-    /// The network, as far as addresses may be chosen from it.
+    /// The network's spec, limited to the ranges from which addresses may be chosen.
     spec: &'a NetworkSpec,
     note: &'a str,
     networks: Vec<(NetworkName, NetworkSpec)>,
     spaces: Vec<NetworkName>,
-    /// The host's link on the network's segment.
+    /// The host's link on the network's segment, or `None` if the host has no link there.
     near: Option<Link>,
 }
 
@@ -41,7 +41,8 @@ impl<'a> ContainerAddressRequest<'a> {
         Self::new_on_link(ctx, name, spec, note, None)
     }
 
-    /// The same with the link that the engine's network is on.
+    /// Creates a request for a container whose engine network is on the host's `link`. With `None`,
+    /// the link is derived from `spec`.
     pub fn new_on_link(
         ctx: &'a Context,
         name: &'a NetworkName,
@@ -50,12 +51,17 @@ impl<'a> ContainerAddressRequest<'a> {
         link: Option<&IfName>,
     ) -> Result<Self> {
         network::cache_link_altnames(ctx, name, Some(spec))?;
-        let near = find_host_link_on_segment(&mut ctx.open_host_netlink()?, spec, link)?;
+        let host_link = find_host_link_on_segment(&mut ctx.open_host_netlink()?, spec, link)?;
         let networks = ctx.registry()?.readable_networks()?;
-        let own = Segment::from_network(name, Some(spec));
-        let mut spaces =
-            address::list_segment_address_spaces(ctx, &networks, own.as_ref(), Some(name))?;
-        if let Some(link) = &near {
+
+        let network_segment = Segment::from_network(name, Some(spec));
+        let mut spaces = address::list_segment_address_spaces(
+            ctx,
+            &networks,
+            network_segment.as_ref(),
+            Some(name),
+        )?;
+        if let Some(link) = &host_link {
             ctx.records.link_names.insert_link(link);
             let segment = link.name.parse().ok().map(|name| Segment::new(&name, None));
             spaces.extend(address::list_segment_address_spaces(
@@ -67,6 +73,7 @@ impl<'a> ContainerAddressRequest<'a> {
             spaces.sort_unstable();
             spaces.dedup();
         }
+
         Ok(Self {
             ctx,
             name,
@@ -74,7 +81,7 @@ impl<'a> ContainerAddressRequest<'a> {
             note,
             networks,
             spaces,
-            near,
+            near: host_link,
         })
     }
 
@@ -90,45 +97,48 @@ impl<'a> ContainerAddressRequest<'a> {
         }
     }
 
-    /// Reserves all of these addresses or none.
+    /// Reserves all of `ips` or none of them, and returns them with their subnet's prefix length.
     pub fn reserve_addresses(&self, ips: &[IpAddr]) -> Result<Vec<IpNetwork>> {
         let Self { ctx, name, .. } = *self;
-        let all = ips
+        let addresses: Vec<_> = ips
             .iter()
-            .map(|ip| address_with_subnet_prefix(self.spec, name, *ip));
-        let all: Vec<_> = all.collect::<Result<_>>()?;
+            .map(|ip| address_with_subnet_prefix(self.spec, name, *ip))
+            .collect::<Result<_>>()?;
         let mut host = ctx.open_host_netlink()?;
         address::reclaim_check_and_queue_probes(ctx, &mut host, &self.to_address_request(ips))?;
-        // Reserve before the slow probe, so that containers which start at the same time choose other
-        // addresses.
-        let mut written = 0;
-        let reserved = ips.iter().try_for_each(|ip| {
+
+        // Reserve before the slow duplicate probe, so that containers that start at the same time
+        // choose other addresses.
+        let mut written_count = 0;
+        let write_result = ips.iter().try_for_each(|ip| {
             network::write_address_reservation(ctx, name, *ip, Some(self.note))
-                .map(|()| written += 1)
+                .map(|()| written_count += 1)
         });
-        if let Err(error) = reserved
+        if let Err(error) = write_result
             .and_then(|()| self.probe_for_duplicates(&mut host, &self.to_address_request(ips)))
         {
-            for ip in &ips[..written] {
+            for ip in &ips[..written_count] {
                 ctx.registry()?
                     .free_reservation_with_note(name, *ip, self.note)?;
             }
             return Err(error);
         }
-        Ok(all)
+        Ok(addresses)
     }
 
-    /// Refuses an address that was kept for a stopped container if the host or another machine has taken it.
+    /// Fails if the host or another machine now uses `ip`, an address that was kept for a stopped
+    /// container.
     pub fn reclaim_and_probe_reserved_ip(&self, ip: IpAddr) -> Result<()> {
         let mut host = self.ctx.open_host_netlink()?;
         let ips = [ip];
-        // The records have granted it already.
-        let wanted = AddressConflictQuery {
+
+        // Check no address spaces: the store has already reserved the address for this container.
+        let query = AddressConflictQuery {
             spaces: &[],
             ..self.to_address_request(&ips)
         };
-        address::reclaim_check_and_queue_probes(self.ctx, &mut host, &wanted)?;
-        self.probe_for_duplicates(&mut host, &wanted)
+        address::reclaim_check_and_queue_probes(self.ctx, &mut host, &query)?;
+        self.probe_for_duplicates(&mut host, &query)
     }
 
     fn probe_for_duplicates(
@@ -138,23 +148,26 @@ impl<'a> ContainerAddressRequest<'a> {
     ) -> Result<()> {
         match &self.near {
             Some(link) if neighbour_probe::may_reach_unrecorded_hosts(self.ctx, host, link)? => {
-                let asked_by = std::slice::from_ref(link);
-                let wanted = AddressConflictQuery { asked_by, ..*query };
-                address::reclaim_probe_and_check_free(self.ctx, host, &wanted)
+                let probe_links = std::slice::from_ref(link);
+                let probe_query = AddressConflictQuery {
+                    asked_by: probe_links,
+                    ..*query
+                };
+                address::reclaim_probe_and_check_free(self.ctx, host, &probe_query)
             }
             _ => Ok(()),
         }
     }
 
-    /// Reserves a free address of each subnet, other than those `used` and those in the address spaces
-    /// `beside`.
+    /// Reserves a free address in each subnet, avoiding the addresses in `used` and those taken in
+    /// `other_spaces`.
     ///
     /// # Errors
-    /// A conflict if a subnet is full.
+    /// Returns a conflict if a subnet is full.
     pub fn reserve_free_addresses(
         &self,
         used: &[IpAddr],
-        beside: &[NetworkName],
+        other_spaces: &[NetworkName],
     ) -> Result<Vec<IpNetwork>> {
         let ctx = self.ctx;
         let mut used = used.to_vec();
@@ -169,44 +182,48 @@ impl<'a> ContainerAddressRequest<'a> {
                 .segment_gateways()
                 .map(|(_, ip)| ip),
         );
-        let mut beside = [beside, &self.spaces].concat();
-        beside.retain(|space| space != self.name);
-        beside.sort_unstable();
-        beside.dedup();
-        let mut lost = 0;
+
+        let mut other_spaces = [other_spaces, &self.spaces].concat();
+        other_spaces.retain(|space| space != self.name);
+        other_spaces.sort_unstable();
+        other_spaces.dedup();
+
+        let mut lost_races = 0;
         for _ in 0..MAX_CAS_ATTEMPTS {
             let pool = AddressPool {
-                beside: &beside,
+                beside: &other_spaces,
                 from_top: ctx.records.is_awaiting_hosts_after_restore()?,
                 ..AddressPool::new(self.name, self.spec, &used)
             };
             let chosen = retry_after_reclaiming_addresses(ctx, self.name, &[], || {
-                pool.find_free_addresses(&ctx.registry()?, lost)
+                pool.find_free_addresses(&ctx.registry()?, lost_races)
             })?;
             let ips: Vec<_> = chosen.iter().map(IpNetwork::ip).collect();
             match self.reserve_addresses(&ips) {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
-                done => return done,
+                result => return result,
             }
-            let answered = ctx.probes.addresses_in_use();
-            lost += u32::from(!ips.iter().any(|ip| answered.contains(ip)));
-            used.extend(answered);
+
+            let probed_in_use = ctx.probes.addresses_in_use();
+            lost_races += u32::from(!ips.iter().any(|ip| probed_in_use.contains(ip)));
+            used.extend(probed_in_use);
         }
         Err(Error::failed("the chosen addresses are all in use")
             .with_hint("try again, or specify an address"))
     }
 }
 
-/// The given link or the network's bridge, or else the host's link in one of its subnets. The host is
-/// in no VLAN of a bridge but the default one.
+/// Returns `link` or the network's bridge, or else the host's link in one of the network's subnets.
+/// Returns `None` for a bridge VLAN other than the default, because the host is only in a bridge's
+/// default VLAN.
 fn find_host_link_on_segment(
     host: &mut NetlinkSocket,
     spec: &NetworkSpec,
     link: Option<&IfName>,
 ) -> Result<Option<Link>> {
     if let Some(name) = link.or(spec.bridge.as_ref()) {
-        let is_there = |link: &Link| spec.vlan.is_none() || spec.vlan == link.default_pvid;
-        return Ok(links::find(host, name)?.filter(is_there));
+        let is_in_vlan = |link: &Link| spec.vlan.is_none() || spec.vlan == link.default_pvid;
+        return Ok(links::find(host, name)?.filter(is_in_vlan));
     }
     neighbour_probe::find_link_in_subnets(host, &spec.subnets)
 }

@@ -1,7 +1,8 @@
-//! Tenants' networks that Docker networks have asked for. Such a network is removed with the last of them.
+//! Manages the tenant networks that Docker networks have declared. A declared network is removed
+//! with the last Docker network that uses it.
 //!
-//! Its `users` name the records of those Docker networks. A user counts for as long as its record exists, so
-//! removing a host's records is all that a host's removal has to do.
+//! The network's `users` name the records of those Docker networks. A user counts only while its
+//! record exists, so removing a host only needs to delete the host's records.
 
 use super::{network, network_records};
 use crate::object_usage::ownership::NetworkBridgeOrTunnelName;
@@ -16,10 +17,11 @@ use netpipe_spec::{
     AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, join_with_commas,
 };
 
-/// Creates the network that a Docker network asks for, or joins the existing one.
+/// Creates the network that a Docker network declares, or adds the Docker network as a user of the
+/// existing network.
 ///
 /// # Errors
-/// A conflict if the existing network differs from the request.
+/// Returns a conflict if the existing network differs from the declaration.
 pub fn create_or_join_network(
     ctx: &Context,
     name: &NetworkName,
@@ -28,12 +30,13 @@ pub fn create_or_join_network(
     let Some(declaration) = &docker.declaration else {
         return super::get_network_spec_or_fail(ctx, name);
     };
+
     let request = declaration.to_network_request(docker.internal);
     let user = docker.network_user_id();
     let registry = ctx.registry()?;
     for _ in 0..MAX_CAS_ATTEMPTS {
         let before = registry.network_record(name)?;
-        let written = match &before {
+        let write_result = match &before {
             None => {
                 network::add_on_behalf_of_engine(ctx, name, request.clone(), &[&user]).map(drop)
             }
@@ -46,6 +49,7 @@ pub fn create_or_join_network(
                 if !before.is_declared_by_docker() || before.users.contains(&user) {
                     return Ok(before.spec.clone());
                 }
+
                 let mut after = before.clone();
                 after
                     .users
@@ -54,94 +58,107 @@ pub fn create_or_join_network(
                 registry.update_network(name, before, &after)
             }
         };
-        // If the record has changed, another host was faster.
-        if written.is_err() && registry.network_record(name)? == before {
-            written?;
+
+        // Retry if the record has changed, because another host won the race. Any other failure is
+        // final.
+        if write_result.is_err() && registry.network_record(name)? == before {
+            write_result?;
         }
     }
     Err(Error::failed("other processes keep changing the networks").with_hint("try again"))
 }
 
-/// Refuses a request that the existing network does not fulfil.
+/// Fails if the existing network does not satisfy `request`.
 fn require_network_matches_request(
     name: &NetworkName,
-    known: &NetworkSpec,
+    existing: &NetworkSpec,
     request: &NetworkRequest,
 ) -> Result<()> {
-    let wanted = &request.spec;
-    let has_ipv6 = known.subnets.iter().any(ipnetwork::IpNetwork::is_ipv6);
-    let why = if known.tenant != wanted.tenant {
-        return Err(network::owned_by_other_tenant_error(name, known));
-    } else if known.internal != wanted.internal {
-        let not = if known.internal { "" } else { "not " };
+    let requested = &request.spec;
+    let has_ipv6 = existing.subnets.iter().any(ipnetwork::IpNetwork::is_ipv6);
+    let mismatch = if existing.tenant != requested.tenant {
+        return Err(network::owned_by_other_tenant_error(name, existing));
+    } else if existing.internal != requested.internal {
+        let not = if existing.internal { "" } else { "not " };
         format!("is {not}internal")
     } else if request.ipv6 && !has_ipv6 {
         format!(
             "has no IPv6, which `netpipe network add {name} --ipv6` adds once the project is down"
         )
-    } else if let Some(other) = wanted.subnets.iter().find(|it| !known.subnets.contains(it)) {
+    } else if let Some(other) = requested
+        .subnets
+        .iter()
+        .find(|subnet| !existing.subnets.contains(subnet))
+    {
         format!(
             "has the subnet {}, not {other}",
-            join_with_commas(&known.subnets)
+            join_with_commas(&existing.subnets)
         )
-    } else if let Some(other) = wanted
+    } else if let Some(other) = requested
         .gateways
         .iter()
-        .find(|it| !known.gateways.contains(it))
+        .find(|gateway| !existing.gateways.contains(gateway))
     {
         format!(
             "has the gateway {}, not {other}",
-            join_with_commas(&known.gateways)
+            join_with_commas(&existing.gateways)
         )
     } else {
         return Ok(());
     };
-    Err(Error::conflict(format!("network `{name}` exists and {why}")).with_hint(format!(
+
+    Err(Error::conflict(format!("network `{name}` exists and {mismatch}")).with_hint(format!(
         "create Docker's network as `netpipe network show {name}` describes it, or with another name; to change it, first run `docker compose down` on all hosts, and detach all else that `netpipe list` shows in it, such as the host"
     )))
 }
 
-/// Refuses default lists that the existing network lacks. Taking them would change them for the containers of all hosts.
+/// Fails if the declared default access lists differ from the existing network's. Adopting them
+/// would change the lists for the containers of all hosts.
 fn reject_mismatched_access_lists(
     name: &NetworkName,
-    known: &NetworkSpec,
-    asked: &AccessLists,
+    existing: &NetworkSpec,
+    requested: &AccessLists,
 ) -> Result<()> {
-    let has = known.default_access_lists();
-    let differences = has.describe_differences(&asked.clone().with_defaults(has.clone()));
+    let current = existing.default_access_lists();
+    let differences =
+        current.describe_differences(&requested.clone().with_defaults(current.clone()));
     if differences.is_empty() {
         return Ok(());
     }
-    let why = differences.join("; ");
-    let options = asked.to_shell_options().join(" ");
+
+    let mismatch = differences.join("; ");
+    let options = requested.to_shell_options().join(" ");
     Err(
-        Error::conflict(format!("network `{name}` exists, and {why}")).with_hint(format!(
+        Error::conflict(format!("network `{name}` exists, and {mismatch}")).with_hint(format!(
             "change its lists on all hosts: netpipe network add {name} {options}"
         )),
     )
 }
 
-/// The same for an exit.
+/// Fails if the declared exit differs from the existing network's exit.
 fn reject_mismatched_exit(
     name: &NetworkName,
-    known: &NetworkSpec,
-    asked: Option<&TenantExitSelector>,
+    existing: &NetworkSpec,
+    requested: Option<&TenantExitSelector>,
 ) -> Result<()> {
-    let Some(asked) = asked.filter(|asked| known.exit.as_ref() != Some(*asked)) else {
+    let Some(requested) = requested.filter(|requested| existing.exit.as_ref() != Some(*requested))
+    else {
         return Ok(());
     };
-    let has = known
+    let current = existing
         .exit
         .as_ref()
         .map_or("no exit".into(), |exit| format!("the exit `{exit}`"));
-    Err(
-        Error::conflict(format!("network `{name}` exists, and its tenant has {has}")).with_hint(
-            format!("change it on all hosts: netpipe network add {name} --exit {asked}"),
-        ),
-    )
+    Err(Error::conflict(format!(
+        "network `{name}` exists, and its tenant has {current}"
+    ))
+    .with_hint(format!(
+        "change it on all hosts: netpipe network add {name} --exit {requested}"
+    )))
 }
 
-/// Whether a user still needs its network. Users of other kinds remove themselves.
+/// Returns whether a network's user still exists. Users other than Docker networks always count,
+/// because they remove themselves from the list.
 fn network_user_exists(ctx: &Context, user: &str) -> Result<bool> {
     match DockerNetworkRecord::user_id_to_key(user) {
         Some(key) => Ok(ctx.records.kv()?.get(&key)?.is_some()),
@@ -149,11 +166,12 @@ fn network_user_exists(ctx: &Context, user: &str) -> Result<bool> {
     }
 }
 
-/// The networks that have neither a user nor an address left, but for those of services.
+/// Returns the Docker-declared or temporary networks that have no users left, and no addresses
+/// except those of services.
 pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
     let registry = ctx.registry()?;
     let mut unused = Vec::new();
-    let mut query = ObjectUsageReader::new(ctx);
+    let mut usage_reader = ObjectUsageReader::new(ctx);
     'networks: for (name, record) in registry.network_record_results()? {
         let Some(record) = record
             .ok()
@@ -161,15 +179,19 @@ pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRe
         else {
             continue;
         };
-        // A listed user saves reading the records of all hosts.
+
+        // Check the listed users first: finding one avoids reading the records of all hosts.
         for user in &record.users {
             if network_user_exists(ctx, user)? {
                 continue 'networks;
             }
         }
-        let taken = registry.used_addresses(Some(&name))?;
-        if taken.iter().all(|(.., held)| held.service_name().is_some())
-            && query
+
+        let used_addresses = registry.used_addresses(Some(&name))?;
+        if used_addresses
+            .iter()
+            .all(|(.., address_record)| address_record.service_name().is_some())
+            && usage_reader
                 .read_usage(&NetworkBridgeOrTunnelName::Network(name.clone()))?
                 .users()
                 .is_empty()
@@ -180,15 +202,18 @@ pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRe
     Ok(unused)
 }
 
-/// Removes the [`find_unused_networks`] networks. Of two hosts that remove their Docker networks at once, at least one
-/// sees that both are gone, because each deletes its record first.
+/// Removes the networks that [`find_unused_networks`] returns. If two hosts remove their Docker
+/// networks at once, at least one host sees that both are removed, because each host deletes its
+/// record first.
 pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
-    // Neither the local copy nor a store that was just restored has the records of all hosts.
+    // Remove nothing while offline or just after a restore: neither the local copy nor a restored
+    // store has the records of all hosts.
     if ctx.records.up_to_date_registry()?.is_none()
         || ctx.records.is_awaiting_hosts_after_restore()?
     {
         return Ok(());
     }
+
     for network in find_unused_networks(ctx)? {
         match network_records::delete_if_unchanged(ctx, network) {
             Ok(()) => setup::sync_cdi_and_podman_networks_or_warn(ctx),
@@ -208,10 +233,10 @@ mod tests {
     #[test]
     fn a_disagreement_is_named() {
         let spec = |value: Value| serde_json::from_value::<NetworkSpec>(value).unwrap();
-        let known =
+        let existing =
             json!({ "tenant": "acme", "subnets": ["10.1.0.0/24"], "gateways": ["10.1.0.1"] });
-        for (wanted, ipv6, cause) in [
-            (known.clone(), false, ""),
+        for (requested, ipv6, cause) in [
+            (existing.clone(), false, ""),
             (json!({ "tenant": "acme" }), false, ""),
             (
                 json!({ "tenant": "emca" }),
@@ -241,20 +266,21 @@ mod tests {
         ] {
             let request = NetworkRequest {
                 ipv6,
-                ..spec(wanted).into()
+                ..spec(requested).into()
             };
-            let found = require_network_matches_request(
+            let result = require_network_matches_request(
                 &"shop".parse().unwrap(),
-                &spec(known.clone()),
+                &spec(existing.clone()),
                 &request,
             );
-            let found = found
+
+            let message = result
                 .err()
                 .map(|error| error.to_string())
                 .unwrap_or_default();
             assert!(
-                found.ends_with(cause) && found.is_empty() == cause.is_empty(),
-                "{found}"
+                message.ends_with(cause) && message.is_empty() == cause.is_empty(),
+                "{message}"
             );
         }
     }

@@ -1,5 +1,6 @@
-//! The addresses that Docker's stopped containers keep in a served network, on any host. They do not prevent its removal,
-//! as they would not with Docker's own, and Docker's network goes with it. Services without backends go with it too.
+//! Releases the addresses that Docker's stopped containers keep in a managed network, on any host.
+//! As with Docker's own networks, these addresses do not prevent the network's removal, which also
+//! removes the Docker network. Services without backends are removed with the network too.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -11,66 +12,75 @@ use netpipe_registry::reservation_note::{DockerContainerReservation, Reservation
 use netpipe_registry::service::{ServiceId, ServiceRecord};
 use netpipe_spec::{NetworkName, escape_and_truncate};
 
-/// The reservations that a change of networks has freed so far, each with its note.
+/// The reservations and services that a change to networks has released so far, kept so that they
+/// can be restored.
 pub(super) struct ReleasedReservationsUndoLog<'c> {
     ctx: &'c Context,
     all: RefCell<Vec<(NetworkName, IpAddr, String)>>,
     services: RefCell<Vec<(ServiceId, ServiceRecord)>>,
 }
 
-/// Runs a change of networks. If it fails, stopped containers and services get back the addresses that it has freed.
+/// Runs a change to networks. If the change fails, restores the addresses of stopped containers and
+/// the services that it has released.
 pub(super) fn with_reservation_rollback<T>(
     ctx: &Context,
     change: impl FnOnce(&ReleasedReservationsUndoLog<'_>) -> Result<T>,
 ) -> Result<T> {
-    let (all, services) = Default::default();
-    let freed = ReleasedReservationsUndoLog { ctx, all, services };
-    change(&freed).map_err(|error| match freed.restore() {
+    let (reservations, services) = Default::default();
+    let undo_log = ReleasedReservationsUndoLog {
+        ctx,
+        all: reservations,
+        services,
+    };
+    change(&undo_log).map_err(|error| match undo_log.restore() {
         Ok(()) => error,
-        Err(why) => error.with_hint(format!(
-            "Docker's stopped containers and services without backends may get other addresses: {why}"
+        Err(restore_error) => error.with_hint(format!(
+            "Docker's stopped containers and services without backends may get other addresses: {restore_error}"
         )),
     })
 }
 
 impl ReleasedReservationsUndoLog<'_> {
-    /// Frees the addresses of these networks that would be lost, if stopped containers and services have them all.
-    /// The registry refuses to lose any others.
+    /// Frees the addresses in the networks `names` for which `is_lost` is true, provided that all
+    /// of them belong to stopped containers or services. If any other address would be lost, frees
+    /// nothing: the registry then rejects the change.
     ///
     /// # Errors
-    /// A conflict if a container of Docker's runs with one, or a service with backends has one.
+    /// Returns a conflict if a running Docker container, or a service with backends, has one of the
+    /// addresses.
     pub(super) fn release_idle_addresses(
         &self,
         names: &[&NetworkName],
         is_lost: impl Fn(IpAddr) -> bool,
     ) -> Result<()> {
         let registry = self.ctx.registry()?;
-        let mut kept = Vec::new();
-        let mut has_others = false;
+        let mut idle = Vec::new();
+        let mut has_other_owners = false;
         for name in names {
-            let taken = registry.used_addresses(Some(name))?.into_iter();
-            for (name, ip, held) in taken.filter(|(_, ip, _)| is_lost(*ip)) {
-                let note = held.note.unwrap_or_default();
+            let used = registry.used_addresses(Some(name))?.into_iter();
+            for (name, ip, record) in used.filter(|(_, ip, _)| is_lost(*ip)) {
+                let note = record.note.unwrap_or_default();
                 match ReservationNote::from(note.as_str()) {
-                    ReservationNote::Docker(host, holder) if holder.uses => {
-                        let other = Some(host).filter(|host| *host != self.ctx.host);
-                        let error = container_running_error(&name, ip, &holder, other);
+                    ReservationNote::Docker(host, container) if container.uses => {
+                        let other_host = Some(host).filter(|host| *host != self.ctx.host);
+                        let error = container_running_error(&name, ip, &container, other_host);
                         return Err(registry.add_offline_host_hints(&name, error));
                     }
                     ReservationNote::Docker(..) | ReservationNote::Service(_)
-                        if held.owner.is_none() =>
+                        if record.owner.is_none() =>
                     {
-                        kept.push((name, ip, note));
+                        idle.push((name, ip, note));
                     }
-                    _ => has_others = true,
+                    _ => has_other_owners = true,
                 }
             }
         }
-        if has_others {
+
+        if has_other_owners {
             return Ok(());
         }
         self.remove_affected_services(names, is_lost)?;
-        for (name, ip, note) in kept {
+        for (name, ip, note) in idle {
             if registry.free_reservation_with_note(&name, ip, &note)? {
                 self.all.borrow_mut().push((name, ip, note));
             }
@@ -78,50 +88,54 @@ impl ReleasedReservationsUndoLog<'_> {
         Ok(())
     }
 
-    /// Removes the services that would lose an address in these networks.
+    /// Removes the services that would lose an address in the networks `names`.
     ///
     /// # Errors
-    /// A conflict if one of them has a backend.
+    /// Returns a conflict if any of those services has a backend.
     pub(super) fn remove_affected_services(
         &self,
         names: &[&NetworkName],
         is_lost: impl Fn(IpAddr) -> bool,
     ) -> Result<()> {
         let registry = self.ctx.registry()?;
-        let is_meant = |record: &ServiceRecord| {
+        let is_affected = |record: &ServiceRecord| {
             names.contains(&&record.network) && record.addresses.iter().any(|ip| is_lost(*ip))
         };
-        let mut all = registry.services()?;
-        all.retain(|_, record| is_meant(record));
-        if all.is_empty() {
+        let mut affected = registry.services()?;
+        affected.retain(|_, record| is_affected(record));
+        if affected.is_empty() {
             return Ok(());
         }
+
         let backends = registry.backends_by_service()?;
-        for (id, record) in &all {
+        for (id, record) in &affected {
             if let Some(owner) = backends.for_service(id).first() {
                 return Err(service_has_backend_error(id, record, owner));
             }
         }
-        let removed = registry.remove_unused_services(|_, record| is_meant(record), &[])?;
+
+        let removed = registry.remove_unused_services(|_, record| is_affected(record), &[])?;
         self.services.borrow_mut().extend(removed);
         Ok(())
     }
 
     fn restore(self) -> Result<()> {
-        let all = self.all.into_inner();
+        let reservations = self.all.into_inner();
         let services = self.services.into_inner();
-        if all.is_empty() && services.is_empty() {
+        if reservations.is_empty() && services.is_empty() {
             return Ok(());
         }
+
         let ctx = self.ctx.to_uninterruptible();
         let registry = ctx.registry()?;
         for (id, record) in &services {
             registry.add_service(id, record)?;
         }
-        for (name, ip, note) in all {
-            // The network may not have come back.
+        for (name, ip, note) in reservations {
+            // Restore the reservation only if its subnet exists: the rollback may have failed to
+            // restore the network.
             let spec = registry.network(&name)?;
-            if spec.is_some_and(|spec| spec.subnets.iter().any(|one| one.contains(ip))) {
+            if spec.is_some_and(|spec| spec.subnets.iter().any(|subnet| subnet.contains(ip))) {
                 registry.add_reservation(&name, ip, Some(&note))?;
             }
         }
@@ -148,19 +162,19 @@ fn service_has_backend_error(
 fn container_running_error(
     network: &NetworkName,
     ip: IpAddr,
-    holder: &DockerContainerReservation,
+    container: &DockerContainerReservation,
     host: Option<&str>,
 ) -> Error {
-    let place = host.map(|host| format!(" on host `{}`", escape_and_truncate(host)));
-    let place = place.unwrap_or_default();
-    let who = match holder.name.as_str() {
+    let on_host = host.map(|host| format!(" on host `{}`", escape_and_truncate(host)));
+    let on_host = on_host.unwrap_or_default();
+    let subject = match container.name.as_str() {
         "" => "a container of Docker's".into(),
         name => format!("Docker's container `{}`", escape_and_truncate(name)),
     };
     Error::conflict(format!(
-        "{who} runs with {ip} in network `{network}`{place}"
+        "{subject} runs with {ip} in network `{network}`{on_host}"
     ))
     .with_hint(format!(
-        "stop or disconnect the containers of `docker ps --filter network={network}`{place}"
+        "stop or disconnect the containers of `docker ps --filter network={network}`{on_host}"
     ))
 }

@@ -1,4 +1,5 @@
-//! Decides what a member's record becomes when its network has changed. No I/O.
+//! Computes the new record of a network member (an attachment) after its network has changed. Does
+//! no I/O.
 
 use std::net::IpAddr;
 
@@ -9,8 +10,9 @@ use netpipe_registry::inherited_settings::{InheritedAndOwnSettings, InheritedNet
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::{IPV6_MIN_MTU, NetworkSpec};
 
-/// What a member has taken from its network. Releases up to 0.5.0 did not record that, so whatever equals the
-/// network's `original` settings counts as taken. None if such a member's network has never changed.
+/// Returns the settings that an attachment has inherited from its network. Releases up to 0.5.0 did
+/// not record them, so whatever equals the network's `original` settings counts as inherited.
+/// Returns `None` for such an old attachment if its network has never changed.
 pub fn find_inherited_settings(
     record: &AttachmentRecord,
     original: Option<&InheritedNetworkSettings>,
@@ -20,13 +22,14 @@ pub fn find_inherited_settings(
     }
 
     let original = original?;
-    let takes_gateways = original.default_route || record.default_route;
+    let inherits_gateways = original.default_route || record.default_route;
     let mut own_gateways = record.gateways.clone();
-    own_gateways.retain(|ip| !takes_gateways || !original.gateways.contains(ip));
+    own_gateways.retain(|ip| !inherits_gateways || !original.gateways.contains(ip));
     Some(InheritedAndOwnSettings {
         settings: original.clone(),
         own_addresses: Vec::new(),
-        // The record does not say whether it had `--subnet`, so it keeps its families.
+        // An old record does not say whether `--subnet` was given, so assume that it was, which
+        // keeps the attachment's IP families.
         own_subnets: true,
         own_gateways,
         own_routes: original.default_route && record.gateways.is_empty(),
@@ -34,30 +37,34 @@ pub fn find_inherited_settings(
     })
 }
 
-/// The settings that the members from releases up to 0.5.0 have, before a network changes; none without such members.
+/// Returns the network settings that attachments from releases up to 0.5.0 have inherited, before
+/// the network changes. Returns `None` if `members` has no such attachment.
 pub(super) fn settings_inherited_by_old_attachments(
     network: &NetworkRecord,
     members: &[AttachmentRecord],
 ) -> Option<InheritedNetworkSettings> {
     let mut unrecorded = members
         .iter()
-        .filter(|it| it.inherited.is_none())
+        .filter(|member| member.inherited.is_none())
         .peekable();
     unrecorded.peek()?;
+
     let mut current = InheritedNetworkSettings::from(&network.spec);
     let Some(original) = network.original.as_deref() else {
         return Some(current);
     };
 
-    let lags = |member: &AttachmentRecord| {
+    let is_outdated = |member: &AttachmentRecord| {
         let inherited = find_inherited_settings(member, Some(original)).unwrap_or_default();
         is_on_old_bridge_or_vlan(member, original, &network.spec)
             || preview_updated_attachment_record(member, &inherited, &network.spec) != *member
     };
-    if unrecorded.any(lags) {
+    if unrecorded.any(is_outdated) {
         return Some(original.clone());
     }
-    // Port security that a member had before its network stays its own.
+
+    // Port security that an attachment had before its network enabled it counts as the attachment's
+    // own setting.
     current.port_security &= original.port_security;
     Some(current)
 }
@@ -66,7 +73,7 @@ pub(super) fn find_containing_subnet(subnets: &[IpNetwork], ip: IpAddr) -> Optio
     subnets.iter().copied().find(|subnet| subnet.contains(ip))
 }
 
-/// Whether a member is still in the bridge and VLAN that its network has left.
+/// Returns whether an attachment is still on the bridge and VLAN from which its network has moved.
 pub fn is_on_old_bridge_or_vlan(
     record: &AttachmentRecord,
     old: &InheritedNetworkSettings,
@@ -76,11 +83,14 @@ pub fn is_on_old_bridge_or_vlan(
     is_in_old && (old.bridge != new.bridge || old.vlan != new.vlan)
 }
 
-pub fn includes_ip_family_of(all: &[IpNetwork], ip: IpAddr) -> bool {
-    all.iter().any(|it| it.is_ipv4() == ip.is_ipv4())
+pub fn includes_ip_family_of(subnets: &[IpNetwork], ip: IpAddr) -> bool {
+    subnets
+        .iter()
+        .any(|subnet| subnet.is_ipv4() == ip.is_ipv4())
 }
 
-/// Whether the network decides in which address families a member is. An engine would not learn of a change.
+/// Returns whether an attachment's IP families follow its network's. They never do for an engine's
+/// attachment, because the engine would not learn of a change.
 fn inherits_ip_families(record: &AttachmentRecord, inherited: &InheritedAndOwnSettings) -> bool {
     record.auto && !inherited.own_subnets && record.engine_network.is_none()
 }
@@ -88,10 +98,11 @@ fn inherits_ip_families(record: &AttachmentRecord, inherited: &InheritedAndOwnSe
 fn member_supports_ipv6(record: &AttachmentRecord) -> bool {
     let mut sysctls = record.sysctls.iter();
     record.mtu >= IPV6_MIN_MTU
-        && !sysctls.any(|it| it.key.ends_with("/disable_ipv6") && it.value != "0")
+        && !sysctls.any(|sysctl| sysctl.key.ends_with("/disable_ipv6") && sysctl.value != "0")
 }
 
-/// The subnets of a new address family in which `auto` has yet to choose.
+/// Returns the subnets of a newly added IP family in which the attachment still needs an automatic
+/// address.
 pub fn list_subnets_needing_address(
     record: &AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
@@ -101,13 +112,15 @@ pub fn list_subnets_needing_address(
     subnets.retain(|subnet| {
         inherits_ip_families(record, inherited)
             && !includes_ip_family_of(&inherited.settings.subnets, subnet.ip())
-            && !record.all_addresses().any(|it| subnet.contains(it.ip()))
+            && !record
+                .all_addresses()
+                .any(|address| subnet.contains(address.ip()))
             && (subnet.is_ipv4() || member_supports_ipv6(record))
     });
     subnets
 }
 
-/// The member's gateway that netpipe no longer provides, if any.
+/// Returns the attachment's gateway that netpipe no longer provides, if any.
 pub fn find_obsolete_gateway(
     record: &AttachmentRecord,
     old: &InheritedNetworkSettings,
@@ -120,7 +133,8 @@ pub fn find_obsolete_gateway(
     })
 }
 
-/// Like [`build_updated_attachment_record`], but each missing subnet stands in for the address that `auto` will choose in it.
+/// Like [`build_updated_attachment_record`], but uses each subnet that still needs an address as a
+/// placeholder for that address.
 pub(super) fn preview_updated_attachment_record(
     record: &AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
@@ -130,8 +144,8 @@ pub(super) fn preview_updated_attachment_record(
     build_updated_attachment_record(record, inherited, network, &missing)
 }
 
-/// The record with the addresses, routes and port security that the network gives now. `added` has an address for
-/// each of [`list_subnets_needing_address`].
+/// Returns `record` with the addresses, routes and port security that the network now provides.
+/// `added` has an address for each subnet from [`list_subnets_needing_address`].
 pub fn build_updated_attachment_record(
     record: &AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
@@ -167,20 +181,22 @@ pub fn build_updated_attachment_record(
     updated
 }
 
-/// Removes what `auto` chose in a family that the network has lost, unless that is all that the member has.
+/// Removes the automatic addresses of an IP family that the network no longer has, unless the
+/// attachment has no other address.
 fn drop_addresses_of_removed_family(
     record: &mut AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
     network: &NetworkSpec,
 ) {
-    // `auto` chooses one address in a subnet, and older records do not say which of several.
+    // An address counts as automatic only if it is the only one in its subnet: `auto` chooses one
+    // address per subnet, and older records do not say which of several that was.
     let is_automatic = |ip| {
         let subnet = find_containing_subnet(&inherited.settings.subnets, ip);
         let count = |subnet: IpNetwork| {
             record
                 .addresses
                 .iter()
-                .filter(|it| subnet.contains(it.ip()))
+                .filter(|address| subnet.contains(address.ip()))
                 .count()
         };
         subnet.map(count) == Some(1)
@@ -189,13 +205,16 @@ fn drop_addresses_of_removed_family(
     };
 
     let mut kept = record.addresses.clone();
-    kept.retain(|it| includes_ip_family_of(&network.subnets, it.ip()) || !is_automatic(it.ip()));
+    kept.retain(|address| {
+        includes_ip_family_of(&network.subnets, address.ip()) || !is_automatic(address.ip())
+    });
     if inherits_ip_families(record, inherited) && !kept.is_empty() {
         record.addresses = kept;
     }
 }
 
-/// A new attachment has its static addresses first, and then the others in the order of the subnets.
+/// Sorts the addresses as in a new attachment: static addresses first, then the others in the order
+/// of the network's subnets.
 fn sort_static_addresses_first(
     record: &mut AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
@@ -205,12 +224,13 @@ fn sort_static_addresses_first(
         let position = network
             .subnets
             .iter()
-            .position(|it| it.contains(address.ip()));
+            .position(|subnet| subnet.contains(address.ip()));
         position.filter(|_| !inherited.own_addresses.contains(&address.ip()))
     });
 }
 
-/// A prefix length that the user has typed stays, except in a routed network, which allows only its own.
+/// Updates the prefix length of each address whose subnet was resized. A prefix length that the
+/// user specified is kept, except in a routed network, which allows only its subnet's length.
 fn resize_record_prefixes_to_new_subnets(
     record: &mut AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
@@ -237,14 +257,17 @@ fn replace_inherited_gateways_in_record(
     inherited: &InheritedAndOwnSettings,
     network: &NetworkSpec,
 ) {
-    let list_offered = |record: &AttachmentRecord, spec: &NetworkSpec, is_default: bool| {
-        let is_wanted = record.default_route || is_default && !inherited.own_routes;
-        let addresses = record.addresses.iter().filter(|_| is_wanted);
+    let inherited_gateways = |record: &AttachmentRecord,
+                              spec: &NetworkSpec,
+                              gives_default_route: bool| {
+        let wants_gateways = record.default_route || gives_default_route && !inherited.own_routes;
+        let addresses = record.addresses.iter().filter(|_| wants_gateways);
         Vec::from_iter(addresses.filter_map(|address| spec.gateway_for(*address)))
     };
+
     let old_network = inherited.settings.spec_with_addressing(network);
-    let old = list_offered(before, &old_network, inherited.settings.default_route);
-    let new = list_offered(updated, network, network.gives_default_route());
+    let old = inherited_gateways(before, &old_network, inherited.settings.default_route);
+    let new = inherited_gateways(updated, network, network.gives_default_route());
     if old == new {
         return;
     }
@@ -265,14 +288,15 @@ pub(super) mod tests {
     use super::*;
     use netpipe_spec::comma_list_or_dash;
 
-    /// A tenant's network with these gateways, each with the prefix length of its subnet.
+    /// Returns a tenant's network with the space-separated `gateways`, each written with the prefix
+    /// length of its subnet.
     pub fn sample_network(gateways: &str) -> NetworkSpec {
         let mut spec = NetworkSpec {
             tenant: "acme".parse().ok(),
             ..NetworkSpec::default()
         };
-        for word in gateways.split(' ') {
-            let gateway: IpNetwork = word.parse().unwrap();
+        for text in gateways.split(' ') {
+            let gateway: IpNetwork = text.parse().unwrap();
             spec.gateways.push(gateway.ip());
             spec.subnets
                 .push(IpNetwork::new(gateway.network(), gateway.prefix()).unwrap());
@@ -301,6 +325,7 @@ pub(super) mod tests {
         let (member, _) = sample_member(&old, "10.0.0.2/24");
         let inherited = find_inherited_settings(&member, Some(&(&old).into())).unwrap();
         let new = sample_network("10.0.0.1/24 fd00::1/64");
+
         assert_eq!(list_subnets_needing_address(&member, &inherited, &new), []);
     }
 
@@ -343,6 +368,7 @@ pub(super) mod tests {
                 &inherited,
                 &sample_network("10.0.0.1/24"),
             );
+
             assert_eq!(updated.addresses, member.addresses[..count]);
         }
     }
@@ -352,12 +378,14 @@ pub(super) mod tests {
         let old = sample_network("10.0.0.1/24");
         let (member, mut inherited) = sample_member(&old, "10.0.0.2/24");
         let new = sample_network("10.0.1.1/23 fd00::1/64");
+
         let updated = build_updated_attachment_record(
             &member,
             &inherited,
             &new,
             &["fd00::2/64".parse().unwrap()],
         );
+
         assert_eq!(
             comma_list_or_dash(&updated.addresses),
             "10.0.0.2/23,fd00::2/64"

@@ -1,5 +1,5 @@
-//! Address management. This file serves engines that create the links themselves: their addresses
-//! are reservations whose note names the holder.
+//! IP address management. The functions in this file serve engines that create the links
+//! themselves: their addresses are reservations, each with a note that names its owner.
 
 pub mod container_addresses;
 pub mod docker_declared;
@@ -27,12 +27,12 @@ use netpipe_registry::segment::Segment;
 use netpipe_spec::{NetworkName, NetworkSpec, OWNER_MARK_PREFIX};
 pub use network::address_with_subnet_prefix;
 
-/// The note on an address that this host's engine reserved for `holder`.
-fn format_reservation_owner_tag(ctx: &Context, holder: &str) -> String {
-    format!("{OWNER_MARK_PREFIX}{}/{holder}", ctx.host)
+/// Returns the note for an address that an engine on this host has reserved for `owner`.
+fn format_reservation_owner_tag(ctx: &Context, owner: &str) -> String {
+    format!("{OWNER_MARK_PREFIX}{}/{owner}", ctx.host)
 }
 
-/// A registered network; an error if there is none of that name.
+/// Returns a registered network's spec. Fails if no network has that name.
 pub fn get_network_spec_or_fail(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
     network::find(ctx, name)?.ok_or_else(|| {
         Error::not_found(format!("there is no network `{name}`")).with_hint(format!(
@@ -41,87 +41,97 @@ pub fn get_network_spec_or_fail(ctx: &Context, name: &NetworkName) -> Result<Net
     })
 }
 
-/// Returns a holder's addresses in a network. If it has none, reserves those `wanted`, or else one
-/// from each subnet of `spec`. The network need not be registered.
+/// Returns the addresses that `owner` has reserved in a network. If there are none, reserves the
+/// `requested` addresses, or else one address from each subnet of `spec`. The network need not be
+/// registered.
 pub fn get_or_reserve_addresses(
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
-    wanted: &[IpAddr],
-    holder: &str,
+    requested: &[IpAddr],
+    owner: &str,
 ) -> Result<Vec<IpNetwork>> {
-    let note = format_reservation_owner_tag(ctx, holder);
-    let held = find_unattached_reservations_by_note(ctx, name, |held| held == note)?;
-    if !held.is_empty() {
-        return held
+    let note = format_reservation_owner_tag(ctx, owner);
+    let reserved = find_unattached_reservations_by_note(ctx, name, |other| other == note)?;
+    if !reserved.is_empty() {
+        return reserved
             .into_iter()
             .map(|(ip, _)| address_with_subnet_prefix(spec, name, ip))
             .collect();
     }
-    let wanted = match wanted {
+
+    let requested = match requested {
         [] => &addresses_owned_before_outage(ctx, name, &note)?,
-        wanted => wanted,
+        requested => requested,
     };
     let request = ContainerAddressRequest::new(ctx, name, spec, &note)?;
-    if wanted.is_empty() {
+    if requested.is_empty() {
         request.reserve_free_addresses(&[], &[]).inspect(|_| {
             if let Some(segment) =
-                Segment::from_network(name, Some(spec)).filter(|it| it.vlan.is_some())
+                Segment::from_network(name, Some(spec)).filter(|segment| segment.vlan.is_some())
             {
                 ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
             }
         })
     } else {
-        request.reserve_addresses(wanted)
+        request.reserve_addresses(requested)
     }
 }
 
-/// The addresses that a holder gave back while the shared store is unreachable, which still has them as its.
+/// Returns the addresses that had this `note` before the shared store became unreachable. The
+/// shared store still assigns them to the same owner, even if they were released during the outage.
 fn addresses_owned_before_outage(
     ctx: &Context,
     name: &NetworkName,
     note: &str,
 ) -> Result<Vec<IpAddr>> {
-    let before = ctx
+    let entries = ctx
         .records
-        .read_pre_outage_values(&keys::network_addresses_prefix(name))?
-        .into_iter();
-    let own = before.filter_map(|(key, value)| {
-        let held: AddressRecord = decode(&key, &value).ok()?;
-        let (_, ip) = keys::parse_network_and_ip(&key)?;
-        (held.note? == note).then_some(ip)
-    });
-    Ok(own.collect())
+        .read_pre_outage_values(&keys::network_addresses_prefix(name))?;
+    Ok(entries
+        .into_iter()
+        .filter_map(|(key, value)| {
+            let record: AddressRecord = decode(&key, &value).ok()?;
+            let (_, ip) = keys::parse_network_and_ip(&key)?;
+            (record.note? == note).then_some(ip)
+        })
+        .collect())
 }
 
-/// The unused reservations whose note matches, with their notes.
+/// Returns the address and note of each reservation that no attachment uses and whose note
+/// satisfies `note_matches`.
 fn find_unattached_reservations_by_note(
     ctx: &Context,
     name: &NetworkName,
-    is_meant: impl Fn(&str) -> bool,
+    note_matches: impl Fn(&str) -> bool,
 ) -> Result<Vec<(IpAddr, String)>> {
-    let taken = ctx.registry()?.used_addresses(Some(name))?.into_iter();
-    let unused = taken.filter(|(.., held)| held.owner.is_none());
-    let noted = unused.filter_map(|(_, ip, held)| Some((ip, held.note?)));
-    Ok(noted.filter(|(_, note)| is_meant(note)).collect())
+    Ok(ctx
+        .registry()?
+        .used_addresses(Some(name))?
+        .into_iter()
+        .filter(|(.., record)| record.owner.is_none())
+        .filter_map(|(_, ip, record)| Some((ip, record.note?)))
+        .filter(|(_, note)| note_matches(note))
+        .collect())
 }
 
-/// Frees a holder's addresses, and succeeds if it has none.
-pub fn release_addresses_of_owner(ctx: &Context, name: &NetworkName, holder: &str) -> Result<()> {
-    let note = format_reservation_owner_tag(ctx, holder);
-    release_matching_reservations(ctx, name, |held| held == note)
+/// Frees the addresses that `owner` has reserved. Succeeds if there are none.
+pub fn release_addresses_of_owner(ctx: &Context, name: &NetworkName, owner: &str) -> Result<()> {
+    let note = format_reservation_owner_tag(ctx, owner);
+    release_matching_reservations(ctx, name, |other| other == note)
 }
 
-/// Frees the addresses of holders that have the prefix `begin` and are no longer valid.
+/// Frees the reservations of owners whose name starts with `prefix`, unless `is_valid` accepts the
+/// rest of the name.
 pub fn release_stale_reservations(
     ctx: &Context,
     name: &NetworkName,
-    begin: &str,
+    prefix: &str,
     is_valid: impl Fn(&str) -> bool,
 ) -> Result<()> {
-    let begin = format_reservation_owner_tag(ctx, begin);
-    release_matching_reservations(ctx, name, |held| {
-        held.strip_prefix(&begin)
+    let prefix = format_reservation_owner_tag(ctx, prefix);
+    release_matching_reservations(ctx, name, |note| {
+        note.strip_prefix(&prefix)
             .is_some_and(|rest| !is_valid(rest))
     })
 }
@@ -129,18 +139,18 @@ pub fn release_stale_reservations(
 fn release_matching_reservations(
     ctx: &Context,
     name: &NetworkName,
-    is_meant: impl Fn(&str) -> bool,
+    note_matches: impl Fn(&str) -> bool,
 ) -> Result<()> {
-    for (ip, note) in find_unattached_reservations_by_note(ctx, name, is_meant)? {
-        // Compare the note, since the address may have a new holder by now.
+    for (ip, note) in find_unattached_reservations_by_note(ctx, name, note_matches)? {
+        // Free the address only if its note is unchanged, since it may have a new owner by now.
         ctx.registry()?
             .free_reservation_with_note(name, ip, &note)?;
     }
     Ok(())
 }
 
-/// Whether a holder has any address in the network.
-pub fn has_reserved_address(ctx: &Context, name: &NetworkName, holder: &str) -> Result<bool> {
-    let note = format_reservation_owner_tag(ctx, holder);
-    Ok(!find_unattached_reservations_by_note(ctx, name, |held| held == note)?.is_empty())
+/// Returns whether `owner` has reserved any address in the network.
+pub fn has_reserved_address(ctx: &Context, name: &NetworkName, owner: &str) -> Result<bool> {
+    let note = format_reservation_owner_tag(ctx, owner);
+    Ok(!find_unattached_reservations_by_note(ctx, name, |other| other == note)?.is_empty())
 }

@@ -1,4 +1,4 @@
-//! Networks and their reserved addresses.
+//! Registers, deletes and looks up networks, and reserves addresses in them.
 
 use std::net::IpAddr;
 
@@ -20,13 +20,15 @@ use netpipe_spec::{
     NetworkSpec, VethPeerSpec, VlanId, join_with_commas,
 };
 
-/// Registers a network, makes its gateway if it is served, and returns whether it is new. Repeating the same
-/// definition succeeds, also without the network's access lists and exit.
+/// Registers a network, creates its gateway if it is a managed network, and returns whether the
+/// network is new. Repeating the same definition succeeds, even if the repeat omits the network's
+/// access lists and exit.
 pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>) -> Result<bool> {
     add_on_behalf_of_engine(ctx, name, request, &[])
 }
 
-/// Like [`add`], on behalf of an engine's networks (`users`). The network is removed with the last.
+/// Like [`add`], but on behalf of the engine networks in `users`. The network is removed with its
+/// last user.
 pub fn add_on_behalf_of_engine(
     ctx: &Context,
     name: &NetworkName,
@@ -37,6 +39,7 @@ pub fn add_on_behalf_of_engine(
     if let Some(bridge) = &request.spec.bridge {
         reject_non_bridge_link(ctx, name, &ctx.canonical_link_name(bridge)?)?;
     }
+
     let record = NetworkRecord {
         spec: NetworkSpec::default(),
         original: None,
@@ -49,50 +52,54 @@ pub fn add_on_behalf_of_engine(
         topology: ctx.origin.topology_name().cloned(),
         sharing: Default::default(),
     };
-    let admit = |spec: &NetworkSpec| {
-        if let Some((tenant, wanted)) = spec.tenant.as_ref().zip(spec.exit.as_ref()) {
-            exit::validate::reject_conflicting_exit(ctx, tenant, Some(wanted))?;
+
+    let validate = |spec: &NetworkSpec| {
+        if let Some((tenant, exit)) = spec.tenant.as_ref().zip(spec.exit.as_ref()) {
+            exit::validate::reject_conflicting_exit(ctx, tenant, Some(exit))?;
         }
         validate_new_network_and_reclaim_ips(ctx, name, spec)
     };
-    let (known, mut spec) = match network_records::store_network_and_converge_host(
+
+    let (existing, mut spec) = match network_records::store_network_and_converge_host(
         ctx,
         name,
         &request,
         None,
         &record,
-        admit,
+        validate,
         &|_| Ok(()),
     )? {
-        NetworkWriteOutcome::Found(both) => *both,
+        NetworkWriteOutcome::Found(specs) => *specs,
         NetworkWriteOutcome::Written(spec) => {
             let spec = *spec;
             sync_cdi_and_warn_of_network_problems(ctx, name, &spec, users.is_empty());
             return Ok(true);
         }
     };
+
     if spec.tenant.is_none()
-        && known
+        && existing
             .tenant
             .as_ref()
-            .is_some_and(|it| it.as_str() == name.as_str())
+            .is_some_and(|tenant| tenant.as_str() == name.as_str())
     {
         let hint = format!(
             "to change that network, add --tenant {name} --exact; otherwise choose another name"
         );
-        return Err(owned_by_other_tenant_error(name, &known).replace_hints(hint));
+        return Err(owned_by_other_tenant_error(name, &existing).replace_hints(hint));
     }
-    if known.tenant.is_some() && known.tenant != spec.tenant {
-        return Err(owned_by_other_tenant_error(name, &known));
+    if existing.tenant.is_some() && existing.tenant != spec.tenant {
+        return Err(owned_by_other_tenant_error(name, &existing));
     }
-    spec.exit = spec.exit.or_else(|| known.exit.clone());
+
+    spec.exit = spec.exit.or_else(|| existing.exit.clone());
     let spec = spec.with_access_lists(
         spec.default_access_lists()
-            .with_defaults(known.default_access_lists()),
+            .with_defaults(existing.default_access_lists()),
     );
-    let known = resolve_bridge_altname(ctx, known)?;
-    if known != spec {
-        let differences = known.describe_differences(&spec).join("; ");
+    let existing = resolve_bridge_altname(ctx, existing)?;
+    if existing != spec {
+        let differences = existing.describe_differences(&spec).join("; ");
         return Err(Error::conflict(format!(
             "network `{name}` is registered already, and differs: {differences}"
         ))
@@ -101,20 +108,23 @@ pub fn add_on_behalf_of_engine(
             spec.format_add_command(name)
         )));
     }
+
     if users.is_empty() {
         network_records::mark_network_permanent(ctx, name)?;
     }
     if spec.is_managed() {
-        let new = [(name.clone(), spec.clone())];
-        crate::converge(ctx, ConvergeScope::Networks(&[], &new))?;
+        let networks = [(name.clone(), spec.clone())];
+        crate::converge(ctx, ConvergeScope::Networks(&[], &networks))?;
         firewall_check::warn_if_network_blocked(ctx, name, &spec);
     }
+
     Ok(false)
 }
 
-/// The error for a name that is in use outside the caller's tenant. Its hint must not lead to that network's removal.
-pub fn owned_by_other_tenant_error(name: &NetworkName, known: &NetworkSpec) -> Error {
-    let owner = match &known.tenant {
+/// Returns the error for a network name that is in use outside the caller's tenant. The hint must
+/// not suggest removing the existing network.
+pub fn owned_by_other_tenant_error(name: &NetworkName, existing: &NetworkSpec) -> Error {
+    let owner = match &existing.tenant {
         Some(tenant) => format!("tenant `{tenant}`"),
         None => "no tenant".into(),
     };
@@ -122,7 +132,8 @@ pub fn owned_by_other_tenant_error(name: &NetworkName, known: &NetworkSpec) -> E
         .with_hint("network names are shared by all tenants, so choose another name")
 }
 
-/// The checks of [`add`] that follow those of [`super::resolve_request::complete_network_spec`]. Changes nothing.
+/// Runs the checks that [`add`] makes after [`super::resolve_request::complete_network_spec`].
+/// Changes nothing.
 pub fn validate_new_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     if let Some(bridge) = &spec.bridge {
         reject_non_bridge_link(ctx, name, bridge)?;
@@ -155,34 +166,45 @@ fn sync_cdi_and_warn_of_network_problems(
     } else if by_user && let Some(podman) = setup::cdi_devices::find_podman_network_dirs(ctx) {
         podman.warn_if_not_mirrored(ctx, name);
     }
+
     firewall_check::warn_if_network_blocked(ctx, name, spec);
-    let is_joined = spec.tenant.is_some() && ctx.fabric_overlay().is_some();
-    if spec.is_managed() && !is_joined && ctx.records.has_other_hosts_records() {
+    let is_in_fabric = spec.tenant.is_some() && ctx.fabric_overlay().is_some();
+    if spec.is_managed() && !is_in_fabric && ctx.records.has_other_hosts_records() {
         ctx.warn(format!(
             "each host of the store has its own gateway of `{name}`, which does not lead to the containers of the others"
         ));
     }
 }
 
-/// Refuses to give a network `what` while it has containers, which would not follow.
-fn require_no_members(ctx: &Context, name: &NetworkName, changes: bool, what: &str) -> Result<()> {
+/// If `changes` is set, fails if the network has attachments, because they would not get `feature`.
+fn require_no_members(
+    ctx: &Context,
+    name: &NetworkName,
+    changes: bool,
+    feature: &str,
+) -> Result<()> {
     if !changes {
         return Ok(());
     }
-    let taken = ctx.registry()?.used_addresses(Some(name))?;
-    let Some((_, ip, _)) = taken.iter().find(|(.., held)| held.owner.is_some()) else {
+
+    let used_addresses = ctx.registry()?.used_addresses(Some(name))?;
+    let Some((_, ip, _)) = used_addresses
+        .iter()
+        .find(|(.., address_record)| address_record.owner.is_some())
+    else {
         return Ok(());
     };
     Err(Error::conflict(format!(
-        "{ip} is in use in network `{name}`, which would get {what}"
+        "{ip} is in use in network `{name}`, which would get {feature}"
     ))
     .with_hint(format!(
         "see `netpipe ip list {name}`; detach the containers first"
     )))
 }
 
-/// Refuses port security for a segment on which attachments of this host would stay without it. The members of
-/// the `changing` network will get it.
+/// Rejects port security for a segment on which some of this host's attachments would remain
+/// without it. The members of the `changing` network are exempt, because they will get port
+/// security.
 pub(super) fn require_port_security_on_segment(
     ctx: &Context,
     spec: &NetworkSpec,
@@ -191,22 +213,34 @@ pub(super) fn require_port_security_on_segment(
     let Some(bridge) = spec.bridge.as_ref().filter(|_| spec.port_security) else {
         return Ok(());
     };
-    let mut open = ctx
+
+    let mut unsecured = ctx
         .registry()?
         .attachments_on_link(&ctx.canonical_link_name(bridge)?)?;
-    open.retain(|it| {
-        it.port_security.is_none() && ctx.records.link_names.is_on_port_security_network(it, spec)
+    unsecured.retain(|record| {
+        record.port_security.is_none()
+            && ctx
+                .records
+                .link_names
+                .is_on_port_security_network(record, spec)
     });
-    open.retain(|it| changing.is_none() || it.network.as_ref() != changing);
-    if open.is_empty() {
+    unsecured.retain(|record| changing.is_none() || record.network.as_ref() != changing);
+    if unsecured.is_empty() {
         return Ok(());
     }
-    let names = Vec::from_iter(open.iter().map(|it| format!("`{}`", it.owner.target))).join(", ");
-    let why = format!("{names} would stay on `{bridge}` without port security");
-    Err(Error::conflict(why).with_hint("detach each, or attach it with --port-security --exact"))
+
+    let names = Vec::from_iter(
+        unsecured
+            .iter()
+            .map(|record| format!("`{}`", record.owner.target)),
+    )
+    .join(", ");
+    let message = format!("{names} would stay on `{bridge}` without port security");
+    Err(Error::conflict(message)
+        .with_hint("detach each, or attach it with --port-security --exact"))
 }
 
-/// Refuses addresses that containers on a network's segment have, as its gateways.
+/// Rejects `ips` as a network's gateways if containers on the network's segment have them.
 pub fn reclaim_and_check_gateway_ips(
     ctx: &Context,
     name: &NetworkName,
@@ -219,28 +253,31 @@ pub fn reclaim_and_check_gateway_ips(
     reclaim_and_require_ips_free(ctx, name, Some(spec), AddressRequesterKind::Gateway, ips)
 }
 
-/// Admits addresses in a network, for a taker that only the records can stop.
+/// Checks that `ips` are free in a network according to the records, after reclaiming stale
+/// addresses. Does not probe the link.
 pub fn reclaim_and_require_ips_free(
     ctx: &Context,
     name: &NetworkName,
     spec: Option<&NetworkSpec>,
-    taker: AddressRequesterKind<'_>,
+    requester: AddressRequesterKind<'_>,
     ips: &[IpAddr],
 ) -> Result<()> {
     cache_link_altnames(ctx, name, spec)?;
     let segment = Segment::from_network(name, spec);
-    // A routed network shares its addresses with no other.
+    // Without a segment the network is routed, and shares its addresses with no other network.
     let networks = match segment {
         Some(_) => ctx.registry()?.readable_networks()?,
         None => Vec::new(),
     };
+
     let spaces =
         address::list_segment_address_spaces(ctx, &networks, segment.as_ref(), Some(name))?;
-    let wanted = AddressConflictQuery::new(taker, ips, &spaces);
-    address::reclaim_check_and_queue_probes(ctx, &mut ctx.open_host_netlink()?, &wanted)
+    let query = AddressConflictQuery::new(requester, ips, &spaces);
+    address::reclaim_check_and_queue_probes(ctx, &mut ctx.open_host_netlink()?, &query)
 }
 
-/// Refuses an existing link that is not a bridge: no container could be attached to the network.
+/// Fails if `bridge` exists but is not a bridge, because no container could be attached to the
+/// network.
 pub(super) fn reject_non_bridge_link(
     ctx: &Context,
     name: &NetworkName,
@@ -252,6 +289,7 @@ pub(super) fn reject_non_bridge_link(
     if link.is_bridge() || ovs_bridge::name_refers_to_ovs(ctx, bridge)? {
         return Ok(());
     }
+
     let kind = link.kind.unwrap_or_else(|| "network interface".into());
     Err(
         Error::conflict(format!("`{bridge}` is a {kind}, not a bridge")).with_hint(format!(
@@ -261,7 +299,7 @@ pub(super) fn reject_non_bridge_link(
     )
 }
 
-/// Replaces an alternative name of the network's bridge with the recorded one.
+/// Replaces an alternative name of the network's bridge with the bridge's canonical name.
 pub fn resolve_bridge_altname(ctx: &Context, mut spec: NetworkSpec) -> Result<NetworkSpec> {
     if let Some(bridge) = &mut spec.bridge {
         *bridge = ctx.canonical_link_name(bridge)?;
@@ -276,6 +314,7 @@ pub fn delete(ctx: &Context, name: &NetworkName) -> Result<bool> {
         registry.delete_networks(&[name])?;
         return crate::converge(ctx, ConvergeScope::Leftovers).map(|_| false);
     };
+
     network_records::delete_networks(ctx, &[(name.clone(), record)])?;
     setup::sync_cdi_and_podman_networks_or_warn(ctx);
     Ok(true)
@@ -289,7 +328,7 @@ pub fn find(ctx: &Context, name: &NetworkName) -> Result<Option<NetworkSpec>> {
     ctx.registry()?.network(name)
 }
 
-/// A resolved LINK argument.
+/// A `LINK` command-line argument, resolved to a link and its network on this host.
 #[derive(Debug)]
 pub struct ResolvedAttachLinkArg {
     pub link: LinkSpec,
@@ -300,47 +339,50 @@ pub struct ResolvedAttachLinkArg {
     pub gives_default_route: bool,
 }
 
-/// Resolves a LINK argument on this host.
+/// Resolves a `LINK` command-line argument on this host.
 pub fn resolve_attach_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedAttachLinkArg> {
-    let only = |link| ResolvedAttachLinkArg {
+    let without_network = |link| ResolvedAttachLinkArg {
         link,
         peer: None,
         network: None,
         vlan: None,
         gives_default_route: false,
     };
+
     match arg {
         LinkArg::Link(mut link) => {
             if !matches!(link.kind, Some(LinkKind::Dummy | LinkKind::Veth)) {
                 link.name = ctx.canonical_link_name(&link.name)?;
             }
-            Ok(only(link))
+            Ok(without_network(link))
         }
         LinkArg::Nic(kind, mac) => {
             let name = attach_point::find_nic_by_mac(&mut ctx.open_host_netlink()?, mac)?;
-            Ok(only(LinkSpec { kind, name }))
+            Ok(without_network(LinkSpec { kind, name }))
         }
         LinkArg::Veth(target) => {
             let link = LinkSpec {
                 kind: Some(LinkKind::Veth),
-                // A placeholder: the real name depends on both ends, which are not known yet.
+                // A placeholder: the real name depends on both ends of the veth pair, which are not
+                // known yet.
                 name: "wire".parse()?,
             };
             Ok(ResolvedAttachLinkArg {
                 peer: Some(VethPeerSpec::new(target)),
-                ..only(link)
+                ..without_network(link)
             })
         }
         LinkArg::Network(name) => resolve_network_to_link(ctx, name),
     }
 }
 
-/// The bridge and the VLAN of a network.
+/// Resolves a network's name to its bridge and VLAN, or to its router if the network is routed.
 fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedAttachLinkArg> {
     let spec = find(ctx, &name)?.ok_or_else(|| {
         Error::not_found(format!("there is no network `{name}`"))
             .with_hint("see `netpipe network list`")
     })?;
+
     let (kind, link) = match &spec.bridge {
         Some(bridge) => {
             let bridge = ctx.canonical_link_name(bridge)?;
@@ -360,6 +402,7 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedA
                 .with_hint("for an isolated network with its own gateway, add the network with --tenant NAME"));
         }
     };
+
     Ok(ResolvedAttachLinkArg {
         link: LinkSpec {
             kind: Some(kind),
@@ -372,10 +415,10 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedA
     })
 }
 
-/// The default network of an attachment: the one named after its link and VLAN, or the one
-/// registered for them.
+/// Chooses the network of an attachment that names none: the network named after its link and VLAN,
+/// or else the network registered for that link and VLAN.
 pub fn choose_network_name_by_link_and_vlan(
-    all: &[(NetworkName, NetworkSpec)],
+    networks: &[(NetworkName, NetworkSpec)],
     request: &AttachRequest,
     link: &IfName,
 ) -> Result<NetworkName> {
@@ -383,33 +426,39 @@ pub fn choose_network_name_by_link_and_vlan(
     if let (Some(svlan), Some(vlan)) = (request.svlan, vlan) {
         return format!("{link}.{svlan}.{vlan}").parse();
     }
-    let own = NetworkName::default_for_link(link, vlan);
-    if all.iter().any(|(name, _)| *name == own) {
-        return Ok(own);
+
+    let default_name = NetworkName::default_for_link(link, vlan);
+    if networks.iter().any(|(name, _)| *name == default_name) {
+        return Ok(default_name);
     }
-    let named: Vec<NetworkName> = all
+
+    let on_link: Vec<NetworkName> = networks
         .iter()
         .filter(|(_, spec)| spec.bridge.as_ref() == Some(link) && spec.vlan == vlan)
         .map(|(name, _)| name.clone())
         .collect();
-    match named.as_slice() {
-        [] => Ok(own),
+    match on_link.as_slice() {
+        [] => Ok(default_name),
         [only] => Ok(only.clone()),
         several => {
-            // A static address selects its network. Only `auto` is ambiguous.
-            let typed = request.addresses.iter().find_map(|address| match address {
+            // With several candidates, a static address selects its network. Only `auto` is
+            // ambiguous.
+            let static_ip = request.addresses.iter().find_map(|address| match address {
                 AddressSpec::Static(address) => Some(address.ip.ip()),
                 _ => None,
             });
-            if let Some(ip) = typed {
-                let has = |spec: &NetworkSpec| spec.subnets.iter().any(|one| one.contains(ip));
-                let mut all = all.iter().filter(|(name, _)| several.contains(name));
-                return Ok(all
-                    .find(|(_, spec)| has(spec))
-                    .map_or(own, |(name, _)| name.clone()));
+            if let Some(ip) = static_ip {
+                let contains_ip =
+                    |spec: &NetworkSpec| spec.subnets.iter().any(|subnet| subnet.contains(ip));
+                return Ok(networks
+                    .iter()
+                    .filter(|(name, _)| several.contains(name))
+                    .find(|(_, spec)| contains_ip(spec))
+                    .map_or(default_name, |(name, _)| name.clone()));
             }
+
             if !request.wants_auto_address() {
-                return Ok(own);
+                return Ok(default_name);
             }
             let names = join_with_commas(several);
             Err(Error::usage(format!(
@@ -434,19 +483,20 @@ pub fn cache_link_altnames(
     link.map_or(Ok(()), |link| ctx.canonical_link_name(&link).map(drop))
 }
 
-/// An address with the prefix length of its subnet.
+/// Returns `ip` with the prefix length of the network's subnet that contains it.
 pub fn address_with_subnet_prefix(
     spec: &NetworkSpec,
     name: &NetworkName,
     ip: IpAddr,
 ) -> Result<IpNetwork> {
-    let mut subnets = spec.subnets.iter();
-    let subnet = subnets.find(|subnet| subnet.contains(ip));
-    let subnet = subnet.and_then(|subnet| IpNetwork::new(ip, subnet.prefix()).ok());
-    subnet.ok_or_else(|| {
-        Error::usage(format!("{ip} is in no subnet of network `{name}`"))
-            .with_hint(format!("see `netpipe network show {name}`"))
-    })
+    spec.subnets
+        .iter()
+        .find(|subnet| subnet.contains(ip))
+        .and_then(|subnet| IpNetwork::new(ip, subnet.prefix()).ok())
+        .ok_or_else(|| {
+            Error::usage(format!("{ip} is in no subnet of network `{name}`"))
+                .with_hint(format!("see `netpipe network show {name}`"))
+        })
 }
 
 /// Reserves an address, so that no attachment gets it automatically.
@@ -460,6 +510,7 @@ pub fn reserve_address(
     if let Some(spec) = &spec {
         address_with_subnet_prefix(spec, name, ip)?;
     }
+
     reclaim_and_require_ips_free(
         ctx,
         name,
@@ -470,7 +521,8 @@ pub fn reserve_address(
     write_address_reservation(ctx, name, ip, note)
 }
 
-/// Reserves an admitted address, unless another process has been faster.
+/// Writes the reservation of an address that has passed validation. Fails with a conflict if
+/// another process has taken the address since.
 pub(super) fn write_address_reservation(
     ctx: &Context,
     name: &NetworkName,
@@ -481,11 +533,12 @@ pub(super) fn write_address_reservation(
     if registry.add_reservation(name, ip, note)? {
         return Ok(());
     }
-    // If it is free by now, it was reserved a moment ago.
-    let freed = || (name.clone(), AddressRecord::new_reservation(None));
+
+    // If the address is free again by now, report it as a reservation, which it was a moment ago.
+    let assume_reservation = || (name.clone(), AddressRecord::new_reservation(None));
     let (network, held) = registry
         .find_owner_on_segment(name, ip)?
-        .unwrap_or_else(freed);
+        .unwrap_or_else(assume_reservation);
     Err(AddressConflict {
         network,
         ip,
@@ -495,59 +548,70 @@ pub(super) fn write_address_reservation(
     .into())
 }
 
-/// Frees a reserved address, and returns whether it was reserved. One that is in use is freed with
-/// its attachment.
+/// Frees a reserved address, and returns whether it was reserved. An address that an attachment
+/// uses is only freed with that attachment.
 pub fn release_reserved_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
     let registry = ctx.registry()?;
     if registry.free_reservation(name, ip)?.map_err(Error::from)? {
         return Ok(true);
     }
     match registry.find_owner_on_segment(name, ip)? {
-        Some((space, held)) if held.holder.is_some() => {
-            Err(registry.build_address_conflict(held, &space, ip).into())
-        }
+        Some((space, address_record)) if address_record.holder.is_some() => Err(registry
+            .build_address_conflict(address_record, &space, ip)
+            .into()),
         _ => Ok(false),
     }
 }
 
-/// The registered addresses of one network or of all. That of a host is listed under the network of
-/// its link whose subnet it is in, or else under the link's name.
+/// Lists the allocated addresses of one network, or of all networks. An address of a host's link is
+/// listed under the link's network whose subnet contains it, or else under the link's name.
 pub fn list_allocated_addresses(
     ctx: &Context,
     name: Option<&NetworkName>,
 ) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
-    let mut found = registry.used_addresses(name)?;
-    let spec = networks.iter().find(|(known, _)| Some(known) == name);
+    let mut used = registry.used_addresses(name)?;
+    let spec = networks.iter().find(|(other, _)| Some(other) == name);
     let segment = name.and_then(|name| Segment::from_network(name, spec.map(|(_, spec)| spec)));
-    if let Some(Segment { link, vlan: None }) = segment.map(|one| registry.canonical_segment(&one))
+    if let Some(Segment { link, vlan: None }) =
+        segment.map(|segment| registry.canonical_segment(&segment))
     {
-        found.extend(registry.used_addresses(Some(&NetworkName::for_host_addresses(&link)))?);
+        used.extend(registry.used_addresses(Some(&NetworkName::for_host_addresses(&link)))?);
     }
-    let mut taken = Vec::with_capacity(found.len());
-    let each_holder = found.into_iter().flat_map(|(space, ip, held)| {
-        let all = held.into_owners().into_iter();
-        all.map(move |held| (space.clone(), ip, held))
+
+    let mut allocated = Vec::with_capacity(used.len());
+    let per_owner = used.into_iter().flat_map(|(space, ip, address_record)| {
+        address_record
+            .into_owners()
+            .into_iter()
+            .map(move |address_record| (space.clone(), ip, address_record))
     });
-    for (space, ip, held) in each_holder {
-        let Some(holder) = &held.holder else {
+    for (space, ip, address_record) in per_owner {
+        let Some(host_link) = &address_record.holder else {
             // An address that belongs to another network is listed under that network.
-            taken.extend(held.of.is_none().then_some((space, ip, held)));
+            allocated.extend(
+                address_record
+                    .of
+                    .is_none()
+                    .then_some((space, ip, address_record)),
+            );
             continue;
         };
-        let spaces = registry.segment_address_spaces(&holder.segment(), &networks);
-        let own = networks.iter().find(|(name, spec)| {
+
+        let spaces = registry.segment_address_spaces(&host_link.segment(), &networks);
+        let listed_under = networks.iter().find(|(name, spec)| {
             spaces.contains(name) && spec.subnets.iter().any(|subnet| subnet.contains(ip))
         });
-        let own = own.map_or_else(
-            || holder.segment().default_address_space(),
+        let listed_under = listed_under.map_or_else(
+            || host_link.segment().default_address_space(),
             |(name, _)| name.clone(),
         );
-        if name.is_none_or(|name| *name == own) {
-            taken.push((own, ip, held));
+        if name.is_none_or(|name| *name == listed_under) {
+            allocated.push((listed_under, ip, address_record));
         }
     }
-    taken.sort_by(|one, other| (&one.0, one.1).cmp(&(&other.0, other.1)));
-    Ok(taken)
+
+    allocated.sort_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
+    Ok(allocated)
 }

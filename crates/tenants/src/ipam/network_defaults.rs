@@ -1,4 +1,5 @@
-//! Changes the default access lists of a registered network and the exit of its tenant, or adds IPv6, while its containers run.
+//! Changes a registered network's default access lists or its tenant's exit, or adds IPv6 to it,
+//! while its containers keep running.
 
 use super::{network_records, network_update, resolve_request};
 use crate::exit;
@@ -12,9 +13,10 @@ use netpipe_spec::{
     AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, escape_and_truncate,
 };
 
-/// Gives a network that is still as the caller saw it exactly these defaults and this exit, all or nothing.
-/// With `ipv6`, it gets a free IPv6 subnet unless it has one. Returns whether it has changed.
-/// `update_members` is that of [`network_update::replace_network_and_update_members`].
+/// Sets a network's default access lists and its tenant's exit, all or nothing, provided that the
+/// network's record still equals `before`. With `ipv6`, adds a free IPv6 subnet unless the network
+/// has one. Returns whether the network has changed. `update_members` is passed to
+/// [`network_update::replace_network_and_update_members`].
 pub fn store_network_access_lists_exit_ipv6(
     ctx: &Context,
     name: &NetworkName,
@@ -40,7 +42,8 @@ pub fn store_network_access_lists_exit_ipv6(
         if after.spec.subnets != before.spec.subnets {
             reject_ipv6_on_docker_network(ctx, name)?;
         }
-        // Unchanged lists are written too, which completes a change that was killed.
+
+        // Write the network even if it is unchanged, to complete an earlier change that was killed.
         network_update::replace_network_and_update_members(
             ctx,
             name,
@@ -49,27 +52,36 @@ pub fn store_network_access_lists_exit_ipv6(
             &[],
             update_members,
         )?;
-        // A network that was removed with its last Docker network would come back without them.
+
+        // Keep the network after its last Docker network is removed: a recreated network would lack
+        // these settings.
         network_records::mark_network_permanent(ctx, name)?;
         netpipe_host::setup::sync_cdi_and_podman_networks_or_warn(ctx);
         Ok(after != *before)
     })
 }
 
-/// Warns of the access lists and the exit that a network keeps although a repeated command has omitted them.
+/// Warns that a network keeps its access lists and its exit although a repeated command has omitted
+/// them.
 pub fn warn_of_kept_access_lists_and_exit(
     ctx: &Context,
     name: &NetworkName,
-    asked: &NetworkSpec,
+    requested: &NetworkSpec,
     stored: &NetworkSpec,
 ) -> Result<()> {
     let lists = AccessLists {
-        inbound: stored.inbound.clone().filter(|_| asked.inbound.is_none()),
-        outbound: stored.outbound.clone().filter(|_| asked.outbound.is_none()),
+        inbound: stored
+            .inbound
+            .clone()
+            .filter(|_| requested.inbound.is_none()),
+        outbound: stored
+            .outbound
+            .clone()
+            .filter(|_| requested.outbound.is_none()),
     };
     let mut kept = lists.to_shell_options();
 
-    if let (Some(tenant), Some(exit), None) = (&stored.tenant, &stored.exit, &asked.exit) {
+    if let (Some(tenant), Some(exit), None) = (&stored.tenant, &stored.exit, &requested.exit) {
         if tenant_has_other_networks(ctx, name, stored)? {
             ctx.warn(format!(
                 "network `{name}` keeps the exit {exit}, which it shares with its tenant's other networks; to \
@@ -79,6 +91,7 @@ pub fn warn_of_kept_access_lists_and_exit(
             kept.push(format!("--exit {exit}"));
         }
     }
+
     if !kept.is_empty() {
         let kept = kept.join(" ");
         ctx.warn(format!(
@@ -88,7 +101,8 @@ pub fn warn_of_kept_access_lists_and_exit(
     Ok(())
 }
 
-/// Refuses `--exact --no-exit` if the tenant's other networks, which `--exact` leaves alone, have an exit.
+/// Rejects `--exact --no-exit` if the tenant's other networks have an exit, because `--exact` does
+/// not change other networks.
 pub fn reject_removing_shared_exit(
     ctx: &Context,
     name: &NetworkName,
@@ -107,21 +121,24 @@ fn tenant_has_other_networks(
     name: &NetworkName,
     spec: &NetworkSpec,
 ) -> Result<bool> {
-    let all = ctx.registry()?.readable_networks()?;
-    Ok(all
+    let networks = ctx.registry()?.readable_networks()?;
+    Ok(networks
         .iter()
-        .any(|(other, it)| other != name && it.tenant == spec.tenant))
+        .any(|(other, other_spec)| other != name && other_spec.tenant == spec.tenant))
 }
 
-/// A Docker network that asked for this one would stay without IPv6, and release 0.4.0 could start no container in it.
+/// Rejects adding IPv6 to a network that a Docker network has declared. The Docker network would
+/// stay without IPv6, and release 0.4.0 could start no container in it.
 fn reject_ipv6_on_docker_network(ctx: &Context, name: &NetworkName) -> Result<()> {
-    let all = ctx
+    let docker_networks = ctx
         .registry()?
         .list_records(&keys::all_docker_networks_prefix())?;
-    let is_its = |it: &DockerNetworkRecord| it.tenant_network_name().as_ref() == Some(name);
-    let Some(docker) = all.into_iter().flatten().find(is_its) else {
+    let declares_network =
+        |docker: &DockerNetworkRecord| docker.tenant_network_name().as_ref() == Some(name);
+    let Some(docker) = docker_networks.into_iter().flatten().find(declares_network) else {
         return Ok(());
     };
+
     let host = escape_and_truncate(&docker.host);
     let hint = "run `docker compose down` on all hosts, set `enable_ipv6: true`, and run `docker compose up`";
     Err(Error::conflict(format!(

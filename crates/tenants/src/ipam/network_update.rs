@@ -1,4 +1,5 @@
-//! Changes a registered network, unless one of its members could not follow.
+//! Changes a registered network, unless one of its members (attachments) cannot be updated to
+//! match.
 
 use std::net::IpAddr;
 
@@ -25,10 +26,11 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord, NetworkRecord};
 use netpipe_registry::reservation_note::ReservationNote;
 use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, escape_and_truncate, join_with_commas};
 
-/// Replaces a network that is still as the caller saw it, all or nothing.
+/// Replaces a network's record, all or nothing, provided that the record still equals `before`.
 ///
-/// The caller itself moves or detaches the members in `moving`. `update_members` makes this host's members match
-/// the stored network; after a failure it runs again, with the old network stored.
+/// The caller itself moves or detaches the members in `moving`. `update_members` updates this
+/// host's members to match the stored network; after a failure it runs again, with the old network
+/// restored.
 pub fn replace_network_and_update_members(
     ctx: &Context,
     name: &NetworkName,
@@ -41,16 +43,16 @@ pub fn replace_network_and_update_members(
     let mut after = after.clone();
     after.original = network_baseline_for_legacy_members(ctx, name, before, &after.spec)?;
 
-    idle_reservations::with_reservation_rollback(ctx, |freed| {
-        let admit = |new: &NetworkSpec| {
+    idle_reservations::with_reservation_rollback(ctx, |undo_log| {
+        let validate = |new: &NetworkSpec| {
             let released = validate_network_change(ctx, name, before, new, moving)?;
             if old.router_bypass_reason().is_none()
                 && (old.tenant != new.tenant || new.router_bypass_reason().is_some())
             {
-                freed.remove_affected_services(&[name], |_| true)?;
+                undo_log.remove_affected_services(&[name], |_| true)?;
             }
             if old.is_managed() {
-                freed.release_idle_addresses(&[name], |ip| {
+                undo_log.release_idle_addresses(&[name], |ip| {
                     !is_assignable_address(new, ip) && !released.contains(&ip)
                 })?;
             }
@@ -58,6 +60,7 @@ pub fn replace_network_and_update_members(
                 .require_addresses_in_subnets(name, new, &released)?;
             reclaim_and_check_new_gateway_ips(ctx, name, old, new)
         };
+
         let request = after.spec.clone().into();
         network_records::store_network_and_converge_host(
             ctx,
@@ -65,14 +68,14 @@ pub fn replace_network_and_update_members(
             &request,
             Some(before),
             &after,
-            admit,
+            validate,
             update_members,
         )
         .map(drop)
     })
 }
 
-/// The value of [`NetworkRecord::original`] after a change to `new`.
+/// Returns the value that [`NetworkRecord::original`] must have after the network changes to `new`.
 pub fn network_baseline_for_legacy_members(
     ctx: &Context,
     name: &NetworkName,
@@ -86,7 +89,7 @@ pub fn network_baseline_for_legacy_members(
     Ok(settings_inherited_by_old_attachments(before, &members).map(Box::new))
 }
 
-/// The members on all hosts that a change may concern.
+/// Returns the members, on all hosts, that changing the network to `new` may affect.
 pub fn list_affected_members(
     ctx: &Context,
     name: &NetworkName,
@@ -94,17 +97,21 @@ pub fn list_affected_members(
     new: &NetworkSpec,
 ) -> Result<Vec<AttachmentRecord>> {
     if affects_unaddressed_members(before, new) {
-        // No key leads from a network to them.
+        // Members without an address have no key under the network, so search the attachments of
+        // all hosts.
         return ctx.registry()?.list_members_on_all_hosts(name);
     }
     ctx.registry()?.list_members_with_address(name)
 }
 
-/// Whether a change concerns members without an address. A routed network has none.
+/// Returns whether a change affects members that have no address. A routed network has no such
+/// members.
 fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> bool {
     let old = &before.spec;
-    let changes_ports = |it: &InheritedNetworkSettings| {
-        it.bridge != new.bridge || it.vlan != new.vlan || it.port_security != new.port_security
+    let changes_ports = |settings: &InheritedNetworkSettings| {
+        settings.bridge != new.bridge
+            || settings.vlan != new.vlan
+            || settings.port_security != new.port_security
     };
     !old.is_routed()
         && (disruptive_setting_change_name(old, new).is_some()
@@ -112,7 +119,7 @@ fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> boo
             || before.original.as_deref().is_some_and(changes_ports))
 }
 
-/// Refuses the new gateways of a network if containers have those addresses.
+/// Rejects a network's new gateways if containers have those addresses.
 pub fn reclaim_and_check_new_gateway_ips(
     ctx: &Context,
     name: &NetworkName,
@@ -124,7 +131,8 @@ pub fn reclaim_and_check_new_gateway_ips(
     network::reclaim_and_check_gateway_ips(ctx, name, new, &gateways)
 }
 
-/// Whether existing members may have to change. They need not for ranges, access lists or a family's further subnet.
+/// Returns whether changing a network from `old` to `new` may require changing its members.
+/// Changing ranges or access lists, or adding another subnet of an existing IP family, does not.
 pub fn change_affects_attachments(old: &NetworkSpec, new: &NetworkSpec) -> bool {
     disruptive_setting_change_name(old, new).is_some()
         || changes_bridge_or_vlan(old, new)
@@ -133,15 +141,15 @@ pub fn change_affects_attachments(old: &NetworkSpec, new: &NetworkSpec) -> bool 
         || old
             .subnets
             .iter()
-            .any(|it| changes_subnet_or_gateway(old, new, *it))
+            .any(|subnet| changes_subnet_or_gateway(old, new, *subnet))
         || new
             .subnets
             .iter()
-            .any(|it| !includes_ip_family_of(&old.subnets, it.ip()))
+            .any(|subnet| !includes_ip_family_of(&old.subnets, subnet.ip()))
 }
 
-/// Refuses a change that a member on any host, or a network of Docker's, could not follow. Changes nothing.
-/// Returns the addresses that the members will release.
+/// Rejects a change to which a member on any host, or a Docker network, could not adapt. Changes
+/// nothing. Returns the addresses that the members will release.
 pub fn validate_network_change(
     ctx: &Context,
     name: &NetworkName,
@@ -176,19 +184,19 @@ pub fn validate_network_change(
         let inherited = find_inherited_settings(&member, original.as_ref()).unwrap_or_default();
         let updated = preview_updated_attachment_record(&member, &inherited, new);
         let overlap = find_overlap_with_other_interface(ctx, &member, &updated)?;
-        let lost = find_freed_addresses(&member, &updated);
-        released.extend(lost.iter().map(IpNetwork::ip));
+        let freed = find_freed_addresses(&member, &updated);
+        released.extend(freed.iter().map(IpNetwork::ip));
 
-        // An older agent would change the router, but not its members.
-        let may_not_follow = member.inherited.is_none() && member.owner.host != ctx.host;
-        let must_follow =
-            !lost.is_empty() || find_obsolete_gateway(&member, &old.into(), new).is_some();
-        let too_old = (may_not_follow && must_follow)
+        // The agent of an older release would update the router, but not the members.
+        let may_have_old_agent = member.inherited.is_none() && member.owner.host != ctx.host;
+        let needs_update =
+            !freed.is_empty() || find_obsolete_gateway(&member, &old.into(), new).is_some();
+        let old_release_obstacle = (may_have_old_agent && needs_update)
             .then(|| "was attached by a release that cannot follow this change".into());
 
         if let Some(obstacle) = why_member_blocks_update(&member, &updated, old, new)
             .or(overlap)
-            .or(too_old)
+            .or(old_release_obstacle)
         {
             blocked.push((member, obstacle));
         }
@@ -198,6 +206,7 @@ pub fn validate_network_change(
         reject_loss_of_docker_static_ips(ctx, name, new)?;
         return Ok(released);
     };
+
     let mut error = blocked_by_member_error(ctx, name, member, obstacle);
     if let (Some(tenant), None) = (&old.tenant, &new.tenant) {
         error = error.replace_hints(format!(
@@ -205,11 +214,11 @@ pub fn validate_network_change(
         ));
     }
     if !others.is_empty() {
-        let names = others.iter().map(|(it, _)| {
+        let names = others.iter().map(|(other, _)| {
             format!(
                 "`{}`{}",
-                it.owner.target,
-                format_remote_host_suffix(ctx, &it.owner.host)
+                other.owner.target,
+                format_remote_host_suffix(ctx, &other.owner.host)
             )
         });
         error = error.with_hint(format!("{} cannot follow either", join_with_commas(names)));
@@ -217,22 +226,23 @@ pub fn validate_network_change(
     Err(error)
 }
 
-/// A stopped Docker container could never start again without the address of its `--ip`.
+/// Rejects a change that removes an address that a Docker container requests with `--ip`. A stopped
+/// container could never start again without that address.
 fn reject_loss_of_docker_static_ips(
     ctx: &Context,
     name: &NetworkName,
     new: &NetworkSpec,
 ) -> Result<()> {
     let mut lost = Vec::new();
-    for (_, ip, held) in ctx.registry()?.used_addresses(Some(name))? {
-        if let Some(ReservationNote::Docker(host, holder)) =
-            held.note.as_deref().map(ReservationNote::from)
-            && holder.fixed
+    for (_, ip, address_record) in ctx.registry()?.used_addresses(Some(name))? {
+        if let Some(ReservationNote::Docker(host, container)) =
+            address_record.note.as_deref().map(ReservationNote::from)
+            && container.fixed
             && !is_assignable_address(new, ip)
         {
             lost.push(format!(
                 "{ip} of `{}`{}",
-                escape_and_truncate(&holder.name),
+                escape_and_truncate(&container.name),
                 format_remote_host_suffix(ctx, host)
             ));
         }
@@ -247,16 +257,18 @@ fn reject_loss_of_docker_static_ips(
     .with_hint("remove those containers, run `netpipe gc` on their host, and recreate them after the change"))
 }
 
-/// Docker cannot change a network, so its next containers would get the old subnet and gateway. The agent recreates
-/// the networks that it keeps for served ones.
+/// Rejects a change that would leave a Docker network out of date. Docker cannot change a network,
+/// so new containers would get the old subnet and gateway. The Docker networks that the agent
+/// maintains for managed networks are exempt, because the agent recreates them.
 fn reject_change_to_docker_network(
     ctx: &Context,
     name: &NetworkName,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Result<()> {
-    let is_changed =
-        |it: &IpNetwork| old.subnets.contains(it) && changes_subnet_or_gateway(old, new, *it);
+    let is_changed = |subnet: &IpNetwork| {
+        old.subnets.contains(subnet) && changes_subnet_or_gateway(old, new, *subnet)
+    };
     let is_outdated = |docker: &DockerNetworkRecord| {
         if docker.tenant_network_name().as_ref() == Some(name) {
             return disruptive_setting_change_name(old, new).is_some()
@@ -265,7 +277,9 @@ fn reject_change_to_docker_network(
         let is_user = match docker.link_arg() {
             Ok(LinkArg::Network(network)) => network == *name,
             Ok(LinkArg::Link(link)) => {
-                let is_in_vlan = docker.link_config().is_ok_and(|it| it.vlan == old.vlan);
+                let is_in_vlan = docker
+                    .link_config()
+                    .is_ok_and(|config| config.vlan == old.vlan);
                 docker.gives_addresses && old.bridge == Some(link.name) && is_in_vlan
             }
             _ => false,
@@ -273,12 +287,13 @@ fn reject_change_to_docker_network(
         is_user && !old.is_managed() && docker.subnets.iter().any(is_changed)
     };
 
-    let all = ctx
+    let docker_networks = ctx
         .registry()?
         .list_records(&keys::all_docker_networks_prefix())?;
-    let Some(docker) = all.into_iter().flatten().find(is_outdated) else {
+    let Some(docker) = docker_networks.into_iter().flatten().find(is_outdated) else {
         return Ok(());
     };
+
     let id = escape_and_truncate(docker.id.get(..12).unwrap_or(&docker.id));
     Err(Error::conflict(format!(
         "Docker on host `{}` has a copy of network `{name}`, and cannot change it",
@@ -289,15 +304,20 @@ fn reject_change_to_docker_network(
     )))
 }
 
-/// A network of another driver that takes its addresses from netpipe has no record, but excludes its gateway.
+/// Rejects removing a subnet from which a Docker network of another driver takes addresses through
+/// netpipe's IPAM. Such a Docker network has no record, so it is recognised by the gateway address
+/// that it excludes.
 fn reject_subnet_change_of_docker_pool(
     name: &NetworkName,
     before: &NetworkRecord,
     new: &NetworkSpec,
 ) -> Result<()> {
-    let excluded = before.kept_off.iter();
-    let mut subnets = excluded.filter_map(|it| find_containing_subnet(&before.spec.subnets, it.ip));
-    let Some(subnet) = subnets.find(|it| !new.subnets.contains(it)) else {
+    let Some(subnet) = before
+        .kept_off
+        .iter()
+        .filter_map(|excluded| find_containing_subnet(&before.spec.subnets, excluded.ip))
+        .find(|subnet| !new.subnets.contains(subnet))
+    else {
         return Ok(());
     };
     Err(Error::conflict(format!(
@@ -306,7 +326,8 @@ fn reject_subnet_change_of_docker_pool(
     .with_hint("remove it with `docker network rm`, and afterwards recreate it and its containers"))
 }
 
-/// Docker loses a network that has neither a tenant nor NAT, and its stopped containers could never start again.
+/// Rejects removing a network's tenant or NAT while Docker containers keep addresses in it. Docker
+/// would lose the network, and its stopped containers could never start again.
 pub fn reject_unmanaging_if_docker_uses(
     ctx: &Context,
     name: &NetworkName,
@@ -318,10 +339,10 @@ pub fn reject_unmanaging_if_docker_uses(
     }
 
     let tenant = old.tenant.as_ref();
-    let option = tenant.map_or("--nat".to_owned(), |it| format!("--tenant {it}"));
-    for (_, ip, held) in ctx.registry()?.used_addresses(Some(name))? {
+    let option = tenant.map_or("--nat".to_owned(), |tenant| format!("--tenant {tenant}"));
+    for (_, ip, address_record) in ctx.registry()?.used_addresses(Some(name))? {
         if matches!(
-            held.note.as_deref().map(ReservationNote::from),
+            address_record.note.as_deref().map(ReservationNote::from),
             Some(ReservationNote::Docker(..))
         ) {
             return Err(Error::conflict(format!(

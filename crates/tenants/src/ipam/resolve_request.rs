@@ -1,4 +1,5 @@
-//! Completes a requested network with free subnets, gateways and a VLAN, and checks it against the host.
+//! Completes a requested network with free subnets, gateways and a VLAN, and checks it for
+//! conflicts with the host.
 
 use ipnetwork::IpNetwork;
 
@@ -18,16 +19,18 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{self, Route};
 use netpipe_sys::{link, ovsdb};
 
-/// Shorter prefixes stand for "everything else", as those of a VPN do.
+/// The shortest prefix that is a route to a specific subnet. Shorter prefixes, such as a VPN's, act
+/// as default routes.
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 
-/// Resolves a request to a network, given all registered networks. A registered network of that name
-/// supplies what the request leaves open, so the same request gives the same network. Changes nothing.
+/// Resolves a request to a complete network spec, given all registered `networks`. An existing
+/// network of the same name supplies what the request leaves open, so that repeating a request
+/// gives the same spec. Changes nothing.
 pub fn complete_network_spec(
     ctx: &Context,
     name: &NetworkName,
     request: NetworkRequest,
-    all: &[(NetworkName, NetworkRecord)],
+    networks: &[(NetworkName, NetworkRecord)],
 ) -> Result<NetworkSpec> {
     let NetworkRequest {
         mut spec,
@@ -38,92 +41,111 @@ pub fn complete_network_spec(
     if let Some(bridge) = &mut spec.bridge {
         *bridge = ctx.canonical_link_name(bridge)?;
     }
-    let all = || all.iter().map(|(name, record)| (name, &record.spec));
-    let known = all()
+
+    let specs = || networks.iter().map(|(name, record)| (name, &record.spec));
+    let existing = specs()
         .find(|(other, _)| *other == name)
         .map(|(_, spec)| spec);
-    let others = || all().filter(|(other, _)| *other != name);
+    let others = || specs().filter(|(other, _)| *other != name);
+
     let mut host = ctx.open_host_netlink()?;
     if let Some(bridge) = spec.bridge.as_ref().filter(|_| auto_vlan) {
-        let is_beside = |other: &&NetworkSpec| other.bridge.as_ref() == Some(bridge);
-        let used = others()
+        let is_on_bridge = |other: &&NetworkSpec| other.bridge.as_ref() == Some(bridge);
+        let used_vlans = others()
             .map(|(_, spec)| spec)
-            .filter(is_beside)
-            .filter_map(|one| one.vlan);
-        spec.vlan = Some(match known.filter(is_beside).and_then(|one| one.vlan) {
-            Some(id) => id,
-            None => find_free_vlan(ctx, &mut host, bridge, used.collect())?,
-        });
+            .filter(is_on_bridge)
+            .filter_map(|spec| spec.vlan);
+        spec.vlan = Some(
+            match existing.filter(is_on_bridge).and_then(|spec| spec.vlan) {
+                Some(id) => id,
+                None => find_free_vlan(ctx, &mut host, bridge, used_vlans.collect())?,
+            },
+        );
     }
+
     if spec.is_managed() {
-        let families = [
+        let needs_subnet = [
             spec.subnets.is_empty() || ipv4 && !spec.subnets.iter().any(IpNetwork::is_ipv4),
             ipv6 && !spec.subnets.iter().any(IpNetwork::is_ipv6),
         ];
-        let mut used = HostAddressUsage::read(&mut host, &spec, families)?;
-        if let Some(known) = known {
-            carry_over_gateways_on_subnet_resize(ctx, name, known, &mut spec)?;
-            // The host gives up the old gateways of a network with NAT that is being changed.
-            let own = Vec::from_iter(
-                crate::managed_network::gateway_addresses(known).filter(|_| known.nat),
+        let mut host_usage = HostAddressUsage::read(&mut host, &spec, needs_subnet)?;
+        if let Some(existing) = existing {
+            carry_over_gateways_on_subnet_resize(ctx, name, existing, &mut spec)?;
+            // Ignore the old gateways of a NAT network that is being changed, because the host will
+            // release them.
+            let old_gateways = Vec::from_iter(
+                crate::managed_network::gateway_addresses(existing).filter(|_| existing.nat),
             );
-            used.addresses.retain(|held| !own.contains(&held.ip));
+            host_usage
+                .addresses
+                .retain(|address| !old_gateways.contains(&address.ip));
         }
+
         for (ipv6, _) in [false, true]
             .into_iter()
-            .zip(families)
-            .filter(|(_, is_open)| *is_open)
+            .zip(needs_subnet)
+            .filter(|(_, is_needed)| *is_needed)
         {
-            let mut had = known.iter().flat_map(|one| &one.subnets);
-            let had = had.find(|one| one.is_ipv6() == ipv6).copied();
+            let previous = existing
+                .iter()
+                .flat_map(|spec| &spec.subnets)
+                .find(|subnet| subnet.is_ipv6() == ipv6)
+                .copied();
             let taken = others().flat_map(|(_, spec)| spec.subnets.iter().copied());
-            let free = || {
-                used.find_free_subnet(
+            let find_free = || {
+                host_usage.find_free_subnet(
                     &mut host,
                     ipv6,
                     taken.chain(read_lan_subnets_of_fabric_hosts(ctx)?),
                 )
             };
-            spec.subnets.push(had.map_or_else(free, Ok)?);
+            spec.subnets.push(previous.map_or_else(find_free, Ok)?);
         }
+
         for subnet in spec.subnets.clone() {
-            let had = known.filter(|one| one.subnets.contains(&subnet));
+            let previous = existing.filter(|spec| spec.subnets.contains(&subnet));
             if spec.gateway_for(subnet).is_none() {
-                let gateway = had
-                    .and_then(|one| one.gateway_for(subnet))
-                    .or_else(|| used.bridge_address_in_subnet(subnet));
+                let gateway = previous
+                    .and_then(|spec| spec.gateway_for(subnet))
+                    .or_else(|| host_usage.bridge_address_in_subnet(subnet));
                 spec.gateways.push(
                     gateway.unwrap_or_else(|| allocation::default_gateway_for_subnet(subnet)),
                 );
             }
         }
+
         spec = spec.validated()?;
-        if !known.is_some_and(|known| known.eq_ignoring_access_and_exit(&spec)) {
+        if !existing.is_some_and(|existing| existing.eq_ignoring_access_and_exit(&spec)) {
             allocation::reject_subnet_or_vlan_conflict(&spec, others())?;
             require_fabric_mtu_for_ipv6(ctx, &spec)?;
-            // The host has the subnets of a network with NAT that is being changed.
-            let is_new = |one: &&IpNetwork| {
-                !known.is_some_and(|known| known.nat && known.subnets.contains(one))
+            // Check only new subnets: the host already has addresses in the existing subnets of a
+            // NAT network that is being changed.
+            let is_new = |subnet: &&IpNetwork| {
+                !existing.is_some_and(|existing| existing.nat && existing.subnets.contains(subnet))
             };
             for subnet in spec.subnets.iter().filter(is_new) {
-                used.reject_overlapping_subnet(&mut host, *subnet)?;
+                host_usage.reject_overlapping_subnet(&mut host, *subnet)?;
             }
             reject_vlan_used_by_host_or_container(ctx, &mut host, name, &spec)?;
         }
-    } else if known != Some(&spec) {
+    } else if existing != Some(&spec) {
         allocation::reject_subnet_or_vlan_conflict(&spec, others())?;
     }
     Ok(spec)
 }
 
-/// A subnet in use keeps its gateway when it is resized, even if that is no longer its first address.
+/// Keeps the gateway of a subnet that is resized while in use, even if the gateway is no longer the
+/// subnet's first address.
 fn carry_over_gateways_on_subnet_resize(
     ctx: &Context,
     name: &NetworkName,
-    known: &NetworkSpec,
+    existing: &NetworkSpec,
     spec: &mut NetworkSpec,
 ) -> Result<()> {
-    if known.subnets.iter().all(|it| spec.subnets.contains(it))
+    if existing
+        .subnets
+        .iter()
+        .all(|subnet| spec.subnets.contains(subnet))
         || spec.subnets.is_empty()
         || ctx.registry()?.used_addresses(Some(name))?.is_empty()
     {
@@ -132,13 +154,14 @@ fn carry_over_gateways_on_subnet_resize(
 
     for subnet in &spec.subnets {
         if spec.gateway_for(*subnet).is_none() {
-            spec.gateways.extend(known.gateway_for(*subnet));
+            spec.gateways.extend(existing.gateway_for(*subnet));
         }
     }
     Ok(())
 }
 
-/// Refuses a tenant's network with IPv6 in which no container of this host could start.
+/// Rejects a tenant's IPv6 network if the fabric's MTU is too small for IPv6, because no container
+/// could start in it.
 fn require_fabric_mtu_for_ipv6(ctx: &Context, spec: &NetworkSpec) -> Result<()> {
     let has_ipv6 = spec.tenant.is_some() && spec.subnets.iter().any(IpNetwork::is_ipv6);
     let mtu = ctx
@@ -155,65 +178,75 @@ fn require_fabric_mtu_for_ipv6(ctx: &Context, spec: &NetworkSpec) -> Result<()> 
     }
 }
 
-/// The subnets that the other hosts of a fabric are in.
+/// Returns the LAN subnets that the fabric's hosts have published.
 fn read_lan_subnets_of_fabric_hosts(ctx: &Context) -> Result<Vec<IpNetwork>> {
     if ctx.fabric_overlay().is_none() {
         return Ok(Vec::new());
     }
-    let all = FabricHosts::read(ctx.records.kv()?)?.0.into_values();
-    Ok(all.flat_map(|(_, vtep)| vtep.subnets).collect())
+    let hosts = FabricHosts::read(ctx.records.kv()?)?.0.into_values();
+    Ok(hosts.flat_map(|(_, vtep)| vtep.subnets).collect())
 }
 
 /// The addresses and routes of the host.
 struct HostAddressUsage {
     addresses: Vec<InterfaceAddress>,
     routes: Vec<Route>,
-    /// The bridge that is to have the network's gateway.
+    /// The index of the bridge that will have the network's gateway. `None` unless the network has
+    /// NAT and its bridge exists.
     bridge: Option<u32>,
 }
 
 impl HostAddressUsage {
-    /// Reads the families of the network's subnets, and those of which one is to be `chosen`.
-    fn read(host: &mut NetlinkSocket, spec: &NetworkSpec, chosen: [bool; 2]) -> Result<Self> {
+    /// Reads the host's addresses and routes for each IP family in which the network has a subnet
+    /// or needs one. `needs_subnet` is `[IPv4, IPv6]`.
+    fn read(host: &mut NetlinkSocket, spec: &NetworkSpec, needs_subnet: [bool; 2]) -> Result<Self> {
         let bridge = spec.bridge.as_ref().filter(|_| spec.nat);
         let bridge = bridge.map(|name| links::find(host, name)).transpose()?;
-        let mut used = Self {
+        let mut usage = Self {
             addresses: Vec::new(),
             routes: Vec::new(),
             bridge: bridge.flatten().map(|link| link.index),
         };
-        for (ipv6, is_chosen) in [false, true].into_iter().zip(chosen) {
-            if is_chosen || spec.subnets.iter().any(|one| one.is_ipv6() == ipv6) {
+
+        for (ipv6, is_needed) in [false, true].into_iter().zip(needs_subnet) {
+            if is_needed || spec.subnets.iter().any(|subnet| subnet.is_ipv6() == ipv6) {
                 let (addresses, routes) = links::list_addresses_and_routes(host, ipv6)?;
-                used.addresses.extend(addresses);
-                used.routes.extend(routes);
+                usage.addresses.extend(addresses);
+                usage.routes.extend(routes);
             }
         }
+
         if spec.tenant.is_some() {
-            links::filter_out_host_ips_in_tenants(host, &mut used.addresses)?;
+            links::filter_out_host_ips_in_tenants(host, &mut usage.addresses)?;
         }
-        Ok(used)
+        Ok(usage)
     }
 
-    /// A subnet that hides nothing from containers that the host reaches. VPNs keep their routes in other tables.
+    /// Finds a subnet that overlaps nothing that the host reaches, so that containers can still
+    /// reach those destinations. Reads all routing tables, because VPNs keep their routes outside
+    /// the main table.
     fn find_free_subnet(
         &self,
         host: &mut NetlinkSocket,
         ipv6: bool,
         taken: impl Iterator<Item = IpNetwork>,
     ) -> Result<IpNetwork> {
-        let routed = route::list_destinations_in_all_tables(host);
-        let routed = routed.or_fail_with(|| "cannot read the host's routes".into())?;
-        let routed = routed
+        let routed = route::list_destinations_in_all_tables(host)
+            .or_fail_with(|| "cannot read the host's routes".into())?
             .into_iter()
-            .filter(|to| to.prefix() >= MIN_NON_DEFAULT_PREFIX_LEN);
+            .filter(|destination| destination.prefix() >= MIN_NON_DEFAULT_PREFIX_LEN);
         let taken = taken.chain(UpstreamDnsConfig::read_nameserver_ips().map(IpNetwork::from));
         let routers = self
             .routes
             .iter()
             .filter_map(|route| route.gateway.map(IpNetwork::from));
-        let own = self.addresses.iter().map(|one| one.ip);
-        let used: Vec<_> = routed.chain(routers).chain(own).chain(taken).collect();
+        let host_addresses = self.addresses.iter().map(|address| address.ip);
+        let used: Vec<_> = routed
+            .chain(routers)
+            .chain(host_addresses)
+            .chain(taken)
+            .collect();
+
         allocation::find_free_subnet_for_new_network(ipv6, &used, &StoreId::random().to_string())
             .ok_or_else(|| {
                 Error::conflict(
@@ -223,53 +256,57 @@ impl HostAddressUsage {
             })
     }
 
-    /// Whether it is the bridge's own address in just this subnet.
-    fn is_bridge_address_in_subnet(&self, held: &InterfaceAddress, subnet: IpNetwork) -> bool {
-        Some(held.link) == self.bridge
-            && held.ip.prefix() == subnet.prefix()
-            && subnet.contains(held.ip.ip())
+    /// Returns whether `address` is on the network's bridge and has exactly this subnet.
+    fn is_bridge_address_in_subnet(&self, address: &InterfaceAddress, subnet: IpNetwork) -> bool {
+        Some(address.link) == self.bridge
+            && address.ip.prefix() == subnet.prefix()
+            && subnet.contains(address.ip.ip())
     }
 
     fn bridge_address_in_subnet(&self, subnet: IpNetwork) -> Option<std::net::IpAddr> {
-        let own = self
-            .addresses
+        self.addresses
             .iter()
-            .find(|held| self.is_bridge_address_in_subnet(held, subnet));
-        own.map(|held| held.ip.ip())
+            .find(|address| self.is_bridge_address_in_subnet(address, subnet))
+            .map(|address| address.ip.ip())
     }
 
-    /// Refuses a subnet in which the host has neighbours: containers could not tell them from each other.
+    /// Rejects a subnet that overlaps an address or default gateway of the host: containers could
+    /// not distinguish the host's neighbours from each other.
     fn reject_overlapping_subnet(&self, host: &mut NetlinkSocket, subnet: IpNetwork) -> Result<()> {
-        let held = self
+        let addresses = self
             .addresses
             .iter()
-            .filter(|held| !self.is_bridge_address_in_subnet(held, subnet));
-        let held = held.map(|held| (held.link, "address", held.ip));
-        let defaults = self.routes.iter().filter(|route| route.is_default());
-        let routers =
-            defaults.filter_map(|route| Some((route.link, "router", route.gateway?.into())));
-        let mut all = held.chain(routers);
-        let Some((index, what, ip)) =
-            all.find(|(.., ip)| netpipe_spec::subnets_overlap(*ip, subnet))
+            .filter(|address| !self.is_bridge_address_in_subnet(address, subnet))
+            .map(|address| (address.link, "address", address.ip));
+        let routers = self
+            .routes
+            .iter()
+            .filter(|route| route.is_default())
+            .filter_map(|route| Some((route.link, "router", route.gateway?.into())));
+        let Some((index, kind, ip)) = addresses
+            .chain(routers)
+            .find(|(.., ip)| netpipe_spec::subnets_overlap(*ip, subnet))
         else {
             return Ok(());
         };
+
         let link = link::get_by_index(host, index).ok().flatten();
         let link =
             netpipe_spec::escape_and_truncate(&link.map(|link| link.name).unwrap_or_default());
-        let ip = if what == "router" {
+        let ip = if kind == "router" {
             ip.ip().to_string()
         } else {
             ip.to_string()
         };
         Err(Error::conflict(format!(
-            "subnet {subnet} overlaps a network of the host, which has the {what} {ip} on `{link}`"
+            "subnet {subnet} overlaps a network of the host, which has the {kind} {ip} on `{link}`"
         ))
         .with_hint("pass another --subnet, or none"))
     }
 }
 
-/// The VLANs of a bridge's ports, and whether each is the host's own.
+/// Returns the VLANs of each port of a bridge, each paired with whether the port is the host's own
+/// interface on the bridge.
 fn read_bridge_port_vlans(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -277,28 +314,30 @@ fn read_bridge_port_vlans(
 ) -> Result<Vec<(bool, PortVlans)>> {
     let Some(link) = links::find(host, bridge)? else {
         // The kernel puts a new bridge and its ports into VLAN 1.
-        let new = (!ovs_bridge::name_refers_to_ovs(ctx, bridge)?)
+        let default_vlans = (!ovs_bridge::name_refers_to_ovs(ctx, bridge)?)
             .then(|| PortVlans::from_default_pvid(VlanId::new(1)));
-        return Ok(Vec::from_iter(new.map(|vlans| (true, vlans))));
+        return Ok(Vec::from_iter(default_vlans.map(|vlans| (true, vlans))));
     };
+
     if link.is_bridge() {
-        let all = vlan_filtering::list_vlan_memberships(host)?
+        let memberships = vlan_filtering::list_vlan_memberships(host)?
             .into_iter()
-            .filter(|one| one.bridge == link.index);
+            .filter(|membership| membership.bridge == link.index);
         let default = (true, PortVlans::from_default_pvid(link.default_pvid));
-        return Ok(all
-            .map(|one| (one.is_bridge_itself(), one.vlans))
+        return Ok(memberships
+            .map(|membership| (membership.is_bridge_itself(), membership.vlans))
             .chain([default])
             .collect());
     }
+
     if !ovs_bridge::name_refers_to_ovs(ctx, bridge)? {
         return Ok(Vec::new());
     }
-    let all = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?.into_iter();
-    let ports = all
-        .filter(|one| one.name == bridge.as_str())
-        .flat_map(|one| one.ports);
-    let vlans = |port: ovsdb::OvsPortRow| {
+    let ovs_bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?.into_iter();
+    let ports = ovs_bridges
+        .filter(|ovs_bridge| ovs_bridge.name == bridge.as_str())
+        .flat_map(|membership| membership.ports);
+    let port_vlans = |port: ovsdb::OvsPortRow| {
         let trunks = port.trunks.iter().copied();
         let vlans = PortVlans {
             tagged: trunks.filter_map(VlanId::new).collect(),
@@ -307,11 +346,11 @@ fn read_bridge_port_vlans(
         };
         (port.name == bridge.as_str(), vlans)
     };
-    Ok(ports.map(vlans).collect())
+    Ok(ports.map(port_vlans).collect())
 }
 
-/// The lowest VLAN that nothing on the bridge uses. Only if trunks carry all of them, one that no port has
-/// untagged.
+/// Returns the lowest VLAN that nothing on the bridge uses. If trunk ports carry every VLAN,
+/// returns the lowest that is used only as a tagged VLAN of a trunk.
 fn find_free_vlan(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -319,28 +358,30 @@ fn find_free_vlan(
     mut used: VlanSet,
 ) -> Result<VlanId> {
     let mut tagged = used.clone();
-    for (is_own, vlans) in read_bridge_port_vlans(ctx, host, bridge)? {
+    for (is_host_port, vlans) in read_bridge_port_vlans(ctx, host, bridge)? {
         used.insert_all(&vlans.untagged);
-        if is_own { &mut used } else { &mut tagged }.insert_all(&vlans.tagged);
+        if is_host_port { &mut used } else { &mut tagged }.insert_all(&vlans.tagged);
     }
-    // A stopped container has no port.
+
+    // Read the records too, because a stopped container has no port on the bridge.
     let users = ctx.registry()?.attachments_on_link(bridge)?;
     for id in users.iter().filter_map(AttachmentRecord::access_vlan) {
         used.insert(id);
     }
+
     let mut free = (2..4095)
         .filter_map(VlanId::new)
         .filter(|id| !used.contains(*id));
-    let found = free
+    let vlan = free
         .clone()
         .find(|id| !tagged.contains(*id))
         .or_else(|| free.next());
-    found.ok_or_else(|| {
+    vlan.ok_or_else(|| {
         Error::conflict(format!("`{bridge}` has no free VLAN")).with_hint("pass another --bridge")
     })
 }
 
-/// Refuses a VLAN in which the tenant would not be alone.
+/// Rejects a VLAN that the host itself or a container of another network is already in.
 fn reject_vlan_used_by_host_or_container(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -350,25 +391,27 @@ fn reject_vlan_used_by_host_or_container(
     let (Some(bridge), Some(vlan)) = (&spec.bridge, spec.vlan) else {
         return Ok(());
     };
-    let refuse = |who: String| {
+    let conflict = |subject: String| {
         Err(
-            Error::conflict(format!("{who} is in VLAN {vlan} of `{bridge}`"))
+            Error::conflict(format!("{subject} is in VLAN {vlan} of `{bridge}`"))
                 .with_hint("pass another --vlan, or `auto`"),
         )
     };
+
     let mut members = read_bridge_port_vlans(ctx, host, bridge)?.into_iter();
-    if members.any(|(is_own, vlans)| is_own && vlans.contains(vlan)) {
-        return refuse("the host itself".into());
+    if members.any(|(is_host_port, vlans)| is_host_port && vlans.contains(vlan)) {
+        return conflict("the host itself".into());
     }
-    let is_other = |one: &AttachmentRecord| {
-        one.vlan == Some(PortVlanMode::Access(vlan)) && one.network.as_ref() != Some(name)
+
+    let is_other = |record: &AttachmentRecord| {
+        record.vlan == Some(PortVlanMode::Access(vlan)) && record.network.as_ref() != Some(name)
     };
     match ctx
         .registry()?
         .find_attachments_on_link(bridge, is_other)?
         .first()
     {
-        Some(other) => refuse(format!("`{}`", other.owner.target)),
+        Some(other) => conflict(format!("`{}`", other.owner.target)),
         None => Ok(()),
     }
 }

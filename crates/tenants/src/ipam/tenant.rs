@@ -1,4 +1,5 @@
-//! Tenants: each is the networks that name it, and its router.
+//! Lists, changes and removes tenants. A tenant consists of the networks that name it, and its
+//! router.
 
 use std::collections::BTreeMap;
 
@@ -20,23 +21,24 @@ use netpipe_spec::{
 pub struct LocalTenantOverview {
     pub name: TenantName,
     pub networks: Vec<(NetworkName, NetworkSpec)>,
-    /// The router's name in /run/netns.
+    /// The name of the router's network namespace in /run/netns.
     pub router: String,
-    /// Whether this host has the router.
+    /// Whether the router exists on this host.
     pub is_up: bool,
-    /// Whether it has to: in a fabric, only with containers.
+    /// Whether this host needs the router. In a fabric, that is usually only the case with the
+    /// tenant's containers on this host.
     pub is_needed: bool,
-    /// The host's link to the router, if it has outbound access.
+    /// The host's link to the router. `None` if the tenant has no outbound access.
     pub uplink: Option<IfName>,
-    /// The limit on its connections from this host to the outside.
+    /// The maximum number of the tenant's outbound connections from this host.
     pub max_connections: u32,
     pub exit: Option<TenantExitSelector>,
-    /// Those of this host.
+    /// The tenant's attachments on this host.
     pub attachments: Vec<AttachmentRecord>,
 }
 
 pub fn list_local_overviews(ctx: &Context) -> Result<Vec<LocalTenantOverview>> {
-    let served = lookup::read_managed_networks(ctx)?;
+    let managed_networks = lookup::read_managed_networks(ctx)?;
     let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for record in ctx
         .registry()?
@@ -45,49 +47,59 @@ pub fn list_local_overviews(ctx: &Context) -> Result<Vec<LocalTenantOverview>> {
         let tenant = record.tenant.clone();
         attachments.entry(tenant).or_default().push(record);
     }
-    let tenant = |(name, number): (&TenantName, &u16)| {
-        let networks = served
+
+    let build_overview = |(name, number): (&TenantName, &u16)| {
+        let networks: Vec<_> = managed_networks
             .networks_of_tenant(name)
-            .map(|(name, spec)| (name.clone(), spec.clone()));
-        let networks: Vec<_> = networks.collect();
-        let has_way_out = networks.iter().any(|(_, spec)| spec.has_outbound_nat());
+            .map(|(name, spec)| (name.clone(), spec.clone()))
+            .collect();
+        let has_outbound_access = networks.iter().any(|(_, spec)| spec.has_outbound_nat());
         Ok(LocalTenantOverview {
             name: name.clone(),
             router: names::router_netns_name(name, ctx.store_id()?),
             is_up: lookup::open_router_netns(ctx, name)?.is_some(),
             is_needed: lookup::host_needs_tenant_router(ctx, name)?,
-            uplink: has_way_out.then(|| names::host_uplink_ifname(*number)),
-            max_connections: served.max_connections(name),
-            exit: served.exits.get(name).cloned(),
+            uplink: has_outbound_access.then(|| names::host_uplink_ifname(*number)),
+            max_connections: managed_networks.max_connections(name),
+            exit: managed_networks.exits.get(name).cloned(),
             attachments: attachments.remove(&Some(name.clone())).unwrap_or_default(),
             networks,
         })
     };
-    served.tenants.iter().map(tenant).collect()
+    managed_networks
+        .tenants
+        .iter()
+        .map(build_overview)
+        .collect()
 }
 
 pub fn require_local_overview(ctx: &Context, name: &TenantName) -> Result<LocalTenantOverview> {
-    let mut all = list_local_overviews(ctx)?;
-    if let Some(at) = all.iter().position(|one| one.name == *name) {
-        return Ok(all.swap_remove(at));
+    let mut overviews = list_local_overviews(ctx)?;
+    if let Some(index) = overviews.iter().position(|overview| overview.name == *name) {
+        return Ok(overviews.swap_remove(index));
     }
+
     let missing = Error::not_found(format!("there is no tenant `{name}`"));
     Err(
-        match find_similar_name(name.as_str(), all.iter().map(|one| one.name.as_str())) {
-            Some(near) => missing.with_hint(format!("did you mean `{near}`?")),
+        match find_similar_name(
+            name.as_str(),
+            overviews.iter().map(|overview| overview.name.as_str()),
+        ) {
+            Some(similar) => missing.with_hint(format!("did you mean `{similar}`?")),
             None => missing.with_hint("see `netpipe tenant list`"),
         },
     )
 }
 
-/// Gives a tenant an exit, or none. The change of one network takes the others along.
+/// Sets or removes a tenant's exit, by changing one of its networks, which updates the tenant's
+/// other networks too.
 pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelector>) -> Result<()> {
-    let (_, all) = ctx.registry()?.networks_with_revision()?;
-    let own = all
+    let (_, networks) = ctx.registry()?.networks_with_revision()?;
+    let tenant_networks = networks
         .iter()
-        .filter(|(_, it)| it.spec.tenant.as_ref() == Some(name));
-    // The change makes its network permanent, so one that is permanent already is the first choice.
-    match own.min_by_key(|(_, record)| record.is_declared_by_docker()) {
+        .filter(|(_, record)| record.spec.tenant.as_ref() == Some(name));
+    // The change makes its network permanent, so prefer a network that is already permanent.
+    match tenant_networks.min_by_key(|(_, record)| record.is_declared_by_docker()) {
         Some((network, record)) => network_defaults::store_network_access_lists_exit_ipv6(
             ctx,
             network,
@@ -102,57 +114,60 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelecto
     }
 }
 
-/// Gives a tenant a limit on its connections, or the default.
-pub fn set_connection_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<()> {
+/// Sets a tenant's connection limit, or restores the default if `limit` is `None`.
+pub fn set_connection_limit(ctx: &Context, name: &TenantName, limit: Option<u32>) -> Result<()> {
     require_local_overview(ctx, name)?;
     with_error_context(&format!("cannot change tenant `{name}`"), || {
         network_records::require_net_admin()?;
-        let before = write_connection_limit(ctx, name, most)?;
-        let part = ConvergeComponentId::Router(name.clone());
-        let Err(error) = crate::converge(ctx, ConvergeScope::Part(&part)) else {
+        let previous_limit = write_connection_limit(ctx, name, limit)?;
+        let component = ConvergeComponentId::Router(name.clone());
+        let Err(error) = crate::converge(ctx, ConvergeScope::Part(&component)) else {
             crate::lagging_hosts::wait_and_warn_of_lagging_hosts(ctx, name);
             return Ok(());
         };
+
         let ctx = ctx.to_uninterruptible();
-        write_connection_limit(&ctx, name, before)?;
-        // What has failed may fail again, and has then left the earlier limit in force.
-        let _ = crate::converge(&ctx, ConvergeScope::Part(&part));
+        write_connection_limit(&ctx, name, previous_limit)?;
+        // Ignore a second failure: a router that cannot be converged still has the earlier limit.
+        let _ = crate::converge(&ctx, ConvergeScope::Part(&component));
         Err(error.with_hint("the limit has not changed"))
     })
 }
 
-/// Writes the limit into all networks of a tenant, and returns the earlier one.
+/// Writes the connection limit into all of a tenant's networks, and returns the previous limit.
 fn write_connection_limit(
     ctx: &Context,
     name: &TenantName,
-    most: Option<u32>,
+    limit: Option<u32>,
 ) -> Result<Option<u32>> {
     let registry = ctx.registry()?;
     for _ in 0..MAX_CAS_ATTEMPTS {
-        let (revision, mut all) = registry.networks_with_revision()?;
-        all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
+        let (revision, mut networks) = registry.networks_with_revision()?;
+        networks.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
         let mut before = None;
-        for (_, record) in &mut all {
-            before = std::mem::replace(&mut record.max_connections, most).or(before);
+        for (_, record) in &mut networks {
+            before = std::mem::replace(&mut record.max_connections, limit).or(before);
         }
-        if registry.put_networks(&all, None, revision)? {
+        if registry.put_networks(&networks, None, revision)? {
             return Ok(before);
         }
     }
     Err(Error::failed("other processes keep changing the networks").with_hint("try again"))
 }
 
-/// Removes all networks of a tenant, or none if one is in use. Returns their names.
+/// Removes all networks of a tenant, or none if any is in use. Returns the names of the removed
+/// networks.
 pub fn delete_with_all_networks(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
     with_error_context(&format!("cannot remove tenant `{name}`"), || {
-        let (_, mut all) = ctx.registry()?.networks_with_revision()?;
-        all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
-        if all.is_empty() {
-            // A command that was killed may have left the router.
+        let (_, mut networks) = ctx.registry()?.networks_with_revision()?;
+        networks.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
+        if networks.is_empty() {
+            // The tenant has no networks, but a killed command may have left its router behind.
             return crate::converge(ctx, ConvergeScope::Leftovers).map(|_| Vec::new());
         }
-        network_records::delete_networks(ctx, &all)?;
+
+        network_records::delete_networks(ctx, &networks)?;
         setup::sync_cdi_and_podman_networks_or_warn(ctx);
-        Ok(all.into_iter().map(|(name, _)| name).collect())
+        Ok(networks.into_iter().map(|(name, _)| name).collect())
     })
 }

@@ -1,4 +1,5 @@
-//! Finds and explains the reason why a member cannot follow a change of its network.
+//! Finds and explains why a member (an attachment) cannot be updated to match a change of its
+//! network.
 
 use std::net::IpAddr;
 
@@ -15,15 +16,16 @@ use netpipe_spec::{
     NetworkName, NetworkSpec, check_assignable_address, escape_and_truncate, subnets_overlap,
 };
 
-/// Why a member cannot follow, as the end of a sentence.
+/// Returns why `member` cannot be updated to the `new` network, phrased as the end of a sentence,
+/// or `None` if it can.
 pub(super) fn why_member_blocks_update(
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
-    if let Some(what) = disruptive_setting_change_name(old, new) {
-        return Some(format!("cannot follow a change of {what}"));
+    if let Some(setting) = disruptive_setting_change_name(old, new) {
+        return Some(format!("cannot follow a change of {setting}"));
     }
 
     let is_in_new = new.bridge.as_ref() == Some(&member.link) && new.vlan == member.access_vlan();
@@ -35,9 +37,10 @@ pub(super) fn why_member_blocks_update(
     }
 
     let mut addresses = updated.addresses.iter();
-    if let Some(why) = addresses.find_map(|it| why_address_blocks_update(member, it.ip(), old, new))
+    if let Some(reason) =
+        addresses.find_map(|address| why_address_blocks_update(member, address.ip(), old, new))
     {
-        return Some(why);
+        return Some(reason);
     }
 
     let reaches =
@@ -59,28 +62,31 @@ pub(super) fn why_member_blocks_update(
     if let Some(port) = member
         .publish
         .iter()
-        .find(|it| it.address.is_some_and(loses_family))
+        .find(|port| port.address.is_some_and(loses_family))
     {
         return Some(format!("would have no address for its port {port}"));
     }
+
     let loses_gateway = |ip: &IpAddr| {
         !loses_family(*ip)
             && updated
                 .gateways
                 .iter()
-                .all(|it| it.is_ipv4() != ip.is_ipv4())
+                .all(|gateway| gateway.is_ipv4() != ip.is_ipv4())
     };
     let loses_all = updated.gateways.is_empty() && !member.gateways.is_empty();
     if member.default_route && (loses_all || member.gateways.iter().any(loses_gateway)) {
         return Some("needs the gateway for its --default-route".into());
     }
-    let secured = updated
+
+    let port_security_check = updated
         .to_link_config()
         .check_port_security(Some(member.kind));
-    secured.err().map(|error| error.to_string())
+    port_security_check.err().map(|error| error.to_string())
 }
 
-/// A container whose interfaces have overlapping subnets could not be attached again at its next start.
+/// Returns an obstacle if the updated addresses would overlap the subnet of another interface of
+/// the same container. The container could then not be attached again at its next start.
 pub(super) fn find_overlap_with_other_interface(
     ctx: &Context,
     member: &AttachmentRecord,
@@ -91,11 +97,14 @@ pub(super) fn find_overlap_with_other_interface(
     }
 
     let prefix = keys::target_attachments_prefix(&member.owner.host, &member.owner.target);
-    for pair in ctx.records.kv()?.get_prefix(&prefix)? {
-        let other: AttachmentRecord = decode(&pair.key, &pair.value)?;
+    for entry in ctx.records.kv()?.get_prefix(&prefix)? {
+        let other: AttachmentRecord = decode(&entry.key, &entry.value)?;
         let overlaps = |record: &AttachmentRecord| {
-            let mut own = record.addresses.iter();
-            own.any(|own| other.all_addresses().any(|it| subnets_overlap(*own, *it)))
+            record.addresses.iter().any(|address| {
+                other
+                    .all_addresses()
+                    .any(|other_address| subnets_overlap(*address, *other_address))
+            })
         };
         if other.network != member.network && overlaps(updated) && !overlaps(member) {
             return Ok(Some(format!(
@@ -114,7 +123,7 @@ fn why_address_blocks_update(
     new: &NetworkSpec,
 ) -> Option<String> {
     find_containing_subnet(&old.subnets, ip)
-        .filter(|it| changes_subnet_or_gateway(old, new, *it))?;
+        .filter(|subnet| changes_subnet_or_gateway(old, new, *subnet))?;
     let Some(subnet) = find_containing_subnet(&new.subnets, ip) else {
         return Some(format!("its address {ip} would be in no subnet"));
     };
@@ -139,21 +148,21 @@ pub(super) fn blocked_by_member_error(
         target,
         ifname,
     } = &member.owner;
-    let place = format_remote_host_suffix(ctx, host);
+    let on_host = format_remote_host_suffix(ctx, host);
     let remedy = if member.engine_network.is_some() {
-        format!("stop it{place}, repeat this command, and start it again")
+        format!("stop it{on_host}, repeat this command, and start it again")
     } else {
-        format!("detach it first{place}: netpipe detach {target} {ifname}")
+        format!("detach it first{on_host}: netpipe detach {target} {ifname}")
     };
 
     Error::conflict(format!(
-        "`{target}`{place} is in network `{name}`, and {obstacle}"
+        "`{target}`{on_host} is in network `{name}`, and {obstacle}"
     ))
     .with_hint(remedy)
     .with_hint(format!("`netpipe network show {name}` lists all members"))
 }
 
-/// Whether one of the old subnets gets another size or gateway.
+/// Returns whether `subnet`, one of the old subnets, is removed, resized or gets another gateway.
 pub(super) fn changes_subnet_or_gateway(
     old: &NetworkSpec,
     new: &NetworkSpec,
@@ -162,36 +171,41 @@ pub(super) fn changes_subnet_or_gateway(
     !new.subnets.contains(&subnet) || old.gateway_for(subnet) != new.gateway_for(subnet)
 }
 
-/// Names a change of netpipe's own gateway that no member can follow in place.
+/// Returns the name of a changed gateway setting to which no member can adapt without being
+/// reattached, or `None` if there is none.
 pub(super) fn disruptive_setting_change_name(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<&'static str> {
-    let is_served = old.is_managed() || new.is_managed();
+    let is_managed = old.is_managed() || new.is_managed();
     let changes = [
         (old.tenant != new.tenant, "its tenant"),
         (old.internal != new.internal, "--internal"),
         (old.layer2 != new.layer2, "--layer2"),
         (old.nat && !new.nat, "--nat"),
         (
-            is_served && changes_bridge_or_vlan(old, new),
+            is_managed && changes_bridge_or_vlan(old, new),
             "its bridge or VLAN",
         ),
     ];
-    let mut changes = changes.into_iter();
-    changes.find_map(|(differs, what)| differs.then_some(what))
+    changes
+        .into_iter()
+        .find_map(|(differs, setting)| differs.then_some(setting))
 }
 
-/// Empty for this host.
+/// Returns the text " on host `<host>`" for messages, or an empty string if `host` is this host.
 pub(super) fn format_remote_host_suffix(ctx: &Context, host: &str) -> String {
-    let other = (host != ctx.host).then(|| format!(" on host `{}`", escape_and_truncate(host)));
-    other.unwrap_or_default()
+    if host == ctx.host {
+        String::new()
+    } else {
+        format!(" on host `{}`", escape_and_truncate(host))
+    }
 }
 
 pub(super) fn is_assignable_address(network: &NetworkSpec, ip: IpAddr) -> bool {
     let address = find_containing_subnet(&network.subnets, ip)
-        .and_then(|it| IpNetwork::new(ip, it.prefix()).ok());
-    address.is_some_and(|it| check_assignable_address(it).is_ok())
+        .and_then(|subnet| IpNetwork::new(ip, subnet.prefix()).ok());
+    address.is_some_and(|address| check_assignable_address(address).is_ok())
 }
 
 pub(super) fn changes_bridge_or_vlan(old: &NetworkSpec, new: &NetworkSpec) -> bool {
@@ -211,7 +225,7 @@ mod tests {
         member.routes = vec!["10.7.0.0/24,via=10.0.0.1".parse().unwrap()];
         member.publish = vec!["[2001:db8::1]:80:80".parse().unwrap()];
 
-        for (new, why) in [
+        for (new, expected) in [
             ("10.0.0.1/23 fd00::9/64", "none"),
             ("10.0.0.1/25 fd00::1/64", "no host address"),
             ("10.0.0.1/26 fd00::1/64", "in no subnet"),
@@ -220,10 +234,10 @@ mod tests {
         ] {
             let new = sample_network(new);
             let updated = preview_updated_attachment_record(&member, &inherited, &new);
-            let found = why_member_blocks_update(&member, &updated, &old, &new);
+            let reason = why_member_blocks_update(&member, &updated, &old, &new);
             assert!(
-                found.as_deref().unwrap_or("none").contains(why),
-                "{why}: {found:?}"
+                reason.as_deref().unwrap_or("none").contains(expected),
+                "{expected}: {reason:?}"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! The networks whose gateway netpipe is: those of tenants, and those with NAT.
+//! Managed networks: the networks whose gateway netpipe provides, which are tenants' networks and
+//! networks with NAT.
 
 pub mod nat;
 
@@ -16,31 +17,33 @@ use netpipe_spec::{
 };
 use netpipe_sys::firewall::ConntrackHelper;
 
-/// The served networks of a store.
+/// All managed networks of a store, with the host's settings that their configuration depends on.
 #[derive(Debug, Default)]
 pub struct ManagedNetworks {
     pub networks: BTreeMap<NetworkName, NetworkSpec>,
-    /// The tenants with their numbers.
+    /// The number of each tenant.
     pub tenants: BTreeMap<TenantName, u16>,
-    /// The networks of CNI's `ipMasq`. Other machines may route to them, as the nodes of Kubernetes do; tenants may not.
+    /// The networks created for CNI's `ipMasq`. Other machines may route into them, as Kubernetes
+    /// nodes do, but tenants may not.
     pub open: BTreeSet<NetworkName>,
-    /// The numbers of the networks of layer 2 in their tenants.
+    /// The segment number of each layer 2 network within its tenant.
     pub segments: BTreeMap<NetworkName, u8>,
-    /// None if the host is joined to no others.
+    /// This host's overlay configuration. `None` if the host is in no fabric.
     pub overlay: Option<LocalOverlayConfig>,
-    /// The limits on connections that tenants have been given.
+    /// The connection limit of each tenant that has an explicit limit.
     pub limits: BTreeMap<TenantName, u32>,
-    /// The exits of the tenants that have one.
+    /// The exit of each tenant that has an exit.
     pub exits: BTreeMap<TenantName, TenantExitSelector>,
-    /// The size of the host's table of tracked connections, if it has one.
+    /// The capacity of the host's conntrack table. `None` if it is unknown or there are no tenants.
     pub table_size: Option<u32>,
-    /// The range in which the host sees its tenants.
+    /// The address range from which tenants' packets appear to come when they reach the host.
     pub uplinks: TenantSnatRange,
-    /// The helpers of connection tracking that the host may use. A connection needs its helper at both translations.
+    /// The conntrack helpers that are loaded on the host. A connection needs its helper in both NAT
+    /// steps, in the router and on the host.
     pub helpers: Vec<ConntrackHelper>,
 }
 
-/// One tenant among the served networks.
+/// A tenant's name, together with all managed networks.
 #[derive(Clone, Copy)]
 pub struct TenantNameAndManagedNetworks<'s> {
     pub served: &'s ManagedNetworks,
@@ -52,40 +55,44 @@ impl ManagedNetworks {
         TenantNameAndManagedNetworks { served: self, name }
     }
 
-    /// The number of the network's tenant.
+    /// Returns the number of the network's tenant, or `None` if the network has no tenant.
     pub(crate) fn tenant_number_of(&self, spec: &NetworkSpec) -> Option<u16> {
         self.tenants.get(spec.tenant.as_ref()?).copied()
     }
 
-    /// Leaves out a tenant's network without a valid number, which something else has written.
+    /// Collects the managed networks among `records`. Skips a tenant's network without a valid
+    /// tenant number, which netpipe cannot have written.
     pub fn from_records(records: impl IntoIterator<Item = (NetworkName, NetworkRecord)>) -> Self {
-        let mut served = Self::default();
+        let mut managed = Self::default();
         for (name, record) in records {
             if record.is_for_cni() {
-                served.open.insert(name.clone());
+                managed.open.insert(name.clone());
             }
             if let Some(number @ 1..=names::MAX_SEGMENTS_PER_TENANT) = record.segment {
-                served.segments.insert(name.clone(), number);
+                managed.segments.insert(name.clone(), number);
             }
-            let limit = record.max_connections.filter(|most| *most > 0);
-            served.limits.extend(record.spec.tenant.clone().zip(limit));
+
+            let limit = record.max_connections.filter(|limit| *limit > 0);
+            managed.limits.extend(record.spec.tenant.clone().zip(limit));
             let NetworkRecord { spec, router, .. } = record;
-            served
+            managed
                 .exits
                 .extend(spec.tenant.clone().zip(spec.exit.clone()));
+
             match (&spec.tenant, router) {
                 (Some(tenant), Some(number @ 1..=names::MAX_TENANTS)) => {
-                    served.tenants.entry(tenant.clone()).or_insert(number);
+                    managed.tenants.entry(tenant.clone()).or_insert(number);
                 }
                 (None, _) if spec.nat => {}
                 _ => continue,
             }
-            served.networks.insert(name, spec);
+            managed.networks.insert(name, spec);
         }
-        served
+        managed
     }
 
-    /// Whether a network is in a VLAN that this host's fabric does not carry.
+    /// Returns whether a network is in a VLAN that this host's fabric does not carry to other
+    /// hosts.
     pub fn is_host_local_vlan(&self, name: &NetworkName) -> bool {
         let vlan = self.networks.get(name).and_then(|spec| spec.vlan);
         vlan.is_some() && self.overlay.is_some() && !self.segments.contains_key(name)
@@ -95,21 +102,21 @@ impl ManagedNetworks {
         &'f self,
         tenant: &'f TenantName,
     ) -> impl Iterator<Item = (&'f NetworkName, &'f NetworkSpec)> {
-        let all = self.networks.iter();
-        all.filter(move |(_, spec)| spec.tenant.as_ref() == Some(tenant))
+        self.networks
+            .iter()
+            .filter(move |(_, spec)| spec.tenant.as_ref() == Some(tenant))
     }
 
-    /// Whether one of a tenant's networks has outbound access in this address family.
+    /// Returns whether any of a tenant's networks has outbound access in this IP family.
     pub(crate) fn has_outbound_access(&self, tenant: &TenantName, ipv6: bool) -> bool {
-        let open = self
-            .networks_of_tenant(tenant)
-            .filter(|(_, it)| it.has_outbound_nat());
-        let mut subnets = open.flat_map(|(_, spec)| &spec.subnets);
-        subnets.any(|subnet| subnet.is_ipv6() == ipv6)
+        self.networks_of_tenant(tenant)
+            .filter(|(_, spec)| spec.has_outbound_nat())
+            .flat_map(|(_, spec)| &spec.subnets)
+            .any(|subnet| subnet.is_ipv6() == ipv6)
     }
 }
 
-/// A network's router, as an attachment needs it. None for a network without a tenant.
+/// Returns the attach point on a network's router, or `None` if the network has no tenant.
 pub fn network_to_router_attach_point(
     name: &NetworkName,
     spec: NetworkSpec,
@@ -125,7 +132,7 @@ pub fn network_to_router_attach_point(
     })
 }
 
-/// The gateways of a network, each with the prefix length of its subnet.
+/// Returns the gateways of a network, each with the prefix length of its subnet.
 pub fn gateway_addresses(spec: &NetworkSpec) -> impl Iterator<Item = IpNetwork> {
     let gateway = |subnet: &IpNetwork| {
         Some(names::build_ip_network(
@@ -136,43 +143,46 @@ pub fn gateway_addresses(spec: &NetworkSpec) -> impl Iterator<Item = IpNetwork> 
     spec.subnets.iter().filter_map(gateway)
 }
 
-/// The gateways that those of these networks with `nat` give a bridge.
+/// Returns the gateway addresses that the NAT networks among `networks` put on `bridge`.
 pub fn nat_gateways_on_bridge<'s>(
-    all: impl Iterator<Item = &'s NetworkSpec>,
+    networks: impl Iterator<Item = &'s NetworkSpec>,
     bridge: &IfName,
 ) -> Vec<IpNetwork> {
-    let own = all.filter(|spec| spec.nat && spec.bridge.as_ref() == Some(bridge));
-    own.flat_map(gateway_addresses).collect()
+    networks
+        .filter(|spec| spec.nat && spec.bridge.as_ref() == Some(bridge))
+        .flat_map(gateway_addresses)
+        .collect()
 }
 
-/// The routes by which a container of a routed network sends all IPv6 to its gateway.
+/// Returns the routes that make a container in a routed network send all IPv6 for its own subnet to
+/// its gateway.
 ///
-/// The router answers ARP for all its containers, but a proxy for neighbour discovery would need an
-/// entry for each address on each port. So both halves of the prefix lead to the gateway, and win over
-/// the kernel's route to the whole.
+/// The router answers ARP for all its containers, but proxying neighbour discovery would need an
+/// entry for each address on each port. So both halves of the prefix are routed to the gateway, and
+/// take precedence over the kernel's on-link route for the whole prefix.
 pub fn ipv6_subnet_routes_via_gateway(spec: &NetworkSpec) -> Vec<RouteSpec> {
+    if !spec.is_routed() || spec.layer2 {
+        return Vec::new();
+    }
+
     let mut routes = Vec::new();
-    for subnet in spec
-        .subnets
-        .iter()
-        .filter(|_| spec.is_routed() && !spec.layer2)
-    {
+    for subnet in &spec.subnets {
         let (IpNetwork::V6(v6), Some(gateway)) = (subnet, spec.gateway_for(*subnet)) else {
             continue;
         };
         let length = v6.prefix().saturating_add(1).min(128);
         let upper = Ipv6Addr::from_bits(v6.network().to_bits() | 1 << (128 - length));
-        let half = |first| {
+        let route_for_half = |first| {
             RouteSpec::new(
                 names::build_ip_network(IpAddr::V6(first), length),
                 Some(gateway),
             )
         };
         routes.push(RouteSpec::new(gateway.into(), None));
-        routes.extend([v6.network(), upper].map(half));
+        routes.extend([v6.network(), upper].map(route_for_half));
     }
     routes
 }
 
-/// A network by its name.
+/// A network's name and spec.
 pub type NamedNetworkSpec = (NetworkName, NetworkSpec);

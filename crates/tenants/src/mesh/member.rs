@@ -1,4 +1,4 @@
-//! A container as the access lists of other containers know it.
+//! The identity and names by which other containers' access lists refer to a container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::IfName;
 
-/// An attachment as the lists of others know it.
+/// An attachment's identity, and the names by which other attachments' access lists refer to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentIdAndAccessListNames {
     pub owner: AttachmentId,
-    /// The outer end of its link, which a rename keeps.
+    /// The name of the router-side or host-side end of the attachment's link. It stays the same
+    /// when the container is renamed.
     #[serde(default)]
     pub port: Option<IfName>,
     pub names: BTreeSet<String>,
@@ -28,12 +29,16 @@ impl AttachmentIdAndAccessListNames {
         }
     }
 
-    /// The addresses of another host's attachment. It loses its names as soon as it begins to detach, so they are
-    /// gone before the address is free.
+    /// Maps each address of another host's attachment to the attachment's names. Empty once the
+    /// attachment begins to detach, so that its names are removed before its addresses are free.
     pub fn address_map_from_record(record: &AttachmentRecord) -> BTreeMap<IpAddr, Self> {
-        let addresses = record.addresses.iter().filter(|_| !record.detaching);
-        addresses
-            .map(|own| (own.ip(), Self::from_record(record)))
+        if record.detaching {
+            return BTreeMap::new();
+        }
+        record
+            .addresses
+            .iter()
+            .map(|address| (address.ip(), Self::from_record(record)))
             .collect()
     }
 }

@@ -1,4 +1,4 @@
-//! The hosts of a fabric and their containers, as the routers of this host need them.
+//! The hosts of a fabric and their containers, in the form that this host's routers need.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,49 +13,55 @@ use netpipe_registry::record::{AddressRecord, AttachmentId};
 use netpipe_spec::{IfName, NetworkName, TenantName};
 use netpipe_sys::route::static_route::StaticRoute;
 
-/// All hosts of a fabric, and on which of the others each address is.
+/// All hosts of a fabric, and the containers and services on the hosts other than this one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mesh {
     pub hosts: FabricHosts,
+    /// For each network, the name of the host that has each address.
     pub places: BTreeMap<NetworkName, BTreeMap<IpAddr, String>>,
-    /// The names of the other hosts' containers. They are read only for access lists.
+    /// The names of the other hosts' containers, by tenant and address. Empty unless the mesh was
+    /// read for access lists.
     #[serde(default)]
     pub members: BTreeMap<TenantName, BTreeMap<IpAddr, AttachmentIdAndAccessListNames>>,
-    /// The services, and their backends on the other hosts. They are read only for the table of services.
+    /// The services, and their backends on the other hosts. Empty unless the mesh was read for the
+    /// service table.
     #[serde(default)]
     pub services: MeshServices,
 }
 
-/// A change in the store that a tenant's router can apply without a whole comparison.
+/// A change in the store that a tenant's router can apply without a full comparison.
 #[derive(Debug)]
 pub enum MeshChange {
-    /// The route to an address; none if no other host has the address any longer.
+    /// The new route to an address. `None` if no other host has the address any longer.
     Route(IpAddr, Option<StaticRoute<IfName>>),
-    /// An address belongs to this container of another host.
+    /// The address now belongs to this container on another host.
     Named(IpAddr, AttachmentIdAndAccessListNames),
-    /// This attachment of another host no longer has the address.
+    /// This attachment on another host no longer has the address.
     Unnamed(IpAddr, AttachmentId),
-    /// A new service has this address.
+    /// A new service has this virtual address.
     ServiceOpened(IpAddr),
-    /// A backend of another host is healthy.
+    /// A backend on another host has become healthy.
     BackendJoined(MeshBackend),
     BackendLeft(MeshBackend),
 }
 
-/// The other host that has an address. One that this host has too stays here.
-pub fn remote_host_of_address<'h>(held: &'h AddressRecord, own: &str) -> Option<&'h str> {
-    held.owner_host().filter(|_| !held.has_owner_on_host(own))
+/// Returns the other host that has an address. Returns `None` if `own_host` has the address too,
+/// because the local owner wins.
+pub fn remote_host_of_address<'h>(record: &'h AddressRecord, own_host: &str) -> Option<&'h str> {
+    record
+        .owner_host()
+        .filter(|_| !record.has_owner_on_host(own_host))
 }
 
 impl Mesh {
-    /// The routes to the containers of a network.
+    /// Returns the routes to a network's containers on other hosts.
     pub fn routes_to_remote_containers<'m>(
         &'m self,
         overlay: &'m LocalOverlayConfig,
         network: &NetworkName,
     ) -> impl Iterator<Item = StaticRoute<IfName>> + use<'m> {
-        let all = self.places.get(network).into_iter().flatten();
-        all.filter_map(|(ip, host)| {
+        let locations = self.places.get(network).into_iter().flatten();
+        locations.filter_map(|(ip, host)| {
             Some(overlay.remote_container_route(*ip, self.hosts.0.get(host)?))
         })
     }

@@ -1,7 +1,8 @@
-//! Reads and changes the record of the ports that every host opens.
+//! Reads and changes the store's record of fabric-wide ports, which every host opens.
 //!
-//! A port is claimed after its backend's record is written. So an entry without such a record holds nothing, and
-//! anybody may remove it. If that was wrong, the backend's host claims it again.
+//! A port is claimed after its backend's record is written. So a claim without a backend record is
+//! stale, and any host may remove it. If a live claim is removed by mistake, the backend's host
+//! claims the port again.
 
 use super::restore_pending::HostsPendingRepublish;
 use netpipe_base::{Error, ErrorKind, Result, unix_now_secs};
@@ -14,25 +15,30 @@ use netpipe_registry::service::FabricPortClaims;
 use netpipe_registry::{host, keys};
 use netpipe_spec::{PortProtocol, escape_and_truncate};
 
-/// The ports that this host opens for its fabric, with one small read. Outside a fabric there are none.
+/// Returns the fabric-wide ports that this host must open, with one small store read. Outside a
+/// fabric there are none.
 pub fn read_fabric_port_claims(ctx: &Context) -> Result<FabricPortClaims> {
     if ctx.fabric_overlay().is_none() {
         return Ok(FabricPortClaims::default());
     }
+
     let registry = ctx.registry()?;
-    let known = read_saved_claims(ctx);
+    let saved = read_saved_claims(ctx);
     if ctx.records.is_offline() {
-        return Ok(known);
+        return Ok(saved);
     }
+
     let mut claims = match registry.read_port_claims() {
         Ok((claims, _)) => claims,
-        // An unreadable record must not keep NAT and the routers from being repaired.
-        Err(error) if error.kind() == ErrorKind::Failed => return Ok(known),
+        // Use the saved claims: an unreadable record must not prevent the repair of NAT and the
+        // routers.
+        Err(error) if error.kind() == ErrorKind::Failed => return Ok(saved),
         Err(error) => return Err(error),
     };
-    let lost = known.difference(&claims);
-    if !lost.is_empty() && may_store_be_incomplete(ctx)? {
-        claims.add_unclaimed(lost);
+
+    let missing_from_store = saved.difference(&claims);
+    if !missing_from_store.is_empty() && may_store_be_incomplete(ctx)? {
+        claims.add_unclaimed(missing_from_store);
     }
     Ok(claims)
 }
@@ -49,13 +55,15 @@ fn read_saved_claims(ctx: &Context) -> FabricPortClaims {
         .unwrap_or_default()
 }
 
-/// Keeps the ports for a boot without the store, and for a restore.
+/// Saves the port claims in the state directory, for a boot without the store and for a store
+/// restore.
 pub fn write_port_claims_file(ctx: &Context, claims: &FabricPortClaims) -> Result<()> {
     if *claims == read_saved_claims(ctx)
         || !FabricFileName::Membership.path(&ctx.state_dir).exists()
     {
         return Ok(());
     }
+
     if claims.is_empty() {
         FabricFileName::Ports.remove(&ctx.state_dir)
     } else {
@@ -63,125 +71,138 @@ pub fn write_port_claims_file(ctx: &Context, claims: &FabricPortClaims) -> Resul
     }
 }
 
-/// Whether the fabric's store was wiped, or is restored and still awaits the records of some host.
+/// Returns whether the fabric's store was wiped, or was restored and some host has not yet
+/// republished its records.
 fn may_store_be_incomplete(ctx: &Context) -> Result<bool> {
     let kv = ctx.records.kv()?;
     if kv.get(&keys::node_enrolment_key(&ctx.host))?.is_none() {
         return Ok(true);
     }
+
     let restored = kv.get(&keys::last_restore_key())?;
     let Some(restored) = restored.as_ref().and_then(RestoreRecord::from_key_value) else {
         return Ok(false);
     };
+
     let mut awaited = HostsPendingRepublish::read(&ctx.state_dir, &restored);
     let agents = host::list_running_agents(kv)?;
-    let is_back = |name: &str| name == ctx.host || agents.contains_key(name);
-    awaited.drop_resolved_hosts(&FabricHosts::read(kv)?, is_back, unix_now_secs());
+    let has_republished = |name: &str| name == ctx.host || agents.contains_key(name);
+    awaited.drop_resolved_hosts(&FabricHosts::read(kv)?, has_republished, unix_now_secs());
     Ok(!awaited.is_empty())
 }
 
-/// An attachment in words, with its service if it has one.
+/// Describes an attachment for messages, with its service if it has one.
 pub fn describe_attachment(record: &AttachmentRecord) -> String {
-    let own = format!("`{}` on `{}`", record.owner.target, record.link_label());
+    let attachment = format!("`{}` on `{}`", record.owner.target, record.link_label());
     match record.published_ports_service_id() {
         Some((tenant, service)) => {
-            format!("{own}, a backend of service `{service}` in tenant `{tenant}`")
+            format!("{attachment}, a backend of service `{service}` in tenant `{tenant}`")
         }
-        None => own,
+        None => attachment,
     }
 }
 
-/// The error for a port that an attachment of some host has.
+/// Returns the error for a port that the attachment `publisher`, on any host, already publishes.
 pub fn published_port_taken_error(
     protocol: PortProtocol,
     port: u16,
-    holder: &AttachmentRecord,
+    publisher: &AttachmentRecord,
 ) -> Error {
-    let host = escape_and_truncate(&holder.owner.host);
-    let holder = describe_attachment(holder);
+    let host = escape_and_truncate(&publisher.owner.host);
+    let publisher = describe_attachment(publisher);
     Error::conflict(format!(
-        "port {port}/{protocol} is taken on host `{host}` by {holder}"
+        "port {port}/{protocol} is taken on host `{host}` by {publisher}"
     ))
     .with_hint("publish another port, or free this one there")
 }
 
-/// Refuses more ports than a fabric can have.
+/// Fails if `claims` has more ports than a fabric supports.
 pub fn check_fabric_port_limit(claims: &FabricPortClaims) -> Result<()> {
     let count = claims.0.len();
-    let most = FabricPortClaims::MAX_PORTS;
-    if count <= most {
+    let limit = FabricPortClaims::MAX_PORTS;
+    if count <= limit {
         return Ok(());
     }
     Err(Error::usage(format!(
-        "{count} ports on every host are more than the {most} that a fabric can have"
+        "{count} ports on every host are more than the {limit} that a fabric can have"
     ))
     .with_hint("publish the others without `fabric:`, on the hosts of their containers"))
 }
 
-/// Enters the ports of an attachment whose record is written. During an outage, that is left to the agent.
+/// Claims the fabric-wide ports of an attachment whose record has been written. During a store
+/// outage this does nothing, and the agent claims them later.
 pub fn claim_fabric_ports(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    let wanted = FabricPortClaims::from_backends([record]);
-    if wanted.is_empty() {
+    let requested = FabricPortClaims::from_backends([record]);
+    if requested.is_empty() {
         return Ok(());
     }
+
     let registry = ctx.registry()?;
     while !ctx.records.is_offline() {
         ctx.interrupt.fail_if_interrupted()?;
-        let (mut claims, as_read) = registry.read_port_claims()?;
-        let new = wanted.clone().difference(&claims);
-        if new.is_empty() {
+        let (mut claims, revision) = registry.read_port_claims()?;
+        let unclaimed = requested.clone().difference(&claims);
+        if unclaimed.is_empty() {
             break;
         }
-        if new.0.keys().any(|port| claims.0.contains_key(port)) {
+
+        if unclaimed.0.keys().any(|port| claims.0.contains_key(port)) {
             reject_ports_of_other_service(
-                &new,
+                &unclaimed,
                 &claims,
                 &registry.port_publishers_on_all_hosts()?.records,
             )?;
         }
-        claims.0.extend(new.0);
+
+        claims.0.extend(unclaimed.0);
         check_fabric_port_limit(&claims)?;
-        if registry.replace_port_claims(as_read, &claims)? {
+        if registry.replace_port_claims(revision, &claims)? {
             break;
         }
     }
     Ok(())
 }
 
-/// Refuses new ports that the record has for another service, if that has a backend with them.
+/// Rejects the `new` ports that `claims` assigns to another service, if a backend of that service
+/// among `publishers` still publishes them.
 fn reject_ports_of_other_service(
     new: &FabricPortClaims,
     claims: &FabricPortClaims,
-    all: &[AttachmentRecord],
+    publishers: &[AttachmentRecord],
 ) -> Result<()> {
-    for record in all {
-        let its = FabricPortClaims::from_backends([record]).0.into_iter();
-        let mut held = its.filter(|(port, service)| claims.0.get(port) == Some(service));
-        if let Some(((protocol, port), _)) = held.find(|(port, _)| new.0.contains_key(port)) {
+    for record in publishers {
+        let mut claimed = FabricPortClaims::from_backends([record])
+            .0
+            .into_iter()
+            .filter(|(port, service)| claims.0.get(port) == Some(service));
+        if let Some(((protocol, port), _)) = claimed.find(|(port, _)| new.0.contains_key(port)) {
             return Err(published_port_taken_error(protocol, port, record));
         }
     }
     Ok(())
 }
 
-/// The local backends with ports that the record lacks. None during an outage.
+/// Returns the local backends whose fabric-wide ports are missing from the store's claims. Empty
+/// during a store outage.
 pub fn find_backends_missing_claims(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
-    let mut own = registry.attachments_publishing_ports()?;
-    own.retain(|record| record.has_fabric_ports() && !record.is_unfinished());
-    if own.is_empty() || ctx.records.is_offline() {
+    let mut backends = registry.attachments_publishing_ports()?;
+    backends.retain(|record| record.has_fabric_ports() && !record.is_unfinished());
+    if backends.is_empty() || ctx.records.is_offline() {
         return Ok(Vec::new());
     }
+
     let (claims, _) = registry.read_port_claims()?;
-    own.retain(|record| {
+    backends.retain(|record| {
         !FabricPortClaims::from_backends([record])
             .difference(&claims)
             .is_empty()
     });
-    Ok(own)
+    Ok(backends)
 }
 
-/// Claims the ports of the [`find_backends_missing_claims`] backends, and fails only after it has tried all.
+/// Claims the ports of the backends from [`find_backends_missing_claims`]. Tries every backend
+/// before returning the first error.
 pub fn restore_missing_claims(ctx: &Context) -> Result<()> {
     let outcomes = Vec::from_iter(
         find_backends_missing_claims(ctx)?
@@ -191,24 +212,27 @@ pub fn restore_missing_claims(ctx: &Context) -> Result<()> {
     outcomes.into_iter().collect()
 }
 
-/// Removes the entries that no backend of any host asks for, and returns them.
+/// Removes the port claims that no backend on any host publishes, and returns them.
 pub fn delete_unused_claims(ctx: &Context) -> Result<FabricPortClaims> {
     while let Some(registry) = ctx.records.up_to_date_registry()? {
         ctx.interrupt.fail_if_interrupted()?;
-        let (claims, as_read) = registry.read_port_claims()?;
+        let (claims, revision) = registry.read_port_claims()?;
         if claims.is_empty() || ctx.fabric_overlay().is_some() && may_store_be_incomplete(ctx)? {
             break;
         }
-        let all = registry.port_publishers_on_all_hosts()?;
+
+        let publishers = registry.port_publishers_on_all_hosts()?;
         let mut unused = claims.clone();
-        for record in &all.records {
+        for record in &publishers.records {
             unused = unused.difference(&FabricPortClaims::from_backends([record]));
         }
-        // A record that cannot be read may be such a backend.
-        if unused.is_empty() || !all.broken.is_empty() {
+
+        // Remove nothing if a record is unreadable: it may be a backend that needs one of the
+        // ports.
+        if unused.is_empty() || !publishers.broken.is_empty() {
             break;
         }
-        if registry.replace_port_claims(as_read, &claims.difference(&unused))? {
+        if registry.replace_port_claims(revision, &claims.difference(&unused))? {
             return Ok(unused);
         }
     }

@@ -1,7 +1,9 @@
-//! The hosts that have not given their records back since a restore, as this host knew them before.
+//! Tracks the hosts that have not republished their records since a store restore, with their state
+//! from before the restore.
 //!
-//! A restored store lacks the containers and hosts that came after the backup. Their routes and tunnels stay until the
-//! store knows better. An agent announces itself only after its host has given back.
+//! A restored store lacks the containers and hosts that were added after the backup. Their routes
+//! and tunnels are kept until the store is complete again. An agent registers as running only after
+//! its host has republished its records.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -23,7 +25,8 @@ use netpipe_store::Revision;
 pub struct MeshStateFileContents {
     #[serde(flatten)]
     pub mesh: Mesh,
-    /// The time of the store's last restore, and its revision. An earlier release saves none.
+    /// The state of the store when the mesh was saved: the time of its last restore, and its
+    /// revision. `None` in a file from an earlier release.
     #[serde(default)]
     pub moment: Option<(u64, Revision)>,
 }
@@ -36,21 +39,22 @@ impl MeshStateFileContents {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostsPendingRepublish {
-    /// The time of the restore.
+    /// The time of the restore, in seconds since the Unix epoch.
     restored: u64,
     mesh: Mesh,
-    /// The hosts that the restored store has never had. Any other host that it lacks was removed.
+    /// The hosts that the restored store has never contained. Any other host that the store lacks
+    /// was removed.
     unknown: BTreeSet<String>,
 }
 
 impl HostsPendingRepublish {
     pub fn read(state_dir: &Path, restored: &RestoreRecord) -> Self {
-        let read = || {
+        let read_file = || {
             serde_json::from_str::<Self>(&FabricFileName::Awaited.read_if_exists(state_dir).ok()??)
                 .ok()
         };
-        let kept = read().filter(|kept| kept.restored == restored.at);
-        kept.unwrap_or_else(|| {
+        let saved = read_file().filter(|saved| saved.restored == restored.at);
+        saved.unwrap_or_else(|| {
             Self::new(
                 MeshStateFileContents::read(state_dir).unwrap_or_default(),
                 restored,
@@ -62,10 +66,13 @@ impl HostsPendingRepublish {
         MeshStateFileContents { mesh, moment }: MeshStateFileContents,
         restored: &RestoreRecord,
     ) -> Self {
-        let knows_more =
+        let is_newer_than_backup =
             |moment: (u64, _)| moment.0 != restored.at && restored.backup_is_older_than(moment);
-        let mesh = Some(mesh).filter(|_| moment.is_none_or(knows_more));
-        let mesh = mesh.unwrap_or_default();
+        let mesh = if moment.is_none_or(is_newer_than_backup) {
+            mesh
+        } else {
+            Mesh::default()
+        };
         Self {
             restored: restored.at,
             unknown: mesh.hosts.0.keys().cloned().collect(),
@@ -81,16 +88,18 @@ impl HostsPendingRepublish {
         self.mesh.hosts.0.is_empty()
     }
 
-    /// Forgets the hosts that have given back, were removed or replaced, or have stayed away for too long.
+    /// Stops waiting for the hosts that have republished their records, were removed or replaced,
+    /// or have been absent for too long.
     pub fn drop_resolved_hosts(
         &mut self,
         stored: &FabricHosts,
-        has_given_back: impl Fn(&str) -> bool,
+        has_republished: impl Fn(&str) -> bool,
         now: u64,
     ) {
         let numbers = BTreeSet::from_iter(stored.0.values().map(|(node, _)| node.number));
         let is_recent = now < self.restored.saturating_add(LOSS_RECOVERY_PERIOD_SECS);
         self.unknown.retain(|name| !stored.0.contains_key(name));
+
         let Mesh {
             hosts,
             places,
@@ -100,53 +109,63 @@ impl HostsPendingRepublish {
         hosts
             .0
             .retain(|name, (before, _)| match stored.0.get(name) {
-                Some((node, _)) => node.key == before.key && !has_given_back(name),
+                Some((node, _)) => node.key == before.key && !has_republished(name),
                 None => {
                     is_recent && self.unknown.contains(name) && !numbers.contains(&before.number)
                 }
             });
+
         self.unknown.retain(|name| hosts.0.contains_key(name));
-        places.retain(|_, all| {
-            all.retain(|_, host| hosts.0.contains_key(host));
-            !all.is_empty()
+        places.retain(|_, entries| {
+            entries.retain(|_, host| hosts.0.contains_key(host));
+            !entries.is_empty()
         });
-        members.retain(|_, all| {
-            all.retain(|_, member| hosts.0.contains_key(&member.owner.host));
-            !all.is_empty()
+        members.retain(|_, entries| {
+            entries.retain(|_, member| hosts.0.contains_key(&member.owner.host));
+            !entries.is_empty()
         });
+
         let mut backends = std::mem::take(&mut services.backends);
-        backends.retain(|it| hosts.0.contains_key(&it.owner.host));
+        backends.retain(|backend| hosts.0.contains_key(&backend.owner.host));
         *services = MeshServices {
             backends,
             ..MeshServices::default()
         };
     }
 
-    /// Adds the awaited hosts and their containers to the store's mesh, which must have this host's own addresses too.
+    /// Adds the awaited hosts and their containers to `mesh`, the mesh from the store, which must
+    /// still include this host's own addresses.
     pub fn merge_into_mesh(&self, mesh: &mut Mesh) {
         let awaited = &self.mesh.hosts.0;
-        for (name, both) in awaited {
+        for (name, records) in awaited {
             let stored = mesh.hosts.0.entry(name.clone());
-            stored.or_insert_with(|| both.clone()).1 = both.1.clone();
+            stored.or_insert_with(|| records.clone()).1 = records.1.clone();
         }
+
         for (network, before) in &self.mesh.places {
-            let places = mesh.places.entry(network.clone()).or_default();
+            let locations = mesh.places.entry(network.clone()).or_default();
             for (ip, host) in before {
-                if places.get(ip).is_none_or(|now| awaited.contains_key(now)) {
-                    places.insert(*ip, host.clone());
+                if locations
+                    .get(ip)
+                    .is_none_or(|current| awaited.contains_key(current))
+                {
+                    locations.insert(*ip, host.clone());
                 }
             }
         }
-        // The backup may have backends that have ended since.
+
+        // Replace the awaited hosts' backends, because the backup may have backends that have
+        // stopped since.
         let backends = &mut mesh.services.backends;
-        backends.retain(|it| !awaited.contains_key(&it.owner.host));
+        backends.retain(|backend| !awaited.contains_key(&backend.owner.host));
         backends.extend_from_slice(&self.mesh.services.backends);
+
         for (tenant, before) in &self.mesh.members {
             let members = mesh.members.entry(tenant.clone()).or_default();
             for (ip, member) in before {
                 if members
                     .get(ip)
-                    .is_none_or(|now| awaited.contains_key(&now.owner.host))
+                    .is_none_or(|current| awaited.contains_key(&current.owner.host))
                 {
                     members.insert(*ip, member.clone());
                 }
@@ -170,8 +189,9 @@ mod tests {
         written: 0,
     };
 
-    /// The hosts h1, h2…, and the host of each address 10.0.0.N.
-    fn sample_mesh(hosts: &[u16], places: &[(u8, u16)]) -> Mesh {
+    /// Returns a mesh with the hosts h1, h2 and so on. Each `(N, host)` in `locations` puts
+    /// 10.0.0.N on that host.
+    fn sample_mesh(hosts: &[u16], locations: &[(u8, u16)]) -> Mesh {
         let host = |number: &u16| {
             let key = format!("{number:064x}");
             let node = json!({ "version": 1, "number": number, "key": key, "manager": false });
@@ -179,13 +199,17 @@ mod tests {
                 "version": 1, "address": format!("192.0.2.{number}"), "mtu": 1500, "behind_nat": false,
                 "leaving": false, "member_fails": false, "subnets": [],
             });
-            let both = serde_json::from_value(json!([node, vtep])).unwrap();
-            (format!("h{number}"), both)
+            let records = serde_json::from_value(json!([node, vtep])).unwrap();
+            (format!("h{number}"), records)
         };
-        let place = |(last, host): &(u8, u16)| ([10, 0, 0, *last].into(), format!("h{host}"));
+        let location = |(last, host): &(u8, u16)| ([10, 0, 0, *last].into(), format!("h{host}"));
         Mesh {
             hosts: FabricHosts(hosts.iter().map(host).collect()),
-            places: [("shop".parse().unwrap(), places.iter().map(place).collect())].into(),
+            places: [(
+                "shop".parse().unwrap(),
+                locations.iter().map(location).collect(),
+            )]
+            .into(),
             ..Mesh::default()
         }
     }
@@ -202,40 +226,51 @@ mod tests {
     fn merge_pending_hosts(
         awaited: &mut HostsPendingRepublish,
         mut stored: Mesh,
-        back: &str,
+        republished: &str,
         now: u64,
     ) -> Mesh {
-        awaited.drop_resolved_hosts(&stored.hosts, |name| back.contains(name), now);
+        awaited.drop_resolved_hosts(&stored.hosts, |name| republished.contains(name), now);
         awaited.merge_into_mesh(&mut stored);
         stored
     }
 
     #[test]
     fn a_host_keeps_its_routes_until_it_has_given_back_or_is_removed() {
-        let all = &mut sample_pending_hosts(71);
-        // 6 has moved from h2 to h3 after the backup, and h1 has got 8 after the restore.
-        let found =
-            merge_pending_hosts(all, sample_mesh(&[1, 2, 3], &[(6, 2), (8, 1)]), "h1", 1000);
-        let wanted = sample_mesh(&[1, 2, 3, 4], &[(5, 2), (6, 3), (7, 4), (8, 1)]);
-        assert_eq!(found, wanted);
-        let found = merge_pending_hosts(all, sample_mesh(&[1, 2, 3, 4], &[]), "h2", 1000);
-        assert_eq!(found, sample_mesh(&[1, 2, 3, 4], &[(6, 3), (7, 4), (8, 3)]));
-        let found = merge_pending_hosts(all, sample_mesh(&[1, 2], &[]), "", 1000);
-        assert_eq!(found, sample_mesh(&[1, 2], &[]));
-        assert!(all.is_empty());
+        let pending = &mut sample_pending_hosts(71);
+
+        // 10.0.0.6 has moved from h2 to h3 after the backup, and h1 has received 10.0.0.8 after the
+        // restore.
+        let merged = merge_pending_hosts(
+            pending,
+            sample_mesh(&[1, 2, 3], &[(6, 2), (8, 1)]),
+            "h1",
+            1000,
+        );
+        let expected = sample_mesh(&[1, 2, 3, 4], &[(5, 2), (6, 3), (7, 4), (8, 1)]);
+        assert_eq!(merged, expected);
+
+        let merged = merge_pending_hosts(pending, sample_mesh(&[1, 2, 3, 4], &[]), "h2", 1000);
+        assert_eq!(
+            merged,
+            sample_mesh(&[1, 2, 3, 4], &[(6, 3), (7, 4), (8, 3)])
+        );
+
+        let merged = merge_pending_hosts(pending, sample_mesh(&[1, 2], &[]), "", 1000);
+        assert_eq!(merged, sample_mesh(&[1, 2], &[]));
+        assert!(pending.is_empty());
     }
 
     #[test]
     fn no_host_is_awaited_for_ever_or_from_before_the_backup() {
         let late = SAMPLE_RESTORE_RECORD.at + LOSS_RECOVERY_PERIOD_SECS;
         for (revision, now) in [(70, 1000), (71, late)] {
-            let found = merge_pending_hosts(
+            let merged = merge_pending_hosts(
                 &mut sample_pending_hosts(revision),
                 sample_mesh(&[1], &[]),
                 "h1",
                 now,
             );
-            assert_eq!(found, sample_mesh(&[1], &[]));
+            assert_eq!(merged, sample_mesh(&[1], &[]));
         }
     }
 }

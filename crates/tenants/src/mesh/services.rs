@@ -1,4 +1,4 @@
-//! The services and their backends, as the routers of all hosts see them.
+//! The services and their backends, in the form that every host's routers need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,67 +10,78 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::service::{FabricServicePortRange, ServiceCatalog};
 use netpipe_spec::{PortMapping, TenantName};
 
-/// A backend as the routers of all hosts see it.
+/// A service backend, reduced to what every host's routers need.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshBackend {
     pub tenant: TenantName,
     pub owner: AttachmentId,
     pub addresses: Vec<IpAddr>,
-    /// The addresses of its services.
+    /// The virtual addresses of the backend's services.
     pub services: Vec<IpAddr>,
-    /// Its ports that every host opens.
+    /// The backend's fabric-wide ports, which every host opens.
     pub ports: Vec<PortMapping>,
 }
 
 impl MeshBackend {
-    /// None for an attachment that is no backend. Its health does not count.
+    /// Converts an attachment's record, whatever its health. Returns `None` if the attachment is
+    /// not a backend.
     pub fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let services = record.backend.as_ref()?.services.iter();
-        let ports = record.publish.iter().filter(|it| it.fabric);
+        let ports = record.publish.iter().filter(|port| port.fabric);
         Some(Self {
             tenant: record.tenant.clone()?,
             owner: record.owner.clone(),
             addresses: record.addresses.iter().map(IpNetwork::ip).collect(),
-            services: services.flat_map(|it| &it.addresses).copied().collect(),
+            services: services
+                .flat_map(|service| &service.addresses)
+                .copied()
+                .collect(),
             ports: ports.copied().collect(),
         })
     }
 
-    /// The same, but none unless the backend is healthy.
+    /// Converts an attachment's record. Returns `None` unless the attachment is a healthy backend.
     pub fn from_record_if_healthy(record: &AttachmentRecord) -> Option<Self> {
         Self::from_record(record).filter(|_| record.is_healthy_backend())
     }
 }
 
-/// The services of all tenants. The agent saves them with the mesh.
+/// The services of all tenants. The agent saves them as part of the mesh.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshServices {
     pub addresses: BTreeMap<TenantName, BTreeSet<IpAddr>>,
     pub ports: Vec<FabricServicePortRange>,
     pub drained: BTreeSet<String>,
-    /// The healthy backends of the other hosts, also of those that are drained or unreachable.
+    /// The healthy backends on the other hosts, including hosts that are drained or unreachable.
     pub backends: Vec<MeshBackend>,
 }
 
 impl MeshServices {
-    /// The caller leaves out the backends of its own host.
+    /// Converts the service catalog. The result still includes the local backends, which the caller
+    /// must remove.
     pub fn from_catalog(catalog: ServiceCatalog) -> Self {
-        let mut all = Self {
+        let mut services = Self {
             ports: catalog.ports,
             drained: catalog.drained.into_keys().collect(),
             ..Self::default()
         };
+
         for ((tenant, name), entry) in catalog.services {
             if let Some(record) = entry.record {
-                let addresses = all.addresses.entry(tenant).or_default();
+                let addresses = services.addresses.entry(tenant).or_default();
                 addresses.extend(record.addresses);
             }
-            // A backend of several services is in the entry of each.
-            let backends = entry.backends.iter();
-            let backends = backends.filter(|it| it.published_ports_service() == Some(&name));
-            all.backends
+
+            // A backend of several services is listed under each of them, so take it only from the
+            // service that has its published ports.
+            let backends = entry
+                .backends
+                .iter()
+                .filter(|backend| backend.published_ports_service() == Some(&name));
+            services
+                .backends
                 .extend(backends.filter_map(MeshBackend::from_record_if_healthy));
         }
-        all
+        services
     }
 }

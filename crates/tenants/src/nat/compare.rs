@@ -1,5 +1,6 @@
-//! Compares the host's part with the wanted one: its table, FORWARD's policy, forwarding, exits, and the
-//! gateways on bridges.
+//! Compares the host's NAT with the desired state: the nftables table, the accept rules in
+//! iptables' FORWARD chain, the forwarding sysctls, the exits, and the gateway addresses on
+//! bridges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,50 +34,59 @@ fn is_route_localnet_sysctl(key: &str) -> bool {
     key.ends_with("/route_localnet")
 }
 
-/// The bridges that need to take answers for 127.0.0.1. That opens the host's loopback to them but for a rule,
-/// so it lasts only while they have such a port.
+/// Returns the `route_localnet` sysctls of the bridges with a port that is published on 127.0.0.1,
+/// which need it to accept replies. With this sysctl, only an nftables rule protects the host's
+/// loopback from the bridge, so it is set only while such a port exists.
 fn required_route_localnet_sysctls(
     nat: &HostNatConfig,
     forwards: &BTreeSet<PortForward>,
 ) -> BTreeMap<String, IfName> {
-    let local = forwards.iter().filter(|forward| {
-        forward.to.is_ipv4() && forward.address.is_none_or(|own| own.is_loopback())
+    let loopback_forwards = forwards.iter().filter(|forward| {
+        forward.to.is_ipv4() && forward.address.is_none_or(|address| address.is_loopback())
     });
-    let leads_to = |subnet: &IpNetwork| local.clone().any(|port| subnet.contains(port.to.ip()));
-    let bridges = nat.gateways.iter().filter(|(.., subnet)| leads_to(subnet));
-    bridges
+    let has_loopback_forward = |subnet: &IpNetwork| {
+        loopback_forwards
+            .clone()
+            .any(|port| subnet.contains(port.to.ip()))
+    };
+    nat.gateways
+        .iter()
+        .filter(|(.., subnet)| has_loopback_forward(subnet))
         .map(|(_, link, _)| (format!("net/ipv4/conf/{link}/route_localnet"), link.clone()))
         .collect()
 }
 
-/// The changes that the host needs. Without `ports` it reads no attachment and no tunnel, and only tells whether any are
-/// needed. NAT stays while there are routers, even without records.
+/// Plans the changes to the host's NAT. Without `full_comparison`, reads no attachments or tunnels,
+/// and the plan only shows whether any change is needed. NAT is kept while a router exists, even
+/// one without records.
 pub(crate) fn plan_nat_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
-    ports: bool,
+    full_comparison: bool,
 ) -> Result<ConvergePlan> {
     let nat = managed_networks.nat_config();
     let before = NatUndoState::read(ctx)?;
     let is_needed = nat.is_needed();
-    // A host without NAT may lack the right to read tables.
-    let mut there = match nft_diff::read_table(NAT_TABLE, ports) {
+    // Ignore a read error on a host without NAT: it may lack the permission to read nftables.
+    let mut existing = match nft_diff::read_table(NAT_TABLE, full_comparison) {
         Err(_) if !is_needed && before.is_none() => None,
-        there => there?,
+        existing => existing?,
     };
-    if !is_needed && there.is_none() && before.is_none() {
+    if !is_needed && existing.is_none() && before.is_none() {
         return Ok(ConvergePlan::default());
     }
+
     let owner = table_owner_comment(ctx.store_id()?);
-    let is_others = there
-        .take_if(|found| found.has_other_owner(&owner))
+    let is_foreign_table = existing
+        .take_if(|table| table.has_other_owner(&owner))
         .is_some();
-    if is_others && is_needed {
+    if is_foreign_table && is_needed {
         return Err(nft_diff::table_owned_by_other_store_error(
             NAT_TABLE,
             "has tenants or NAT on this host, in",
         ));
     }
+
     let is_orphan = |tenant| !managed_networks.tenants.contains_key(&tenant);
     if !is_needed
         && lookup::list_tenants_with_router(ctx)?
@@ -85,101 +95,141 @@ pub(crate) fn plan_nat_changes(
     {
         return Ok(ConvergePlan::default());
     }
-    let forwards = ports.then(|| list_host_port_forwards(ctx, managed_networks, there.as_ref()));
-    let forwards = forwards.transpose()?;
-    let mut lent = before
+
+    let forwards = if full_comparison {
+        Some(list_host_port_forwards(
+            ctx,
+            managed_networks,
+            existing.as_ref(),
+        )?)
+    } else {
+        None
+    };
+    let mut undo_state = before
         .clone()
         .map_or_else(|| NatUndoState::empty(ctx), Ok)?;
     let mut host = ctx.open_host_netlink()?;
-    let (mut rest, failed) = plan_bridge_gateway_addresses(ctx, &mut host, &nat, &mut lent)?;
-    let mut needed = forwarding::required_forwarding_sysctls(&mut host, &nat, before.as_ref())?;
-    needed.extend(
+    let (mut other_changes, failed_bridges) =
+        plan_bridge_gateway_addresses(ctx, &mut host, &nat, &mut undo_state)?;
+
+    let mut sysctls = forwarding::required_forwarding_sysctls(&mut host, &nat, before.as_ref())?;
+    sysctls.extend(
         forwards
             .iter()
-            .flat_map(|all| required_route_localnet_sysctls(&nat, all)),
+            .flat_map(|forwards| required_route_localnet_sysctls(&nat, forwards)),
     );
-    let exits =
-        (!is_others).then(|| exit::compare::plan_exit_changes(ctx, managed_networks, &nat, ports));
-    let exits = exits.transpose()?.unwrap_or_default();
-    needed.extend(exits.switches);
-    needed.retain(|_, link| !failed.contains(link));
-    rest.extend(forwarding::plan_sysctl_changes(
+    let exits = if is_foreign_table {
+        exit::compare::ExitPlan::default()
+    } else {
+        exit::compare::plan_exit_changes(ctx, managed_networks, &nat, full_comparison)?
+    };
+    sysctls.extend(exits.switches);
+    sysctls.retain(|_, link| !failed_bridges.contains(link));
+
+    other_changes.extend(forwarding::plan_sysctl_changes(
         ctx,
-        &needed,
-        &mut lent,
-        |key| ports || !is_route_localnet_sysctl(key),
+        &sysctls,
+        &mut undo_state,
+        |key| full_comparison || !is_route_localnet_sysctl(key),
     )?);
-    if ports {
-        rest.extend(forwarding::plan_forwarding_on_tenant_uplinks(
+    if full_comparison {
+        other_changes.extend(forwarding::plan_forwarding_on_tenant_uplinks(
             managed_networks,
         ));
-        rest.extend(uplink_addressing::plan_missing_routes_to_snat_ips(
+        other_changes.extend(uplink_addressing::plan_missing_routes_to_snat_ips(
             ctx,
             managed_networks,
         )?);
     }
-    rest.extend(forwarding::plan_global_ipv6_forwarding(
-        ctx, &mut host, &nat, &mut lent,
+
+    other_changes.extend(forwarding::plan_global_ipv6_forwarding(
+        ctx,
+        &mut host,
+        &nat,
+        &mut undo_state,
     )?);
-    let lent_before = before.iter().flat_map(|note| &note.addresses);
-    let mut left = BTreeSet::from_iter(lent_before.map(|(link, _)| link));
-    left.retain(|link| !nat.has_gateway_on_bridge(link));
-    for link in left {
-        rest.push(
-            PlannedChange::new(
-                String::new(),
-                vlan_link::plan_unused_bridge_deletion(ctx, &mut host, link)?,
-            )
-            .without_description(),
-        );
+
+    if let Some(before) = &before {
+        other_changes.extend(plan_former_bridge_deletions(ctx, &mut host, &nat, before)?);
     }
-    if !is_others {
-        rest.extend(forward_policy::plan_iptables_accept_rule_changes(&nat)?);
+    if !is_foreign_table {
+        other_changes.extend(forward_policy::plan_iptables_accept_rule_changes(&nat)?);
     }
     if uplink_addressing::needs_range_choice(ctx, managed_networks) {
-        let line = "the range of the tenants' addresses on the host is not chosen";
-        rest.push(PlannedChange::new(line.into(), Vec::new()));
+        let description = "the range of the tenants' addresses on the host is not chosen";
+        other_changes.push(PlannedChange::new(description.into(), Vec::new()));
     }
-    rest.extend(exits.routing);
-    // The tables guard what the rest opens.
+    other_changes.extend(exits.routing);
+
+    // Apply the nftables tables first, because they filter the traffic that the other changes let
+    // through.
     let mut changes = exits.guards;
     if is_needed {
-        let bridges = match there.as_ref().filter(|_| !ports) {
-            Some(found) => EngineBridgeFilter::from_nft_table(found),
+        let bridges = match existing.as_ref().filter(|_| !full_comparison) {
+            Some(existing) => EngineBridgeFilter::from_nft_table(existing),
             None => EngineBridgeFilter::from_host_bridges(ctx, &nat, before.as_ref())?,
         };
-        let mut table =
-            build_desired_nat_table(ctx, &nat, &lent, &forwards.unwrap_or_default(), &bridges)?;
-        if ports {
+        let mut table = build_desired_nat_table(
+            ctx,
+            &nat,
+            &undo_state,
+            &forwards.unwrap_or_default(),
+            &bridges,
+        )?;
+        if full_comparison {
             table
                 .elements
-                .extend(desired_tunnel_guard_elements(ctx, there.as_ref())?);
+                .extend(desired_tunnel_guard_elements(ctx, existing.as_ref())?);
         }
-        changes.extend(plan_nat_table_change(&nat, there, table));
-    } else {
-        rest.extend(
-            there.map(|found| nft_diff::plan_host_table_deletion(NAT_TABLE, found, "no network")),
-        );
+        changes.extend(plan_nat_table_change(&nat, existing, table));
+    } else if let Some(table) = existing {
+        let deletion = nft_diff::plan_host_table_deletion(NAT_TABLE, table, "no network");
+        other_changes.push(deletion);
     }
-    changes.extend(rest);
-    let stays = is_needed || !lent.switches.is_empty() || !lent.ipv6.is_empty();
-    let lent = [before, stays.then_some(lent)];
-    Ok(ConvergePlan { changes, lent })
+    changes.extend(other_changes);
+
+    let keeps_undo_state =
+        is_needed || !undo_state.switches.is_empty() || !undo_state.ipv6.is_empty();
+    let nat_undo_states = [before, keeps_undo_state.then_some(undo_state)];
+    Ok(ConvergePlan {
+        changes,
+        lent: nat_undo_states,
+    })
 }
 
-/// The ports of the host's attachments, and those on every host.
+/// Plans to delete, if they are unused, the bridges that had a gateway in `undo_state` but need
+/// none any more.
+fn plan_former_bridge_deletions(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    nat: &HostNatConfig,
+    undo_state: &NatUndoState,
+) -> Result<Vec<PlannedChange>> {
+    let mut bridges = BTreeSet::from_iter(undo_state.addresses.iter().map(|(link, _)| link));
+    bridges.retain(|link| !nat.has_gateway_on_bridge(link));
+
+    let mut changes = Vec::new();
+    for link in bridges {
+        let steps = vlan_link::plan_unused_bridge_deletion(ctx, host, link)?;
+        changes.push(PlannedChange::new(String::new(), steps).without_description());
+    }
+    Ok(changes)
+}
+
+/// Returns the host's port forwards: those of its own attachments, and the fabric-wide ports.
 fn list_host_port_forwards(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
-    there: Option<&NftTableSnapshot>,
+    existing: Option<&NftTableSnapshot>,
 ) -> Result<BTreeSet<PortForward>> {
     let published = ctx.registry()?.attachments_publishing_ports()?;
-    let mut all = managed_networks.build_port_forwards(&published).host;
-    all.extend(LocalFabricPorts::new(ctx, managed_networks, &published, there)?.forwards);
-    Ok(all)
+    let mut forwards = managed_networks.build_port_forwards(&published).host;
+    forwards.extend(LocalFabricPorts::new(ctx, managed_networks, &published, existing)?.forwards);
+    Ok(forwards)
 }
 
-/// Only the changes that published ports need. They touch no bridge, so they need no lock of one.
+/// Plans only the NAT changes that published ports need. These changes touch no bridge, so they
+/// need no bridge lock.
 pub(crate) fn plan_published_port_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -188,63 +238,72 @@ pub(crate) fn plan_published_port_changes(
 ) -> Result<ConvergePlan> {
     let nat = managed_networks.nat_config();
     let before = NatUndoState::read(ctx)?;
-    let Some(mut lent) = before.clone().filter(|_| nat.is_needed()) else {
+    let Some(mut undo_state) = before.clone().filter(|_| nat.is_needed()) else {
         return Ok(ConvergePlan::default());
     };
-    let mut needed = required_route_localnet_sysctls(&nat, &forwards);
-    needed.retain(|key, _| sysctl::get(key).is_some());
-    let switches =
-        forwarding::plan_sysctl_changes(ctx, &needed, &mut lent, is_route_localnet_sysctl)?;
-    let there = nft_diff::read_table(NAT_TABLE, true)?;
-    forwards
-        .extend(LocalFabricPorts::new(ctx, managed_networks, published, there.as_ref())?.forwards);
-    let with = |bridges| build_desired_nat_table(ctx, &nat, &lent, &forwards, &bridges);
-    let kept = there.as_ref().map(EngineBridgeFilter::from_nft_table);
-    let mut table = with(kept.unwrap_or_default())?;
-    // A container's start reads the tunnels and bridges only if it has to write the table anew.
-    let is_intact = |found: &&NftTableSnapshot| {
-        found.diff_against_desired(&table) != Some(NftTableDiff::Definition)
+
+    let mut sysctls = required_route_localnet_sysctls(&nat, &forwards);
+    sysctls.retain(|key, _| sysctl::get(key).is_some());
+    let sysctl_changes =
+        forwarding::plan_sysctl_changes(ctx, &sysctls, &mut undo_state, is_route_localnet_sysctl)?;
+
+    let existing = nft_diff::read_table(NAT_TABLE, true)?;
+    forwards.extend(
+        LocalFabricPorts::new(ctx, managed_networks, published, existing.as_ref())?.forwards,
+    );
+    let build_table_with =
+        |bridges| build_desired_nat_table(ctx, &nat, &undo_state, &forwards, &bridges);
+    let existing_filter = existing.as_ref().map(EngineBridgeFilter::from_nft_table);
+    let mut table = build_table_with(existing_filter.unwrap_or_default())?;
+
+    // Read the tunnels and bridges only if the table has to be rewritten, so that starting a
+    // container stays cheap.
+    let is_intact = |existing: &&NftTableSnapshot| {
+        existing.diff_against_desired(&table) != Some(NftTableDiff::Definition)
     };
-    let guarded = match there.as_ref().filter(is_intact) {
-        Some(found) => existing_tunnel_guard_elements(found).collect(),
+    let tunnel_elements = match existing.as_ref().filter(is_intact) {
+        Some(existing) => existing_tunnel_guard_elements(existing).collect(),
         None => {
-            table = with(EngineBridgeFilter::from_host_bridges(
+            table = build_table_with(EngineBridgeFilter::from_host_bridges(
                 ctx,
                 &nat,
                 before.as_ref(),
             )?)?;
-            desired_tunnel_guard_elements(ctx, there.as_ref())?
+            desired_tunnel_guard_elements(ctx, existing.as_ref())?
         }
     };
-    table.elements.extend(guarded);
-    let first = plan_nat_table_change(&nat, there, table);
+    table.elements.extend(tunnel_elements);
+
+    let table_change = plan_nat_table_change(&nat, existing, table);
     Ok(ConvergePlan {
-        changes: first.into_iter().chain(switches).collect(),
-        lent: [before, Some(lent)],
+        changes: table_change.into_iter().chain(sysctl_changes).collect(),
+        lent: [before, Some(undo_state)],
     })
 }
 
-/// Only the change of the table that the recorded tunnels need. It touches no bridge either.
+/// Plans only the change to the NAT table that the recorded tunnels need. Touches no bridge, so it
+/// needs no bridge lock.
 pub(crate) fn plan_container_to_tunnel_drop_rules(ctx: &Context) -> Result<ConvergePlan> {
-    let served = lookup::read_managed_networks(ctx)?;
-    let nat = served.nat_config();
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    let nat = managed_networks.nat_config();
     let owner = table_owner_comment(ctx.store_id()?);
-    // A missing table translates nothing, and returns with all its elements.
-    let found = nft_diff::read_table(NAT_TABLE, true)?
-        .filter(|found| nat.is_needed() && !found.has_other_owner(&owner));
-    let Some((found, lent)) = found.zip(NatUndoState::read(ctx)?) else {
+    // Plan nothing if the table is missing: it then translates nothing, and will be recreated with
+    // all its elements.
+    let existing = nft_diff::read_table(NAT_TABLE, true)?
+        .filter(|existing| nat.is_needed() && !existing.has_other_owner(&owner));
+    let Some((existing, undo_state)) = existing.zip(NatUndoState::read(ctx)?) else {
         return Ok(ConvergePlan::default());
     };
 
-    let forwards = list_host_port_forwards(ctx, &served, Some(&found))?;
-    let bridges = EngineBridgeFilter::from_host_bridges(ctx, &nat, Some(&lent))?;
-    let mut table = build_desired_nat_table(ctx, &nat, &lent, &forwards, &bridges)?;
+    let forwards = list_host_port_forwards(ctx, &managed_networks, Some(&existing))?;
+    let bridges = EngineBridgeFilter::from_host_bridges(ctx, &nat, Some(&undo_state))?;
+    let mut table = build_desired_nat_table(ctx, &nat, &undo_state, &forwards, &bridges)?;
     table
         .elements
-        .extend(desired_tunnel_guard_elements(ctx, Some(&found))?);
+        .extend(desired_tunnel_guard_elements(ctx, Some(&existing))?);
     Ok(ConvergePlan::from(Vec::from_iter(plan_nat_table_change(
         &nat,
-        Some(found),
+        Some(existing),
         table,
     ))))
 }
@@ -252,13 +311,13 @@ pub(crate) fn plan_container_to_tunnel_drop_rules(ctx: &Context) -> Result<Conve
 fn build_desired_nat_table(
     ctx: &Context,
     nat: &HostNatConfig,
-    lent: &NatUndoState,
+    undo_state: &NatUndoState,
     forwards: &BTreeSet<PortForward>,
     bridges: &EngineBridgeFilter,
 ) -> Result<NftTable> {
     let mut table = nat.build_nft_table(
         ctx.store_id()?,
-        &forwarding::find_links_forwarding_only_for_nat(ctx, nat, lent)?,
+        &forwarding::find_links_forwarding_only_for_nat(ctx, nat, undo_state)?,
         bridges,
     );
     table
@@ -269,107 +328,123 @@ fn build_desired_nat_table(
 
 fn plan_nat_table_change(
     nat: &HostNatConfig,
-    found: Option<NftTableSnapshot>,
+    existing: Option<NftTableSnapshot>,
     table: NftTable,
 ) -> Option<PlannedChange> {
     let translated = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
-    nft_diff::plan_table_change(&HostOrRouterNetns::Host, found, table, translated)
+    nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, table, translated)
 }
 
-fn existing_tunnel_guard_elements(found: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
-    found
+fn existing_tunnel_guard_elements(existing: &NftTableSnapshot) -> impl Iterator<Item = SetElement> {
+    existing
         .elements
         .iter()
-        .filter(|it| tunnel_guard::is_tunnel_set_element(it))
+        .filter(|element| tunnel_guard::is_tunnel_set_element(element))
         .cloned()
 }
 
-/// The elements for the host's tunnels. While Open vSwitch does not answer, those that the table has stay.
+/// Returns the NAT table's set elements for the host's tunnels. While Open vSwitch does not
+/// respond, the table's existing tunnel elements are kept.
 fn desired_tunnel_guard_elements(
     ctx: &Context,
-    found: Option<&NftTableSnapshot>,
+    existing: Option<&NftTableSnapshot>,
 ) -> Result<Vec<SetElement>> {
-    let mut all = Vec::new();
+    let mut elements = Vec::new();
     for record in ctx
         .registry()?
         .tunnels()?
         .iter()
         .flat_map(TunnelRecord::current_and_replaced)
     {
-        all.extend(tunnel_guard::build_set_elements(
+        elements.extend(tunnel_guard::build_set_elements(
             &record.encap,
             &record.peers,
         ));
     }
+
     match ovs_tunnel::list(ctx) {
         Ok(ports) => {
-            let own = ports.iter().filter(|port| port.owned);
-            all.extend(own.flat_map(|port| tunnel_guard::build_set_elements(&port.encap, &[])));
+            let owned_ports = ports.iter().filter(|port| port.owned);
+            elements.extend(
+                owned_ports.flat_map(|port| tunnel_guard::build_set_elements(&port.encap, &[])),
+            );
         }
-        Err(_) => all.extend(found.into_iter().flat_map(existing_tunnel_guard_elements)),
+        Err(_) => elements.extend(
+            existing
+                .into_iter()
+                .flat_map(existing_tunnel_guard_elements),
+        ),
     }
-    Ok(all)
+    Ok(elements)
 }
 
 fn read_link_addresses(host: &mut NetlinkSocket, name: &IfName) -> Result<Vec<IpNetwork>> {
     let Some(link) = links::find(host, name)? else {
         return Ok(Vec::new());
     };
-    let held = addr::list_on_link(host, link.index)
+    let addresses = addr::list_on_link(host, link.index)
         .or_fail_with(|| format!("cannot read the addresses of `{name}`"))?;
-    Ok(held.iter().map(|address| address.ip).collect())
+    Ok(addresses.iter().map(|address| address.ip).collect())
 }
 
-/// Gives bridges their gateways, and takes back those that were lent. Also returns the bridges that cannot be
-/// had.
+/// Plans to add the gateway addresses to their bridges, and to remove the gateways that netpipe
+/// added but no network needs any more. Also returns the bridges whose setup could not be planned.
 fn plan_bridge_gateway_addresses(
     ctx: &Context,
     host: &mut NetlinkSocket,
     nat: &HostNatConfig,
-    lent: &mut NatUndoState,
+    undo_state: &mut NatUndoState,
 ) -> Result<(Vec<PlannedChange>, BTreeSet<IfName>)> {
     let mut changes = Vec::new();
     let mut failed = BTreeSet::new();
-    let wanted = BTreeSet::from_iter(nat.gateways.iter().map(|(_, link, ip)| (link, ip)));
-    let is_over = |(link, ip): &(IfName, IpNetwork)| !wanted.contains(&(link, ip));
-    for (link, ip) in lent.addresses.extract_if(.., is_over) {
-        let held = read_link_addresses(host, &link)?;
-        if held.contains(&ip) {
-            let line = format!("no network needs address {ip} of `{link}`");
+
+    let desired = BTreeSet::from_iter(nat.gateways.iter().map(|(_, link, ip)| (link, ip)));
+    let is_obsolete = |(link, ip): &(IfName, IpNetwork)| !desired.contains(&(link, ip));
+    for (link, ip) in undo_state.addresses.extract_if(.., is_obsolete) {
+        let link_addresses = read_link_addresses(host, &link)?;
+        if link_addresses.contains(&ip) {
+            let description = format!("no network needs address {ip} of `{link}`");
             changes.push(PlannedChange::new(
-                line,
-                addresses::plan_removal(&link, &held, &[ip]),
+                description,
+                addresses::plan_removal(&link, &link_addresses, &[ip]),
             ));
         }
     }
-    let mut prepared = vlan_link::AlreadyPlannedBridges::new();
+
+    let mut planned_bridges = vlan_link::AlreadyPlannedBridges::new();
     for (network, link, ip) in &nat.gateways {
-        let found = vlan_link::plan_bridge_setup(ctx, host, link, &mut prepared);
-        let is_own = found
+        let setup = vlan_link::plan_bridge_setup(ctx, host, link, &mut planned_bridges);
+        let is_netpipe_bridge = setup
             .as_ref()
-            .is_ok_and(|(found, _)| found.host_link().is_none_or(is_created_by_netpipe));
-        let mut steps = found.map(|(_, steps)| steps);
+            .is_ok_and(|(bridge, _)| bridge.host_link().is_none_or(is_created_by_netpipe));
+        let mut steps = setup.map(|(_, steps)| steps);
         if let Ok(steps) = &mut steps
             && !read_link_addresses(host, link)?.contains(ip)
         {
-            let off = format!("net/ipv6/conf/{link}/disable_ipv6");
-            let now =
-                || sysctl::get(&off).or_else(|| sysctl::get("net/ipv6/conf/default/disable_ipv6"));
-            if is_own && ip.is_ipv6() && now().is_some_and(|now| now != "0") {
+            let disable_ipv6_key = format!("net/ipv6/conf/{link}/disable_ipv6");
+            let read_disable_ipv6 = || {
+                sysctl::get(&disable_ipv6_key)
+                    .or_else(|| sysctl::get("net/ipv6/conf/default/disable_ipv6"))
+            };
+            if is_netpipe_bridge
+                && ip.is_ipv6()
+                && read_disable_ipv6().is_some_and(|value| value != "0")
+            {
                 steps.push(Step::new_set_sysctl(
                     NetnsSide::Host,
-                    Sysctl::new(off, "0"),
+                    Sysctl::new(disable_ipv6_key, "0"),
                     "1",
                 ));
             }
             steps.push(HostOrRouterNetns::Host.wrap_step(RouterStep::Add(
                 NetnsConfigObject::Address(link.clone(), *ip),
             )));
-            lent.addresses.insert((link.clone(), *ip));
+            undo_state.addresses.insert((link.clone(), *ip));
         }
+
         failed.extend(steps.is_err().then(|| link.clone()));
-        let line = format!("the gateway {ip} of network `{network}` is not up on `{link}`");
-        changes.extend(PlannedChange::for_network(network, line, steps));
+        let description = format!("the gateway {ip} of network `{network}` is not up on `{link}`");
+        changes.extend(PlannedChange::for_network(network, description, steps));
     }
     Ok((changes, failed))
 }

@@ -1,6 +1,7 @@
-//! Keeps containers out of the networks of Docker, Podman and CNI. These may rely on FORWARD's policy, which netpipe's
-//! rules undo, or have no rules at all. Their bridges may have any name, so a bridge counts as an engine's by any of
-//! its name, its ports, the engine's rules and the engine's files.
+//! Keeps netpipe's containers out of the networks of Docker, Podman and CNI. Those engines may rely
+//! on the drop policy of iptables' FORWARD chain, which netpipe's accept rules bypass, or may have
+//! no rules at all. Their bridges can have any name, so a bridge is recognised as an engine's by
+//! its name, its ports, the engine's firewall rules or the engine's files.
 
 use std::cell::LazyCell;
 use std::net::IpAddr;
@@ -26,100 +27,131 @@ pub(super) const BRIDGES_SET: &str = "bridges";
 const CNI_FORWARD_CHAIN: &str = "CNI-FORWARD";
 const BRIDGE_ALLOWLIST_CHAIN: &str = "only_listed_bridges";
 
-/// The bridges into which containers may open connections.
+/// Decides into which of the host's bridges containers may open connections.
 #[derive(Debug, Default)]
 pub struct EngineBridgeFilter {
-    /// The set then lists the open bridges instead of the closed ones, so a new network is closed from the start.
+    /// Whether the host runs a Docker whose own rules do not protect its bridges. If so, `elements`
+    /// lists the allowed bridges instead of the blocked bridges, so that a new Docker network is
+    /// blocked from the start.
     has_unguarded_docker: bool,
     pub(super) elements: Vec<SetElement>,
 }
 
 impl EngineBridgeFilter {
-    /// As a table has it, which saves reading the firewall.
-    pub(super) fn from_nft_table(found: &NftTableSnapshot) -> Self {
-        let own = found.elements.iter().filter(|it| it.set == BRIDGES_SET);
+    /// Reads the filter back from an existing NAT table, which avoids inspecting the host's
+    /// firewall.
+    pub(super) fn from_nft_table(table: &NftTableSnapshot) -> Self {
+        let elements = table
+            .elements
+            .iter()
+            .filter(|element| element.set == BRIDGES_SET);
         Self {
-            has_unguarded_docker: found.chains.contains_key(BRIDGE_ALLOWLIST_CHAIN),
-            elements: own.cloned().collect(),
+            has_unguarded_docker: table.chains.contains_key(BRIDGE_ALLOWLIST_CHAIN),
+            elements: elements.cloned().collect(),
         }
     }
 
-    /// As the host needs it. A gateway that is only `lent` does not count, for it may be about to go.
+    /// Computes the filter from the host's bridges and firewall. Gateway addresses that netpipe
+    /// added, as listed in `undo_state`, are ignored, because they may be about to be removed.
     pub(super) fn from_host_bridges(
         ctx: &Context,
         nat: &HostNatConfig,
-        lent: Option<&NatUndoState>,
+        undo_state: Option<&NatUndoState>,
     ) -> Result<Self> {
         let mut host = ctx.open_host_netlink()?;
-        let mut probe = FirewallSimulator::open()?;
+        let mut simulator = FirewallSimulator::open()?;
         let mut subnets = Vec::new();
-        let mut ways_out = Vec::new();
+        let mut default_route_links = Vec::new();
+
         for ipv6 in [false, true] {
-            let (held, routes) = links::list_addresses_and_routes(&mut host, ipv6)?;
-            subnets.extend(held.iter().map(|it| (it.link, it.ip)));
-            subnets.extend(routes.iter().map(|it| (it.link, it.destination)));
-            ways_out.extend(routes.iter().filter(|it| it.is_default()).map(|it| it.link));
-            // CNI's plugin `firewall` has rules for single containers, so their addresses are samples too.
-            if let Some(any) = held.first().map(|it| it.ip.ip())
-                && let jumps = probe.certain_verdicts_in_chain(
-                    &SimulatedFlow::new_routed("", any, "", any),
+            let (addresses, routes) = links::list_addresses_and_routes(&mut host, ipv6)?;
+            subnets.extend(addresses.iter().map(|address| (address.link, address.ip)));
+            subnets.extend(routes.iter().map(|route| (route.link, route.destination)));
+            default_route_links.extend(
+                routes
+                    .iter()
+                    .filter(|route| route.is_default())
+                    .map(|route| route.link),
+            );
+            // CNI's `firewall` plugin has rules for individual containers, so use those containers'
+            // addresses as samples too.
+            if let Some(sample_ip) = addresses.first().map(|address| address.ip.ip())
+                && let jumps = simulator.certain_verdicts_in_chain(
+                    &SimulatedFlow::new_routed("", sample_ip, "", sample_ip),
                     "filter",
                     "FORWARD",
                 )?
                 && jumps.contains(&NftVerdict::Jump(CNI_FORWARD_CHAIN.into()))
             {
-                for (end, ip) in firewall::addresses_in_foreign_rules(IpFamily::from_ip(any))? {
-                    let near = held.iter().filter(|it| end == Source && it.ip.contains(ip));
-                    let nearest = near.max_by_key(|it| it.ip.prefix());
-                    subnets.extend(nearest.map(|it| (it.link, ip.into())));
+                for (side, ip) in
+                    firewall::addresses_in_foreign_rules(IpFamily::from_ip(sample_ip))?
+                {
+                    let containing = addresses
+                        .iter()
+                        .filter(|address| side == Source && address.ip.contains(ip));
+                    let nearest = containing.max_by_key(|address| address.ip.prefix());
+                    subnets.extend(nearest.map(|address| (address.link, ip.into())));
                 }
             }
         }
-        let [_, local] = crate::nft::link_local_subnets();
-        let gateways = lent.iter().flat_map(|it| &it.addresses).map(|(_, ip)| ip);
-        for skipped in gateways.chain([&local]) {
+
+        let [_, link_local] = crate::nft::link_local_subnets();
+        let gateways = undo_state
+            .iter()
+            .flat_map(|state| &state.addresses)
+            .map(|(_, ip)| ip);
+        for skipped in gateways.chain([&link_local]) {
             subnets.retain(|(_, subnet)| subnet.network() != skipped.network());
         }
-        let mut open = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
-        let podmans =
+
+        let mut allowed = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
+        let podman_bridges =
             LazyCell::new(|| PodmanNetworkDirs::detect_under_root(Path::new("/")).list_bridges());
-        let mut closed = Vec::new();
+        let mut blocked = Vec::new();
         let mut owners = Vec::new();
         for link in
             link::list_bridges(&mut host).or_fail_with(|| "cannot list the bridges".into())?
         {
-            let own = subnets.iter().filter(|(index, _)| *index == link.index);
-            let samples = Vec::from_iter(own.map(|(_, subnet)| subnet.ip()));
-            // An engine may also use the bridge of the host's LAN, or one of netpipe's.
-            let is_shared = ways_out.contains(&link.index) || open.contains(&link.name);
-            let mut owner = identify_bridge_owner_by_rules(&mut probe, &link.name, &samples)?;
+            let bridge_subnets = subnets.iter().filter(|(index, _)| *index == link.index);
+            let samples = Vec::from_iter(bridge_subnets.map(|(_, subnet)| subnet.ip()));
+            // An engine may share the bridge of the host's LAN or a netpipe bridge, which must stay
+            // reachable.
+            let is_shared =
+                default_route_links.contains(&link.index) || allowed.contains(&link.name);
+            let mut owner = identify_bridge_owner_by_rules(&mut simulator, &link.name, &samples)?;
             owner = owner.or_else(|| identify_bridge_owner_by_name(&link.name));
             if owner.is_none() && !samples.is_empty() && !is_shared && !links::has_owner_mark(&link)
             {
                 if has_docker_veth_port(&mut host, &link)? {
                     owner = Some(BridgeOwner::UnguardedDocker);
-                } else if podmans.contains(&link.name) {
+                } else if podman_bridges.contains(&link.name) {
                     owner = Some(BridgeOwner::OtherEngine);
                 }
             }
 
             owners.extend(owner);
             match owner {
-                _ if is_shared => open.push(link.name),
+                _ if is_shared => allowed.push(link.name),
                 None if samples.is_empty() => {}
-                None | Some(BridgeOwner::GuardedDocker) => open.push(link.name),
-                // The table's rules close these by their names.
+                None | Some(BridgeOwner::GuardedDocker) => allowed.push(link.name),
+                // The NAT table already blocks these bridges by name pattern.
                 Some(_)
                     if ["docker", "podman"]
                         .iter()
-                        .any(|it| link.name.starts_with(it)) => {}
-                Some(_) => closed.push(link.name),
+                        .any(|prefix| link.name.starts_with(prefix)) => {}
+                Some(_) => blocked.push(link.name),
             }
         }
-        // Docker writes its rules after it has created a bridge, so one guarded bridge speaks for the next ones.
+
+        // Docker writes its rules only after it has created a bridge, so one protected bridge shows
+        // that this Docker protects its new bridges too.
         let has_unguarded_docker = owners.contains(&BridgeOwner::UnguardedDocker)
             && !owners.contains(&BridgeOwner::GuardedDocker);
-        let listed = if has_unguarded_docker { open } else { closed };
+        let listed = if has_unguarded_docker {
+            allowed
+        } else {
+            blocked
+        };
         let element = |name| SetElement::new(BRIDGES_SET, &[NftValue::Link(name)], &[]);
         Ok(Self {
             has_unguarded_docker,
@@ -130,59 +162,64 @@ impl EngineBridgeFilter {
     pub(super) fn build_drop_chain(&self) -> NftChain {
         let set = BRIDGES_SET.into();
         let key = vec![SetKeyField::Link(Destination)];
-        let (name, is_closed) = if self.has_unguarded_docker {
+        let (name, is_blocked) = if self.has_unguarded_docker {
             (BRIDGE_ALLOWLIST_CHAIN, NftExpr::NotIn(set, key))
         } else {
             ("no_listed_bridges", NftExpr::In(set, key))
         };
         let rule =
-            rule!("an engine's network" => match_link_kind_bridge(Destination), is_closed, Drop);
+            rule!("an engine's network" => match_link_kind_bridge(Destination), is_blocked, Drop);
         regular_chain(name, vec![rule])
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BridgeOwner {
-    /// Docker 28 or later, whose own rules drop what the network's mode does not allow.
+    /// Docker 28 or later, whose own rules drop the traffic that the network's mode does not allow.
     GuardedDocker,
-    /// An older Docker, or one whose rules are missing or unknown.
+    /// A Docker older than 28, or a Docker whose rules are missing or not recognised.
     UnguardedDocker,
     OtherEngine,
 }
 
-/// `samples` are addresses on the bridge.
+/// Identifies the engine that owns a bridge by the firewall rules that match `samples`, which are
+/// addresses on the bridge.
 fn identify_bridge_owner_by_rules(
-    probe: &mut FirewallSimulator,
+    simulator: &mut FirewallSimulator,
     bridge: &str,
     samples: &[IpAddr],
 ) -> Result<Option<BridgeOwner>> {
     let to_docker = NftVerdict::Jump("DOCKER".into());
-    let of_nftables = format!("filter-forward-in__{bridge}");
-    let mut found = Vec::new();
+    let docker_nft_chain = format!("filter-forward-in__{bridge}");
+    let mut owners = Vec::new();
+
     for ip in samples {
         let flow = SimulatedFlow::new_routed(bridge, *ip, bridge, *ip);
-        let mut of = |table, chain| probe.certain_verdicts_in_chain(&flow, table, chain);
-        if of("filter", "FORWARD")?.contains(&to_docker) {
-            found.push(BridgeOwner::UnguardedDocker);
-        } else if of("filter", "DOCKER-BRIDGE")?.contains(&to_docker)
-            || !of("docker-bridges", &of_nftables)?.is_empty()
+        let mut verdicts_in =
+            |table, chain| simulator.certain_verdicts_in_chain(&flow, table, chain);
+        if verdicts_in("filter", "FORWARD")?.contains(&to_docker) {
+            owners.push(BridgeOwner::UnguardedDocker);
+        } else if verdicts_in("filter", "DOCKER-BRIDGE")?.contains(&to_docker)
+            || !verdicts_in("docker-bridges", &docker_nft_chain)?.is_empty()
         {
-            found.push(BridgeOwner::GuardedDocker);
-        } else if of("filter", "NETAVARK_FORWARD")?.contains(&NftVerdict::Accept)
-            || of("filter", CNI_FORWARD_CHAIN)?.contains(&NftVerdict::Accept)
-            || of("netavark", "FORWARD")?.contains(&NftVerdict::Accept)
+            owners.push(BridgeOwner::GuardedDocker);
+        } else if verdicts_in("filter", "NETAVARK_FORWARD")?.contains(&NftVerdict::Accept)
+            || verdicts_in("filter", CNI_FORWARD_CHAIN)?.contains(&NftVerdict::Accept)
+            || verdicts_in("netavark", "FORWARD")?.contains(&NftVerdict::Accept)
         {
-            found.push(BridgeOwner::OtherEngine);
-        } else if found.contains(&BridgeOwner::GuardedDocker) && ip.is_ipv6() {
-            // Docker's `"ip6tables": false` leaves one family without rules.
-            found.push(BridgeOwner::UnguardedDocker);
+            owners.push(BridgeOwner::OtherEngine);
+        } else if owners.contains(&BridgeOwner::GuardedDocker) && ip.is_ipv6() {
+            // Docker's `"ip6tables": false` leaves IPv6 without rules, even if IPv4 is protected.
+            owners.push(BridgeOwner::UnguardedDocker);
         }
     }
-    let is_open = |owner: &&BridgeOwner| **owner != BridgeOwner::GuardedDocker;
-    Ok(found.iter().find(is_open).or(found.first()).copied())
+
+    let is_unguarded = |owner: &&BridgeOwner| **owner != BridgeOwner::GuardedDocker;
+    Ok(owners.iter().find(is_unguarded).or(owners.first()).copied())
 }
 
-/// libvirt's rules need no help.
+/// Identifies the engine that owns a bridge by the bridge's name. libvirt's bridges are left out,
+/// because its own rules protect them.
 fn identify_bridge_owner_by_name(bridge: &str) -> Option<BridgeOwner> {
     if !is_engine_bridge(bridge) || bridge.starts_with("virbr") {
         None
@@ -193,7 +230,8 @@ fn identify_bridge_owner_by_name(bridge: &str) -> Option<BridgeOwner> {
     }
 }
 
-/// Docker calls the host's end of a container's link `veth` and 7 hex digits (`GenerateIfaceName` in libnetwork).
+/// Returns whether `name` looks like the host end of a Docker veth: `veth` and 7 hex digits
+/// (`GenerateIfaceName` in libnetwork).
 fn is_docker_veth_name(name: &str) -> bool {
     let digits = name.strip_prefix("veth").unwrap_or_default();
     digits.len() == 7 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -205,13 +243,14 @@ fn has_docker_veth_port(host: &mut NetlinkSocket, bridge: &Link) -> Result<bool>
     Ok(ports.iter().any(|port| is_docker_veth_name(&port.name)))
 }
 
-/// Whether the host has a bridge that only its ports could reveal as Docker's.
+/// Returns whether the host has a bridge of unknown owner, which could only be recognised as
+/// Docker's by its ports.
 pub fn has_non_engine_non_netpipe_bridge(ctx: &Context) -> Result<bool> {
     let bridges = link::list_bridges(&mut ctx.open_host_netlink()?)
         .or_fail_with(|| "cannot list the bridges".into())?;
     Ok(bridges
         .iter()
-        .any(|it| !is_engine_bridge(&it.name) && !links::has_owner_mark(it)))
+        .any(|bridge| !is_engine_bridge(&bridge.name) && !links::has_owner_mark(bridge)))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The host's NAT for tenants' uplinks and for bridges, with the forwarding that it needs.
+//! The host's NAT for tenants' uplinks and for bridges, and the forwarding sysctls that NAT needs.
 
 pub mod compare;
 pub mod engine_isolation;

@@ -1,4 +1,4 @@
-//! The host's nftables table for NAT and published ports.
+//! Builds the host's nftables table for NAT and published ports.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -25,20 +25,22 @@ use netpipe_sys::firewall::{
     IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftRule, NftSet, NftTable,
 };
 
-/// The bridges of engines that their names give away. [`EngineBridgeFilter`] finds the others.
+/// The name patterns of engines' bridges. [`EngineBridgeFilter`] finds the bridges with other
+/// names.
 const ENGINE_BRIDGE_PATTERNS: [&str; 3] = ["docker*", "podman*", "cni-podman*"];
 
-/// The addresses of Tailscale, which masquerades all that the host forwards for it.
+/// Tailscale's address ranges. Tailscale masquerades every packet that the host forwards for it.
 const TAILSCALE_SUBNETS: [(IpAddr, u8); 2] = [
     (IpAddr::V4(Ipv4Addr::new(100, 64, 0, 0)), 10),
     (IpAddr::V6(Ipv6Addr::from_bits(0xfd7a_115c_a1e0 << 80)), 48),
 ];
 
-/// What the host forwards only because NAT needs it.
+/// The links on which forwarding is enabled only because NAT needs it.
 #[derive(Debug, Default)]
 pub struct LinksForwardingOnlyForNat {
     pub links: BTreeSet<(IfName, IpFamily)>,
-    /// Set if IPv6 was turned on for all links at once, with those that may forward for direct routes.
+    /// `Some` if netpipe enabled IPv6 forwarding globally. Holds the links that may still forward,
+    /// because direct routes need them.
     pub all_ipv6_but: Option<BTreeSet<IfName>>,
 }
 
@@ -46,42 +48,56 @@ impl HostNatConfig {
     pub fn build_nft_table(
         &self,
         store: StoreId,
-        opened: &LinksForwardingOnlyForNat,
+        nat_only: &LinksForwardingOnlyForNat,
         bridges: &EngineBridgeFilter,
     ) -> NftTable {
-        let [_, local] = link_local_subnets();
-        // Translated, a neighbour's packet for 127.0.0.1 would no longer be a martian.
-        let mut publish = published_port_dnat_rules(&[ipv4_loopback_subnet(), local]);
-        let (limits, counted) = self
+        let [_, link_local] = link_local_subnets();
+        // Do not DNAT packets for 127.0.0.1 from other machines: after translation the kernel would
+        // no longer drop them as martians.
+        let mut publish = published_port_dnat_rules(&[ipv4_loopback_subnet(), link_local]);
+
+        let (limit_chains, limit_sets) = self
             .rates
             .as_ref()
             .map(connection_rate_limit::ConntrackSizeAndTenantShares::build_chains_and_sets)
             .unzip();
-        // A chain of NAT sees only the first packet of each connection.
-        let limited = limits
+        // Check the rate limit in the NAT chain, which sees only the first packet of each
+        // connection.
+        let jump_to_limits = limit_chains
             .iter()
             .map(|_| rule!("new connections" => match_ifname(Source, UPLINK_IFNAME_PATTERN), NftExpr::Jump(connection_rate_limit::RATE_LIMIT_CHAIN)));
-        publish.splice(..0, limited);
-        // The kernel cannot send from ::1 to another link. Refused at once, a client tries 127.0.0.1.
-        let publish_own =
-            published_port_dnat_rules(&[build_ip_network(Ipv6Addr::LOCALHOST.into(), 128), local]);
+        publish.splice(..0, jump_to_limits);
+
+        // Do not DNAT connections to ::1, because the kernel cannot send from ::1 to another link.
+        // The client is refused at once, and then tries 127.0.0.1.
+        let publish_own = published_port_dnat_rules(&[
+            build_ip_network(Ipv6Addr::LOCALHOST.into(), 128),
+            link_local,
+        ]);
         let input =
             build_unsolicited_input_drop_rules(UPLINK_IFNAME_PATTERN, "the host's own services");
-        let guard = tunnel_guard::build_drop_from_containers_chain();
-        let guarded = |name| {
-            let is_no_tcp = NftExpr::NotProtocol(L4Protocol::Tcp as u8);
-            rule!("tunnels" => is_no_tcp, match_ifname(Source, name), NftExpr::Jump(guard.name))
+
+        let tunnel_chain = tunnel_guard::build_drop_from_containers_chain();
+        let jump_to_tunnel_chain = |name| {
+            let is_not_tcp = NftExpr::NotProtocol(L4Protocol::Tcp as u8);
+            rule!("tunnels" => is_not_tcp, match_ifname(Source, name), NftExpr::Jump(tunnel_chain.name))
         };
-        let mut leaving = Vec::from_iter(self.uplink_and_bridge_names().into_iter().map(guarded));
-        let between = opened
+        let mut leaving = Vec::from_iter(
+            self.uplink_and_bridge_names()
+                .into_iter()
+                .map(jump_to_tunnel_chain),
+        );
+
+        let inter_bridge_chain = nat_only
             .all_ipv6_but
             .as_ref()
-            .map(|routes| self.build_inter_bridge_ipv6_chain(routes));
-        leaving.extend(between.iter().map(|chain| {
+            .map(|direct_route_links| self.build_inter_bridge_ipv6_chain(direct_route_links));
+        leaving.extend(inter_bridge_chain.iter().map(|chain| {
             rule!("routed" => match_ipv6(), match_link_kind_bridge(Source), match_link_kind_bridge(Destination), NftExpr::Jump(chain.name))
         }));
-        let engines = bridges.build_drop_chain();
-        let forward = self.build_forward_rules(opened, engines.name);
+
+        let engine_chain = bridges.build_drop_chain();
+        let forward = self.build_forward_rules(nat_only, engine_chain.name);
         let mut chains = vec![
             base_chain(
                 "source",
@@ -111,16 +127,21 @@ impl HostNatConfig {
                 AFTER_SRCNAT_PRIORITY,
                 leaving,
             ),
-            guard,
-            engines,
+            tunnel_chain,
+            engine_chain,
         ];
-        chains.extend(between.into_iter().chain(limits.into_iter().flatten()));
+        chains.extend(
+            inter_bridge_chain
+                .into_iter()
+                .chain(limit_chains.into_iter().flatten()),
+        );
+
         NftTable {
             sets: [
                 DnatPortMapKind::build_all_nft_maps(),
                 tunnel_guard::build_nft_sets(),
                 vec![NftSet::new(BRIDGES_SET, &[NftDataType::Link], &[])],
-                counted.unwrap_or_default(),
+                limit_sets.unwrap_or_default(),
             ]
             .concat(),
             elements: bridges.elements.iter().cloned().collect(),
@@ -128,35 +149,37 @@ impl HostNatConfig {
         }
     }
 
-    /// The uplinks, and the bridges with a gateway.
+    /// Returns the uplinks' name pattern, and the names of the bridges that have a gateway.
     fn uplink_and_bridge_names(&self) -> BTreeSet<&str> {
         let bridges = self.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
         bridges.chain([UPLINK_IFNAME_PATTERN]).collect()
     }
 
     fn masqueraded_bridge_subnets(&self) -> impl Iterator<Item = (&str, IpNetwork)> {
-        let bridges = self
-            .sources
+        self.sources
             .iter()
-            .filter(|(link, _)| link != UPLINK_IFNAME_PATTERN);
-        bridges.map(|(link, subnet)| (link.as_str(), *subnet))
+            .filter(|(link, _)| link != UPLINK_IFNAME_PATTERN)
+            .map(|(link, subnet)| (link.as_str(), *subnet))
     }
 
     fn build_raw_prerouting_rules(&self) -> Vec<NftRule> {
         let mut rules = Vec::new();
-        for end in [Source, Destination] {
+        for side in [Source, Destination] {
             for name in self.uplink_and_bridge_names() {
-                let quickly = NftExpr::MayBeLoopback(end);
+                let loopback_precheck = NftExpr::MayBeLoopback(side);
                 let from = match_ifname(Source, name);
                 rules.push(
-                    rule!("the host's loopback" => quickly, from, Within(end, ipv4_loopback_subnet()), Drop),
+                    rule!("the host's loopback" => loopback_precheck, from, Within(side, ipv4_loopback_subnet()), Drop),
                 );
             }
-            // With br_netfilter, the host would track and translate the frames of all tenants as one.
+
+            // Do not track tenants' bridged frames: with br_netfilter, the host would track and
+            // translate the frames of all tenants in one address space.
             for (bridge, subnet) in &self.bridged {
                 let from = match_ifname(Source, bridge.as_str());
-                rules
-                    .push(rule!("a tenant's VLAN" => from, Within(end, *subnet), NftExpr::NoTrack));
+                rules.push(
+                    rule!("a tenant's VLAN" => from, Within(side, *subnet), NftExpr::NoTrack),
+                );
             }
         }
         rules
@@ -164,56 +187,65 @@ impl HostNatConfig {
 
     fn build_forward_rules(
         &self,
-        opened: &LinksForwardingOnlyForNat,
-        engines: &'static str,
+        nat_only: &LinksForwardingOnlyForNat,
+        engine_chain: &'static str,
     ) -> Vec<NftRule> {
         let mut rules = vec![
             rule!("answers" => NftExpr::Established, Accept),
             rule!("published ports" => Translated, Accept),
             rule!("no way in" => match_ifname(Destination, UPLINK_IFNAME_PATTERN), Drop),
         ];
+
         for (bridge, subnet) in self.masqueraded_bridge_subnets() {
-            let way_in = |comment, from, verdict| {
+            let inbound_rule = |comment, from, verdict| {
                 let to = match_ifname(Destination, bridge);
                 rule!(comment => from, to, Within(Destination, subnet), verdict)
             };
             if self.open.contains(&subnet) {
-                rules.push(way_in(
+                rules.push(inbound_rule(
                     "no way in",
                     match_ifname(Source, UPLINK_IFNAME_PATTERN),
                     Drop,
                 ));
-                rules.push(way_in(
+                rules.push(inbound_rule(
                     "CNI's routes",
                     match_not_ifname(Source, bridge),
                     Accept,
                 ));
             } else {
-                rules.push(way_in("no way in", match_not_ifname(Source, bridge), Drop));
+                rules.push(inbound_rule(
+                    "no way in",
+                    match_not_ifname(Source, bridge),
+                    Drop,
+                ));
             }
         }
+
         for name in self.uplink_and_bridge_names() {
             let from = || match_ifname(Source, name);
-            let away = match_not_ifname(Destination, name);
-            // NAT skips these, so they would leave with their own address.
-            rules.push(rule!("no connection" => from(), away, NftExpr::Invalid, Drop));
+            let to_other_link = match_not_ifname(Destination, name);
+            // Drop invalid packets: NAT skips them, so they would leave with their untranslated
+            // source address.
+            rules.push(rule!("no connection" => from(), to_other_link, NftExpr::Invalid, Drop));
             let is_other = |engine: &&str| !name.starts_with(engine.trim_end_matches('*'));
             for engine in ENGINE_BRIDGE_PATTERNS.into_iter().filter(is_other) {
                 rules.push(
                     rule!("an engine's network" => from(), match_ifname(Destination, engine), Drop),
                 );
             }
-            rules.push(rule!("other bridges" => from(), NftExpr::Jump(engines)));
+            rules.push(rule!("other bridges" => from(), NftExpr::Jump(engine_chain)));
         }
-        for (name, family) in &opened.links {
+
+        for (name, family) in &nat_only.links {
             let from = match_ifname(Source, name.as_str());
-            let away = match_not_ifname(Destination, name.as_str());
+            let to_other_link = match_not_ifname(Destination, name.as_str());
             rules.push(
-                rule!("the host is no router" => NftExpr::IsFamily(*family), from, away, Drop),
+                rule!("the host is no router" => NftExpr::IsFamily(*family), from, to_other_link, Drop),
             );
         }
-        if let Some(routes) = &opened.all_ipv6_but {
-            rules.extend(self.build_container_ipv6_rules(routes));
+
+        if let Some(direct_route_links) = &nat_only.all_ipv6_but {
+            rules.extend(self.build_container_ipv6_rules(direct_route_links));
             rules.push(
                 rule!("perhaps bridged" => match_ipv6(), match_link_kind_bridge(Source), match_link_kind_bridge(Destination), Accept),
             );
@@ -222,54 +254,67 @@ impl HostNatConfig {
         rules
     }
 
-    fn build_container_ipv6_rules(&self, routes: &BTreeSet<IfName>) -> Vec<NftRule> {
-        let routes = routes.iter().map(IfName::as_str);
-        let all = self
-            .uplink_and_bridge_names()
+    fn build_container_ipv6_rules(&self, direct_route_links: &BTreeSet<IfName>) -> Vec<NftRule> {
+        self.uplink_and_bridge_names()
             .into_iter()
             .chain(ENGINE_BRIDGE_PATTERNS)
-            .chain(routes);
-        all.map(|name| rule!("containers" => match_ipv6(), match_ifname(Source, name), Accept))
+            .chain(direct_route_links.iter().map(IfName::as_str))
+            .map(|name| rule!("containers" => match_ipv6(), match_ifname(Source, name), Accept))
             .collect()
     }
 
-    /// The rules for IPv6 from one bridge to another, which `forward` cannot tell from bridged frames.
-    fn build_inter_bridge_ipv6_chain(&self, routes: &BTreeSet<IfName>) -> NftChain {
+    /// Builds the chain for IPv6 that is routed from one bridge to another, which the `forward`
+    /// chain cannot distinguish from bridged frames.
+    fn build_inter_bridge_ipv6_chain(&self, direct_route_links: &BTreeSet<IfName>) -> NftChain {
         let mut rules = vec![
             rule!("answers" => NftExpr::Established, Accept),
             rule!("published ports" => Translated, Accept),
         ];
-        rules.extend(self.build_container_ipv6_rules(routes));
-        // The kernel's own packets for a link seem to have come by that link.
-        let [_, local] = link_local_subnets();
+        rules.extend(self.build_container_ipv6_rules(direct_route_links));
+
+        // Accept neighbour discovery: the packets that the kernel itself sends on a link appear to
+        // have arrived through that link.
+        let [_, link_local] = link_local_subnets();
         let multicast = build_ip_network(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8);
-        let own = [Within(Source, local), Within(Destination, multicast)];
-        let own = own.into_iter().chain(NDP_ICMPV6_TYPES.map(NftExpr::Icmp6));
-        rules.extend(own.map(|term| rule!("neighbour discovery" => term, Accept)));
+        let ndp_matches = [Within(Source, link_local), Within(Destination, multicast)]
+            .into_iter()
+            .chain(NDP_ICMPV6_TYPES.map(NftExpr::Icmp6));
+        rules.extend(ndp_matches.map(|term| rule!("neighbour discovery" => term, Accept)));
+
         rules.push(rule!("the host is no router" => Drop));
         regular_chain("between_bridges", rules)
     }
 
-    /// Keeps other programs from masquerading a tenant's clients, whose addresses its access lists need. Private
-    /// ones are left to them: a client in one of the tenant's own subnets gets an answer only that way.
+    /// Builds the rules that stop other programs from masquerading a tenant's clients, whose real
+    /// addresses the access lists need. Clients with private addresses may still be masqueraded: a
+    /// client whose address is in one of the tenant's own subnets only gets replies that way.
     fn build_keep_source_ip_rules(&self) -> Vec<NftRule> {
-        let mut left = vec![
+        let mut exempt = vec![
             match_not_ifname(Destination, UPLINK_IFNAME_PATTERN),
             NftExpr::FromLocal,
             match_link_kind_bridge(Source),
         ];
-        left.extend(
+        exempt.extend(
             self.uplink_and_bridge_names()
                 .into_iter()
                 .map(|name| match_ifname(Source, name)),
         );
-        let leave = |term| rule!("may be masqueraded" => term, Accept);
-        let mut rules = Vec::from_iter(left.into_iter().map(leave));
-        let from = |(ip, length)| Within(Source, build_ip_network(ip, length));
-        let keep = |term, family| rule!("keeps its address" => term, NftExpr::KeepSource(family));
-        rules.extend(TAILSCALE_SUBNETS.map(|it| keep(from(it), IpFamily::from_ip(it.0))));
-        rules.extend(access::desired::PRIVATE_SUBNETS.map(from).map(leave));
-        rules.extend(IpFamily::ALL.map(|family| keep(NftExpr::IsFamily(family), family)));
+
+        let allow_masquerade = |term| rule!("may be masqueraded" => term, Accept);
+        let mut rules = Vec::from_iter(exempt.into_iter().map(allow_masquerade));
+        let from_subnet = |(ip, length)| Within(Source, build_ip_network(ip, length));
+        let keep_source =
+            |term, family| rule!("keeps its address" => term, NftExpr::KeepSource(family));
+        rules.extend(
+            TAILSCALE_SUBNETS
+                .map(|subnet| keep_source(from_subnet(subnet), IpFamily::from_ip(subnet.0))),
+        );
+        rules.extend(
+            access::desired::PRIVATE_SUBNETS
+                .map(from_subnet)
+                .map(allow_masquerade),
+        );
+        rules.extend(IpFamily::ALL.map(|family| keep_source(NftExpr::IsFamily(family), family)));
         rules
     }
 
@@ -277,19 +322,23 @@ impl HostNatConfig {
         let mut rules =
             vec![rule!("way out" => match_ifname(Source, UPLINK_IFNAME_PATTERN), Masquerade)];
         for (bridge, subnet) in self.masqueraded_bridge_subnets() {
-            let own = || Within(Source, subnet);
-            rules.push(rule!("way out" => match_ifname(Source, bridge), own(), Masquerade));
-            // br_netfilter bridges these after their translation, so they come from no link.
+            let from_subnet = || Within(Source, subnet);
+            rules.push(rule!("way out" => match_ifname(Source, bridge), from_subnet(), Masquerade));
+            // br_netfilter bridges these packets after DNAT, so they have no input link to match
+            // on.
             let to = match_ifname(Destination, bridge);
-            let inside = Within(Destination, subnet);
+            let to_subnet = Within(Destination, subnet);
             rules.push(
-                rule!("ports on the same bridge" => to, own(), inside, Translated, Masquerade),
+                rule!("ports on the same bridge" => to, from_subnet(), to_subnet, Translated, Masquerade),
             );
         }
-        // Containers at a published port have the uplink's address, so access lists need another one for the host.
+
+        // Containers that connect to a published port have the uplink's address, so the host gets a
+        // different source address by which access lists can recognise it.
         let to = match_ifname(Destination, UPLINK_IFNAME_PATTERN);
-        let own = Within(Source, ipv4_loopback_subnet());
-        rules.push(rule!("ports at 127.0.0.1" => to, own, NftExpr::Snat(access::desired::HOST_LOOPBACK_SNAT_ADDRESS)));
+        let from_loopback = Within(Source, ipv4_loopback_subnet());
+        rules.push(rule!("ports at 127.0.0.1" => to, from_loopback, NftExpr::Snat(access::desired::HOST_LOOPBACK_SNAT_ADDRESS)));
+
         for name in self
             .uplink_and_bridge_names()
             .into_iter()

@@ -1,7 +1,7 @@
-//! Keeps containers out of the tunnels of `netpipe tunnel`. NAT gives their packets the host's address, which the
-//! other end trusts.
+//! Stops containers from injecting packets into the tunnels of `netpipe tunnel`. NAT gives a
+//! container's packets the host's address, which the tunnel's remote end trusts.
 //!
-//! The tunnels are elements of sets, so a new tunnel replaces no table.
+//! The tunnels are stored as set elements, so adding a tunnel does not replace the table.
 
 use std::net::IpAddr;
 
@@ -13,17 +13,17 @@ use netpipe_sys::firewall::{
     IpFamily, L4Protocol, NftChain, NftDataType, NftSet, NftValue, SetElement, SetKeyField,
 };
 
-/// The protocol and port of each tunnel over UDP.
+/// The nftables set with the protocol and port of each UDP tunnel.
 const TUNNEL_PORTS_SET: &str = "tunnel_ports";
 
-/// The same, behind the address of each other end.
+/// The nftables set with the address, protocol and port of each UDP tunnel's remote ends.
 const TUNNEL_PEERS_SET: &str = "tunnel_peers";
 
-/// GRE, if the host has such a tunnel.
+/// The nftables set that contains the GRE protocol number if the host has a GRE tunnel.
 const TUNNEL_PROTOCOLS_SET: &str = "tunnel_protocols";
 
 pub(crate) fn build_nft_sets() -> Vec<NftSet> {
-    let peers = |family| {
+    let peer_set = |family| {
         let key = [
             NftDataType::Address(family),
             NftDataType::Protocol,
@@ -35,58 +35,64 @@ pub(crate) fn build_nft_sets() -> Vec<NftSet> {
             &[],
         )
     };
-    let mut all = Vec::from(IpFamily::ALL.map(peers));
-    all.push(NftSet::new(
+
+    let mut sets = Vec::from(IpFamily::ALL.map(peer_set));
+    sets.push(NftSet::new(
         TUNNEL_PORTS_SET,
         &[NftDataType::Protocol, NftDataType::Port],
         &[],
     ));
-    all.push(NftSet::new(
+    sets.push(NftSet::new(
         TUNNEL_PROTOCOLS_SET,
         &[NftDataType::Protocol],
         &[],
     ));
-    all
+    sets
 }
 
-/// The rules for packets that have been translated.
+/// Builds the chain that drops containers' packets to tunnels. It runs after source NAT.
 pub(crate) fn build_drop_from_containers_chain() -> NftChain {
-    let why = "no container sends into a tunnel";
+    let comment = "no container sends into a tunnel";
     let mut rules = vec![
-        rule!(why => NftExpr::In(TUNNEL_PROTOCOLS_SET.into(), vec![SetKeyField::Protocol]), Drop),
+        rule!(comment => NftExpr::In(TUNNEL_PROTOCOLS_SET.into(), vec![SetKeyField::Protocol]), Drop),
     ];
     for family in IpFamily::ALL {
-        // From the tunnel's port, a container would get the other end's packets as answers.
-        for end in [Destination, Source] {
+        // Match the source port too: by sending from the tunnel's port, a container would receive
+        // the remote end's packets as replies.
+        for side in [Destination, Source] {
             let peer = SetKeyField::Address(family, Destination);
-            let key = vec![peer, SetKeyField::Protocol, SetKeyField::Port(end)];
-            rules.push(rule!(why => NftExpr::In(NftSet::name_with_family_suffix(TUNNEL_PEERS_SET, family), key), Drop));
+            let key = vec![peer, SetKeyField::Protocol, SetKeyField::Port(side)];
+            rules.push(rule!(comment => NftExpr::In(NftSet::name_with_family_suffix(TUNNEL_PEERS_SET, family), key), Drop));
         }
     }
-    // The other end may have more addresses, and a multicast group does not name its members. So these rules look
-    // for the header: VXLAN's flags (RFC 7348 section 5), and Geneve's type for Ethernet (RFC 8926 section 3.4).
+
+    // A remote end may have more addresses, and a multicast group's members are unknown. So also
+    // match the tunnel header: VXLAN's flags (RFC 7348 section 5), and Geneve's protocol type for
+    // Ethernet (RFC 8926 section 3.4).
     for (offset, header) in [(8, vec![8, 0, 0, 0]), (10, vec![0x65, 0x58])] {
         let port = NftExpr::In(
             TUNNEL_PORTS_SET.into(),
             vec![SetKeyField::Protocol, SetKeyField::Port(Destination)],
         );
         let header = NftExpr::Bits(offset, vec![0xff; header.len()], header);
-        rules.push(rule!(why => port, header, Drop));
+        rules.push(rule!(comment => port, header, Drop));
     }
     regular_chain("tunnels", rules)
 }
 
-/// The elements for a tunnel with these further peers.
+/// Returns the set elements for a tunnel. `peers` are its remote ends in addition to the one in
+/// `encap`.
 pub fn build_set_elements(encap: &TunnelEncapParams, peers: &[IpAddr]) -> Vec<SetElement> {
     let Some(port) = encap.port.or(encap.kind.default_udp_port()) else {
         let gre = NftValue::Protocol(libc::IPPROTO_GRE as u8);
         return vec![SetElement::new(TUNNEL_PROTOCOLS_SET, &[gre], &[])];
     };
+
     let port = [
         NftValue::Protocol(L4Protocol::Udp as u8),
         NftValue::Port(port),
     ];
-    let peer = |ip: &IpAddr| {
+    let peer_element = |ip: &IpAddr| {
         let key = [&[NftValue::Address(*ip)], &port[..]].concat();
         SetElement::new(
             NftSet::name_with_family_suffix(TUNNEL_PEERS_SET, IpFamily::from_ip(*ip)),
@@ -94,8 +100,12 @@ pub fn build_set_elements(encap: &TunnelEncapParams, peers: &[IpAddr]) -> Vec<Se
             &[],
         )
     };
-    let peers = encap.remote.iter().chain(peers).map(peer);
-    peers
+
+    encap
+        .remote
+        .iter()
+        .chain(peers)
+        .map(peer_element)
         .chain([SetElement::new(TUNNEL_PORTS_SET, &port, &[])])
         .collect()
 }

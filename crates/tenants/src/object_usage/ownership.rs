@@ -1,4 +1,5 @@
-//! The users of one object, and what follows when one comes or leaves. No I/O.
+//! The users of one network, bridge or tunnel, and what happens when a user is added or removed.
+//! Does no I/O.
 
 use std::fmt;
 
@@ -22,7 +23,8 @@ impl fmt::Display for NetworkBridgeOrTunnelName {
     }
 }
 
-/// Somebody who has asked for an object. Attachments are not users: each removal refuses to cut them off.
+/// A command, topology or engine that has claimed an object. Attachments are not users: instead,
+/// removing an object fails while it has attachments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ObjectUser {
     Command,
@@ -69,7 +71,7 @@ impl fmt::Display for ObjectUser {
 /// The part of an object's own record that names its users.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecordedObjectUsers {
-    /// The topology that may change it.
+    /// The topology that owns the object and may change it, if any.
     pub owner: Option<TopologyName>,
     pub sharing: SharedObjectOwnership,
 }
@@ -77,9 +79,11 @@ pub struct RecordedObjectUsers {
 #[derive(Debug, Clone, Default)]
 pub struct ObjectUsage {
     pub recorded: RecordedObjectUsers,
-    /// The users that have records of their own.
+    /// The Compose services, Docker networks and address pools that use the object. They are found
+    /// in their own records.
     pub(crate) engines: Vec<ObjectUser>,
-    /// Whether it was created for one of those, which may be leaving.
+    /// Whether the object was created for a Compose service, Docker network or address pool, even
+    /// one that is being removed.
     pub(crate) is_created_by_engine: bool,
 }
 
@@ -100,50 +104,53 @@ impl ObjectUsage {
         others
     }
 
-    /// Whether it is removed with its last user. What a command created, or what is not netpipe's, is not.
+    /// Returns whether the object is removed with its last user. An object that a command created,
+    /// or that netpipe did not create, is not.
     pub fn is_removed_with_last_user(&self) -> bool {
         let RecordedObjectUsers { owner, sharing } = &self.recorded;
         !sharing.permanent && (owner.is_some() || sharing.inherited || self.is_created_by_engine)
     }
 
-    /// Whether it is removed when this user leaves.
+    /// Returns whether the object is removed when `user` releases it.
     pub fn is_removed_when_released_by(&self, user: &ObjectUser, is_creator: bool) -> bool {
         (is_creator || self.recorded.sharing.inherited) && self.users_besides(user).is_empty()
     }
 
-    /// The record after a topology, or else a command, has asked for the object.
+    /// Returns the recorded users after `topology`, or a command if that is `None`, has claimed the
+    /// object.
     pub(crate) fn users_after_claim(&self, topology: Option<&TopologyName>) -> RecordedObjectUsers {
-        let mut after = self.recorded.clone();
+        let mut users = self.recorded.clone();
         match topology {
             _ if !self.is_removed_with_last_user() => {}
-            None => after.sharing.permanent = true,
+            None => users.sharing.permanent = true,
             Some(name) if self.users().contains(&ObjectUser::Topology(name.clone())) => {}
-            Some(name) => after.sharing.topologies.push(name.clone()),
+            Some(name) => users.sharing.topologies.push(name.clone()),
         }
-        after
+        users
     }
 
-    /// The record after a user has left an object that stays.
+    /// Returns the recorded users after `user` has released an object that is kept.
     pub(crate) fn users_after_release(
         &self,
         user: &ObjectUser,
         is_creator: bool,
     ) -> RecordedObjectUsers {
-        let mut after = self.recorded.clone();
-        after.sharing.inherited |= is_creator && !after.sharing.permanent;
+        let mut users = self.recorded.clone();
+        users.sharing.inherited |= is_creator && !users.sharing.permanent;
         if let ObjectUser::Topology(name) = user {
-            after.owner.take_if(|owner| owner == name);
-            after.sharing.topologies.retain(|other| other != name);
+            users.owner.take_if(|owner| owner == name);
+            users.sharing.topologies.retain(|other| other != name);
         }
 
-        // A topology that is left alone with an object may change it, as if it had created it.
-        if after.sharing.inherited
+        // A topology that remains as the only user becomes the owner, as if it had created the
+        // object.
+        if users.sharing.inherited
             && let [ObjectUser::Topology(heir)] = self.users_besides(user).as_slice()
         {
-            after.owner = Some(heir.clone());
-            after.sharing.topologies.clear();
+            users.owner = Some(heir.clone());
+            users.sharing.topologies.clear();
         }
-        after
+        users
     }
 }
 
@@ -153,7 +160,7 @@ mod tests {
 
     #[test]
     fn the_last_topology_becomes_the_owner() {
-        let site: TopologyName = "site".parse().unwrap();
+        let topology: TopologyName = "site".parse().unwrap();
         let driver = ObjectUser::Driver("c0ffee".into());
         let mut usage = ObjectUsage {
             engines: vec![driver.clone()],
@@ -162,18 +169,21 @@ mod tests {
         };
         assert!(usage.is_removed_when_released_by(&driver, true));
 
-        usage.recorded = usage.users_after_claim(Some(&site));
-        assert_eq!(usage.users_after_claim(Some(&site)), usage.recorded);
+        usage.recorded = usage.users_after_claim(Some(&topology));
+        assert_eq!(usage.users_after_claim(Some(&topology)), usage.recorded);
         assert!(!usage.is_removed_when_released_by(&driver, true));
-        assert_eq!(usage.users_after_release(&driver, true).owner, Some(site));
+        assert_eq!(
+            usage.users_after_release(&driver, true).owner,
+            Some(topology)
+        );
     }
 
     #[test]
     fn what_a_command_created_records_no_users_and_stays() {
-        let site: TopologyName = "site".parse().unwrap();
+        let topology: TopologyName = "site".parse().unwrap();
         let usage = ObjectUsage::default();
         assert_eq!(usage.users_after_claim(None), usage.recorded);
-        assert_eq!(usage.users_after_claim(Some(&site)), usage.recorded);
-        assert!(!usage.is_removed_when_released_by(&ObjectUser::Topology(site), false));
+        assert_eq!(usage.users_after_claim(Some(&topology)), usage.recorded);
+        assert!(!usage.is_removed_when_released_by(&ObjectUser::Topology(topology), false));
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the users of an object in the records.
+//! Finds the users of a network, bridge or tunnel in the store's records.
 
 use super::ownership::{NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers};
 use netpipe_base::Result;
@@ -12,7 +12,7 @@ use netpipe_registry::record::NetworkRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{LinkArg, NetworkName};
 
-/// An object's record as it was read.
+/// The record of a network, bridge or tunnel, as read from the store.
 pub(crate) enum NetworkBridgeOrTunnelRecord {
     Network(NetworkName, Box<NetworkRecord>),
     Bridge(Box<BridgeRecord>),
@@ -44,6 +44,7 @@ impl NetworkBridgeOrTunnelRecord {
             Self::Bridge(record) => (&record.topology, &record.sharing),
             Self::Tunnel(record) => (&record.topology, &record.sharing),
         };
+
         let mut users = RecordedObjectUsers {
             owner: owner.clone(),
             sharing: sharing.clone(),
@@ -67,8 +68,8 @@ impl From<&ComposeServiceRecord> for ObjectUser {
     }
 }
 
-/// Answers who uses objects. It reads the records of Compose and Docker at most once, and those of other hosts only
-/// for a network.
+/// Finds out who uses an object. Reads the Compose and Docker records at most once, and reads those
+/// of other hosts only for a network.
 pub struct ObjectUsageReader<'a> {
     ctx: &'a Context,
     of_this_host: Option<ComposeAndDockerRecords>,
@@ -106,14 +107,14 @@ impl<'a> ObjectUsageReader<'a> {
         };
 
         for service in &engines.services {
-            if let Some((_, made)) = network_objects_of_compose_service(service)
+            if let Some((_, is_creator)) = network_objects_of_compose_service(service)
                 .iter()
-                .find(|(its, _)| its == object)
+                .find(|(claimed, _)| claimed == object)
             {
-                usage.is_created_by_engine |= made;
-                usage
-                    .engines
-                    .extend((!service.leaving).then(|| service.into()));
+                usage.is_created_by_engine |= is_creator;
+                if !service.leaving {
+                    usage.engines.push(service.into());
+                }
             }
         }
 
@@ -146,6 +147,7 @@ impl<'a> ObjectUsageReader<'a> {
                     .map(ObjectUser::Pool),
             );
         }
+
         let name = match object {
             NetworkBridgeOrTunnelName::Network(name) => name.as_str(),
             NetworkBridgeOrTunnelName::Bridge(name) | NetworkBridgeOrTunnelName::Tunnel(name) => {
@@ -162,18 +164,19 @@ impl<'a> ObjectUsageReader<'a> {
         &mut self,
         object: &NetworkBridgeOrTunnelName,
     ) -> Result<&ComposeAndDockerRecords> {
-        let (known, host) = match object {
+        let (cached, host) = match object {
             NetworkBridgeOrTunnelName::Network(_) => (&mut self.of_all_hosts, None),
             _ => (&mut self.of_this_host, Some(self.ctx.host.as_str())),
         };
-        Ok(match known {
+        Ok(match cached {
             Some(records) => records,
-            None => known.insert(self.ctx.registry()?.engine_records(host)?),
+            None => cached.insert(self.ctx.registry()?.engine_records(host)?),
         })
     }
 }
 
-/// A Compose service's objects in the order of their removal, each with whether it was created for the service.
+/// Returns a Compose service's objects in the order of their removal, each with whether it was
+/// created for the service.
 pub fn network_objects_of_compose_service(
     record: &ComposeServiceRecord,
 ) -> Vec<(NetworkBridgeOrTunnelName, bool)> {
@@ -198,7 +201,8 @@ pub fn network_objects_of_compose_service(
     tunnel.chain(network).chain(bridge).collect()
 }
 
-/// The same for a Docker network.
+/// Returns the tunnels, bridge and networks that a Docker network uses, each with whether it was
+/// created for the Docker network.
 pub fn links_and_networks_of_docker_network(
     ctx: &Context,
     docker: &DockerNetworkRecord,
@@ -241,6 +245,7 @@ fn links_of_docker_network(
         }
         _ => None,
     };
+
     let tunnels = docker.tunnel.iter().chain(&docker.joined_tunnel).cloned();
     Ok(tunnels
         .map(NetworkBridgeOrTunnelName::Tunnel)
@@ -254,10 +259,12 @@ fn docker_network_uses_netpipe_network(
     network: &NetworkRecord,
 ) -> bool {
     if network.spec.is_managed() {
-        // netpipe gives Docker a copy of each such network, which must not keep the original alive.
+        // netpipe mirrors every managed network into Docker, and a mirror must not keep the
+        // original alive. Only Docker networks that declared the network count.
         return docker.tenant_network_name().as_ref() == Some(name)
             || network.users.contains(&docker.network_user_id());
     }
+
     if let Ok(LinkArg::Network(named)) = docker.link_arg() {
         return named == *name;
     }
@@ -269,7 +276,8 @@ fn docker_network_uses_netpipe_network(
         return named == *name;
     }
 
-    // A network that was registered for pools lists them itself.
+    // Matching by subnet only applies if the network lists no users: a network that was registered
+    // for address pools lists those pools itself.
     let has_subnet = docker
         .subnets
         .iter()

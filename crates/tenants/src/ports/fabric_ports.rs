@@ -1,5 +1,5 @@
-//! The ports that every host opens, as this host has them: those that it opens, those that it leaves to a local
-//! holder, and their part of a tenant's router.
+//! Works out which fabric-wide ports this host opens and which it leaves to a local program or
+//! container that already uses them, and plans the ports' part of a tenant's router.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,15 +28,17 @@ use netpipe_sys::netns::Netns;
 
 const UNNAMED_SOCKET_OWNER_TEXT: &str = "a socket of this host";
 
-/// A port on every host that something else has on this one.
+/// A fabric-wide port that something else on this host also uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricPortConflict {
     pub protocol: PortProtocol,
     pub port: u16,
     pub tenant: TenantName,
     pub service: ServiceName,
+    /// A description of the local attachment or socket that uses the port.
     pub holder: String,
-    /// Whether the service had the port first, so that the holder gets no connections.
+    /// Whether the service had the port first and keeps it, so that the local user gets no
+    /// connections.
     #[serde(default)]
     pub is_open: bool,
 }
@@ -45,35 +47,37 @@ impl fmt::Display for FabricPortConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let port = self.port;
         let protocol = self.protocol;
-        let holder = &self.holder;
+        let local_user = &self.holder;
         let service = format!("service `{}` in tenant `{}`", self.service, self.tenant);
         if self.is_open {
             write!(
                 f,
-                "port {port}/{protocol} leads to {service}, and not to {holder}"
+                "port {port}/{protocol} leads to {service}, and not to {local_user}"
             )
         } else {
             write!(
                 f,
-                "port {port}/{protocol} of {service} is taken by {holder}"
+                "port {port}/{protocol} of {service} is taken by {local_user}"
             )
         }
     }
 }
 
-/// This host's share of the ports.
+/// The state of the fabric-wide ports on this host.
 #[derive(Debug, Default)]
 pub struct LocalFabricPorts {
-    /// The elements of the host's NAT.
+    /// The port forwards that the host's NAT table needs for the fabric-wide ports.
     pub forwards: BTreeSet<PortForward>,
-    /// Whether NAT lacks one of them.
+    /// Whether the host's NAT table lacks any of the `forwards`.
     pub is_due: bool,
-    /// A socket is not named here; [`find_ports_taken_on_this_host`] looks up its process.
+    /// The ports that something else on this host uses. A socket's process is not named here;
+    /// [`find_ports_taken_on_this_host`] looks it up.
     pub conflicts: Vec<FabricPortConflict>,
 }
 
 impl LocalFabricPorts {
-    /// `published` are the host's attachments with ports, and `nat` is its table with the elements.
+    /// Works out the state of each fabric-wide port. `published` are this host's attachments with
+    /// published ports, and `nat` is the host's NAT table, read with its elements.
     pub(crate) fn new(
         ctx: &Context,
         managed_networks: &ManagedNetworks,
@@ -81,69 +85,80 @@ impl LocalFabricPorts {
         nat: Option<&NftTableSnapshot>,
     ) -> Result<Self> {
         let mut claims = port_claims::read_fabric_port_claims(ctx)?;
-        let mut share = Self::default();
+        let mut local_ports = Self::default();
         claims.add_unclaimed(FabricPortClaims::from_backends(published));
         if claims.is_empty() {
-            return Ok(share);
+            return Ok(local_ports);
         }
+
         let mut sockets = BTreeSet::new();
         for protocol in PortProtocol::ALL {
             let is_claimed = |port| claims.0.contains_key(&(protocol, port));
             let ports = listeners::list_bound_ports_matching(to_l4_protocol(protocol), &is_claimed);
             sockets.extend(ports.into_iter().map(|port| (protocol, port)));
         }
-        let is_there =
-            |it: &PortForward| nat.is_some_and(|nat| nat.elements.contains(&it.nft_map_element()));
+
+        let is_in_nat_table = |forward: &PortForward| {
+            nat.is_some_and(|nat| nat.elements.contains(&forward.nft_map_element()))
+        };
         for ((protocol, port), (tenant, service)) in claims.0 {
             let forwards = managed_networks.port_forwards_to_router(&tenant, protocol, port);
-            let has_it = |record: &&AttachmentRecord| {
-                let mut own = record.publish.iter().filter(|it| !it.fabric);
+            let publishes_port = |record: &&AttachmentRecord| {
                 !record.detaching
-                    && own.any(|it| it.protocol == protocol && it.host_ports().contains(&port))
+                    && record
+                        .publish
+                        .iter()
+                        .filter(|mapping| !mapping.fabric)
+                        .any(|mapping| {
+                            mapping.protocol == protocol && mapping.host_ports().contains(&port)
+                        })
             };
-            let (holder, is_open) = match published.iter().find(has_it) {
+            let (local_user, is_open) = match published.iter().find(publishes_port) {
                 Some(record) => (Some(port_claims::describe_attachment(record)), false),
-                // Otherwise any user of the host could close the port.
+                // Keep a port that is already forwarded: otherwise any user of the host could close
+                // it by binding a socket.
                 None if sockets.contains(&(protocol, port)) => (
                     Some(UNNAMED_SOCKET_OWNER_TEXT.to_owned()),
-                    forwards.iter().any(is_there),
+                    forwards.iter().any(is_in_nat_table),
                 ),
                 None => (None, true),
             };
+
             if is_open {
-                share.is_due |= !forwards.iter().all(is_there);
-                share.forwards.extend(forwards);
+                local_ports.is_due |= !forwards.iter().all(is_in_nat_table);
+                local_ports.forwards.extend(forwards);
             }
-            share
+            local_ports
                 .conflicts
-                .extend(holder.map(|holder| FabricPortConflict {
+                .extend(local_user.map(|local_user| FabricPortConflict {
                     protocol,
                     port,
                     tenant,
                     service,
-                    holder,
+                    holder: local_user,
                     is_open,
                 }));
         }
-        Ok(share)
+        Ok(local_ports)
     }
 
     pub fn read_for_host(ctx: &Context) -> Result<Self> {
         if !has_fabric_ports(ctx)? {
             return Ok(Self::default());
         }
-        let served = lookup::read_managed_networks(ctx)?;
+
+        let managed_networks = lookup::read_managed_networks(ctx)?;
         let nat = nft_diff::read_table(NAT_TABLE, true)?;
         Self::new(
             ctx,
-            &served,
+            &managed_networks,
             &ctx.registry()?.attachments_publishing_ports()?,
             nat.as_ref(),
         )
     }
 }
 
-/// Whether the fabric or a backend on this host has such a port.
+/// Returns whether the fabric, or a backend on this host, has any fabric-wide port.
 pub fn has_fabric_ports(ctx: &Context) -> Result<bool> {
     Ok(!port_claims::read_fabric_port_claims(ctx)?.is_empty()
         || ctx
@@ -151,30 +166,32 @@ pub fn has_fabric_ports(ctx: &Context) -> Result<bool> {
             .has_matching_attachment(AttachmentFilter::FabricPorts)?)
 }
 
-/// The conflicts on this host.
+/// Returns the fabric-wide ports that something else on this host uses, naming the process of each
+/// socket.
 pub fn find_ports_taken_on_this_host(ctx: &Context) -> Result<Vec<FabricPortConflict>> {
-    let mut all = LocalFabricPorts::read_for_host(ctx)?.conflicts;
-    for one in all
+    let mut conflicts = LocalFabricPorts::read_for_host(ctx)?.conflicts;
+    for conflict in conflicts
         .iter_mut()
-        .filter(|one| one.holder == UNNAMED_SOCKET_OWNER_TEXT)
+        .filter(|conflict| conflict.holder == UNNAMED_SOCKET_OWNER_TEXT)
     {
-        if let Some((_, words)) = listeners::find_first_used_port_and_process(
-            to_l4_protocol(one.protocol),
+        if let Some((_, description)) = listeners::find_first_used_port_and_process(
+            to_l4_protocol(conflict.protocol),
             None,
-            one.port..=one.port,
+            conflict.port..=conflict.port,
         ) {
-            one.holder = words;
+            conflict.holder = description;
         }
     }
-    Ok(all)
+    Ok(conflicts)
 }
 
-/// Compares a router's table for these ports. `hosts` is none if the tenant has no such port, and `netns` for a
-/// router that is yet to be created.
+/// Plans the change to a router's ingress table, which serves the fabric-wide ports. `hosts` is
+/// `None` if the tenant has no fabric-wide port, and `netns` is `None` if the router does not exist
+/// yet.
 pub(crate) fn plan_ingress_table_change(
     ctx: &Context,
     TenantNameAndManagedNetworks {
-        served,
+        served: managed_networks,
         name: tenant,
     }: TenantNameAndManagedNetworks<'_>,
     netns: Option<&Netns>,
@@ -182,21 +199,33 @@ pub(crate) fn plan_ingress_table_change(
     is_current: bool,
 ) -> Result<Option<PlannedChange>> {
     let store = ctx.store_id()?;
-    let within = HostOrRouterNetns::Router(names::router_netns_name(tenant, store));
-    let found = netns.map(|netns| netns.run_inside(|| nft_diff::read_table(TABLE_NAME, false))?);
-    let wanted = hosts.and_then(|hosts| served.build_ingress_table(tenant, hosts, store));
-    Ok(match (wanted, found.transpose()?.flatten()) {
-        // The kernel may know more hosts.
+    let step_netns = HostOrRouterNetns::Router(names::router_netns_name(tenant, store));
+    let existing =
+        netns.map(|netns| netns.run_inside(|| nft_diff::read_table(TABLE_NAME, false))?);
+    let desired =
+        hosts.and_then(|hosts| managed_networks.build_ingress_table(tenant, hosts, store));
+
+    Ok(match (desired, existing.transpose()?.flatten()) {
+        // Leave an existing table alone while the host list may be stale: the table may know more
+        // hosts.
         (_, Some(_)) if !is_current => None,
-        (Some(wanted), found) => nft_diff::plan_table_change(&within, found, wanted, Vec::new()),
-        (None, found) => found.map(|_| {
-            let line = format!("no port on every host needs the nftables table `{TABLE_NAME}`");
-            PlannedChange::from_step(line, &within, RouterStep::DelTable(TABLE_NAME, [].into()))
+        (Some(desired), existing) => {
+            nft_diff::plan_table_change(&step_netns, existing, desired, Vec::new())
+        }
+        (None, existing) => existing.map(|_| {
+            let description =
+                format!("no port on every host needs the nftables table `{TABLE_NAME}`");
+            PlannedChange::from_step(
+                description,
+                &step_netns,
+                RouterStep::DelTable(TABLE_NAME, [].into()),
+            )
         }),
     })
 }
 
-/// The changes of an existing router whose tenant has got its first such port, or has lost its last.
+/// Plans the changes to an existing router whose tenant has gained its first fabric-wide port, or
+/// lost its last.
 pub(crate) fn plan_ingress_setup_or_teardown(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -207,28 +236,36 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     else {
         return Ok(Vec::new());
     };
-    let is_wanted = port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant);
-    if netns
+
+    let needs_table = port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant);
+    let has_table = netns
         .run_inside(|| nft_diff::read_table(TABLE_NAME, false))??
-        .is_some()
-        == is_wanted
-    {
+        .is_some();
+    if has_table == needs_table {
         return Ok(Vec::new());
     }
-    let known = mesh::read_hosts_and_container_locations(ctx, &[])?;
-    let hosts = is_wanted.then_some(&known.mesh.hosts);
-    let own = managed_networks.for_tenant(tenant);
-    let Some(table) = plan_ingress_table_change(ctx, own, Some(&netns), hosts, known.is_current)?
+
+    let mesh_snapshot = mesh::read_hosts_and_container_locations(ctx, &[])?;
+    let hosts = needs_table.then_some(&mesh_snapshot.mesh.hosts);
+    let tenant_networks = managed_networks.for_tenant(tenant);
+    let Some(table) = plan_ingress_table_change(
+        ctx,
+        tenant_networks,
+        Some(&netns),
+        hosts,
+        mesh_snapshot.is_current,
+    )?
     else {
         return Ok(Vec::new());
     };
-    let within = HostOrRouterNetns::Router(names::router_netns_name(tenant, ctx.store_id()?));
-    let change = if is_wanted {
+
+    let step_netns = HostOrRouterNetns::Router(names::router_netns_name(tenant, ctx.store_id()?));
+    let plan_route = if needs_table {
         PlannedChange::for_missing_object
     } else {
         PlannedChange::for_extra_object
     };
-    let routes = managed_networks.reply_routes_via_ingress_hosts(tenant, &known.mesh.hosts);
-    let routes = routes.iter().map(|item| change(&within, item));
+    let routes = managed_networks.reply_routes_via_ingress_hosts(tenant, &mesh_snapshot.mesh.hosts);
+    let routes = routes.iter().map(|route| plan_route(&step_netns, route));
     Ok(routes.chain([table]).collect())
 }

@@ -1,4 +1,5 @@
-//! The agent's sockets at the published ports. They carry no traffic, and only keep other programs from binding.
+//! The sockets that the agent binds to published ports. They carry no traffic, and only stop other
+//! programs from binding those ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,20 +15,24 @@ use netpipe_spec::PortProtocol;
 use netpipe_sys::firewall::L4Protocol;
 use netpipe_sys::{fd_store, listeners, procfile};
 
-/// More sockets would delay a container's start, use up the ports of the host's clients, and fill systemd's store.
+/// The maximum number of reservation sockets. More would delay a container's start, use up the
+/// ephemeral ports of the host's clients, and fill systemd's file descriptor store.
 const MAX_SOCKETS: u64 = 2048;
 
-/// The most ports that survive a restart of the agent. systemd compares each socket that it gets with all that it has.
+/// The maximum number of ports whose sockets survive an agent restart. It is low because systemd
+/// compares each socket that it receives with all that it already has.
 const MAX_FD_STORE_PORTS: usize = 128;
 
-/// None stands for a port that another socket had at the last attempt.
+/// The reservation socket of each protocol and address. `None` means that another socket had the
+/// port at the last attempt to bind it.
 type PortSockets = BTreeMap<(L4Protocol, SocketAddr), Option<OwnedFd>>;
 
-/// Only the agent sets it.
+/// The agent's reservation sockets. Never initialised in any other process.
 static BOUND_SOCKETS: OnceLock<Mutex<PortSockets>> = OnceLock::new();
 
-/// Lets this process bind ports. When the value is dropped, the next agent gets the sockets. systemd does not have
-/// them all the time, because it would close a freed one too late for Docker, which may bind the port at once.
+/// Enables port reservation in this process. When the guard is dropped, the sockets are passed to
+/// the next agent through systemd. systemd does not hold them permanently, because it would close a
+/// freed socket too late for Docker, which may bind the port at once.
 pub struct PortReservationGuard(&'static Mutex<PortSockets>);
 
 impl PortReservationGuard {
@@ -38,26 +43,33 @@ impl PortReservationGuard {
 
 impl Drop for PortReservationGuard {
     fn drop(&mut self) {
-        let held = lock_ignoring_poison(self.0);
-        let handed_over =
-            choose_ports_for_fd_store(held.keys().map(|(by, at)| (*by, at.port())).collect());
-        for (&(by, at), socket) in held.iter() {
-            if !handed_over.contains(&(by, at.port())) {
+        let sockets = lock_ignoring_poison(self.0);
+        let handed_over = choose_ports_for_fd_store(
+            sockets
+                .keys()
+                .map(|(protocol, address)| (*protocol, address.port()))
+                .collect(),
+        );
+
+        for (&(protocol, address), socket) in sockets.iter() {
+            if !handed_over.contains(&(protocol, address.port())) {
                 continue;
             }
-            let keep = |it: &OwnedFd| {
-                fd_store::store_fd_for_next_process(&fd_store_name(by, at), it.as_fd())
+            let hand_over = |fd: &OwnedFd| {
+                fd_store::store_fd_for_next_process(&fd_store_name(protocol, address), fd.as_fd())
             };
-            std::mem::forget(socket.as_ref().map(keep));
+            std::mem::forget(socket.as_ref().map(hand_over));
         }
     }
 }
 
-/// The ports whose sockets the next agent gets, the shortest ranges first. It binds the others again.
+/// Chooses the ports whose sockets are passed to the next agent, shortest ranges first. The next
+/// agent binds the remaining ports again.
 fn choose_ports_for_fd_store(ports: BTreeSet<(L4Protocol, u16)>) -> BTreeSet<(L4Protocol, u16)> {
     let ports = Vec::from_iter(ports);
-    let ranges = ports.chunk_by(|a, b| a.0 == b.0 && a.1 + 1 == b.1);
-    let mut ranges = Vec::from_iter(ranges);
+    let mut ranges: Vec<_> = ports
+        .chunk_by(|a, b| a.0 == b.0 && a.1 + 1 == b.1)
+        .collect();
     ranges.sort_by_key(|range| range.len());
 
     let mut chosen = BTreeSet::new();
@@ -69,73 +81,96 @@ fn choose_ports_for_fd_store(ports: BTreeSet<(L4Protocol, u16)>) -> BTreeSet<(L4
     chosen
 }
 
-fn fd_store_name(by: L4Protocol, at: SocketAddr) -> String {
-    format!("{}{by:?}{at}", fd_store::RESERVED_PORT_FD_PREFIX).replace(':', "_")
+fn fd_store_name(protocol: L4Protocol, address: SocketAddr) -> String {
+    format!("{}{protocol:?}{address}", fd_store::RESERVED_PORT_FD_PREFIX).replace(':', "_")
 }
 
-/// Small ranges come first. Podman and the runtimes of CNI bind their ports themselves, some after netpipe's call.
+/// Returns the ports that the agent should bind, preferring small ranges if there are too many.
+/// Leaves out the host-local ports of Podman and CNI runtimes, which bind their ports themselves,
+/// some only after calling netpipe.
 fn list_ports_to_bind(ctx: &Context, published: &[AttachmentRecord]) -> Result<PortSockets> {
     let mut claims = port_claims::read_fabric_port_claims(ctx)?.0;
-    // A server that has a port of the fabric must be able to bind the other family too.
-    for by in PortProtocol::ALL {
-        if claims.keys().any(|it| it.0 == by) {
-            let taken = listeners::list_bound_ports_matching(to_l4_protocol(by), &|port| {
-                claims.contains_key(&(by, port))
+    // Skip a fabric-wide port that a local server already uses, so that the server can also bind it
+    // in the other IP family.
+    for protocol in PortProtocol::ALL {
+        if claims.keys().any(|key| key.0 == protocol) {
+            let taken = listeners::list_bound_ports_matching(to_l4_protocol(protocol), &|port| {
+                claims.contains_key(&(protocol, port))
             });
-            claims.retain(|it, _| it.0 != by || !taken.contains(&it.1));
+            claims.retain(|key, _| key.0 != protocol || !taken.contains(&key.1));
         }
     }
+
     let claims = claims.into_keys();
-    let mut all = Vec::from_iter(claims.map(|(by, port)| (by, None, port..=port)));
-    for record in published.iter().filter(|it| !it.detaching) {
-        let is_own = record.engine_network.is_none() || record.is_docker_endpoint();
-        let own = record.publish.iter().filter(|it| is_own || it.fabric);
-        all.extend(own.map(|it| (it.protocol, it.address, it.host_ports())));
+    let mut ranges = Vec::from_iter(claims.map(|(protocol, port)| (protocol, None, port..=port)));
+    for record in published.iter().filter(|record| !record.detaching) {
+        let netpipe_binds = record.engine_network.is_none() || record.is_docker_endpoint();
+        let ports = record
+            .publish
+            .iter()
+            .filter(|port| netpipe_binds || port.fabric);
+        ranges.extend(ports.map(|port| (port.protocol, port.address, port.host_ports())));
     }
-    all.sort_by_key(|(.., ports)| ports.len());
-    let each = all.into_iter().flat_map(|(by, address, ports)| {
-        let both = [IpAddr::from([0; 4]), [0; 8].into()].map(|any| address.unwrap_or(any));
-        ports.flat_map(move |port| both.map(|ip| ((to_l4_protocol(by), (ip, port).into()), None)))
+
+    ranges.sort_by_key(|(.., ports)| ports.len());
+    let sockets = ranges.into_iter().flat_map(|(protocol, address, ports)| {
+        let ips = [IpAddr::from([0; 4]), [0; 8].into()].map(|any| address.unwrap_or(any));
+        ports.flat_map(move |port| {
+            ips.map(|ip| ((to_l4_protocol(protocol), (ip, port).into()), None))
+        })
     });
-    let most = MAX_SOCKETS.min(procfile::raise_fd_limit() / 4);
-    Ok(each.take(most as usize).collect())
+
+    let limit = MAX_SOCKETS.min(procfile::raise_fd_limit() / 4);
+    Ok(sockets.take(limit as usize).collect())
 }
 
-/// Whether the agent has a socket for each of these ports, and no other.
+/// Returns whether the agent has a socket for each of the `published` ports, and no other sockets.
 pub fn sockets_match_published_ports(
     ctx: &Context,
     published: &[AttachmentRecord],
 ) -> Result<bool> {
-    let wanted = list_ports_to_bind(ctx, published)?;
-    let held = BOUND_SOCKETS.get().map(lock_ignoring_poison);
-    let open = held.iter().flat_map(|all| all.iter());
-    let open = open.filter_map(|(key, socket)| socket.as_ref().and(Some(key)));
-    Ok(open.eq(wanted.keys())
+    let desired = list_ports_to_bind(ctx, published)?;
+    let sockets = BOUND_SOCKETS.get().map(lock_ignoring_poison);
+    let open = sockets
+        .iter()
+        .flat_map(|sockets| sockets.iter())
+        .filter_map(|(key, socket)| socket.as_ref().and(Some(key)));
+    Ok(open.eq(desired.keys())
         && fd_store::list_unclaimed_names(fd_store::RESERVED_PORT_FD_PREFIX).is_empty())
 }
 
-/// Binds and frees ports, if this process is the agent. The caller holds the lock of the routes.
+/// Binds and closes reservation sockets to match the `published` ports. Does nothing unless this
+/// process is the agent. The caller must hold the routes lock.
 pub fn sync_sockets_with_published_ports(
     ctx: &Context,
     published: &[AttachmentRecord],
 ) -> Result<()> {
-    let Some(held) = BOUND_SOCKETS.get() else {
+    let Some(sockets) = BOUND_SOCKETS.get() else {
         return Ok(());
     };
-    let mut wanted = list_ports_to_bind(ctx, published)?;
-    let mut held = lock_ignoring_poison(held);
+
+    let mut desired = list_ports_to_bind(ctx, published)?;
+    let mut sockets = lock_ignoring_poison(sockets);
     let names = fd_store::list_unclaimed_names(fd_store::RESERVED_PORT_FD_PREFIX).into_iter();
-    let take = |name: String| fd_store::claim_inherited_fd(&name).map(|(socket, _)| (name, socket));
-    let mut left = BTreeMap::from_iter(names.filter_map(take));
-    // A socket for all addresses would be in the way of its successor for one.
-    held.retain(|key, _| wanted.contains_key(key));
-    left.retain(|its, _| wanted.keys().any(|&(by, at)| fd_store_name(by, at) == *its));
-    for (&(by, at), socket) in &mut wanted {
-        let known = held.remove(&(by, at)).flatten();
-        let known = known.or_else(|| left.remove(&fd_store_name(by, at)));
-        *socket = known.or_else(|| listeners::reserve_port_by_binding(by, at));
+    let claim =
+        |name: String| fd_store::claim_inherited_fd(&name).map(|(socket, _)| (name, socket));
+    let mut inherited = BTreeMap::from_iter(names.filter_map(claim));
+
+    // Close the obsolete sockets first: a wildcard socket would block binding a single address on
+    // the same port.
+    sockets.retain(|key, _| desired.contains_key(key));
+    inherited.retain(|name, _| {
+        desired
+            .keys()
+            .any(|&(protocol, address)| fd_store_name(protocol, address) == *name)
+    });
+
+    for (&(protocol, address), socket) in &mut desired {
+        let existing = sockets.remove(&(protocol, address)).flatten();
+        let existing = existing.or_else(|| inherited.remove(&fd_store_name(protocol, address)));
+        *socket = existing.or_else(|| listeners::reserve_port_by_binding(protocol, address));
     }
-    *held = wanted;
+    *sockets = desired;
     Ok(())
 }
 
@@ -146,7 +181,10 @@ mod tests {
     #[test]
     fn a_large_range_is_not_handed_over() {
         let few = [(Tcp, 80), (Tcp, 443), (Udp, 53), (Udp, 54), (Udp, u16::MAX)];
-        let all = (20001..=21000).map(|port| (Udp, port)).chain(few);
-        assert_eq!(super::choose_ports_for_fd_store(all.collect()), few.into());
+        let ports = (20001..=21000).map(|port| (Udp, port)).chain(few);
+        assert_eq!(
+            super::choose_ports_for_fd_store(ports.collect()),
+            few.into()
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Compares a tenant's router with the wanted one.
+//! Compares a tenant's router with the desired state, and plans the changes.
 
 use std::collections::BTreeSet;
 
@@ -29,161 +29,193 @@ use netpipe_sys::netns::named_netns;
 use netpipe_sys::route::static_route;
 use netpipe_sys::{addr, sysctl};
 
-/// Whether a router has its links to the host, its bridges, and its table, which is made last.
+/// Returns whether a router looks complete: it has its links to the host, its bridges, and its
+/// nftables table, which is created last.
 pub(crate) fn router_has_links_and_nft_table(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<bool> {
-    let Some(wanted) = managed_networks.build_desired_router(tenant, ctx.store_id()?) else {
+    let Some(desired) = managed_networks.build_desired_router(tenant, ctx.store_id()?) else {
         return Ok(false);
     };
-    let Some(netns) = router::open_named_netns_if_exists(&wanted.netns)? else {
+    let Some(netns) = router::open_named_netns_if_exists(&desired.netns)? else {
         return Ok(false);
     };
+
     let mut host = ctx.open_host_netlink()?;
-    let legs = wanted.legs.iter().map(|leg| &leg.pair);
-    for pair in wanted.uplink.iter().chain(legs) {
+    let vlan_pairs = desired.legs.iter().map(|vlan_link| &vlan_link.pair);
+    for pair in desired.uplink.iter().chain(vlan_pairs) {
         if !links::find(&mut host, &pair.outside)?.is_some_and(|link| link.carrier) {
             return Ok(false);
         }
     }
-    // The agent may not have added a network yet that another host has just created.
-    for item in &wanted.inside {
-        if let NetnsConfigObject::Bridge(name) = item
-            && let Some(mut open) = RouterNetnsHandle::open(&wanted.netns)?
-            && links::find(&mut open.netlink, name)?.is_none()
+
+    // Check the bridges too: the agent may not yet have added a network that another host has just
+    // created.
+    for object in &desired.inside {
+        if let NetnsConfigObject::Bridge(name) = object
+            && let Some(mut handle) = RouterNetnsHandle::open(&desired.netns)?
+            && links::find(&mut handle.netlink, name)?.is_none()
         {
             return Ok(false);
         }
     }
+
     let table = netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, false))??;
-    Ok(table.is_some_and(|found| found.diff_against_desired(&wanted.table).is_none()))
+    Ok(table.is_some_and(|table| table.diff_against_desired(&desired.table).is_none()))
 }
 
-/// Whether a link is a container's port, or the loopback with the services' routes, and has just what it should. The
-/// cost does not grow with the other ports.
+/// Returns whether the router's link `index` is a container's port or the loopback, and has exactly
+/// its desired addresses and routes. The cost does not grow with the number of other ports.
 pub fn is_container_veth_or_lo_in_sync(
     ctx: &Context,
     tenant: &TenantName,
     index: u32,
 ) -> Result<bool> {
     let name = names::router_netns_name(tenant, ctx.store_id()?);
-    let served = lookup::read_managed_networks(ctx)?;
-    let read = |mut open: RouterNetnsHandle| Some((open.read_link_snapshot(index)?, open.netns));
-    let Some((there, netns)) = RouterNetnsHandle::open(&name)?.and_then(read) else {
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    let read =
+        |mut handle: RouterNetnsHandle| Some((handle.read_link_snapshot(index)?, handle.netns));
+    let Some((router_state, netns)) = RouterNetnsHandle::open(&name)?.and_then(read) else {
         return Ok(false);
     };
-    let link = &there.links[&index];
+
+    let link = &router_state.links[&index];
     if link.is_loopback() {
         let gateways = Vec::from_iter(
-            served
+            managed_networks
                 .networks_of_tenant(tenant)
-                .flat_map(|it| &it.1.gateways),
+                .flat_map(|network| &network.1.gateways),
         );
-        let mut given = there
+        let mut addresses = router_state
             .addresses
             .iter()
-            .filter(|it| is_not_loopback_or_link_local6(it));
-        let is_plain = link.up && given.all(|it| gateways.contains(&&it.ip.ip()));
-        return Ok(
-            is_plain && services::vips_have_routes_and_backends_veths(Some(&netns), &there, &[])?
-        );
+            .filter(|address| is_not_loopback_or_link_local6(address));
+        let has_only_gateways =
+            link.up && addresses.all(|address| gateways.contains(&&address.ip.ip()));
+        return Ok(has_only_gateways
+            && services::vips_have_routes_and_backends_veths(Some(&netns), &router_state, &[])?);
     }
+
     let routed = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::HostEnd(&link.name)])?;
-    let port = NetnsDiff::new(
+    let diff = NetnsDiff::new(
         &name,
-        desired_container_veth_config(&served, &routed, &there),
+        desired_container_veth_config(&managed_networks, &routed, &router_state),
         Some(&netns),
-        &there,
+        &router_state,
     )?;
-    Ok(!port.wanted.is_empty() && port.plan_remaining_changes(true).is_empty())
+    Ok(!diff.wanted.is_empty() && diff.plan_remaining_changes(true).is_empty())
 }
 
-/// What a plan may do beyond keeping a router as it should be.
+/// Controls whether a plan may create or remove a router, and how thoroughly it compares the
+/// router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RouterCreateOrRemovePolicy {
-    /// A router without networks stays while containers are on it, for the store may be the wrong one.
+    /// Compares the whole router. A router without networks is kept while it has containers,
+    /// because the wrong store may be in use.
     None,
-    /// The same, and access lists and services with an intact frame count as right.
+    /// Like `None`, but the access list and service tables count as correct if their base rules are
+    /// intact.
     Frame,
-    /// Such a router is removed.
+    /// Compares the whole router, and removes a router without networks even if it has containers.
     Force,
-    /// The same, for the repair of one attachment.
+    /// Removes a router like `Force`, but compares only the base rules of the large tables. Used to
+    /// repair one attachment.
     Repair,
-    /// A router is made although nothing needs it yet.
+    /// Creates a missing router even if nothing needs it yet.
     Make,
 }
 
-/// The changes that a router needs, in order.
+/// Plans the changes that a tenant's router needs, in order.
 pub(crate) fn plan_router_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
-    gone: &[NamedNetworkSpec],
-    leeway: RouterCreateOrRemovePolicy,
+    removed_networks: &[NamedNetworkSpec],
+    policy: RouterCreateOrRemovePolicy,
 ) -> Result<Vec<PlannedChange>> {
     let store = ctx.store_id()?;
     let name = names::router_netns_name(tenant, store);
     let mark = names::router_owner_mark(tenant, store);
-    let mut open = RouterNetnsHandle::open(&name)?;
-    if open.is_none()
-        && leeway != RouterCreateOrRemovePolicy::Make
+    let mut handle = RouterNetnsHandle::open(&name)?;
+    if handle.is_none()
+        && policy != RouterCreateOrRemovePolicy::Make
         && !lookup::host_needs_router_for_networks(ctx, managed_networks, tenant)?
     {
         return Ok(Vec::new());
     }
-    // The kernel is read before the records, so what a command has made meanwhile has its record.
-    let there = open
+
+    // Read the kernel before the records, so that everything that a command has created already has
+    // its record.
+    let router_state = handle
         .as_mut()
         .map(RouterNetnsHandle::read_snapshot)
-        .transpose()?;
-    let there = there.unwrap_or_default();
-    let wanted = managed_networks.build_desired_router(tenant, store);
-    let mut changes = plan_extra_link_deletion(ctx, &name, &mark, &there, wanted.as_ref(), gone);
-    let Some(wanted) = wanted else {
+        .transpose()?
+        .unwrap_or_default();
+    let desired = managed_networks.build_desired_router(tenant, store);
+    let mut changes = plan_extra_link_deletion(
+        ctx,
+        &name,
+        &mark,
+        &router_state,
+        desired.as_ref(),
+        removed_networks,
+    );
+    let Some(desired) = desired else {
         let force = matches!(
-            leeway,
+            policy,
             RouterCreateOrRemovePolicy::Force | RouterCreateOrRemovePolicy::Repair
         );
-        return Ok(plan_router_removal(name, &there, changes, force));
+        return Ok(plan_router_removal(name, &router_state, changes, force));
     };
-    changes.extend(
-        open.is_none()
-            .then(|| netns_diff::plan_empty_netns_creation(&name)),
-    );
-    let site = RouterSnapshot {
+
+    if handle.is_none() {
+        changes.push(netns_diff::plan_empty_netns_creation(&name));
+    }
+    let snapshot = RouterSnapshot {
         served: managed_networks,
         tenant,
-        netns: open.as_ref().map(|open| &open.netns),
-        there: &there,
+        netns: handle.as_ref().map(|handle| &handle.netns),
+        there: &router_state,
         routed: &router_snapshot::list_routed_attachments(
             ctx,
             managed_networks.for_tenant(tenant),
-            open.is_some(),
+            handle.is_some(),
         )?,
     };
-    // The lists come before all that forwards. A caller with one attachment converges that one's lists itself.
-    let is_whole = matches!(
-        leeway,
+
+    // Install the access lists before anything that forwards packets. A caller that handles one
+    // attachment converges that attachment's lists itself.
+    let full_comparison = matches!(
+        policy,
         RouterCreateOrRemovePolicy::None | RouterCreateOrRemovePolicy::Force
     );
-    let mut rest = Vec::from_iter(access::plan_access_table_change(ctx, &site, is_whole)?);
-    rest.extend(plan_links_routes_and_tables(ctx, &site, wanted)?);
-    // The router's own table comes last, because it tells that the router is complete.
-    let last = rest.iter().rposition(PlannedChange::writes_nft_table);
-    let last = last.unwrap_or(rest.len());
-    let services = services::plan_service_changes(
+    let mut router_changes = Vec::from_iter(access::plan_access_table_change(
         ctx,
-        &site,
-        is_whole || leeway == RouterCreateOrRemovePolicy::Make,
+        &snapshot,
+        full_comparison,
+    )?);
+    router_changes.extend(plan_links_routes_and_tables(ctx, &snapshot, desired)?);
+
+    // Insert the services before the router's main table, which must come last because its
+    // existence shows that the router is complete.
+    let table_position = router_changes
+        .iter()
+        .rposition(PlannedChange::writes_nft_table)
+        .unwrap_or(router_changes.len());
+    let service_changes = services::plan_service_changes(
+        ctx,
+        &snapshot,
+        full_comparison || policy == RouterCreateOrRemovePolicy::Make,
     )?;
-    rest.splice(last..last, services);
-    // A missing namespace explains all other differences.
-    changes.extend(rest.into_iter().map(|change| {
-        if open.is_none() && change.steps.is_ok() {
+    router_changes.splice(table_position..table_position, service_changes);
+
+    // If the namespace is missing, that explains all other differences, so do not describe them.
+    changes.extend(router_changes.into_iter().map(|change| {
+        if handle.is_none() && change.steps.is_ok() {
             change.without_description()
         } else {
             change
@@ -192,22 +224,25 @@ pub(crate) fn plan_router_changes(
     Ok(changes)
 }
 
-/// Removes those of its own links that no network needs.
+/// Plans the deletion of the router's uplink, VLAN links, tunnels and bridges that no network
+/// needs.
 fn plan_extra_link_deletion(
     ctx: &Context,
     netns: &str,
     mark: &str,
     router_state: &RouterNetlinkDump,
-    wanted: Option<&DesiredRouter>,
-    gone: &[NamedNetworkSpec],
+    desired: Option<&DesiredRouter>,
+    removed_networks: &[NamedNetworkSpec],
 ) -> Vec<PlannedChange> {
     let present =
         netns_diff::link_names_matching(router_state, names::is_uplink_vlan_tunnel_or_bridge);
-    let mut all = &present | &vlan_link::vlan_veth_names_of_networks(gone).collect();
-    if let Some(router) = wanted {
-        all.retain(|name| !router.inside.contains(&NetnsConfigObject::Up(name.clone())));
+    let mut surplus =
+        &present | &vlan_link::vlan_veth_names_of_networks(removed_networks).collect();
+    if let Some(router) = desired {
+        surplus.retain(|name| !router.inside.contains(&NetnsConfigObject::Up(name.clone())));
     }
-    let removal = |name: IfName| {
+
+    let plan_deletion = |name: IfName| {
         let mut steps = Vec::new();
         if names::is_vlan_link_ifname(name.as_str()) {
             steps.extend(vlan_link::plan_ovs_port_removal(ctx, &name, mark));
@@ -220,50 +255,53 @@ fn plan_extra_link_deletion(
         }
         PlannedChange::new(format!("no network needs its link `{name}`"), steps)
     };
-    all.into_iter().map(removal).collect()
+    surplus.into_iter().map(plan_deletion).collect()
 }
 
-/// The pairs are deleted first, because a socket in the namespace would keep them alive.
+/// Plans the removal of a router. The veth pairs are deleted before the namespace, because an open
+/// socket in the namespace would keep them alive.
 fn plan_router_removal(
     name: String,
     router_state: &RouterNetlinkDump,
-    pairs: Vec<PlannedChange>,
+    link_deletions: Vec<PlannedChange>,
     force: bool,
 ) -> Vec<PlannedChange> {
     if !named_netns::exists(&name) {
-        return pairs;
+        return link_deletions;
     }
+
     let mut change = PlannedChange::new(
         "its tenant has no network".into(),
         vec![Step::DelNetns { name }],
     );
-    let mut links = router_state.links.values();
-    if !force
-        && links
-            .any(|link| link.peer_elsewhere && !names::is_uplink_vlan_tunnel_or_bridge(&link.name))
-    {
+    let has_containers = router_state
+        .links
+        .values()
+        .any(|link| link.peer_elsewhere && !names::is_uplink_vlan_tunnel_or_bridge(&link.name));
+    if !force && has_containers {
         change.steps = Err(
             Error::conflict("its tenant has no network, and containers are on it")
                 .with_hint("add its networks again, or cut them off: netpipe gc --force"),
         );
         return vec![change];
     }
-    pairs
+
+    link_deletions
         .into_iter()
         .map(PlannedChange::without_description)
         .chain([change])
         .collect()
 }
 
-/// The ports that the tenant's routed attachments have in the router. A missing port is its attachment's to
-/// make.
+/// Returns the desired addresses and routes of the routed attachments' ports in the router. A
+/// missing port is skipped, because its attachment creates it.
 fn desired_container_veth_config(
     managed_networks: &ManagedNetworks,
     routed: &[AttachmentRecord],
     router_state: &RouterNetlinkDump,
 ) -> BTreeSet<NetnsConfigObject> {
     let present = netns_diff::link_names_matching(router_state, |_| true);
-    let mut items = BTreeSet::new();
+    let mut objects = BTreeSet::new();
     for record in routed.iter().filter(|record| !record.detaching) {
         if let (Some(port), Some(name)) = (&record.router_port, &record.network)
             && let Some(spec) = managed_networks
@@ -271,16 +309,22 @@ fn desired_container_veth_config(
                 .get(name)
                 .filter(|_| present.contains(port))
         {
-            // A member that has yet to follow a larger subnet needs its gateway too: without an IPv4 address, the port
-            // would lose its routes.
+            // Use the network's current prefix length: a member that has not yet adopted a larger
+            // subnet needs its gateway too, because a port without an IPv4 address loses its
+            // routes.
             let mut addresses = record.routed_addresses();
-            for own in &mut addresses {
-                if let Some(subnet) = spec.subnets.iter().find(|it| it.contains(own.ip())) {
-                    *own = names::build_ip_network(own.ip(), subnet.prefix());
+            for address in &mut addresses {
+                if let Some(subnet) = spec
+                    .subnets
+                    .iter()
+                    .find(|subnet| subnet.contains(address.ip()))
+                {
+                    *address = names::build_ip_network(address.ip(), subnet.prefix());
                 }
             }
+
             let bridge = spec.layer2.then(|| names::layer2_bridge_ifname(name));
-            items.extend(desired_objects_for_container_port(
+            objects.extend(desired_objects_for_container_port(
                 port,
                 &addresses,
                 &spec.gateways,
@@ -288,111 +332,140 @@ fn desired_container_veth_config(
             ));
         }
     }
-    items
+    objects
 }
 
-/// Compares the links, routes and small tables of a router.
+/// Plans the changes to a router's links, routes and small nftables tables.
 fn plan_links_routes_and_tables(
     ctx: &Context,
-    site: &RouterSnapshot<'_>,
+    snapshot: &RouterSnapshot<'_>,
     mut router: DesiredRouter,
 ) -> Result<Vec<PlannedChange>> {
     let RouterSnapshot {
-        served,
+        served: managed_networks,
         tenant,
         netns,
-        there,
+        there: router_state,
         routed,
-    } = *site;
+    } = *snapshot;
     let mut host = ctx.open_host_netlink()?;
-    let mut wanted = &router.inside | &desired_container_veth_config(served, routed, there);
+    let mut desired =
+        &router.inside | &desired_container_veth_config(managed_networks, routed, router_state);
     let mut is_current = true;
-    // The routes of service addresses are compared with the table of services.
-    wanted.extend(services::existing_service_routes(there));
-    // The hosts of the fabric, if they all open a port of the tenant.
+    // Keep the existing routes of service addresses: they are compared together with the service
+    // table.
+    desired.extend(services::existing_service_routes(router_state));
+
+    // `hosts` is set to the fabric's hosts if the tenant has a fabric-wide port.
     let mut hosts = None;
-    if served.overlay.is_some() {
-        lookup::reject_reuse_of_removed_tenants_router(ctx, served, tenant, there)?;
-        let networks: Vec<_> = served
+    if managed_networks.overlay.is_some() {
+        lookup::reject_reuse_of_removed_tenants_router(
+            ctx,
+            managed_networks,
+            tenant,
+            router_state,
+        )?;
+        let networks: Vec<_> = managed_networks
             .networks_of_tenant(tenant)
             .map(|(name, _)| name)
             .collect();
-        let known = mesh::read_hosts_and_container_locations(ctx, &networks)?;
-        // An address that a container has here stays here, whatever the store says.
-        let own: BTreeSet<_> = wanted
+        let mesh_snapshot = mesh::read_hosts_and_container_locations(ctx, &networks)?;
+
+        // An address that a local container has stays routed locally, whatever the store says.
+        let local_keys: BTreeSet<_> = desired
             .iter()
             .filter_map(NetnsConfigObject::replacement_key)
             .collect();
-        let far = served
-            .build_remote_routing_objects(tenant, &known.mesh)
+        let remote_objects = managed_networks
+            .build_remote_routing_objects(tenant, &mesh_snapshot.mesh)
             .into_iter();
-        wanted.extend(far.filter(|item| {
-            item.replacement_key()
-                .is_none_or(|slot| !own.contains(&slot))
+        desired.extend(remote_objects.filter(|object| {
+            object
+                .replacement_key()
+                .is_none_or(|key| !local_keys.contains(&key))
         }));
-        is_current = known.is_current;
+
+        is_current = mesh_snapshot.is_current;
         if port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant) {
-            wanted.extend(served.reply_routes_via_ingress_hosts(tenant, &known.mesh.hosts));
-            hosts = Some(known.mesh.hosts);
+            desired.extend(
+                managed_networks.reply_routes_via_ingress_hosts(tenant, &mesh_snapshot.mesh.hosts),
+            );
+            hosts = Some(mesh_snapshot.mesh.hosts);
         }
     }
-    let mut comparison = NetnsDiff::new(&router.netns, wanted, netns, there)?;
-    let mut changes = comparison.plan_global_sysctls();
+
+    let mut diff = NetnsDiff::new(&router.netns, desired, netns, router_state)?;
+    let mut changes = diff.plan_global_sysctls();
     if let Some(pair) = &router.uplink {
-        let end = veth_pair::plan_veth_pair(
+        let host_end = veth_pair::plan_veth_pair(
             &mut host,
             &router,
-            there,
+            router_state,
             pair,
             RouterToHostVethPair::DEFAULT_MTU,
         )?;
-        if end.link.is_none() {
-            comparison.new.insert(pair.inside.clone());
+        if host_end.link.is_none() {
+            diff.new.insert(pair.inside.clone());
         }
-        changes.extend(plan_uplink_changes(&mut host, &router, end)?);
+        changes.extend(plan_uplink_changes(&mut host, &router, host_end)?);
     }
-    let mut prepared = vlan_link::AlreadyPlannedBridges::new();
-    for leg in &router.legs {
+
+    let mut planned_bridges = vlan_link::AlreadyPlannedBridges::new();
+    for vlan in &router.legs {
         let (change, is_new) = vlan_link::plan_veth_into_bridge_vlan(
             ctx,
             &mut host,
             &router,
-            there,
-            leg,
-            &mut prepared,
+            router_state,
+            vlan,
+            &mut planned_bridges,
         );
-        let link = &leg.pair.inside;
-        comparison.new.extend(is_new.then(|| link.clone()));
+        let link = &vlan.pair.inside;
+        diff.new.extend(is_new.then(|| link.clone()));
         if change.as_ref().is_some_and(|change| change.steps.is_err()) {
-            comparison
-                .wanted
-                .retain(|item| item.link_name() != Some(link));
+            diff.wanted
+                .retain(|object| object.link_name() != Some(link));
         }
         changes.extend(change);
     }
-    changes.extend(comparison.plan_tunnel_changes(&router.tunnels, there));
-    changes.extend(comparison.plan_remaining_changes(is_current));
-    let forwards = served.build_port_forwards(&read_port_publishing_attachments(
+
+    changes.extend(diff.plan_tunnel_changes(&router.tunnels, router_state));
+    changes.extend(diff.plan_remaining_changes(is_current));
+
+    let forwards = managed_networks.build_port_forwards(&read_port_publishing_attachments(
         ctx,
-        served.tenants.get(tenant),
+        managed_networks.tenants.get(tenant),
         &router,
     )?);
-    let within = HostOrRouterNetns::Router(router.netns.clone());
+    let step_netns = HostOrRouterNetns::Router(router.netns.clone());
     adapt_rules_to_outdated_agent(ctx, &mut router);
     for guard in std::mem::take(&mut router.guards) {
         changes.extend(nft_diff::plan_rules_only_table_change(
-            &within, netns, guard,
+            &step_netns,
+            netns,
+            guard,
         )?);
     }
-    if served.overlay.is_some() || there.link_by_name(&names::routed_vxlan_ifname()).is_some() {
-        let own = served.for_tenant(tenant);
-        let table =
-            fabric_ports::plan_ingress_table_change(ctx, own, netns, hosts.as_ref(), is_current)?;
+
+    if managed_networks.overlay.is_some()
+        || router_state
+            .link_by_name(&names::routed_vxlan_ifname())
+            .is_some()
+    {
+        let tenant_networks = managed_networks.for_tenant(tenant);
+        let table = fabric_ports::plan_ingress_table_change(
+            ctx,
+            tenant_networks,
+            netns,
+            hosts.as_ref(),
+            is_current,
+        )?;
         changes.extend(table);
     }
+
     let gateway = host_member::host_gateway::plan_router_dnat_table_change(
         ctx,
-        served.for_tenant(tenant),
+        managed_networks.for_tenant(tenant),
         routed,
         true,
     )?;
@@ -403,7 +476,8 @@ fn plan_links_routes_and_tables(
     Ok(changes)
 }
 
-/// An outdated agent restores a host's table that marks nothing, so its routers must ask for no mark.
+/// Leaves out the router's VXLAN sender checks while an outdated agent runs. That agent restores a
+/// host table that marks no packets, so the checks would drop everything.
 fn adapt_rules_to_outdated_agent(ctx: &Context, router: &mut DesiredRouter) {
     if !router.tunnels.is_empty() && agent::is_agent_0_2_or_older_running(&ctx.state_dir) {
         router.omit_vxlan_sender_checks();
@@ -413,83 +487,95 @@ fn adapt_rules_to_outdated_agent(ctx: &Context, router: &mut DesiredRouter) {
 fn plan_uplink_changes(
     host: &mut NetlinkSocket,
     router: &DesiredRouter,
-    end: veth_pair::HostVethEndPlan,
+    host_end: veth_pair::HostVethEndPlan,
 ) -> Result<Vec<PlannedChange>> {
     let mut changes = Vec::new();
-    if !end.steps.is_empty() {
+    if !host_end.steps.is_empty() {
         changes.push(PlannedChange::new(
             "its uplink to the host is missing".into(),
-            end.steps,
+            host_end.steps,
         ));
     }
-    let Some(link) = end.link else {
-        let all = router.outside.iter();
-        changes.extend(all.map(|item| {
-            PlannedChange::for_missing_object(&HostOrRouterNetns::Host, item).without_description()
+
+    let Some(link) = host_end.link else {
+        let objects = router.outside.iter();
+        changes.extend(objects.map(|object| {
+            PlannedChange::for_missing_object(&HostOrRouterNetns::Host, object)
+                .without_description()
         }));
         return Ok(changes);
     };
+
     let name: IfName = link.name.parse()?;
-    let held = addr::list_on_link(host, link.index)
+    let addresses = addr::list_on_link(host, link.index)
         .or_fail_with(|| format!("cannot read the addresses of `{name}`"))?;
-    let mut has = change_plan::find_sysctls_already_set(&router.outside);
-    has.extend(link.up.then(|| NetnsConfigObject::Up(name.clone())));
-    let item =
+    let mut actual = change_plan::find_sysctls_already_set(&router.outside);
+    actual.extend(link.up.then(|| NetnsConfigObject::Up(name.clone())));
+    let to_object =
         |address: &addr::InterfaceAddress| NetnsConfigObject::Address(name.clone(), address.ip);
-    has.extend(held.iter().map(item));
-    has.insert(NetnsConfigObject::Mtu(name.clone(), link.mtu));
+    actual.extend(addresses.iter().map(to_object));
+    actual.insert(NetnsConfigObject::Mtu(name.clone(), link.mtu));
+
     let mut routes = static_route::list_proto_static(host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
-    // The administrator may route more to the uplink.
-    routes.retain(|it| {
-        it.link == Some(link.index)
-            && tenant_snat_range::private_to_link_local(it.to.ip()).is_some()
+    // Compare only the routes to tenants' addresses, because the administrator may route more to
+    // the uplink.
+    routes.retain(|route| {
+        route.link == Some(link.index)
+            && tenant_snat_range::private_to_link_local(route.to.ip()).is_some()
     });
     let routes = routes
         .iter()
-        .map(|it| NetnsConfigObject::Route(it.with_link(Some(name.clone()))));
-    has.extend(routes.clone());
-    // A tenant that loses IPv6 no longer needs its uplink to forward it. An interrupted change may have turned on
-    // only the forwarding.
+        .map(|route| NetnsConfigObject::Route(route.with_link(Some(name.clone()))));
+    actual.extend(routes.clone());
+
+    // Turn off IPv6 forwarding on the uplink of a tenant without IPv6. An interrupted change may
+    // have turned on the forwarding and nothing else.
     let without_ipv6 = NetnsConfigObject::new_link_sysctl("ipv6/conf", &name, "disable_ipv6", "1");
-    let forwards = |link: &str| {
-        sysctl::get(&format!("net/ipv6/conf/{link}/force_forwarding")).is_some_and(|it| it == "1")
+    let is_forwarding = |link: &str| {
+        sysctl::get(&format!("net/ipv6/conf/{link}/force_forwarding"))
+            .is_some_and(|value| value == "1")
     };
-    if router.outside.contains(&without_ipv6) && forwards(name.as_str()) && !forwards("default") {
+    if router.outside.contains(&without_ipv6)
+        && is_forwarding(name.as_str())
+        && !is_forwarding("default")
+    {
         let reset = NetnsConfigObject::new_link_sysctl("ipv6/conf", &name, "force_forwarding", "0");
         changes.push(
             PlannedChange::for_missing_object(&HostOrRouterNetns::Host, &reset)
                 .without_description(),
         );
     }
-    let missing = router.outside.difference(&has);
+
+    let missing = router.outside.difference(&actual);
     changes.extend(
-        missing.map(|item| PlannedChange::for_missing_object(&HostOrRouterNetns::Host, item)),
+        missing.map(|object| PlannedChange::for_missing_object(&HostOrRouterNetns::Host, object)),
     );
-    let given = held
+
+    let configured = addresses
         .iter()
         .filter(|address| is_not_loopback_or_link_local6(address))
-        .map(item);
-    let given = BTreeSet::from_iter(routes.chain(given));
-    let replaced = BTreeSet::from_iter(
+        .map(to_object);
+    let configured = BTreeSet::from_iter(routes.chain(configured));
+    let replaced_keys = BTreeSet::from_iter(
         router
             .outside
             .iter()
             .filter_map(NetnsConfigObject::replacement_key),
     );
-    let surplus = given.difference(&router.outside);
-    let surplus = surplus.filter(|item| {
-        item.replacement_key()
-            .is_none_or(|slot| !replaced.contains(&slot))
+    let surplus = configured.difference(&router.outside).filter(|object| {
+        object
+            .replacement_key()
+            .is_none_or(|key| !replaced_keys.contains(&key))
     });
     changes.extend(
-        surplus.map(|item| PlannedChange::for_extra_object(&HostOrRouterNetns::Host, item)),
+        surplus.map(|object| PlannedChange::for_extra_object(&HostOrRouterNetns::Host, object)),
     );
     Ok(changes)
 }
 
-/// The host's attachments with published ports. A new tenant has none, and does not pay for reading those of the
-/// others.
+/// Returns the host's attachments with published ports. Skips the read for a tenant that has no
+/// attachments, so that a new tenant does not pay for reading those of other tenants.
 fn read_port_publishing_attachments(
     ctx: &Context,
     number: Option<&u16>,
@@ -497,7 +583,7 @@ fn read_port_publishing_attachments(
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let uplink = number.copied().map(names::host_uplink_ifname);
-    for link in router.legs.iter().map(|leg| &leg.bridge).chain(&uplink) {
+    for link in router.legs.iter().map(|vlan| &vlan.bridge).chain(&uplink) {
         if registry.link_is_used(link)? {
             return registry.attachments_publishing_ports();
         }
@@ -505,25 +591,27 @@ fn read_port_publishing_attachments(
     Ok(Vec::new())
 }
 
-/// Compares only the table of a router. A missing router gets its elements when it is created.
+/// Plans the change to a router's main nftables table only. Plans nothing for a missing router,
+/// which gets its elements when it is created.
 pub(crate) fn plan_table_if_router_exists(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
     forwards: &PortForwardMaps,
 ) -> Result<Option<PlannedChange>> {
-    let both = managed_networks
+    let router_and_netns = managed_networks
         .build_desired_router(tenant, ctx.store_id()?)
         .zip(lookup::open_router_netns(ctx, tenant)?);
-    let Some((mut router, netns)) = both else {
+    let Some((mut router, netns)) = router_and_netns else {
         return Ok(None);
     };
+
     adapt_rules_to_outdated_agent(ctx, &mut router);
     plan_router_nft_table_change(ctx, tenant, router, Some(&netns), forwards)
 }
 
-/// Compares a router's table, with the elements that attachments put into it. `netns` is none for a router
-/// that is yet to be created.
+/// Plans the change to a router's main nftables table, including the elements for published ports
+/// and blocked addresses. `netns` is `None` if the router does not exist yet.
 fn plan_router_nft_table_change(
     ctx: &Context,
     tenant: &TenantName,
@@ -544,14 +632,17 @@ fn plan_router_nft_table_change(
                 ctx, tenant,
             )?);
     }
-    let read = netns.map(|netns| netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, true))?);
-    // A new router has no connections that began without NAT.
+
+    let read_result =
+        netns.map(|netns| netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, true))?);
+    // A new router has no connections that began without NAT, so there are no stale flows to
+    // delete.
     let translated = netns.map_or(Vec::new(), |_| router.translated);
-    let within = HostOrRouterNetns::Router(router.netns);
-    let found = read.transpose()?.flatten();
+    let step_netns = HostOrRouterNetns::Router(router.netns);
+    let existing = read_result.transpose()?.flatten();
     Ok(nft_diff::plan_table_change(
-        &within,
-        found,
+        &step_netns,
+        existing,
         router.table,
         translated,
     ))

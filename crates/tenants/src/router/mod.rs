@@ -1,4 +1,4 @@
-//! A tenant's router: its namespace, links, routes and own table.
+//! A tenant's router: its network namespace, links, routes and main nftables table.
 
 pub mod compare;
 pub mod connection_limit;

@@ -1,8 +1,10 @@
-//! Lets a router tell the frames for a container's neighbours from those for the gateway.
+//! Lets a router distinguish frames addressed to a container's neighbours from frames addressed to
+//! the gateway.
 //!
-//! Proxy ARP answers with the port's MAC, which is the gateway's too. So a route by a neighbour, such as a VPN
-//! container, would lead to the router, and the router would send the packets out by the host. These tables give
-//! neighbours another MAC, and take frames for it only within the sender's network.
+//! Proxy ARP replies with the port's MAC, which is also the gateway's MAC. So a route via a
+//! neighbour, such as a VPN container, would lead to the router, which would send the packets out
+//! through the host. These nftables tables give neighbours a different MAC in ARP replies, and
+//! accept frames for that MAC only within the sender's network.
 
 use ipnetwork::IpNetwork;
 
@@ -15,20 +17,22 @@ use netpipe_sys::firewall::{NfHook, NftFamily, NftTable};
 
 pub const NEIGHBOURS_NFT_TABLE: &str = "netpipe-neighbours";
 
-/// The table that takes the frames comes before the one that asks for them.
+/// Builds the table that accepts frames for the neighbours' MAC, and the ARP table that hands out
+/// that MAC. They must be installed in this order.
 pub(crate) fn build_nft_tables<'s>(
     store: StoreId,
     routed: impl Iterator<Item = &'s NetworkSpec>,
 ) -> [NftTable; 2] {
-    let mut inside = Vec::new();
+    let mut same_network = Vec::new();
     let mut gateways = Vec::new();
     let mut answers = Vec::new();
+
     for spec in routed {
         let subnets = || spec.subnets.iter().copied().filter(IpNetwork::is_ipv4);
         for (from, to) in subnets().flat_map(|from| subnets().map(move |to| (from, to))) {
             let from = Within(Source, from);
             let to = Within(Destination, to);
-            inside.push(rule!("one network" => to, from, NftExpr::TakeAsOwn, Accept));
+            same_network.push(rule!("one network" => to, from, NftExpr::TakeAsOwn, Accept));
         }
         for gateway in &spec.gateways {
             if let std::net::IpAddr::V4(ip) = *gateway {
@@ -42,13 +46,16 @@ pub(crate) fn build_nft_tables<'s>(
             }
         }
     }
-    inside.push(rule!("a container is no gateway" => NftExpr::Drop));
-    let inside = regular_chain("inside", inside);
-    let sort = rule!("neighbours" => NftExpr::ToMac(PROXY_ARP_MAC), NftExpr::Jump(inside.name));
+
+    same_network.push(rule!("a container is no gateway" => NftExpr::Drop));
+    let same_network = regular_chain("inside", same_network);
+    let dispatch =
+        rule!("neighbours" => NftExpr::ToMac(PROXY_ARP_MAC), NftExpr::Jump(same_network.name));
     let frames = vec![
-        base_chain("frames", NfHook::Prerouting, RAW_PRIORITY, vec![sort]),
-        inside,
+        base_chain("frames", NfHook::Prerouting, RAW_PRIORITY, vec![dispatch]),
+        same_network,
     ];
+
     let answers = vec![base_chain(
         "answers",
         NfHook::Output,

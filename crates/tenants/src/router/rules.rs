@@ -1,4 +1,4 @@
-//! The nftables table of a tenant's router.
+//! Builds the main nftables table of a tenant's router.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -21,7 +21,8 @@ use netpipe_sys::firewall::{
     ConntrackHelper, IpFamily, L4Protocol, NfHook, NftChain, NftSet, NftTable, NftVerdict,
 };
 
-/// The metadata services that are not link-local: Alibaba's, Azure's, Amazon's, Google's and Oracle's.
+/// The cloud metadata addresses that are not link-local: Alibaba's, Azure's, Amazon's, Google's and
+/// Oracle's.
 const CLOUD_METADATA_ADDRESSES: [IpAddr; 5] = [
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
@@ -30,9 +31,11 @@ const CLOUD_METADATA_ADDRESSES: [IpAddr; 5] = [
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe)),
 ];
 
-/// Azure serves DNS at the same address. Queries return, because an internal network must still stop them.
+/// Builds the chain that drops packets to cloud metadata services. DNS is exempt, because Azure
+/// serves it at the same address. DNS queries return instead of being accepted, so that an internal
+/// network still blocks them.
 fn build_cloud_metadata_drop_chain() -> NftChain {
-    let dns = |it| rule!("DNS" => NftExpr::Port(it, Destination, 53), NftExpr::Verdict(NftVerdict::Return));
+    let dns = |protocol| rule!("DNS" => NftExpr::Port(protocol, Destination, 53), NftExpr::Verdict(NftVerdict::Return));
     let mut rules = vec![dns(L4Protocol::Udp), dns(L4Protocol::Tcp)];
     rules.extend(
         CLOUD_METADATA_ADDRESSES
@@ -42,18 +45,19 @@ fn build_cloud_metadata_drop_chain() -> NftChain {
 }
 
 pub(crate) struct RouterTableInputs<'t> {
-    /// The subnets with outbound access, and those without.
+    /// The subnets that have outbound access.
     pub translated: &'t [IpNetwork],
+    /// The subnets of internal networks, which have no outbound access.
     pub internal: &'t [IpNetwork],
-    /// The address to which the router translates, if that is not its uplink's own.
+    /// The source address for the router's IPv4 NAT. `None` means the uplink's own address.
     pub private: Option<Ipv4Addr>,
     pub helpers: &'t [ConntrackHelper],
     pub overlay: Option<&'t LocalOverlayConfig>,
     pub limit: (NftChain, NftSet),
 }
 
-/// The rules that keep a tenant apart. Its access lists are in a table of their own, because `forward` accepts
-/// answers without a look at them.
+/// Builds the table that isolates a tenant. The access lists are in a separate table, because this
+/// table's `forward` chain accepts replies unchecked.
 pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'_>) -> NftTable {
     let RouterTableInputs {
         translated,
@@ -63,8 +67,9 @@ pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'
         overlay,
         limit: (limit, groups),
     } = inputs;
-    let from = || match_ifname(Source, ROUTER_UPLINK_IFNAME);
-    let to = || match_ifname(Destination, ROUTER_UPLINK_IFNAME);
+    let from_uplink = || match_ifname(Source, ROUTER_UPLINK_IFNAME);
+    let to_uplink = || match_ifname(Destination, ROUTER_UPLINK_IFNAME);
+
     let mut source = Vec::from_iter(
         overlay.and_then(underlay_firewall::desired::build_unverified_vxlan_drop_rule),
     );
@@ -72,24 +77,26 @@ pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'
     source.push(
         rule!("nobody sends as another" => NftExpr::WrongWay, match_not_ifname(Source, "lo"), Drop),
     );
-    // On most kernels, a translation adjusts TCP's sequence numbers only for a helper that was set before it.
-    let help = |way: NftExpr| {
-        let port = |it: &ConntrackHelper| NftExpr::Port(it.transport, Destination, it.port);
-        Vec::from_iter(
-            helpers
-                .iter()
-                .map(|it| rule!("helper" => way.clone(), port(it), NftExpr::Help(*it))),
-        )
+
+    // Assign helpers before NAT: on most kernels, NAT adjusts TCP sequence numbers only for a
+    // helper that was set before the translation.
+    let helper_rules = |link_match: NftExpr| {
+        let port =
+            |helper: &ConntrackHelper| NftExpr::Port(helper.transport, Destination, helper.port);
+        Vec::from_iter(helpers.iter().map(
+            |helper| rule!("helper" => link_match.clone(), port(helper), NftExpr::Help(*helper)),
+        ))
     };
-    let mut ports = help(from());
+    let mut ports = helper_rules(from_uplink());
     ports.extend(IpFamily::ALL.map(|family| {
         let by_address = false;
-        rule!("published ports" => from(), DnatPortMapKind { family, by_address }.dnat_expr())
+        rule!("published ports" => from_uplink(), DnatPortMapKind { family, by_address }.dnat_expr())
     }));
+
     let mut forward =
         Vec::from_iter(overlay.and_then(underlay_firewall::desired::build_tenant_encap_drop_rule));
     let mut sets = [DnatPortMapKind::build_all_nft_maps(), vec![groups]].concat();
-    let (jumps, reused) = blocked_addresses::build_reused_ip_nft_drop_rules();
+    let (jumps, reused_ip_chains) = blocked_addresses::build_reused_ip_nft_drop_rules();
     if overlay.is_some() {
         forward.extend(jumps);
         sets.extend(
@@ -98,35 +105,49 @@ pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'
                 .flat_map(blocked_addresses::build_host_and_reused_ip_sets),
         );
     }
+
     forward.extend([
         rule!("answers" => NftExpr::Established, Accept),
         rule!("no connection" => NftExpr::Invalid, Drop),
-        rule!("published ports" => from(), Translated, Accept),
-        rule!("no way in" => from(), Drop),
+        rule!("published ports" => from_uplink(), Translated, Accept),
+        rule!("no way in" => from_uplink(), Drop),
     ]);
+
     let metadata = build_cloud_metadata_drop_chain();
-    forward.push(rule!("a cloud's services" => to(), NftExpr::Jump(metadata.name)));
+    forward.push(rule!("a cloud's services" => to_uplink(), NftExpr::Jump(metadata.name)));
     for subnet in link_local_subnets() {
-        forward.push(rule!("link-local addresses" => to(), Within(Destination, subnet), Drop));
+        forward
+            .push(rule!("link-local addresses" => to_uplink(), Within(Destination, subnet), Drop));
     }
+
     for subnet in internal {
-        // The client gets an error at once, as in Docker. The second rule is for a kernel that cannot reject.
-        let from = || Within(Source, *subnet);
+        // Reject, so that the client gets an error at once, as in Docker. The drop rule is for a
+        // kernel that cannot reject.
+        let from_subnet = || Within(Source, *subnet);
         forward.extend(
-            [NftExpr::Reject, Drop].map(|end| rule!("internal network" => to(), from(), end)),
+            [NftExpr::Reject, Drop]
+                .map(|verdict| rule!("internal network" => to_uplink(), from_subnet(), verdict)),
         );
     }
     if !internal.is_empty() {
-        // A container of an internal network may have a second address, from Docker's allocator.
-        let allowed = |from| rule!("outbound access" => to(), Within(Source, from), Accept);
-        forward.extend(translated.iter().copied().map(allowed));
-        forward.extend([NftExpr::Reject, Drop].map(|end| rule!("internal network" => to(), end)));
+        // Also block unknown sources: a container in an internal network may have a second address
+        // from Docker's allocator.
+        let allow_outbound =
+            |subnet| rule!("outbound access" => to_uplink(), Within(Source, subnet), Accept);
+        forward.extend(translated.iter().copied().map(allow_outbound));
+        forward.extend(
+            [NftExpr::Reject, Drop]
+                .map(|verdict| rule!("internal network" => to_uplink(), verdict)),
+        );
     }
-    // A chain of NAT sees only the first packet of each connection.
-    let mut translate = vec![rule!("new connections" => to(), NftExpr::Jump(limit.name))];
-    translate.extend(help(to()));
-    translate.extend(private.map(|ip| rule!("outbound access" => to(), NftExpr::Snat(ip))));
-    translate.push(rule!("way out" => to(), Masquerade));
+
+    // Check the connection limit in the NAT chain, which sees only the first packet of each
+    // connection.
+    let mut translate = vec![rule!("new connections" => to_uplink(), NftExpr::Jump(limit.name))];
+    translate.extend(helper_rules(to_uplink()));
+    translate.extend(private.map(|ip| rule!("outbound access" => to_uplink(), NftExpr::Snat(ip))));
+    translate.push(rule!("way out" => to_uplink(), Masquerade));
+
     let mut chains = vec![
         base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source),
         base_chain("publish", NfHook::Prerouting, DSTNAT_PRIORITY, ports),
@@ -141,7 +162,7 @@ pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'
         limit,
         metadata,
     ];
-    chains.extend(reused.into_iter().filter(|_| overlay.is_some()));
+    chains.extend(reused_ip_chains.into_iter().filter(|_| overlay.is_some()));
     NftTable {
         sets,
         ..build_table(ROUTER_TABLE, store, chains)

@@ -1,4 +1,4 @@
-//! The veth pairs between a router and the host.
+//! Plans the veth pairs between a router and the host.
 
 use super::desired::{DesiredRouter, RouterToHostVethPair};
 use netpipe_base::{Error, Result};
@@ -9,11 +9,12 @@ use netpipe_plan::{HostOrRouterNetns, NetnsSide, RouterStep, Step};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// A pair's end on the host.
+/// The state of a veth pair's end on the host, and the steps that it needs.
 pub(crate) struct HostVethEndPlan {
-    /// None if the pair is to be made.
+    /// The existing link on the host. `None` if the pair has to be created.
     pub link: Option<Link>,
-    /// The steps that make the pair and mark it, as far as that is needed. Its end on the host is down.
+    /// The steps that create the pair and set its owner mark, as far as needed. They leave a new
+    /// host end down.
     pub steps: Vec<Step>,
 }
 
@@ -25,26 +26,32 @@ pub(crate) fn plan_veth_pair(
     mtu: u32,
 ) -> Result<HostVethEndPlan> {
     let name = &pair.outside;
-    let found = links::find(host, name)?;
-    let mut inside = router_state.links.values();
-    let inside = inside.find(|link| link.name == pair.inside.as_str());
-    let marked = Step::new_set_owner_mark(NetnsSide::Host, name, router.mark.clone());
+    let existing = links::find(host, name)?;
+    let inside = router_state
+        .links
+        .values()
+        .find(|link| link.name == pair.inside.as_str());
+    let set_mark = Step::new_set_owner_mark(NetnsSide::Host, name, router.mark.clone());
+
     let mut steps = Vec::new();
-    if let Some(link) = found {
+    if let Some(link) = existing {
         if inside.is_some_and(|inside| inside.peer == Some(link.index)) && link.peer_elsewhere {
-            steps.extend((link.alias.as_ref() != Some(&router.mark)).then_some(marked));
+            steps.extend((link.alias.as_ref() != Some(&router.mark)).then_some(set_mark));
             return Ok(HostVethEndPlan {
                 link: Some(link),
                 steps,
             });
         }
-        // It leads to a router that has lost its name, or to that of the last tenant with this number.
-        let store = |alias: &str| names::parse_router_owner_mark(alias).map(|(store, _)| store);
-        let is_own = match link.alias.as_deref() {
-            Some(alias) => store(alias).is_some() && store(alias) == store(&router.mark),
+
+        // The link is not connected to this router. It may be left from a router whose namespace
+        // has lost its name, or from the last tenant with this number.
+        let store_of =
+            |alias: &str| names::parse_router_owner_mark(alias).map(|(store_of, _)| store_of);
+        let is_netpipe_link = match link.alias.as_deref() {
+            Some(alias) => store_of(alias).is_some() && store_of(alias) == store_of(&router.mark),
             None => link.mac == Some(pair.outside_mac),
         };
-        if !is_own {
+        if !is_netpipe_link {
             return Err(Error::conflict(format!(
                 "the host has a link `{name}` that is not of this state directory"
             ))
@@ -57,7 +64,8 @@ pub(crate) fn plan_veth_pair(
             mark: link.alias,
         });
     }
-    let made = RouterStep::AddPort {
+
+    let create_pair = RouterStep::AddPort {
         port: pair.inside.clone(),
         port_mac: pair.inside_mac,
         side: NetnsSide::Host,
@@ -66,8 +74,8 @@ pub(crate) fn plan_veth_pair(
         mtu,
     };
     steps.extend([
-        HostOrRouterNetns::Router(router.netns.clone()).wrap_step(made),
-        marked,
+        HostOrRouterNetns::Router(router.netns.clone()).wrap_step(create_pair),
+        set_mark,
     ]);
     Ok(HostVethEndPlan { link: None, steps })
 }

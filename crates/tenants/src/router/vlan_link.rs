@@ -1,4 +1,4 @@
-//! The bridges of served networks, and a router's legs in their VLANs.
+//! Plans the bridges of managed networks, and the veth pairs that connect a router to their VLANs.
 
 use std::collections::BTreeSet;
 
@@ -25,16 +25,17 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsPortConfig};
 use netpipe_sys::{bridge_vlan, firewall};
 
-/// The bridges that earlier changes of a plan will have made or prepared.
+/// The bridges that earlier changes of the same plan already create or set up.
 pub(crate) type AlreadyPlannedBridges = BTreeSet<IfName>;
 
-/// A network's bridge, and the steps that make it or set it up. A missing one is made as for an attachment,
-/// so it goes when it has no port and no address.
+/// Returns a network's bridge, and the steps that create it or bring it up. A missing bridge is
+/// created as an automatic bridge, as for an attachment, so it is removed once it has no port and
+/// no address.
 pub(crate) fn plan_bridge_setup(
     ctx: &Context,
     host: &mut NetlinkSocket,
     name: &IfName,
-    prepared: &mut AlreadyPlannedBridges,
+    planned_bridges: &mut AlreadyPlannedBridges,
 ) -> Result<(AttachPoint, Vec<Step>)> {
     let kind = if ovs_bridge::name_refers_to_ovs(ctx, name)? {
         LinkKind::Ovs
@@ -45,13 +46,14 @@ pub(crate) fn plan_bridge_setup(
         kind: Some(kind),
         name: name.clone(),
     };
-    let found =
+    let attach_point =
         attach_point::resolve_from_link_spec(host, &spec, None, &ctx.ovs_connect_options())?;
+
     let store = Some(ctx.store_id()?);
     let accept_ra = linux_bridge::read_default_accept_ra;
-    let is_down = found.host_link().is_some_and(|link| !link.up);
-    let steps = match &found {
-        _ if !prepared.insert(name.clone()) => Vec::new(),
+    let is_down = attach_point.host_link().is_some_and(|link| !link.up);
+    let steps = match &attach_point {
+        _ if !planned_bridges.insert(name.clone()) => Vec::new(),
         AttachPoint::Bridge(ExistingOrMissingBridge::Missing(_)) => {
             bridge::create_bridge_steps(name, store, &ctx.host, None, accept_ra().as_deref())
         }
@@ -66,72 +68,79 @@ pub(crate) fn plan_bridge_setup(
         }
         _ => Vec::from_iter(is_down.then(|| Step::new_link_up(NetnsSide::Host, name))),
     };
-    Ok((found, steps))
+    Ok((attach_point, steps))
 }
 
-/// The change that a leg needs, and whether its pair is made anew.
+/// Plans the change that a router's link into a VLAN needs. Also returns whether the veth pair is
+/// created or recreated.
 pub(crate) fn plan_veth_into_bridge_vlan(
     ctx: &Context,
     host: &mut NetlinkSocket,
     router: &DesiredRouter,
     router_state: &RouterNetlinkDump,
-    leg: &RouterVlanLink,
-    prepared: &mut AlreadyPlannedBridges,
+    vlan_link: &RouterVlanLink,
+    planned_bridges: &mut AlreadyPlannedBridges,
 ) -> (Option<PlannedChange>, bool) {
     let mut is_new = true;
-    let mut work = || {
-        let (found, mut steps) = plan_bridge_setup(ctx, host, &leg.bridge, prepared)?;
-        let end = veth_pair::plan_veth_pair(
+    let mut plan_steps = || {
+        let (attach_point, mut steps) =
+            plan_bridge_setup(ctx, host, &vlan_link.bridge, planned_bridges)?;
+        let host_end = veth_pair::plan_veth_pair(
             host,
             router,
             router_state,
-            &leg.pair,
-            link_kind::choose_link_mtu(&found, None),
+            &vlan_link.pair,
+            link_kind::choose_link_mtu(&attach_point, None),
         )?;
-        is_new = end.link.is_none();
-        let (before, after) = match &found {
+        is_new = host_end.link.is_none();
+
+        let (before, after) = match &attach_point {
             AttachPoint::Ovs(switch) => (
                 Vec::new(),
-                add_veth_to_ovs_vlan_steps(ctx, router, leg, switch, is_new)?,
+                add_veth_to_ovs_vlan_steps(ctx, router, vlan_link, switch, is_new)?,
             ),
-            _ => linux_bridge_port_steps(host, leg, &found, end.link.as_ref())?,
+            _ => linux_bridge_port_steps(host, vlan_link, &attach_point, host_end.link.as_ref())?,
         };
-        steps.extend(before.into_iter().chain(end.steps).chain(after));
-        // Last, so that no frame passes in another VLAN.
-        if end.link.is_none_or(|link| !link.up) {
-            steps.push(Step::new_link_up(NetnsSide::Host, &leg.pair.outside));
+        steps.extend(before.into_iter().chain(host_end.steps).chain(after));
+        // Bring the link up last, so that no frame passes while the port is in another VLAN.
+        if host_end.link.is_none_or(|link| !link.up) {
+            steps.push(Step::new_link_up(NetnsSide::Host, &vlan_link.pair.outside));
         }
         Ok(steps)
     };
-    let steps: Result<Vec<Step>> = work();
-    let network = &leg.network;
-    let bridge = &leg.bridge;
-    let vlan = leg.vlan;
-    let line = match &steps {
+
+    let steps: Result<Vec<Step>> = plan_steps();
+    let network = &vlan_link.network;
+    let bridge = &vlan_link.bridge;
+    let vlan = vlan_link.vlan;
+    let description = match &steps {
         Ok(steps) if steps.iter().all(|step| matches!(step, Step::AddRules(_))) => {
             format!("a firewall rule of bridge `{bridge}` is missing")
         }
         _ => format!("the gateway of network `{network}` is not in VLAN {vlan} of `{bridge}`"),
     };
-    let change = PlannedChange::for_network(network, line, steps);
+
+    let change = PlannedChange::for_network(network, description, steps);
     let is_new = is_new && change.is_some();
     (change, is_new)
 }
 
-/// The steps before the pair is made, and those after it.
+/// Returns the steps that put the host end of a router's VLAN link into a Linux bridge: those to
+/// run before the veth pair is created, and those to run after.
 fn linux_bridge_port_steps(
     host: &mut NetlinkSocket,
-    leg: &RouterVlanLink,
-    found: &AttachPoint,
-    end: Option<&Link>,
+    vlan_link: &RouterVlanLink,
+    attach_point: &AttachPoint,
+    host_end: Option<&Link>,
 ) -> Result<(Vec<Step>, Vec<Step>)> {
-    let name = &leg.bridge;
-    let port = &leg.pair.outside;
-    let link = found.host_link();
+    let name = &vlan_link.bridge;
+    let port = &vlan_link.pair.outside;
+    let link = attach_point.host_link();
     let mut before = Vec::new();
     let mut after = Vec::new();
+
     if !link.is_some_and(|link| link.vlan_filtering) {
-        vlan_filtering::check_can_enable(host, found, false).map_err(|error| {
+        vlan_filtering::check_can_enable(host, attach_point, false).map_err(|error| {
             if link.is_some_and(bridge::is_created_by_netpipe) {
                 return error;
             }
@@ -140,46 +149,51 @@ fn linux_bridge_port_steps(
         })?;
         before.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
     }
+
     let rules = firewall::missing_bridge_accept_rules(
         name.as_str(),
         link.map(|link| link.nf_call).unwrap_or_default(),
     )?;
     before.extend((!rules.is_empty()).then_some(Step::AddRules(rules)));
-    let plugged =
-        end.filter(|end| end.master.is_some() && end.master == link.map(|link| link.index));
-    let now = match plugged {
-        Some(end) => bridge_vlan::get_port_vlans(host, end.index)
+
+    let attached_end = host_end.filter(|host_end| {
+        host_end.master.is_some() && host_end.master == link.map(|link| link.index)
+    });
+    let current = match attached_end {
+        Some(host_end) => bridge_vlan::get_port_vlans(host, host_end.index)
             .or_fail_with(|| format!("cannot read the VLANs of `{port}`"))?,
         None => {
-            if let Some(end) = end.filter(|end| end.up) {
-                // A new port is in the default VLAN at first.
-                let down = |up| {
+            if let Some(host_end) = host_end.filter(|host_end| host_end.up) {
+                // Keep the link down while it joins the bridge, because a new port starts in the
+                // default VLAN.
+                let set_up = |up| {
                     Step::Lan(HostIpConfigStep::SetAdmin {
                         name: port.clone(),
                         up,
                     })
                 };
-                before.push(down(false));
-                after.push(down(end.up));
+                before.push(set_up(false));
+                after.push(set_up(host_end.up));
             }
-            let plug = Step::SetMaster {
+            let set_master = Step::SetMaster {
                 name: port.clone(),
                 master: Some(name.clone()),
                 before: None,
             };
-            after.insert(0, plug);
+            after.insert(0, set_master);
             PortVlans::from_default_pvid(link.map_or(VlanId::new(1), |link| link.default_pvid))
         }
     };
-    let wanted = PortVlans::for_access_port(leg.vlan);
-    if now != wanted {
+
+    let desired = PortVlans::for_access_port(vlan_link.vlan);
+    if current != desired {
         let step = VlanStep::SetPortVlans {
             port: port.clone(),
             own: false,
-            wanted,
-            before: now,
+            wanted: desired,
+            before: current,
         };
-        after.insert(usize::from(plugged.is_none()), Step::Vlan(step));
+        after.insert(usize::from(attached_end.is_none()), Step::Vlan(step));
     }
     Ok((before, after))
 }
@@ -187,27 +201,29 @@ fn linux_bridge_port_steps(
 fn add_veth_to_ovs_vlan_steps(
     ctx: &Context,
     router: &DesiredRouter,
-    leg: &RouterVlanLink,
+    vlan_link: &RouterVlanLink,
     switch: &OvsBridge,
     is_new: bool,
 ) -> Result<Vec<Step>> {
-    let name = &leg.pair.outside;
-    let vlan = Some(PortVlanMode::Access(leg.vlan));
-    let there = ovsdb::find_port_and_bridge(&mut ctx.connect_ovsdb()?, name.as_str())?;
-    let is_right = |(bridge, port): &(String, ovsdb::OvsPortRow)| {
-        bridge == leg.bridge.as_str() && port.matches_vlan_config(vlan.as_ref())
+    let name = &vlan_link.pair.outside;
+    let vlan = Some(PortVlanMode::Access(vlan_link.vlan));
+    let existing = ovsdb::find_port_and_bridge(&mut ctx.connect_ovsdb()?, name.as_str())?;
+    let matches_config = |(bridge, port): &(String, ovsdb::OvsPortRow)| {
+        bridge == vlan_link.bridge.as_str() && port.matches_vlan_config(vlan.as_ref())
     };
-    if !is_new && there.as_ref().is_some_and(is_right) {
+    if !is_new && existing.as_ref().is_some_and(matches_config) {
         return Ok(Vec::new());
     }
+
     let mut steps = Vec::new();
     if switch.is_userspace() {
-        let step = RouterStep::WholeChecksums(leg.pair.inside.clone());
+        let step = RouterStep::WholeChecksums(vlan_link.pair.inside.clone());
         steps.push(HostOrRouterNetns::Router(router.netns.clone()).wrap_step(step));
     }
-    steps.extend(there.map(|_| delete_ovs_port_step(ctx, name, &router.mark)));
+    steps.extend(existing.map(|_| delete_ovs_port_step(ctx, name, &router.mark)));
+
     let port = OvsPortConfig {
-        bridge: leg.bridge.clone(),
+        bridge: vlan_link.bridge.clone(),
         name: name.clone(),
         kind: None,
         options: [].into(),
@@ -230,24 +246,30 @@ fn delete_ovs_port_step(ctx: &Context, name: &IfName, mark: &str) -> Step {
     })
 }
 
-/// The step that takes a leg out of Open vSwitch, if it is in there. Its row outlasts the link.
+/// Returns the step that removes a router's VLAN link from Open vSwitch, if it is a port there. The
+/// port's database row outlives the link.
 pub(crate) fn plan_ovs_port_removal(ctx: &Context, name: &IfName, mark: &str) -> Option<Step> {
     let mut client = ctx.has_ovs().then(|| ctx.connect_ovsdb().ok())??;
     let (_, port) = ovsdb::find_port_and_bridge(&mut client, name.as_str()).ok()??;
     (port.owner_mark() == Some(mark)).then(|| delete_ovs_port_step(ctx, name, mark))
 }
 
-/// The legs of networks that are gone.
+/// Returns the names of the routers' VLAN links for `removed_networks`.
 pub(crate) fn vlan_veth_names_of_networks(
-    gone: &[NamedNetworkSpec],
+    removed_networks: &[NamedNetworkSpec],
 ) -> impl Iterator<Item = IfName> {
-    let bridged = gone.iter().filter(|(_, spec)| spec.vlan.is_some());
+    let bridged = removed_networks
+        .iter()
+        .filter(|(_, spec)| spec.vlan.is_some());
     bridged.map(|(name, _)| names::vlan_link_ifname(name))
 }
 
-/// Removes the bridges that were there only for networks that are gone.
-pub(crate) fn delete_unused_bridges(ctx: &Context, gone: &[NamedNetworkSpec]) -> Result<()> {
-    let bridges: BTreeSet<_> = gone
+/// Deletes the automatic bridges that only `removed_networks` were using.
+pub(crate) fn delete_unused_bridges(
+    ctx: &Context,
+    removed_networks: &[NamedNetworkSpec],
+) -> Result<()> {
+    let bridges: BTreeSet<_> = removed_networks
         .iter()
         .filter_map(|(_, spec)| spec.bridge.as_ref())
         .collect();
@@ -259,8 +281,8 @@ pub(crate) fn delete_unused_bridges(ctx: &Context, gone: &[NamedNetworkSpec]) ->
     Ok(())
 }
 
-/// The steps that remove a bridge's firewall rules if nothing needs them, and the bridge if it was made for
-/// its users and is unused by then.
+/// Returns the steps that delete a bridge's firewall rules if nothing needs them, and the bridge
+/// itself if it was created automatically and is unused by then.
 pub(crate) fn plan_unused_bridge_deletion(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -273,6 +295,7 @@ pub(crate) fn plan_unused_bridge_deletion(
     if ctx.is_link_used(name)? || linux_bridge::has_attachment_ports(host, name.as_str())? {
         return Ok(steps);
     }
+
     let name = name.clone();
     let mark = auto_bridge_owner_mark(Some(ctx.store_id()?));
     if link.is_bridge() {

@@ -1,5 +1,5 @@
-//! Finds or creates the services of a backend, and removes those without backends. Every way to become a backend
-//! passes [`ensure_backend_services`].
+//! Finds or creates the services of a backend, and removes services without backends. Every code
+//! path that makes an attachment a backend calls [`ensure_backend_services`].
 
 use std::net::IpAddr;
 
@@ -19,7 +19,7 @@ use netpipe_spec::{NetworkName, NetworkSpec, ServiceName};
 
 type NamedNetworkRef<'n> = (&'n NetworkName, &'n NetworkSpec);
 
-/// The services that a change creates.
+/// The services that a change has created, or would create.
 #[derive(Debug, Default)]
 pub struct CreatedServiceIds(Vec<ServiceId>);
 
@@ -32,8 +32,8 @@ impl CreatedServiceIds {
         self.0.extend(other.0);
     }
 
-    /// Removes the services after the change has been rolled back, unless they have got other backends. The caller
-    /// holds no lock of a link.
+    /// Removes the created services after the change has been rolled back, unless they have gained
+    /// other backends. The caller must not hold a link lock.
     pub fn remove_if_unused(&self, ctx: &Context) {
         if self.is_empty() {
             return;
@@ -48,7 +48,8 @@ impl CreatedServiceIds {
     }
 }
 
-/// The services that a backend in this network would create. A change of several steps asks before the first.
+/// Returns the services among `names` that a backend in `network` would create. A change with
+/// several steps calls this before its first step.
 pub fn find_missing_services(
     ctx: &Context,
     network: Option<&NetworkName>,
@@ -58,6 +59,7 @@ pub fn find_missing_services(
     let Some(network) = network.filter(|_| !names.is_empty()) else {
         return Ok(missing);
     };
+
     let registry = ctx.registry()?;
     if let Some(tenant) = registry.network(network)?.and_then(|spec| spec.tenant) {
         for name in names {
@@ -69,7 +71,7 @@ pub fn find_missing_services(
     Ok(missing)
 }
 
-/// Refuses backends of these services where they cannot work. Changes nothing.
+/// Rejects backends of the services `names` in a network where they cannot work. Changes nothing.
 pub fn check_network_allows_backends(
     ctx: &Context,
     names: &[ServiceName],
@@ -79,15 +81,16 @@ pub fn check_network_allows_backends(
         return Ok(());
     };
     ServiceName::check_count_and_duplicates(names)?;
-    let why = match network {
+
+    let reason = match network {
         Some((name, spec)) => spec
             .router_bypass_reason()
-            .map(|why| format!("network `{name}` {why}")),
+            .map(|reason| format!("network `{name}` {reason}")),
         None => Some("this link belongs to no tenant".into()),
     };
-    if let Some(why) = why {
+    if let Some(reason) = reason {
         return Err(Error::usage(format!(
-            "service `{first}` cannot have a backend here: {why}"
+            "service `{first}` cannot have a backend here: {reason}"
         ))
         .with_hint(
             "services need a tenant's network without --bridge and --layer2: \
@@ -97,7 +100,7 @@ pub fn check_network_allows_backends(
     reject_outdated_agent(ctx, "services")
 }
 
-/// [`check_network_allows_backends`] for a network that is known by its name.
+/// Looks up a network by name, and calls [`check_network_allows_backends`].
 pub fn check_named_network_allows_backends(
     ctx: &Context,
     names: &[ServiceName],
@@ -110,7 +113,8 @@ pub fn check_named_network_allows_backends(
     check_network_allows_backends(ctx, names, network.zip(spec.as_ref()))
 }
 
-/// For a preview: refuses all that [`ensure_backend_services`] would. `used` has the backend's own addresses.
+/// Checks, for a dry run, everything that [`ensure_backend_services`] would reject. `used` has the
+/// backend's own addresses.
 pub fn check_services_can_be_allocated(
     ctx: &Context,
     names: &[ServiceName],
@@ -118,10 +122,11 @@ pub fn check_services_can_be_allocated(
     used: &[IpNetwork],
 ) -> Result<()> {
     check_network_allows_backends(ctx, names, network)?;
-    let Some((network, tenant)) = network.zip(network.and_then(|(_, it)| it.tenant.as_ref()))
+    let Some((network, tenant)) = network.zip(network.and_then(|(_, spec)| spec.tenant.as_ref()))
     else {
         return Ok(());
     };
+
     let mut used = Vec::from_iter(used.iter().map(IpNetwork::ip));
     for name in names {
         if ctx.registry()?.service(tenant, name)?.is_none() {
@@ -137,71 +142,84 @@ pub fn check_services_can_be_allocated(
     Ok(())
 }
 
-/// [`check_services_can_be_allocated`] for a drafted record among these networks.
+/// Calls [`check_services_can_be_allocated`] for a record that has not been written yet, whose
+/// network is among `networks`.
 pub fn check_record_services_allocatable(
     ctx: &Context,
     record: &AttachmentRecord,
-    all: &NamedNetworkSpecs,
+    networks: &NamedNetworkSpecs,
 ) -> Result<()> {
-    let network = find_attachment_network(record, all);
+    let network = find_attachment_network(record, networks);
     check_services_can_be_allocated(ctx, &record.service_names(), network, &record.addresses)
 }
 
 fn find_attachment_network<'n>(
     record: &AttachmentRecord,
-    all: &'n NamedNetworkSpecs,
+    networks: &'n NamedNetworkSpecs,
 ) -> Option<NamedNetworkRef<'n>> {
-    let mut all = all.iter().map(|(name, spec)| (name, spec));
-    all.find(|(name, _)| record.network.as_ref() == Some(*name))
+    networks
+        .iter()
+        .map(|(name, spec)| (name, spec))
+        .find(|(name, _)| record.network.as_ref() == Some(*name))
 }
 
-/// Finds or creates each service of a backend, and fills in its addresses. A service that the store has lost gets the
-/// addresses in the record back, if they are free. A failure leaves no new service.
+/// Finds or creates each service of a backend, and fills in the services' addresses in `record`. A
+/// service that the store has lost gets back the addresses in the record, if they are free. On
+/// failure, no new service remains.
 ///
 /// The caller writes the record, and then calls [`recreate_services_if_removed`].
 pub fn ensure_backend_services(
     ctx: &Context,
     record: &mut AttachmentRecord,
 ) -> Result<CreatedServiceIds> {
-    let mut claimed = CreatedServiceIds::default();
-    if record.services().any(|it| it.addresses.is_empty()) {
+    let mut created = CreatedServiceIds::default();
+    if record
+        .services()
+        .any(|service| service.addresses.is_empty())
+    {
         if record.is_host_target() {
             return Err(Error::usage("the host cannot be a backend of a service")
                 .with_hint("give the service to a container"));
         }
         check_named_network_allows_backends(ctx, &record.service_names(), record.network.as_ref())?;
     }
-    let mut found = Vec::new();
+
+    let mut service_addresses = Vec::new();
     for (id, service) in record.service_ids().zip(record.services()) {
-        match find_or_create_service(ctx, record, (id, service), &mut claimed) {
-            Ok(addresses) => found.push(addresses),
+        match find_or_create_service(ctx, record, (id, service), &mut created) {
+            Ok(addresses) => service_addresses.push(addresses),
             Err(error) => {
-                // No router has them yet.
-                let is_new = |id: &ServiceId, _: &ServiceRecord| claimed.0.contains(id);
-                if !claimed.is_empty() {
+                // No router has the new services yet, so deleting their records is enough.
+                let is_new = |id: &ServiceId, _: &ServiceRecord| created.0.contains(id);
+                if !created.is_empty() {
                     let _ = ctx.registry()?.remove_unused_services(is_new, &[]);
                 }
                 return Err(error);
             }
         }
     }
-    let services = record.backend.iter_mut().flat_map(|it| &mut it.services);
-    for (service, addresses) in services.zip(found) {
+
+    let services = record
+        .backend
+        .iter_mut()
+        .flat_map(|backend| &mut backend.services);
+    for (service, addresses) in services.zip(service_addresses) {
         service.addresses = addresses;
     }
-    Ok(claimed)
+    Ok(created)
 }
 
-/// Makes sure that no `gc` has removed a service between its claim and the write of the backend's record. From now on
-/// the record keeps the service.
+/// Recreates a service that `gc` has removed between its creation and the write of the backend's
+/// record. Once the record is written, it keeps the service alive.
 pub fn recreate_services_if_removed(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     if record.backend.is_none() {
         return Ok(());
     }
-    let mut now = record.clone();
-    ensure_backend_services(ctx, &mut now)?;
-    let mut both = record.services().zip(now.services());
-    match both.find(|(before, now)| before != now) {
+
+    let mut current = record.clone();
+    ensure_backend_services(ctx, &mut current)?;
+    let mut pairs = record.services().zip(current.services());
+    match pairs.find(|(before, current)| before != current) {
         None => Ok(()),
         Some((service, _)) => Err(Error::conflict(format!(
             "another process has given service `{}` other addresses",
@@ -211,22 +229,25 @@ pub fn recreate_services_if_removed(ctx: &Context, record: &AttachmentRecord) ->
     }
 }
 
-/// The addresses of one service, which is added to `claimed` if it is created.
+/// Returns the addresses of one service, creating the service if necessary and then adding it to
+/// `created`.
 fn find_or_create_service(
     ctx: &Context,
     backend: &AttachmentRecord,
     (id, ServiceNameAndVips { name, addresses }): (ServiceId, &ServiceNameAndVips),
-    claimed: &mut CreatedServiceIds,
+    created: &mut CreatedServiceIds,
 ) -> Result<Vec<IpAddr>> {
     let registry = ctx.registry()?;
-    // The local copy may be older than the record.
+    // During an outage, trust the addresses in the record: the local copy of the store may be
+    // older.
     if ctx.records.is_offline() && !addresses.is_empty() {
         return Ok(addresses.clone());
     }
+
     let used = Vec::from_iter(backend.addresses.iter().map(IpNetwork::ip));
-    for lost in 0..MAX_CAS_ATTEMPTS {
-        if let Some(found) = registry.service(&id.0, name)? {
-            return Ok(found.addresses);
+    for lost_races in 0..MAX_CAS_ATTEMPTS {
+        if let Some(existing) = registry.service(&id.0, name)? {
+            return Ok(existing.addresses);
         }
         if let Some(outage) = ctx.records.outage_error() {
             return Err(outage.with_prefix(&format!("cannot create service `{name}`")));
@@ -234,43 +255,50 @@ fn find_or_create_service(
         if addresses.is_empty() {
             FabricHosts::require_service_support(&find_hosts_on_older_release(ctx)?, name)?;
         }
+
         let networks = registry.readable_networks()?;
-        let earlier =
-            ServiceRecord::from_addresses(&networks, &id.0, addresses).filter(|_| lost == 0);
-        let record = match (earlier, find_attachment_network(backend, &networks)) {
-            (Some(earlier), _) => earlier,
+        let restored =
+            ServiceRecord::from_addresses(&networks, &id.0, addresses).filter(|_| lost_races == 0);
+        let record = match (restored, find_attachment_network(backend, &networks)) {
+            (Some(restored), _) => restored,
             (None, Some(network)) if network.1.tenant == backend.tenant => {
-                let own = Vec::from_iter(backend.service_ids());
-                retry_after_reclaiming_addresses(ctx, network.0, &own, || {
-                    choose_service_addresses(ctx, name, network, &used, lost)
+                let backend_services = Vec::from_iter(backend.service_ids());
+                retry_after_reclaiming_addresses(ctx, network.0, &backend_services, || {
+                    choose_service_addresses(ctx, name, network, &used, lost_races)
                 })?
             }
             (None, _) => {
-                let why = format!("service `{name}` cannot be created: its network was removed");
-                return Err(Error::conflict(why).with_hint("see `netpipe network list`"));
+                let reason = format!("service `{name}` cannot be created: its network was removed");
+                return Err(Error::conflict(reason).with_hint("see `netpipe network list`"));
             }
         };
+
         if registry.add_service(&id, &record)? {
-            claimed.0.push(id);
+            created.0.push(id);
             return Ok(record.addresses);
         }
     }
     Err(Error::failed("other processes keep taking the chosen addresses").with_hint("try again"))
 }
 
-/// Chooses the highest free address of each family, which is far from those that `auto` and most users choose.
+/// Chooses a service's addresses: the highest free address of each IP family, far from the
+/// addresses that `auto` and most users choose.
 fn choose_service_addresses(
     ctx: &Context,
     service: &ServiceName,
     (name, spec): NamedNetworkRef<'_>,
     used: &[IpAddr],
-    lost: u32,
+    lost_races: u32,
 ) -> Result<ServiceRecord> {
     let registry = ctx.registry()?;
     let mut addresses = Vec::new();
     for is_ipv6 in [false, true] {
         let mut chosen = Ok(Vec::new());
-        for subnet in spec.subnets.iter().filter(|it| it.is_ipv6() == is_ipv6) {
+        for subnet in spec
+            .subnets
+            .iter()
+            .filter(|subnet| subnet.is_ipv6() == is_ipv6)
+        {
             let network = NetworkSpec {
                 subnets: vec![*subnet],
                 ..spec.clone()
@@ -279,13 +307,14 @@ fn choose_service_addresses(
                 from_top: true,
                 ..AddressPool::new(name, &network, used)
             };
-            chosen = pool.find_free_addresses(&registry, lost);
-            if !matches!(&chosen, Err(full) if full.kind() == ErrorKind::Conflict) {
+            chosen = pool.find_free_addresses(&registry, lost_races);
+            if !matches!(&chosen, Err(error) if error.kind() == ErrorKind::Conflict) {
                 break;
             }
         }
-        let doing = format!("cannot give service `{service}` an address");
-        let chosen = chosen.map_err(|error| error.with_prefix(&doing))?;
+
+        let error_context = format!("cannot give service `{service}` an address");
+        let chosen = chosen.map_err(|error| error.with_prefix(&error_context))?;
         addresses.extend(chosen.iter().map(IpNetwork::ip));
     }
     Ok(ServiceRecord {
@@ -295,7 +324,8 @@ fn choose_service_addresses(
     })
 }
 
-/// Runs `choose`, and if a network is full, runs it again after [`reclaim_unused_service_addresses`].
+/// Runs `choose`, and if the network is full, runs it again after
+/// [`reclaim_unused_service_addresses`].
 pub fn retry_after_reclaiming_addresses<T>(
     ctx: &Context,
     network: &NetworkName,
@@ -309,12 +339,12 @@ pub fn retry_after_reclaiming_addresses<T>(
         {
             choose()
         }
-        chosen => chosen,
+        result => result,
     }
 }
 
-/// Frees the addresses that services without backends have in a full network, except those of the services `kept`.
-/// Returns whether it freed any.
+/// Frees addresses in a full network by removing its services without backends, except the services
+/// in `kept`. Returns whether any were removed.
 pub fn reclaim_unused_service_addresses(
     ctx: &Context,
     network: &NetworkName,
@@ -328,16 +358,18 @@ pub fn reclaim_unused_service_addresses(
     Ok(!remove_unused_services(ctx, |id| unused.contains(id), &[])?.is_empty())
 }
 
-/// Whether [`reclaim_unused_service_addresses`] would free an address.
+/// Returns whether [`reclaim_unused_service_addresses`] would free an address.
 pub fn has_unused_services(ctx: &Context, network: &NetworkName) -> Result<bool> {
     Ok(!list_unused_services(ctx, network)?.is_empty())
 }
 
 fn list_unused_services(ctx: &Context, network: &NetworkName) -> Result<Vec<ServiceId>> {
-    // Neither the local copy nor a store that was just restored has all backends of other hosts.
+    // Report none while offline or just after a restore: neither the local copy nor a restored
+    // store has all backends of other hosts.
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(Vec::new());
     };
+
     let mut services = registry.services()?;
     services.retain(|_, record| record.network == *network);
     if services.is_empty() || ctx.records.is_awaiting_hosts_after_restore()? {
@@ -351,17 +383,19 @@ fn list_unused_services(ctx: &Context, network: &NetworkName) -> Result<Vec<Serv
         .collect())
 }
 
-/// Removes the chosen services that have no backends but `gone`, also from this host's routers, and returns them.
+/// Removes the services that `is_selected` accepts and that have no backends other than
+/// `removed_backends`, from the store and from this host's routers. Returns the removed services.
 pub fn remove_unused_services(
     ctx: &Context,
-    is_meant: impl Fn(&ServiceId) -> bool,
-    gone: &[AttachmentId],
+    is_selected: impl Fn(&ServiceId) -> bool,
+    removed_backends: &[AttachmentId],
 ) -> Result<Vec<(ServiceId, ServiceRecord)>> {
-    // The local copy has no backends of other hosts.
+    // Remove nothing while offline, because the local copy lacks the backends of other hosts.
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(Vec::new());
     };
-    let removed = registry.remove_unused_services(|id, _| is_meant(id), gone)?;
+
+    let removed = registry.remove_unused_services(|id, _| is_selected(id), removed_backends)?;
     if !removed.is_empty() {
         converge(ctx, ConvergeScope::Services)?;
     }

@@ -1,4 +1,5 @@
-//! Rewrites only the fronts of the backends that have changed. The cost does not grow with the other services.
+//! Rewrites only the frontends whose backends have changed in a router's service table. The cost
+//! does not grow with the number of other services.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -23,26 +24,27 @@ use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{NftTableSnapshot, NftValue, OpenNftTable};
 use netpipe_sys::netlink::KernelResult;
 
-/// The part of a router's table that has been read.
+/// Reads parts of a router's service table, and accumulates what has been read in `snapshot`.
 struct PartialTableReader {
     router: RouterNetnsHandle,
     table: OpenNftTable,
     seen: NftTableSnapshot,
 }
 
-/// The result of comparing some fronts.
+/// The result of comparing some of a router's frontends.
 enum IncrementalPlan {
     Changes(Vec<PlannedChange>),
-    /// The table is missing or damaged.
+    /// The service table is missing or dormant, so a full comparison is needed.
     NeedsWhole,
 }
 
 impl PartialTableReader {
-    /// Looks at some fronts of a tenant's router. A missing router gets its table when it is created.
+    /// Compares the frontends that `read_desired` returns with a tenant's service table. Plans
+    /// nothing for a missing router, which gets its table when it is created.
     fn plan_frontend_changes(
         ctx: &Context,
         tenant: &TenantName,
-        wanted: impl FnOnce(&mut Self) -> Result<BackendsByFrontend>,
+        read_desired: impl FnOnce(&mut Self) -> Result<BackendsByFrontend>,
     ) -> Result<IncrementalPlan> {
         let store = ctx.store_id()?;
         let name = names::router_netns_name(tenant, store);
@@ -50,47 +52,52 @@ impl PartialTableReader {
             return Ok(IncrementalPlan::Changes(Vec::new()));
         };
         let table = SERVICES_TABLE.open_in_netns(Some(&router.netns))?;
-        let Some(table) = table.filter(|it| !it.is_dormant) else {
+        let Some(table) = table.filter(|table| !table.is_dormant) else {
             return Ok(IncrementalPlan::NeedsWhole);
         };
-        let seen = NftTableSnapshot::default();
-        let mut delta = Self {
+
+        let snapshot = NftTableSnapshot::default();
+        let mut reader = Self {
             router,
             table,
-            seen,
+            seen: snapshot,
         };
-        let fronts = wanted(&mut delta)?;
-        let before = BackendsByFrontend::from_set_elements(&delta.seen.elements);
-        let frame = services::desired::build_dnat_and_hairpin_chains().chains;
-        let read = delta.read_related_chains_and_elements(&before, &fronts, frame.keys());
-        read.or_fail_with(SERVICES_TABLE.read_error_message())?;
-        let mut pieces = fronts.build_chains_and_elements(&delta.seen);
-        pieces.chains.extend(frame);
-        let change = SERVICES_TABLE.plan_patch(store, tenant, &delta.seen, pieces);
+
+        let frontends = read_desired(&mut reader)?;
+        let before = BackendsByFrontend::from_set_elements(&reader.seen.elements);
+        let base_chains = services::desired::build_dnat_and_hairpin_chains().chains;
+        let read_result =
+            reader.read_related_chains_and_elements(&before, &frontends, base_chains.keys());
+        read_result.or_fail_with(SERVICES_TABLE.read_error_message())?;
+
+        let mut desired = frontends.build_chains_and_elements(&reader.seen);
+        desired.chains.extend(base_chains);
+        let change = SERVICES_TABLE.plan_patch(store, tenant, &reader.seen, desired);
         let changes = table::plan_table_and_route_changes(
             change,
             name,
             &before.service_address_routes(),
-            &fronts.service_address_routes(),
+            &frontends.service_address_routes(),
         );
         Ok(IncrementalPlan::Changes(changes))
     }
 
-    /// Reads these fronts, and returns all that have been read.
+    /// Reads `frontends` from the table, and returns all frontends that have been read so far.
     fn read_frontends(
         &mut self,
-        fronts: impl IntoIterator<Item = Frontend>,
+        frontends: impl IntoIterator<Item = Frontend>,
     ) -> KernelResult<BackendsByFrontend> {
-        for front in BTreeSet::from_iter(fronts) {
-            let (set, key) = front.backend_count_key();
+        for frontend in BTreeSet::from_iter(frontends) {
+            let (set, key) = frontend.backend_count_key();
             let Some(element) = self.table.get_element(&set, &key)? else {
                 continue;
             };
             let [NftValue::Number(count)] = element.value[..] else {
                 continue;
             };
+
             self.seen.elements.insert(element);
-            for (set, key) in (0..count).flat_map(|position| front.backend_slot_keys(position)) {
+            for (set, key) in (0..count).flat_map(|position| frontend.backend_slot_keys(position)) {
                 let Some(element) = self.table.get_element(&set, &key)? else {
                     break;
                 };
@@ -100,7 +107,7 @@ impl PartialTableReader {
         Ok(BackendsByFrontend::from_set_elements(&self.seen.elements))
     }
 
-    /// Reads all ports that backends of this host share.
+    /// Reads the maps of all host ports that this host's backends share.
     fn read_shared_port_maps(&mut self) -> KernelResult<()> {
         for set in services::desired::nft_maps_for_replica_host_ports() {
             self.seen
@@ -110,21 +117,25 @@ impl PartialTableReader {
         Ok(())
     }
 
-    /// Reads the chains and the other elements that go with the fronts before and after the change.
+    /// Reads the chains and the other set elements that belong to the frontends `before` and
+    /// `after` the change.
     fn read_related_chains_and_elements<'f>(
         &mut self,
         before: &BackendsByFrontend,
         after: &BackendsByFrontend,
-        frame: impl Iterator<Item = &'f String>,
+        base_chains: impl Iterator<Item = &'f String>,
     ) -> KernelResult<()> {
-        let fronts = before.0.iter().chain(&after.0);
-        let backends = fronts
-            .filter(|it| !it.0.is_published_port())
-            .flat_map(|it| it.1);
-        let own = backends.filter(|(_, holder)| holder.is_local());
-        let own = BTreeSet::from_iter(own.map(|(target, _)| target.ip()));
-        let mut keys = Vec::from_iter(own.into_iter().map(hairpin_set_and_key));
-        let mut chains = Vec::from_iter(frame.cloned());
+        let local_ips: BTreeSet<_> = before
+            .0
+            .iter()
+            .chain(&after.0)
+            .filter(|(frontend, _)| !frontend.is_published_port())
+            .flat_map(|(_, backends)| backends)
+            .filter(|(_, owner)| owner.is_local())
+            .map(|(target, _)| target.ip())
+            .collect();
+        let mut keys = Vec::from_iter(local_ips.into_iter().map(hairpin_set_and_key));
+        let mut chains = Vec::from_iter(base_chains.cloned());
         for ((chain, _), (set, element)) in after
             .distinct_backend_counts()
             .into_iter()
@@ -133,48 +144,52 @@ impl PartialTableReader {
             chains.push(chain);
             keys.push((set, element.key));
         }
+
         for (set, key) in keys {
             self.seen
                 .elements
                 .extend(self.table.get_element(&set, &key)?);
         }
         for chain in chains {
-            let found = self.table.read_rule_comments(&chain)?;
-            self.seen.chains.extend(found.map(|found| (chain, found)));
+            let comments = self.table.read_rule_comments(&chain)?;
+            self.seen
+                .chains
+                .extend(comments.map(|comments| (chain, comments)));
         }
         Ok(())
     }
 
-    /// Tells for each of these attachments of this host whether it gets new connections.
+    /// Pairs each of the local attachments in `records` with whether it should get new connections.
     fn check_backend_eligibility<'r>(
         &mut self,
-        all: impl Iterator<Item = &'r AttachmentRecord>,
+        records: impl Iterator<Item = &'r AttachmentRecord>,
         is_drained: bool,
     ) -> Result<Vec<(&'r AttachmentRecord, bool)>> {
-        let judge = |record: &'r AttachmentRecord| {
+        let check = |record: &'r AttachmentRecord| {
             let port = local_backends::router_port_if_healthy(record).filter(|_| !is_drained);
             let link = port.map(|port| links::find(&mut self.router.netlink, port));
             Ok((record, link.transpose()?.flatten().is_some()))
         };
-        all.map(judge).collect()
+        records.map(check).collect()
     }
 }
 
-/// Makes the changes. If they do not fit the table, somebody has changed it, and a whole comparison repairs that. The
-/// caller holds the lock of the services.
+/// Applies an incremental plan. If that fails, someone has changed the table, and a full comparison
+/// repairs it. The caller must hold the services lock.
 fn apply_or_resync_table(
     ctx: &Context,
     tenant: &TenantName,
-    found: IncrementalPlan,
+    plan: IncrementalPlan,
 ) -> Result<bool> {
-    if let IncrementalPlan::Changes(changes) = found {
+    if let IncrementalPlan::Changes(changes) = plan {
         match ConvergePlan::from(changes).apply(ctx, None) {
             Err(error) if error_needs_full_sync(&error) => {
                 tracing::debug!(%error, "a change of backends has failed");
             }
-            done => return done,
+            result => return result,
         }
     }
+
     full_sync::converge_tenant_nft_table(
         ctx,
         lookup::read_managed_networks(ctx)?.for_tenant(tenant),
@@ -186,7 +201,7 @@ fn error_needs_full_sync(error: &Error) -> bool {
     !matches!(error.kind(), ErrorKind::Interrupted(_)) && !fault_injection::is_injected_error(error)
 }
 
-/// Whether it publishes a port on this host alone.
+/// Returns whether an attachment publishes a port on this host only.
 fn attachment_has_non_fabric_ports(record: &AttachmentRecord) -> bool {
     record.publish.iter().any(|port| !port.fabric)
 }
@@ -200,87 +215,104 @@ fn is_this_host_drained(ctx: &Context) -> Result<bool> {
     Ok(kv.get(&keys::drained_host_key(&ctx.host))?.is_some())
 }
 
-/// The fronts of these attachments of this host, as their records are now. A given record that is detaching counts
-/// as gone.
+/// Returns the desired frontends of the local attachments in `records`, according to their current
+/// records in the store. An attachment that is marked as detaching in `records` counts as removed.
 fn desired_attachment_frontends(
     ctx: &Context,
-    delta: &mut PartialTableReader,
+    reader: &mut PartialTableReader,
     tenant: &TenantName,
-    given: &[&AttachmentRecord],
+    records: &[&AttachmentRecord],
 ) -> Result<BackendsByFrontend> {
     let registry = ctx.registry()?;
-    let mut now = Vec::new();
-    for owner in BTreeSet::from_iter(given.iter().map(|it| &it.owner)) {
-        now.extend(registry.attachment(owner)?);
+    let mut current = Vec::new();
+    for owner in BTreeSet::from_iter(records.iter().map(|record| &record.owner)) {
+        current.extend(registry.attachment(owner)?);
     }
-    let changed = Vec::from_iter(given.iter().copied().chain(&now));
-    let offers = Vec::from_iter(changed.iter().filter_map(|it| MeshBackend::from_record(it)));
-    let holders = BTreeSet::from_iter(
+
+    let changed = Vec::from_iter(records.iter().copied().chain(&current));
+    let backends = Vec::from_iter(
         changed
             .iter()
-            .map(|it| BackendOwnerHash::for_local_attachment(it)),
+            .filter_map(|record| MeshBackend::from_record(record)),
     );
-    // One attachment's ports may move the others to other ports of the uplink.
-    let with_ports = changed.iter().any(|it| attachment_has_non_fabric_ports(it));
-    if with_ports {
-        delta
+    let owners = BTreeSet::from_iter(
+        changed
+            .iter()
+            .map(|record| BackendOwnerHash::for_local_attachment(record)),
+    );
+
+    // Read all shared ports, because one attachment's ports may shift other attachments to
+    // different uplink ports.
+    let has_local_ports = changed
+        .iter()
+        .any(|record| attachment_has_non_fabric_ports(record));
+    if has_local_ports {
+        reader
             .read_shared_port_maps()
             .or_fail_with(SERVICES_TABLE.read_error_message())?;
     }
-    let fronts = delta.read_frontends(offers.iter().flat_map(MeshBackend::frontends));
-    let mut fronts = fronts.or_fail_with(SERVICES_TABLE.read_error_message())?;
+    let mut frontends = reader
+        .read_frontends(backends.iter().flat_map(MeshBackend::frontends))
+        .or_fail_with(SERVICES_TABLE.read_error_message())?;
+
     let is_drained = is_this_host_drained(ctx)?;
-    fronts.remove_backends_if(|holder| holders.contains(&holder));
-    let counts = |record: &&AttachmentRecord| {
-        let is_gone = given
+    frontends.remove_backends_if(|owner| owners.contains(&owner));
+    let is_live = |record: &&AttachmentRecord| {
+        let is_detached = records
             .iter()
-            .any(|it| it.detaching && it.owner == record.owner);
-        record.tenant.as_ref() == Some(tenant) && !is_gone
+            .any(|other| other.detaching && other.owner == record.owner);
+        record.tenant.as_ref() == Some(tenant) && !is_detached
     };
-    let judged = delta.check_backend_eligibility(now.iter().filter(counts), is_drained)?;
-    local_backends::add_to_frontends(&mut fronts, &judged);
-    if with_ports {
+    let eligibility =
+        reader.check_backend_eligibility(current.iter().filter(is_live), is_drained)?;
+    local_backends::add_to_frontends(&mut frontends, &eligibility);
+
+    if has_local_ports {
         let published = registry.attachments_publishing_ports()?;
-        let judged =
-            delta.check_backend_eligibility(published.iter().filter(counts), is_drained)?;
-        fronts.remove_shared_port_frontends();
-        let served = lookup::read_managed_networks(ctx)?;
+        let eligibility =
+            reader.check_backend_eligibility(published.iter().filter(is_live), is_drained)?;
+        frontends.remove_shared_port_frontends();
+        let managed_networks = lookup::read_managed_networks(ctx)?;
         local_backends::add_to_shared_port_frontends(
-            &mut fronts,
-            served.for_tenant(tenant),
+            &mut frontends,
+            managed_networks.for_tenant(tenant),
             &published,
-            &judged,
+            &eligibility,
         );
     }
-    Ok(fronts)
+    Ok(frontends)
 }
 
-/// Converges the services of these attachments of this host, and of those that they replace.
+/// Converges the services of the local attachments in `records`, and of the attachments that they
+/// replace.
 pub(crate) fn sync_services_of_local_attachments(
     ctx: &Context,
     records: &[&AttachmentRecord],
 ) -> Result<bool> {
     let mut changed = false;
-    for (tenant, given) in group_attachments_by_tenant(records) {
-        let has_ports = given.iter().any(|it| attachment_has_non_fabric_ports(it));
-        if given.iter().any(|it| it.backend.is_some())
+    for (tenant, tenant_records) in group_attachments_by_tenant(records) {
+        let has_ports = tenant_records
+            .iter()
+            .any(|record| attachment_has_non_fabric_ports(record));
+        if tenant_records.iter().any(|record| record.backend.is_some())
             || has_ports && SERVICES_TABLE.open_for_tenant(ctx, tenant)?.is_some()
         {
             let _lock = ctx.lock_services()?;
-            let found = PartialTableReader::plan_frontend_changes(ctx, tenant, |it| {
-                desired_attachment_frontends(ctx, it, tenant, &given)
+            let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
+                desired_attachment_frontends(ctx, reader, tenant, &tenant_records)
             })?;
-            changed |= apply_or_resync_table(ctx, tenant, found)?;
+            changed |= apply_or_resync_table(ctx, tenant, plan)?;
         }
     }
     Ok(changed)
 }
 
-/// Takes a backend out of its services, before its link is removed.
+/// Removes a backend from its services. Called before the backend's link is removed.
 pub(crate) fn withdraw_backend(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.backend.is_none() {
         return Ok(false);
     }
+
     let leaving = AttachmentRecord {
         detaching: true,
         replaces: None,
@@ -289,7 +321,8 @@ pub(crate) fn withdraw_backend(ctx: &Context, record: &AttachmentRecord) -> Resu
     sync_services_of_local_attachments(ctx, &[&leaving])
 }
 
-/// Whether the router treats an attachment of this host in another way than its record says. It takes no lock.
+/// Returns whether the router's service table disagrees with a local attachment's record. Takes no
+/// lock.
 pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(tenant) = &record.tenant else {
         return Ok(false);
@@ -297,82 +330,94 @@ pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<
     if record.backend.is_none() {
         return is_backend_in_table(ctx, tenant, record);
     }
-    let found = PartialTableReader::plan_frontend_changes(ctx, tenant, |it| {
-        desired_attachment_frontends(ctx, it, tenant, &[record])
+
+    let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
+        desired_attachment_frontends(ctx, reader, tenant, &[record])
     })?;
-    Ok(!matches!(found, IncrementalPlan::Changes(changes) if changes.is_empty()))
+    Ok(!matches!(plan, IncrementalPlan::Changes(changes) if changes.is_empty()))
 }
 
-/// Whether an address of an attachment of this host is in any service.
+/// Returns whether a local attachment's first address is a backend of any service in the router's
+/// table.
 fn is_backend_in_table(
     ctx: &Context,
     tenant: &TenantName,
     record: &AttachmentRecord,
 ) -> Result<bool> {
     let table = SERVICES_TABLE.open_for_tenant(ctx, tenant)?;
-    let Some((mut table, own)) = table.zip(record.addresses.first()) else {
+    let Some((mut table, address)) = table.zip(record.addresses.first()) else {
         return Ok(false);
     };
-    let (set, key) = hairpin_set_and_key(own.ip());
+
+    let (set, key) = hairpin_set_and_key(address.ip());
     let element = table.get_element(&set, &key);
     Ok(element
         .or_fail_with(SERVICES_TABLE.read_error_message())?
         .is_some())
 }
 
-/// Applies the changes of services and of other hosts' backends to a tenant's router, in their order.
+/// Applies changes to services, and to other hosts' backends, to a tenant's router, in order.
 pub(crate) fn apply_mesh_changes_to_frontends(
     ctx: &Context,
     tenant: &TenantName,
-    all: &[MeshChange],
+    changes: &[MeshChange],
 ) -> Result<bool> {
-    let touched = Vec::from_iter(all.iter().flat_map(|change| match change {
+    let touched = Vec::from_iter(changes.iter().flat_map(|change| match change {
         MeshChange::ServiceOpened(ip) => vec![Frontend::Address(*ip)],
-        MeshChange::BackendJoined(it) | MeshChange::BackendLeft(it) => it.frontends().collect(),
+        MeshChange::BackendJoined(backend) | MeshChange::BackendLeft(backend) => {
+            backend.frontends().collect()
+        }
         _ => Vec::new(),
     }));
     if touched.is_empty() {
         return Ok(false);
     }
-    // A whole comparison, or the creation of a router, that has read the store before these changes ends first.
+
+    // The lock waits for any full comparison, or router creation, that read the store before these
+    // changes.
     let _lock = ctx.lock_services()?;
-    let wanted = |delta: &mut PartialTableReader| {
-        let mut fronts = delta
+    let read_desired = |reader: &mut PartialTableReader| {
+        let mut frontends = reader
             .read_frontends(touched)
             .or_fail_with(SERVICES_TABLE.read_error_message())?;
+
         let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
-        // A host may have been drained while these changes waited for the lock.
+        // Check the drain again: a host may have been drained while this thread waited for the
+        // lock.
         let cache = ctx.records.config().cache.as_ref();
         let is_drained = |host: &str| {
-            cache.is_some_and(|it| {
-                it.read_contents(|all| all.get(&keys::drained_host_key(host)).is_some())
+            cache.is_some_and(|cache| {
+                cache
+                    .read_contents(|contents| contents.get(&keys::drained_host_key(host)).is_some())
             })
         };
-        let is_out = |host: &str| unreachable.contains(host) || is_drained(host);
-        for change in all {
+        let is_excluded = |host: &str| unreachable.contains(host) || is_drained(host);
+
+        for change in changes {
             match change {
-                MeshChange::ServiceOpened(ip) => fronts.add_frontend(Frontend::Address(*ip)),
-                MeshChange::BackendJoined(backend) if !is_out(&backend.owner.host) => {
-                    backend
-                        .frontends()
-                        .for_each(|front| fronts.add_frontend(front));
-                    fronts.add_backend(
+                MeshChange::ServiceOpened(ip) => frontends.add_frontend(Frontend::Address(*ip)),
+                MeshChange::BackendJoined(backend) if !is_excluded(&backend.owner.host) => {
+                    for frontend in backend.frontends() {
+                        frontends.add_frontend(frontend);
+                    }
+                    frontends.add_backend(
                         BackendOwnerHash::for_remote_attachment(&backend.owner),
                         backend.dnat_targets(),
                     );
                 }
                 MeshChange::BackendLeft(backend) => {
-                    let holder = BackendOwnerHash::for_remote_attachment(&backend.owner);
-                    fronts.remove_backends_if(|it| it == holder);
+                    let owner = BackendOwnerHash::for_remote_attachment(&backend.owner);
+                    frontends.remove_backends_if(|other| other == owner);
                 }
                 _ => {}
             }
         }
-        Ok(fronts)
+        Ok(frontends)
     };
+
     apply_or_resync_table(
         ctx,
         tenant,
-        PartialTableReader::plan_frontend_changes(ctx, tenant, wanted)?,
+        PartialTableReader::plan_frontend_changes(ctx, tenant, read_desired)?,
     )
 }

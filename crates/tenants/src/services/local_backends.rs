@@ -1,4 +1,4 @@
-//! The backends of this host.
+//! Adds this host's backends to a router's frontends.
 
 use std::collections::BTreeMap;
 
@@ -11,71 +11,81 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{BackendHealth, IfName};
 use netpipe_sys::firewall::IpFamily;
 
-/// The port of a backend that gets new connections if that port exists and its host is not drained. The phase of the
-/// record does not count, so that an attach has its backend in force when it ends.
+/// Returns the router port of a healthy backend, which gets new connections if that port exists and
+/// the host is not drained. The record may still be pending, so that the backend is already active
+/// when its attach completes.
 pub(super) fn router_port_if_healthy(record: &AttachmentRecord) -> Option<&IfName> {
     let is_healthy = record.backend.as_ref()?.health == BackendHealth::Healthy && !record.detaching;
     record.router_port.as_ref().filter(|_| is_healthy)
 }
 
-/// Attachments of one tenant, each with whether it gets new connections.
+/// Attachments of one tenant, each paired with whether it should get new connections.
 pub(super) type BackendsWithEligibility<'r> = [(&'r AttachmentRecord, bool)];
 
-/// Adds the backends to their service addresses, and to their ports that every host opens.
-pub(super) fn add_to_frontends(fronts: &mut BackendsByFrontend, all: &BackendsWithEligibility<'_>) {
-    for (record, is_in) in all.iter().filter(|(record, _)| !record.detaching) {
-        let Some(offer) = MeshBackend::from_record(record) else {
+/// Adds the local backends to the frontends of their service addresses and fabric-wide ports.
+pub(super) fn add_to_frontends(
+    frontends: &mut BackendsByFrontend,
+    backends: &BackendsWithEligibility<'_>,
+) {
+    for (record, is_eligible) in backends.iter().filter(|(record, _)| !record.detaching) {
+        let Some(backend) = MeshBackend::from_record(record) else {
             continue;
         };
-        offer
-            .frontends()
-            .for_each(|front| fronts.add_frontend(front));
-        if *is_in {
-            fronts.add_backend(
+        for frontend in backend.frontends() {
+            frontends.add_frontend(frontend);
+        }
+        if *is_eligible {
+            frontends.add_backend(
                 BackendOwnerHash::for_local_attachment(record),
-                offer.dnat_targets(),
+                backend.dnat_targets(),
             );
         }
     }
 }
 
-/// Adds the backends to the ports that they share on this host. The port of the uplink depends on all that the host
-/// has `published`.
+/// Adds the local backends to the frontends of the host ports that they share. Needs all of the
+/// host's `published` attachments, because the uplink port depends on them.
 pub(super) fn add_to_shared_port_frontends(
-    fronts: &mut BackendsByFrontend,
+    frontends: &mut BackendsByFrontend,
     tenant: TenantNameAndManagedNetworks<'_>,
     published: &[AttachmentRecord],
-    all: &BackendsWithEligibility<'_>,
+    backends: &BackendsWithEligibility<'_>,
 ) {
-    let serving = all.iter().filter(|(_, is_in)| *is_in);
-    let holders = BTreeMap::from_iter(
-        serving.map(|(it, _)| (&it.owner, BackendOwnerHash::for_local_attachment(it))),
-    );
+    let serving = backends.iter().filter(|(_, is_eligible)| *is_eligible);
+    let owner_hashes = BTreeMap::from_iter(serving.map(|(record, _)| {
+        (
+            &record.owner,
+            BackendOwnerHash::for_local_attachment(record),
+        )
+    }));
     let shared = tenant
         .served
         .build_port_forwards(published)
         .shared
         .remove(tenant.name);
+
     for (owner, forward) in shared.unwrap_or_default() {
-        let front = Frontend::Port(
+        let frontend = Frontend::Port(
             IpFamily::from_ip(forward.to.ip()),
             forward.transport,
             forward.port,
         );
-        fronts.add_frontend(front);
-        if let Some(holder) = holders.get(&owner) {
-            fronts.add_backend(*holder, [(front, forward.to)]);
+        frontends.add_frontend(frontend);
+        if let Some(owner_hash) = owner_hashes.get(&owner) {
+            frontends.add_backend(*owner_hash, [(frontend, forward.to)]);
         }
     }
 }
 
-/// The host's attachments with published ports, if one of these is a backend with such a port.
+/// Returns the host's attachments with published ports if any of `records` is a backend with a
+/// published port, and otherwise an empty list.
 pub(super) fn read_port_publishing_attachments(
     ctx: &Context,
-    all: &[AttachmentRecord],
+    records: &[AttachmentRecord],
 ) -> Result<Vec<AttachmentRecord>> {
-    let shares = |it: &AttachmentRecord| it.backend.is_some() && !it.publish.is_empty();
-    if all.iter().any(shares) {
+    let is_publishing_backend =
+        |record: &AttachmentRecord| record.backend.is_some() && !record.publish.is_empty();
+    if records.iter().any(is_publishing_backend) {
         ctx.registry()?.attachments_publishing_ports()
     } else {
         Ok(Vec::new())

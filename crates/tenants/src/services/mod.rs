@@ -1,6 +1,6 @@
-//! Keeps the table of a router's services as the records want it.
+//! Keeps the nftables table that balances a router's services in sync with the records.
 //!
-//! Every change of the table holds the lock of the services.
+//! Every change to the table holds the services lock.
 
 pub mod allocate;
 pub mod desired;

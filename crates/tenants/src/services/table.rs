@@ -1,4 +1,4 @@
-//! Reads a router's table, and turns its differences into changes.
+//! Reads a router's service table, and turns its differences into planned changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ pub(super) const SERVICES_TABLE: PatchableNftTableDefinition = PatchableNftTable
     stale: |patch| StaleFlowsAndSetElements::Flows(conntrack_flows_made_stale_by_edit(&patch.edit)),
 };
 
-/// The routes that a router has for service addresses.
+/// Returns the routes that a router currently has for service addresses.
 pub(crate) fn existing_service_routes(
     router_state: &RouterNetlinkDump,
 ) -> BTreeSet<NetnsConfigObject> {
@@ -35,41 +35,44 @@ pub(crate) fn existing_service_routes(
     else {
         return BTreeSet::new();
     };
-    let own = router_state
+
+    router_state
         .routes
         .iter()
-        .filter(|it| it.link == Some(index));
-    own.map(|it| NetnsConfigObject::Route(it.with_link(Some(names::lo_ifname()))))
+        .filter(|route| route.link == Some(index))
+        .map(|route| NetnsConfigObject::Route(route.with_link(Some(names::lo_ifname()))))
         .collect()
 }
 
-/// A change of the table, with the changes from the routes `before` to those `after`. A route exists only while the
-/// table has its address, because the route alone leads nowhere.
+/// Orders a change to the service table with the route changes from `before` to `after`. Routes are
+/// deleted before the table changes and added after it, because a route without its table entry
+/// leads nowhere.
 pub(super) fn plan_table_and_route_changes(
     change: Option<PlannedChange>,
     router: String,
     before: &BTreeSet<NetnsConfigObject>,
     after: &BTreeSet<NetnsConfigObject>,
 ) -> Vec<PlannedChange> {
-    let within = HostOrRouterNetns::Router(router);
+    let netns = HostOrRouterNetns::Router(router);
     let is_explained = change.is_some();
-    let gone = before
+    let deletions = before
         .difference(after)
-        .map(|it| PlannedChange::for_extra_object(&within, it));
-    let new = after
+        .map(|route| PlannedChange::for_extra_object(&netns, route));
+    let additions = after
         .difference(before)
-        .map(|it| PlannedChange::for_missing_object(&within, it));
-    let new = new.map(|it| {
+        .map(|route| PlannedChange::for_missing_object(&netns, route));
+    let additions = additions.map(|addition| {
         if is_explained {
-            it.without_description()
+            addition.without_description()
         } else {
-            it
+            addition
         }
     });
-    gone.chain(change).chain(new).collect()
+    deletions.chain(change).chain(additions).collect()
 }
 
-/// The fronts of a tenant's router on this host, each with the backends that get new connections now.
+/// Returns the frontends of a tenant's router on this host, each with the backends that currently
+/// get new connections.
 pub fn read_active_backends(
     ctx: &Context,
     tenant: &TenantName,
@@ -77,14 +80,15 @@ pub fn read_active_backends(
     let Some(mut table) = SERVICES_TABLE.open_for_tenant(ctx, tenant)? else {
         return Ok(BTreeMap::new());
     };
-    let seen = table.read_snapshot(&build_nft_maps_and_empty_chains(ctx.store_id()?));
-    let seen = seen
+
+    let snapshot = table.read_snapshot(&build_nft_maps_and_empty_chains(ctx.store_id()?));
+    let snapshot = snapshot
         .or_fail_with(SERVICES_TABLE.read_error_message())?
         .unwrap_or_default();
-    let all = BackendsByFrontend::from_set_elements(&seen.elements)
+    let frontends = BackendsByFrontend::from_set_elements(&snapshot.elements)
         .0
         .into_iter();
-    Ok(all
-        .map(|(front, backends)| (front, backends.into_keys().collect()))
+    Ok(frontends
+        .map(|(frontend, backends)| (frontend, backends.into_keys().collect()))
         .collect())
 }

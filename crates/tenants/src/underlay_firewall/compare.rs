@@ -1,4 +1,4 @@
-//! Compares the host's table for a fabric with the wanted one.
+//! Compares the host's nftables table for the fabric with the desired table.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -16,61 +16,74 @@ use netpipe_spec::IfName;
 use netpipe_store::KvClientConfig;
 use netpipe_sys::link;
 
-/// Unless the hosts are known for certain, only the rules are compared, and the sets stay as they are.
+/// Plans the change to the host's fabric table. Unless `is_current` says that `hosts` is up to
+/// date, only the rules are compared, and the sets stay unchanged.
 pub(crate) fn plan_host_table_change(
     ctx: &Context,
     hosts: &FabricHosts,
     is_current: bool,
 ) -> Result<Option<PlannedChange>> {
-    let Some(own) = &ctx.membership else {
+    let Some(membership) = &ctx.membership else {
         return Ok(None);
     };
-    let there = nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, is_current)?;
+
+    let existing = nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, is_current)?;
     let store = ctx.store_id()?;
     let owner = table_owner_comment(store);
-    if there
+    if existing
         .as_ref()
-        .is_some_and(|found| found.has_other_owner(&owner))
+        .is_some_and(|table| table.has_other_owner(&owner))
     {
-        let how = "of this host is in a fabric, and has";
+        let verb = "of this host is in a fabric, and has";
         return Err(nft_diff::table_owned_by_other_store_error(
             UNDERLAY_FIREWALL_TABLE,
-            how,
+            verb,
         ));
     }
-    let store_ports = [own.fabric.client_port(), own.fabric.peer_port()];
-    let around = ControlPlanePortsAndLanLinks {
-        control_port: own.fabric.control_port,
-        store_ports: own.etcd.is_none().then_some(store_ports),
-        etcd: external_etcd_addresses(own),
-        lans: find_fabric_lan_links(ctx, own, hosts)?,
-        private_link: own.fixed.link.clone(),
+
+    let store_ports = [
+        membership.fabric.client_port(),
+        membership.fabric.peer_port(),
+    ];
+    let control_plane = ControlPlanePortsAndLanLinks {
+        control_port: membership.fabric.control_port,
+        store_ports: membership.etcd.is_none().then_some(store_ports),
+        etcd: external_etcd_addresses(membership),
+        lans: find_fabric_lan_links(ctx, membership, hosts)?,
+        private_link: membership.fixed.link.clone(),
     };
-    let table = super::desired::build_host_nft_table(&own.overlay_config(), hosts, &around, store);
+
+    let table = super::desired::build_host_nft_table(
+        &membership.overlay_config(),
+        hosts,
+        &control_plane,
+        store,
+    );
     Ok(nft_diff::plan_table_change(
         &HostOrRouterNetns::Host,
-        there,
+        existing,
         table,
         Vec::new(),
     ))
 }
 
-/// Removes the table, unless it is another store's.
+/// Plans the deletion of the host's fabric table, unless it belongs to another store.
 pub(crate) fn plan_host_table_deletion(ctx: &Context) -> Result<Option<PlannedChange>> {
     let owner = table_owner_comment(ctx.store_id()?);
-    let own = nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, true)?
-        .filter(|found| !found.has_other_owner(&owner));
-    Ok(own
-        .map(|found| nft_diff::plan_host_table_deletion(UNDERLAY_FIREWALL_TABLE, found, "nothing")))
+    let existing = nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, true)?
+        .filter(|table| !table.has_other_owner(&owner));
+    Ok(existing
+        .map(|table| nft_diff::plan_host_table_deletion(UNDERLAY_FIREWALL_TABLE, table, "nothing")))
 }
 
-/// The endpoints that are given by address. A name may stand for other addresses at each comparison.
+/// Returns the external etcd's endpoints that are IP addresses. Host names are skipped, because
+/// they may resolve differently at each comparison.
 fn external_etcd_addresses(membership: &FabricMembership) -> Vec<SocketAddr> {
-    let access = membership
+    let config = membership
         .etcd
         .as_ref()
-        .and_then(|it| KvClientConfig::parse_endpoints(&it.urls).ok());
-    let urls = access.into_iter().flat_map(|access| access.endpoints);
+        .and_then(|etcd| KvClientConfig::parse_endpoints(&etcd.urls).ok());
+    let urls = config.into_iter().flat_map(|config| config.endpoints);
     urls.filter_map(|url| url.to_string().rsplit('/').next()?.parse().ok())
         .collect()
 }
@@ -81,15 +94,16 @@ fn find_fabric_lan_links(
     hosts: &FabricHosts,
 ) -> Result<BTreeSet<IfName>> {
     let mut netlink = ctx.open_host_netlink()?;
-    let ends = hosts.0.values().map(|(_, vtep)| vtep.address);
-    let ends: Vec<IpAddr> = ends.chain([membership.local]).collect();
-    let mut held = links::list_addresses(&mut netlink)?;
-    held.retain(|held| ends.iter().any(|ip| held.ip.contains(*ip)));
-    let mut all = BTreeSet::new();
-    for address in held {
-        let found = link::get_by_index(&mut netlink, address.link)
+    let host_ips = hosts.0.values().map(|(_, vtep)| vtep.address);
+    let host_ips: Vec<IpAddr> = host_ips.chain([membership.local]).collect();
+    let mut addresses = links::list_addresses(&mut netlink)?;
+    addresses.retain(|address| host_ips.iter().any(|ip| address.ip.contains(*ip)));
+
+    let mut lan_links = BTreeSet::new();
+    for address in addresses {
+        let link = link::get_by_index(&mut netlink, address.link)
             .or_fail_with(|| "cannot look up the host's links".into())?;
-        all.extend(found.and_then(|link| link.name.parse().ok()));
+        lan_links.extend(link.and_then(|link| link.name.parse().ok()));
     }
-    Ok(all)
+    Ok(lan_links)
 }

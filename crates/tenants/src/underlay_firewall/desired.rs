@@ -1,6 +1,8 @@
-//! The rules of a fabric. Only its hosts send its packets, and no tenant reaches the services of any host.
+//! Builds the nftables rules that protect a fabric: only the fabric's hosts may send its tunnel
+//! packets, and no tenant may reach the services of any host.
 //!
-//! The rules know the fabric's packets by their VNI or key, so other tunnels on the same port are left alone.
+//! The rules recognise the fabric's packets by their VNI or GRE key, so other tunnels on the same
+//! port are not affected.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -23,30 +25,35 @@ use netpipe_sys::firewall::{
     NftTable, NftValue, SetElement, SetKeyField,
 };
 
-/// The priority that the host's table gives to the VXLAN packets that it admits. A router cannot see their sender,
-/// and of all that the kernel notes about a packet, only this enters another namespace (`skb_scrub_packet`).
+/// The skb priority that the host's table sets on VXLAN packets from a verified sender. A router
+/// cannot see the outer sender, and the priority is the only packet metadata that survives entering
+/// another namespace (`skb_scrub_packet`).
 const VERIFIED_SENDER_SKB_PRIORITY: u32 = 0x6e70_6661;
 
-/// The TTL with which a tenant's packets leave for other hosts, and the lowest with which they arrive. Systems start
-/// at 64, 128 or 255. Unlike a port or a DSCP, a TTL passes NAT and providers' routers.
+/// The TTL with which a tenant's packets leave for other hosts, and the lowest TTL with which they
+/// can arrive. Operating systems start at 64, 128 or 255, so this range identifies them. Unlike a
+/// port or a DSCP value, the TTL survives NAT and providers' routers.
 const TENANT_MARKER_TTL_RANGE: (u8, u8) = (191, 160);
 
-/// The connections that one address may have to the store's port for clients, and to that for members.
+/// The maximum number of connections from one address to the store: `[client port, peer port]`.
 const MAX_STORE_CONNECTIONS_PER_IP: [u32; 2] = [512, 64];
 
 const LAN_LINKS_SET: &str = "lans";
 
-/// What a host's table depends on, besides the other hosts.
+/// The inputs of the host's fabric table, other than the list of hosts.
 #[derive(Debug, Default)]
 pub struct ControlPlanePortsAndLanLinks {
     pub control_port: u16,
-    /// The ports of netpipe's members for clients and for each other, unless the store is an etcd.
+    /// The client port and the peer port of netpipe's built-in store. `None` if the store is an
+    /// external etcd.
     pub store_ports: Option<[u16; 2]>,
-    /// The endpoints of that etcd.
+    /// The endpoints of the external etcd, if the fabric uses one.
     pub etcd: Vec<SocketAddr>,
-    /// The links whose subnet has a host of the fabric. Such a bridge is a LAN, even if containers are on it too.
+    /// The links whose subnet contains a host of the fabric. A bridge in this set counts as a LAN,
+    /// even if containers are on it too.
     pub lans: BTreeSet<IfName>,
-    /// The only link by which the fabric's packets may leave, because it may be a VPN's.
+    /// The only link through which the fabric's packets may leave, such as a VPN's link. `None`
+    /// allows any link.
     pub private_link: Option<IfName>,
 }
 
@@ -56,20 +63,22 @@ fn build_lan_accept_rule() -> NftRule {
     rule!("a LAN of the fabric" => NftExpr::In(LAN_LINKS_SET.into(), vec![SetKeyField::Link(Source)]), Accept)
 }
 
-/// Drops packets that come by another link than leads to their sender. In a LAN, any of the host's cards may get them.
+/// Builds the chain that drops packets that fail the reverse path check. LAN links are exempt,
+/// because in a LAN any of the host's NICs may receive a packet.
 fn build_anti_spoof_chain() -> NftChain {
-    let why = "nobody sends as a host";
+    let comment = "nobody sends as a host";
     let rules = vec![
         build_lan_accept_rule(),
-        rule!(why => NftExpr::ToLocal, NftExpr::WrongWay, Drop),
-        // With br_netfilter, these may be frames that only pass. `routed` drops those that are routed.
+        rule!(comment => NftExpr::ToLocal, NftExpr::WrongWay, Drop),
+        // With br_netfilter, these may be frames that are only bridged. The `routed` chain drops
+        // them if they are routed.
         rule!("bridged frames" => NftExpr::LinkKind(Source, "bridge"), Accept),
-        rule!(why => NftExpr::WrongWay, Drop),
+        rule!(comment => NftExpr::WrongWay, Drop),
     ];
     regular_chain("forged", rules)
 }
 
-/// Drops packets that the host has routed from containers' links.
+/// Builds the chain that drops tunnel packets which the host has routed from containers' links.
 fn build_drop_from_containers_chain() -> NftChain {
     let names = [UPLINK_IFNAME_PATTERN, "veth*"].map(|name| match_ifname(Source, name));
     let kinds = ["bridge", "openvswitch"].map(|kind| NftExpr::LinkKind(Source, kind));
@@ -89,17 +98,18 @@ fn build_nft_address_set(stem: &str, family: IpFamily) -> NftSet {
     )
 }
 
-/// Matches a packet for any address of a host.
+/// Matches a packet that is addressed to any address of a fabric host.
 fn match_fabric_host_destination(family: IpFamily) -> NftExpr {
     let set = build_nft_address_set("addresses", family);
     NftExpr::In(set.name, vec![SetKeyField::Address(family, Destination)])
 }
 
-/// A rule for the fabric's packets. None for WireGuard, which proves its senders itself.
+/// Builds a rule that matches the fabric's tunnel packets, followed by `extra_terms`. Returns
+/// `None` for WireGuard, which authenticates its senders itself.
 fn rule_for_tunnel_packets(
     overlay: &LocalOverlayConfig,
-    why: &'static str,
-    more: &[NftExpr],
+    comment: &'static str,
+    extra_terms: &[NftExpr],
 ) -> Option<NftRule> {
     let packets = match overlay.transport {
         FabricTransport::Wireguard => return None,
@@ -112,11 +122,16 @@ fn rule_for_tunnel_packets(
             NftExpr::Bits(4, vec![0xff; 4], names::GRE_KEY.to_be_bytes().into()),
         ],
     };
-    let terms = [&packets, more].concat();
-    Some(NftRule { why, terms })
+    let terms = [&packets, extra_terms].concat();
+    Some(NftRule {
+        why: comment,
+        terms,
+    })
 }
 
-/// A router's rule for VXLAN that arrives while the host's table is gone. GRE knows its senders without it.
+/// Builds a router's rule that drops VXLAN packets which the host's table has not verified, for
+/// example while that table is missing. GRE needs no such rule, because each GRE link has a fixed
+/// remote host.
 pub(crate) fn build_unverified_vxlan_drop_rule(overlay: &LocalOverlayConfig) -> Option<NftRule> {
     let from = match_ifname(Source, TUNNEL_IFNAME_PATTERN);
     let unchecked = NftExpr::NotPriority(VERIFIED_SENDER_SKB_PRIORITY);
@@ -124,8 +139,9 @@ pub(crate) fn build_unverified_vxlan_drop_rule(overlay: &LocalOverlayConfig) -> 
     (overlay.transport == FabricTransport::Vxlan).then_some(rule)
 }
 
-/// The same rule for the router's bridges. Another transport has an empty table, which replaces that of the
-/// host's earlier fabric.
+/// Builds the bridge table that drops unverified VXLAN frames on a router's bridges. For other
+/// transports the table is empty, so that it replaces the table of a fabric that the host was in
+/// before.
 pub(crate) fn build_unverified_vxlan_bridge_table(
     overlay: &LocalOverlayConfig,
     store: StoreId,
@@ -133,14 +149,14 @@ pub(crate) fn build_unverified_vxlan_bridge_table(
     let source = |rule| base_chain("source", NfHook::Prerouting, RAW_PRIORITY, vec![rule]);
     let mut chains = Vec::from_iter(build_unverified_vxlan_drop_rule(overlay).map(source));
     if !chains.is_empty() {
-        // VXLAN turns a frame that is too big into the ICMP error for its sender, which then seems to come from
-        // the tunnel. It keeps the frame's priority.
-        let own = rule!("errors for frames that are too big" => match_ifname(Destination, TUNNEL_IFNAME_PATTERN), NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY));
+        // Mark outgoing frames as verified: VXLAN turns an oversized frame into an ICMP error for
+        // its sender, which keeps the frame's priority and appears to come from the tunnel.
+        let mark_outgoing = rule!("errors for frames that are too big" => match_ifname(Destination, TUNNEL_IFNAME_PATTERN), NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY));
         chains.push(base_chain(
             "leaving",
             NfHook::Postrouting,
             FILTER_PRIORITY,
-            vec![own],
+            vec![mark_outgoing],
         ));
     }
     NftTable {
@@ -149,25 +165,28 @@ pub(crate) fn build_unverified_vxlan_bridge_table(
     }
 }
 
-/// A router's rule for the time in which the host's table is gone, and another table's NAT is not.
+/// Builds a router's rule that stops containers from sending the fabric's tunnel packets. It
+/// matters while the host's fabric table is missing but another table still does NAT.
 pub(crate) fn build_tenant_encap_drop_rule(overlay: &LocalOverlayConfig) -> Option<NftRule> {
     let terms = [match_ifname(Destination, ROUTER_UPLINK_IFNAME), Drop];
     rule_for_tunnel_packets(overlay, ANTI_SPOOF_RULE_COMMENT, &terms)
 }
 
-/// The host's table.
+/// Builds the host's nftables table for the fabric.
 pub fn build_host_nft_table(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
-    around: &ControlPlanePortsAndLanLinks,
+    control_plane: &ControlPlanePortsAndLanLinks,
     store: StoreId,
 ) -> NftTable {
     let family = IpFamily::from_ip(overlay.local);
     let senders = build_nft_address_set("hosts", family);
     let forged = build_anti_spoof_chain();
     let routed = build_drop_from_containers_chain();
-    let services = build_tenant_to_peer_host_chain(overlay, around);
-    // NAT skips what is not tracked, so these packets never get the host's address.
+    let services = build_tenant_to_peer_host_chain(overlay, control_plane);
+
+    // Do not track tunnel packets: NAT skips untracked packets, so a container's packets never get
+    // the host's address.
     let untracked = rule_for_tunnel_packets(
         overlay,
         "each direction has other ports",
@@ -175,6 +194,7 @@ pub fn build_host_nft_table(
     );
     let arriving = [NftExpr::NoTrack, Jump(forged.name)];
     let source = Vec::from_iter(rule_for_tunnel_packets(overlay, "the way back", &arriving));
+
     let mut leaving = vec![
         rule!("no transport" => NftExpr::Protocol(Tcp as u8), Accept),
         rule!("a router's own tunnel" => NftExpr::LinkKind(Source, "vxlan"), Accept),
@@ -184,28 +204,32 @@ pub fn build_host_nft_table(
         "containers",
         &[Jump(routed.name)],
     ));
+
     let mut forward =
         vec![rule!("no tenant" => match_not_ifname(Source, UPLINK_IFNAME_PATTERN), Accept)];
     for family in IpFamily::ALL {
         forward.push(
             rule!("other hosts" => match_fabric_host_destination(family), Jump(services.name)),
         );
-        // From that port, a tenant would get the other host's packets as answers.
-        let own = overlay.port.map(|port| NftExpr::Port(Udp, Source, port));
-        let why = "the transport's port";
+        // By sending from the transport's port, a tenant would receive the other host's tunnel
+        // packets as replies.
+        let source_port = overlay.port.map(|port| NftExpr::Port(Udp, Source, port));
+        let comment = "the transport's port";
         leaving
-            .extend(own.map(|own| rule!(why => match_ifname(Source, UPLINK_IFNAME_PATTERN), own, match_fabric_host_destination(family), Drop)));
+            .extend(source_port.map(|source_port| rule!(comment => match_ifname(Source, UPLINK_IFNAME_PATTERN), source_port, match_fabric_host_destination(family), Drop)));
     }
-    for endpoint in &around.etcd {
+    for endpoint in &control_plane.etcd {
         let to = NftExpr::Within(Destination, endpoint.ip().into());
         let port = NftExpr::Port(Tcp, Destination, endpoint.port());
         forward.push(rule!("the fabric's store" => to, port, Drop));
     }
+
     let mut sets =
         Vec::from(IpFamily::ALL.map(|family| build_nft_address_set("addresses", family)));
-    let input = build_input_rules(overlay, &senders, around, &mut sets);
+    let input = build_input_rules(overlay, &senders, control_plane, &mut sets);
     let mut elements = BTreeSet::new();
-    // This host counts too: a NAT in front of it may send packets for its public address back.
+    // Include this host's own addresses: a NAT in front of it may reflect packets for its public
+    // address back to it.
     for (node, vtep) in hosts.0.values() {
         let element = |set: &str, ip: IpAddr| SetElement::new(set, &[NftValue::Address(ip)], &[]);
         let is_peer = node.number != overlay.number && IpFamily::from_ip(vtep.address) == family;
@@ -218,22 +242,26 @@ pub fn build_host_nft_table(
             ));
         }
     }
+
     let lan =
         |name: &IfName| SetElement::new(LAN_LINKS_SET, &[NftValue::Link(name.to_string())], &[]);
-    elements.extend(around.lans.iter().map(lan));
+    elements.extend(control_plane.lans.iter().map(lan));
     sets.extend([
         senders,
         NftSet::new(LAN_LINKS_SET, &[NftDataType::Link], &[]),
     ]);
-    // While a VPN has lost its routes, the default route would take them.
-    let astray = around.private_link.as_ref().and_then(|name| {
+
+    // Drop tunnel packets on any other link: while a VPN has lost its routes, they would follow the
+    // default route.
+    let drop_on_other_links = control_plane.private_link.as_ref().and_then(|name| {
         let terms = [match_not_ifname(Destination, name.as_str()), Drop];
         rule_for_tunnel_packets(overlay, "only by the fabric's own link", &terms)
     });
-    let own = untracked.into_iter().chain(astray).collect();
+    let output = untracked.into_iter().chain(drop_on_other_links).collect();
+
     let chains = vec![
         base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source),
-        base_chain("own", NfHook::Output, RAW_PRIORITY, own),
+        base_chain("own", NfHook::Output, RAW_PRIORITY, output),
         base_chain("input", NfHook::Input, FILTER_PRIORITY, input),
         base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward),
         base_chain(
@@ -253,17 +281,24 @@ pub fn build_host_nft_table(
     }
 }
 
-/// The rules for a tenant's packets to another host. Only that host knows which of its ports are published, so
-/// these rules mark the packets, and its `input` drops them. Hosts of earlier releases know no such mark.
+/// Builds the chain for a tenant's packets to another fabric host. Only that host knows which of
+/// its ports are published, so these rules mark the packets with a TTL, and its `input` chain drops
+/// marked packets. Hosts of earlier releases ignore the mark.
 fn build_tenant_to_peer_host_chain(
     overlay: &LocalOverlayConfig,
-    around: &ControlPlanePortsAndLanLinks,
+    control_plane: &ControlPlanePortsAndLanLinks,
 ) -> NftChain {
-    let ports = around.store_ports.into_iter().flatten();
-    let ports = ports.chain([around.control_port]).map(|port| (Tcp, port));
-    let closed = |(protocol, port)| rule!("the fabric's ports" => NftExpr::Port(protocol, Destination, port), Drop);
-    let ports = ports.chain(overlay.port.map(|port| (Udp, port)));
-    let mut rules = Vec::from_iter(ports.map(closed));
+    let drop_port = |(protocol, port)| rule!("the fabric's ports" => NftExpr::Port(protocol, Destination, port), Drop);
+    let mut rules: Vec<_> = control_plane
+        .store_ports
+        .into_iter()
+        .flatten()
+        .chain([control_plane.control_port])
+        .map(|port| (Tcp, port))
+        .chain(overlay.port.map(|port| (Udp, port)))
+        .map(drop_port)
+        .collect();
+
     let mark = |family| rule!("from a tenant" => NftExpr::SetHops(family, TENANT_MARKER_TTL_RANGE.0), Accept);
     rules.extend(IpFamily::ALL.map(mark));
     rules.push(rule!("answers" => Established, Accept));
@@ -271,11 +306,12 @@ fn build_tenant_to_peer_host_chain(
     regular_chain("services", rules)
 }
 
-/// Also adds the sets in which these rules count connections.
+/// Builds the rules of the host's `input` chain, and adds to `sets` the sets in which those rules
+/// count connections.
 fn build_input_rules(
     overlay: &LocalOverlayConfig,
     senders: &NftSet,
-    around: &ControlPlanePortsAndLanLinks,
+    control_plane: &ControlPlanePortsAndLanLinks,
     sets: &mut Vec<NftSet>,
 ) -> Vec<NftRule> {
     let family = IpFamily::from_ip(overlay.local);
@@ -283,39 +319,45 @@ fn build_input_rules(
         senders.name.clone(),
         vec![SetKeyField::Address(family, Source)],
     );
-    let admit = [
+    let accept_verified = [
         is_host,
         NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY),
         Accept,
     ];
     let transport = [
-        rule_for_tunnel_packets(overlay, "hosts of the fabric", &admit),
-        // A term of connection tracking has the kernel join fragments before any rule, so that none hides the VNI.
+        rule_for_tunnel_packets(overlay, "hosts of the fabric", &accept_verified),
+        // A conntrack expression makes the kernel reassemble fragments before any rule runs, so
+        // that no fragment can hide the VNI.
         rule_for_tunnel_packets(overlay, "needs whole packets", &[NftExpr::Invalid, Drop]),
         rule_for_tunnel_packets(overlay, "strangers", &[Drop]),
     ];
+
     let mut rules = Vec::from_iter(transport.into_iter().flatten());
     rules.push(rule!("answers" => Established, Accept));
-    let (most, least) = TENANT_MARKER_TTL_RANGE;
+    let (max_ttl, min_ttl) = TENANT_MARKER_TTL_RANGE;
     let marked =
-        |family| rule!("the host's own services" => NftExpr::Hops(family, least, most), Drop);
+        |family| rule!("the host's own services" => NftExpr::Hops(family, min_ttl, max_ttl), Drop);
     rules.extend(IpFamily::ALL.map(marked));
-    let ports = around.store_ports.into_iter().flatten();
-    for ((port, most), stem) in ports
+
+    let ports = control_plane.store_ports.into_iter().flatten();
+    for ((port, limit), stem) in ports
         .zip(MAX_STORE_CONNECTIONS_PER_IP)
         .zip(["clients", "members"])
     {
-        // A member that listens on IPv6's wildcard takes both families.
+        // Limit both families: a store member that listens on the IPv6 wildcard address accepts
+        // IPv4 too.
         for family in IpFamily::ALL {
             let set = NftSet::new_dynamic(
                 NftSet::name_with_family_suffix(stem, family),
                 NftDataType::Address(family),
             );
             let too_many =
-                NftExpr::TooMany(set.name.clone(), ConnlimitGrouping::Client(family), most);
+                NftExpr::TooMany(set.name.clone(), ConnlimitGrouping::Client(family), limit);
             let port = NftExpr::Port(Tcp, Destination, port);
-            let far = match_not_ifname(Source, "lo");
-            rules.push(rule!("too many connections to the store" => port, far, too_many, Drop));
+            let is_remote = match_not_ifname(Source, "lo");
+            rules.push(
+                rule!("too many connections to the store" => port, is_remote, too_many, Drop),
+            );
             sets.push(set);
         }
     }

@@ -1,4 +1,4 @@
-//! The host's rules that guard the traffic between the hosts of a fabric.
+//! The host's nftables rules that protect the traffic between the hosts of a fabric.
 
 pub mod compare;
 

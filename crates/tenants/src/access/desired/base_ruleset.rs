@@ -1,5 +1,5 @@
-//! The parts of the table that belong to no attachment: its sets, the chains that find a packet's list, and the
-//! lists of networks.
+//! Builds the parts of the access list table that belong to no attachment: the sets, the chains
+//! that dispatch a packet to its list, and the networks' default lists.
 
 use ipnetwork::IpNetwork;
 
@@ -29,7 +29,8 @@ const FORWARD_CHAIN: &str = "forward";
 const DISPATCH_CHAIN: &str = "judge";
 const OUTBOUND_CHAIN: &str = "leaving";
 
-/// Behind the router's `forward`, so that a packet which isolation stops is not noted.
+/// Runs after the `forward` chain of the router's main table, so that a packet dropped by network
+/// isolation is not logged as denied.
 const FORWARD_CHAIN_PRIORITY: i32 = FILTER_PRIORITY + 10;
 
 pub fn build_nft_table_skeleton(store: StoreId) -> NftTable {
@@ -46,8 +47,10 @@ pub fn build_nft_table_skeleton(store: StoreId) -> NftTable {
     }
 }
 
-/// Only a server's list `in` allows a whole connection. Its verdict follows from the addresses and the table, unless a
-/// new route leads the connection to the uplink, where the client's list `out` decides.
+/// Builds the base chain, which skips the lists for connections that are already allowed. Only a
+/// server's inbound list allows a whole connection. That verdict depends only on the addresses and
+/// the table, unless a new route sends the connection to the uplink, where the client's outbound
+/// list decides.
 fn build_forward_chain_nft_rules() -> Vec<NftRule> {
     build_skip_if_allowed_nft_rules(
         DISPATCH_CHAIN,
@@ -56,29 +59,29 @@ fn build_forward_chain_nft_rules() -> Vec<NftRule> {
 }
 
 fn all_set_definitions() -> Vec<NftSet> {
-    let mut all = Vec::from_iter(lan_and_host_sets().chain(deny_log_sets()));
+    let mut sets = Vec::from_iter(lan_and_host_sets().chain(deny_log_sets()));
     for family in IpFamily::ALL {
-        all.extend(AccessDirection::BOTH.map(|direction| address_to_chain_map(direction, family)));
-        all.extend([
+        sets.extend(AccessDirection::BOTH.map(|direction| address_to_chain_map(direction, family)));
+        sets.extend([
             name_hash_and_ip_pairs_set(family),
             ip_to_owner_and_names_nft_map(family),
         ]);
-        all.extend([
+        sets.extend([
             resolved_ips_set(family),
             log_rate_limit_set(family),
             backend_hairpin_set(family),
         ]);
     }
-    all
+    sets
 }
 
-/// The sets whose elements [`build_base_ruleset`] has.
+/// Returns the `lan` and `host` sets, whose elements come from [`build_base_ruleset`].
 pub fn lan_and_host_sets() -> impl Iterator<Item = NftSet> {
-    let both = |family| [lan_subnets_nft_set(family), host_address_set(family)];
-    IpFamily::ALL.into_iter().flat_map(both)
+    let sets_of_family = |family| [lan_subnets_nft_set(family), host_address_set(family)];
+    IpFamily::ALL.into_iter().flat_map(sets_of_family)
 }
 
-/// The number of chains and sets in a table without any list.
+/// Returns the number of chains and sets in a table that has no access lists.
 pub fn base_chain_and_set_count() -> usize {
     [FORWARD_CHAIN, DISPATCH_CHAIN, OUTBOUND_CHAIN].len()
         + simultaneous_open::CHAIN_COUNT
@@ -87,22 +90,23 @@ pub fn base_chain_and_set_count() -> usize {
         + all_set_definitions().len()
 }
 
-/// All that an attachment's lists depend on to stop a packet. The chains of the `kept` subnets exist, and only get
-/// their jumps.
+/// Builds the chains and elements that every attachment's lists depend on to drop a packet. The
+/// chains of the `kept` subnets already exist, so only the jumps to them are built.
 pub fn build_base_ruleset(
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
     lan: &HostLanAddresses,
     kept: &[(AccessDirection, IpNetwork)],
 ) -> DesiredChainsAndElements {
-    let mut pieces = DesiredChainsAndElements {
+    let mut ruleset = DesiredChainsAndElements {
         chains: build_unmatched_packet_chains(),
         elements: lan.build_set_elements().into_iter().collect(),
     };
-    let mut inbound = build_rules_before_inbound_lists();
-    let mut outbound = Vec::new();
-    inbound.extend(container_list_dispatch_rules(AccessDirection::In));
-    outbound.extend(container_list_dispatch_rules(AccessDirection::Out));
+    let mut inbound_rules = build_rules_before_inbound_lists();
+    let mut outbound_rules = Vec::new();
+    inbound_rules.extend(container_list_dispatch_rules(AccessDirection::In));
+    outbound_rules.extend(container_list_dispatch_rules(AccessDirection::Out));
+
     let mut defaults = Vec::new();
     for (_, spec) in managed_networks.networks_of_tenant(tenant) {
         let lists = (spec.inbound.as_ref(), spec.outbound.as_ref());
@@ -113,60 +117,70 @@ pub fn build_base_ruleset(
                 IpFamily::from_ip(subnet.ip()),
             ) {
                 defaults.push((direction, *subnet));
-                pieces
+                ruleset
                     .chains
                     .insert(chain_name_for_ip_or_subnet(direction, subnet), rules);
             }
         }
     }
     defaults.extend(kept);
-    let guarded = defaults.iter().filter(|it| it.0 == AccessDirection::In);
-    pieces
+
+    let guarded_subnets = defaults
+        .iter()
+        .filter(|(direction, _)| *direction == AccessDirection::In)
+        .map(|(_, subnet)| *subnet);
+    ruleset
         .chains
         .extend(simultaneous_open::build_reverse_check_chains(
-            guarded.map(|it| it.1),
+            guarded_subnets,
         ));
+
     for (direction, subnet) in defaults {
         let within = NftExpr::Connection(ConntrackExpr::Within(
             direction.filtered_connection_end(),
             subnet,
         ));
-        let default = rule!("a network's list" => within, goto_verdict(chain_name_for_ip_or_subnet(direction, subnet)));
+        let jump = rule!("a network's list" => within, goto_verdict(chain_name_for_ip_or_subnet(direction, subnet)));
         match direction {
-            AccessDirection::In => inbound.push(default),
-            AccessDirection::Out => outbound.push(default),
+            AccessDirection::In => inbound_rules.push(jump),
+            AccessDirection::Out => outbound_rules.push(jump),
         }
     }
-    outbound.push(rule!("no list" => NftExpr::Accept));
+    outbound_rules.push(rule!("no list" => NftExpr::Accept));
+
     let chains = [
         (FORWARD_CHAIN, build_forward_chain_nft_rules()),
-        (DISPATCH_CHAIN, inbound),
-        (OUTBOUND_CHAIN, outbound),
+        (DISPATCH_CHAIN, inbound_rules),
+        (OUTBOUND_CHAIN, outbound_rules),
     ];
-    pieces
+    ruleset
         .chains
         .extend(chains.map(|(name, rules)| (name.into(), rules)));
-    pieces
+    ruleset
 }
 
-/// Leaves only the connections whose server is behind this router. All other packets get their verdict here or in
-/// `leaving`, so their connections are judged at each packet.
+/// Builds the rules that let only connections to a server behind this router reach the inbound
+/// lists. All other packets get their verdict here or in the `leaving` chain, so their connections
+/// are checked at every packet.
 fn build_rules_before_inbound_lists() -> Vec<NftRule> {
     let related = || NftExpr::Connection(ConntrackExpr::Related);
-    let errors = |family| rule!("errors" => related(), NftExpr::Protocol(icmp_protocol_number(family)), NftExpr::Accept);
-    let mut rules = Vec::from(IpFamily::ALL.map(errors));
-    // Such a packet has no client and no server, so it would miss every list.
+    let accept_icmp_errors = |family| rule!("errors" => related(), NftExpr::Protocol(icmp_protocol_number(family)), NftExpr::Accept);
+    let mut rules = Vec::from(IpFamily::ALL.map(accept_icmp_errors));
+    // An untracked packet has neither client nor server, so it would bypass every list.
     rules.push(
         rule!("no connection" => NftExpr::Connection(ConntrackExpr::Untracked), NftExpr::Drop),
     );
+
     let overlay = names::routed_vxlan_ifname();
-    // The other host has tracked its sender as the client, so neither host would judge this connection.
-    let answer = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
-    let far = match_ifname(Source, overlay.as_str());
+    // Drop a SYN from another host that arrives as a reply. The other host tracks the sender as the
+    // client too, so neither host would apply an inbound list.
+    let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
+    let from_other_host = match_ifname(Source, overlay.as_str());
     let [tcp, syn] = match_initial_syn();
-    rules.push(rule!("simultaneous open" => answer, far, tcp, syn, NftExpr::Drop));
+    rules.push(rule!("simultaneous open" => is_reply, from_other_host, tcp, syn, NftExpr::Drop));
     rules.extend(simultaneous_open::build_non_tcp_jumps_to_reverse_check());
-    for (why, name, verdict) in [
+
+    for (comment, name, verdict) in [
         (
             "leaves the tenant",
             names::ROUTER_UPLINK_IFNAME,
@@ -178,22 +192,25 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
             NftExpr::Accept,
         ),
     ] {
-        for (sender, end) in [(Source, Destination), (Destination, Source)] {
-            let sent = NftExpr::Connection(ConntrackExpr::SentBy(sender));
-            rules.push(rule!(why => sent, match_ifname(end, name), verdict.clone()));
+        for (sender, side) in [(Source, Destination), (Destination, Source)] {
+            let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(sender));
+            rules.push(rule!(comment => sent_by, match_ifname(side, name), verdict.clone()));
         }
     }
-    // Also at an answer, because the connection may be older than the table.
-    for end in [Source, Destination] {
-        let sent = NftExpr::Connection(ConntrackExpr::SentBy(end));
+
+    // Set the published-port connmark on replies too, because the connection may be older than the
+    // table.
+    for side in [Source, Destination] {
+        let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(side));
         let mark = NftExpr::Connection(ConntrackExpr::SetMark(ingress::PUBLISHED_PORT_CONNMARK));
         rules.push(
-            rule!("published ports" => sent, match_ifname(end, names::ROUTER_UPLINK_IFNAME), mark),
+            rule!("published ports" => sent_by, match_ifname(side, names::ROUTER_UPLINK_IFNAME), mark),
         );
     }
+
     rules.extend(IpFamily::ALL.map(|family| {
-        let ends = [Source, Destination].map(|end| SetKeyField::Peer(family, end));
-        rule!("a backend to itself" => NftExpr::In(backend_hairpin_set(family).name, ends.into()), NftExpr::Accept)
+        let endpoints = [Source, Destination].map(|side| SetKeyField::Peer(family, side));
+        rule!("a backend to itself" => NftExpr::In(backend_hairpin_set(family).name, endpoints.into()), NftExpr::Accept)
     }));
     rules
 }

@@ -1,4 +1,5 @@
-//! The chains at the end of a list, which note a packet and then stop it or let it pass.
+//! Builds the chains at the end of an access list, which log an unmatched packet and then drop it
+//! or, in watch mode, accept it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,66 +14,72 @@ use netpipe_sys::firewall::{
     NftVerdict, SetKeyField,
 };
 
-/// How long a pair is kept after its last packet.
+/// How long a deny log entry is kept after its last packet.
 pub const DENY_LOG_TIMEOUT: Duration = Duration::from_secs(DENY_LOG_TIMEOUT_SECS as u64);
 const DENY_LOG_TIMEOUT_SECS: u32 = 24 * 60 * 60;
 
-/// The most pairs with ports that a router keeps for each family, and the most without.
+/// The capacity of each deny log set. A router has two sets per IP family: for flows with a port,
+/// and for flows without.
 pub const MAX_DENY_LOG_ENTRIES: u32 = 16_384;
 
-/// The new pairs that one list may note at once. After those, it notes one a minute.
+/// How many new flows one access list may log in a burst. After the burst, the list logs one new
+/// flow a minute.
 pub const DENY_LOG_BURST: u32 = 512;
 
 const IPPROTO_TCP: u8 = L4Protocol::Tcp as u8;
 const IPPROTO_UDP: u8 = L4Protocol::Udp as u8;
 
-/// Packets between two addresses that no entry has allowed.
+/// A deny log entry: packets between two addresses that no access list entry allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeniedFlowLogEntry {
     pub direction: AccessDirection,
-    /// Whether they passed because of `watch`.
+    /// Whether the packets were let through because the list is in `watch` mode.
     pub is_watched: bool,
-    /// Whether the client came by a published port of any host.
+    /// Whether the client connected through a published port, on any host.
     pub is_from_outside: bool,
     pub from: IpAddr,
     pub to: IpAddr,
     pub protocol: u8,
-    /// The server's own port; 0 unless the protocol is TCP or UDP.
+    /// The port on which the server listens; 0 unless the protocol is TCP or UDP.
     pub port: u16,
-    /// In both directions.
+    /// The number of packets, counting both directions.
     pub packets: u64,
-    /// The time since the last one.
+    /// The time since the last packet.
     pub age: Duration,
 }
 
-/// The packets that no entry of a router's lists has allowed, since its table was created.
+/// Counts of the packets that matched no entry of a router's access lists, since the router's table
+/// was created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DeniedPacketTotals {
     pub inbound: u64,
     pub outbound: u64,
-    /// Those that passed because of `watch`, in both directions.
+    /// The packets, inbound and outbound, that were let through because the list is in `watch`
+    /// mode.
     pub watched: u64,
 }
 
 impl DeniedPacketTotals {
-    /// Sums the counters of the first rules in the chains that end lists.
+    /// Sums the packet counters of the chains that handle unmatched packets. `packets` returns the
+    /// counter of a chain's first rule.
     pub fn from_chain_counters<E>(
         mut packets: impl FnMut(&str) -> Result<u64, E>,
     ) -> Result<Self, E> {
-        let mut all = Self::default();
-        for (end, family) in all_unmatched_packet_actions() {
-            let total = match end.direction {
-                _ if end.is_watched => &mut all.watched,
-                AccessDirection::In => &mut all.inbound,
-                AccessDirection::Out => &mut all.outbound,
+        let mut totals = Self::default();
+        for (action, family) in all_unmatched_packet_actions() {
+            let total = match action.direction {
+                _ if action.is_watched => &mut totals.watched,
+                AccessDirection::In => &mut totals.inbound,
+                AccessDirection::Out => &mut totals.outbound,
             };
-            *total += packets(&end.chain_name(family))?;
+            *total += packets(&action.chain_name(family))?;
         }
-        Ok(all)
+        Ok(totals)
     }
 }
 
-/// The fate of a packet that no entry allows.
+/// What happens to a packet that matches no access list entry: it is denied or, in watch mode, only
+/// logged.
 #[derive(Clone, Copy)]
 pub(super) struct UnmatchedPacketAction {
     pub direction: AccessDirection,
@@ -80,17 +87,18 @@ pub(super) struct UnmatchedPacketAction {
 }
 
 fn all_unmatched_packet_actions() -> impl Iterator<Item = (UnmatchedPacketAction, IpFamily)> {
-    let both = |direction| {
-        [false, true].map(|is_watched| UnmatchedPacketAction {
-            direction,
-            is_watched,
+    AccessDirection::BOTH
+        .into_iter()
+        .flat_map(|direction| {
+            [false, true].map(|is_watched| UnmatchedPacketAction {
+                direction,
+                is_watched,
+            })
         })
-    };
-    let all = AccessDirection::BOTH.into_iter().flat_map(both);
-    all.flat_map(|end| IpFamily::ALL.map(|family| (end, family)))
+        .flat_map(|action| IpFamily::ALL.map(|family| (action, family)))
 }
 
-/// The bits of a key's first part.
+/// This flag and the next two are bits in the first field of a deny log key.
 const OUTBOUND_FLAG: u32 = 1;
 const WATCH_MODE_FLAG: u32 = 2;
 const VIA_PUBLISHED_PORT_FLAG: u32 = 4;
@@ -102,16 +110,18 @@ impl UnmatchedPacketAction {
     }
 
     fn build_verdict_rules(self, family: IpFamily) -> Vec<NftRule> {
-        let note = NftVerdict::Jump(format!("note-{}", self.chain_name(family)));
-        let mut rules = vec![rule!("no entry" => NftExpr::Count, NftExpr::Verdict(note))];
+        let jump_to_log = NftVerdict::Jump(format!("note-{}", self.chain_name(family)));
+        let mut rules = vec![rule!("no entry" => NftExpr::Count, NftExpr::Verdict(jump_to_log))];
         let reset = rule!("ends the connection" => NftExpr::Protocol(IPPROTO_TCP), NftExpr::Reset);
         let drop = || NftExpr::Verdict(NftVerdict::Drop);
+
         match self.direction {
             _ if self.is_watched => {
                 return [rules, vec![rule!("watch" => NftExpr::Accept)]].concat();
             }
             AccessDirection::In => {
-                // The client's name may be on its way from another host, and then the next SYN passes.
+                // Drop a SYN without a reset: the client's name may still be on its way from
+                // another host, and then the retransmitted SYN passes.
                 let [is_tcp, is_syn] = match_initial_syn();
                 rules.extend([rule!("new connections" => is_tcp, is_syn, drop()), reset]);
             }
@@ -123,9 +133,10 @@ impl UnmatchedPacketAction {
         rules
     }
 
-    /// The rules that note a pair, unless it is new and its list has noted too many.
-    fn build_logging_rules(self, family: IpFamily, from_outside: u32) -> Vec<NftRule> {
-        let kind = from_outside
+    /// Builds the rules that add a flow to the deny log, unless the flow is new and its list has
+    /// exceeded the logging rate.
+    fn build_logging_rules(self, family: IpFamily, published_port_flag: u32) -> Vec<NftRule> {
+        let flags = published_port_flag
             | if self.direction == AccessDirection::Out {
                 OUTBOUND_FLAG
             } else {
@@ -136,72 +147,83 @@ impl UnmatchedPacketAction {
             per_minute: 1,
             set: log_rate_limit_set(family).name,
             key: vec![
-                SetKeyField::Number(kind),
+                SetKeyField::Number(flags),
                 SetKeyField::Peer(family, self.direction.filtered_connection_end()),
             ],
             seconds: DENY_LOG_TIMEOUT_SECS,
             burst: DENY_LOG_BURST,
         };
+
         let mut rules = Vec::new();
         for protocol in [Some(IPPROTO_TCP), Some(IPPROTO_UDP), None] {
-            let others = || {
+            let other_protocols = || {
                 vec![
                     NftExpr::NotProtocol(IPPROTO_TCP),
                     NftExpr::NotProtocol(IPPROTO_UDP),
                 ]
             };
-            let class = protocol.map_or_else(others, |it| vec![NftExpr::Protocol(it)]);
+            let protocol_match =
+                protocol.map_or_else(other_protocols, |number| vec![NftExpr::Protocol(number)]);
             let set = deny_log_set(family, protocol.is_some()).name;
-            let key = deny_log_key_fields(family, kind, protocol.is_some());
+            let key = deny_log_key_fields(family, flags, protocol.is_some());
             let is_new = NftExpr::NotIn(set.clone(), key.clone());
+
             let skip = vec![
                 is_new,
                 too_often.clone(),
                 NftExpr::Verdict(NftVerdict::Return),
             ];
-            for (why, terms) in [
+            for (comment, terms) in [
                 ("too many pairs", skip),
                 ("note", vec![NftExpr::Note(set, key, DENY_LOG_TIMEOUT_SECS)]),
             ] {
-                let terms = [class.clone(), terms].concat();
-                rules.push(NftRule { why, terms });
+                let terms = [protocol_match.clone(), terms].concat();
+                rules.push(NftRule {
+                    why: comment,
+                    terms,
+                });
             }
         }
         rules
     }
 }
 
-/// The chains that decide a packet's fate.
+/// Builds the chains that deny or, in watch mode, accept a packet that matches no access list
+/// entry.
 pub(super) fn build_unmatched_packet_chains() -> BTreeMap<String, Vec<NftRule>> {
-    let chain = |(end, family): (UnmatchedPacketAction, IpFamily)| {
-        (end.chain_name(family), end.build_verdict_rules(family))
-    };
-    all_unmatched_packet_actions().map(chain).collect()
+    all_unmatched_packet_actions()
+        .map(|(action, family)| {
+            (
+                action.chain_name(family),
+                action.build_verdict_rules(family),
+            )
+        })
+        .collect()
 }
 
-/// The chains that only note it.
+/// Builds the chains that add an unmatched packet to the deny log, and give no verdict.
 pub(super) fn build_log_only_chains() -> BTreeMap<String, Vec<NftRule>> {
-    let mut all = BTreeMap::new();
-    for (end, family) in all_unmatched_packet_actions() {
-        let name = format!("note-{}", end.chain_name(family));
+    let mut chains = BTreeMap::new();
+    for (action, family) in all_unmatched_packet_actions() {
+        let name = format!("note-{}", action.chain_name(family));
         let mut rules = Vec::new();
-        if end.direction == AccessDirection::In {
-            let outside = format!("{name}-outside");
-            all.insert(
-                outside.clone(),
-                end.build_logging_rules(family, VIA_PUBLISHED_PORT_FLAG),
+        if action.direction == AccessDirection::In {
+            let outside_chain = format!("{name}-outside");
+            chains.insert(
+                outside_chain.clone(),
+                action.build_logging_rules(family, VIA_PUBLISHED_PORT_FLAG),
             );
-            rules.push(rule!("published ports" => ingress::match_published_port_connmark(), goto_verdict(outside)));
+            rules.push(rule!("published ports" => ingress::match_published_port_connmark(), goto_verdict(outside_chain)));
         }
-        rules.extend(end.build_logging_rules(family, 0));
-        all.insert(name, rules);
+        rules.extend(action.build_logging_rules(family, 0));
+        chains.insert(name, rules);
     }
-    all
+    chains
 }
 
-fn deny_log_key_fields(family: IpFamily, kind: u32, has_port: bool) -> Vec<SetKeyField> {
-    let [from, to] = [Source, Destination].map(|end| SetKeyField::Peer(family, end));
-    let mut key = vec![SetKeyField::Number(kind), from, to, SetKeyField::Protocol];
+fn deny_log_key_fields(family: IpFamily, flags: u32, has_port: bool) -> Vec<SetKeyField> {
+    let [from, to] = [Source, Destination].map(|side| SetKeyField::Peer(family, side));
+    let mut key = vec![SetKeyField::Number(flags), from, to, SetKeyField::Protocol];
     key.extend(has_port.then_some(SetKeyField::ServerPort));
     key
 }
@@ -221,8 +243,8 @@ fn deny_log_set(family: IpFamily, has_port: bool) -> NftSet {
 }
 
 pub fn deny_log_sets() -> impl Iterator<Item = NftSet> {
-    let both = |family| [true, false].map(|has_port| deny_log_set(family, has_port));
-    IpFamily::ALL.into_iter().flat_map(both)
+    let sets_of_family = |family| [true, false].map(|has_port| deny_log_set(family, has_port));
+    IpFamily::ALL.into_iter().flat_map(sets_of_family)
 }
 
 pub(super) fn log_rate_limit_set(family: IpFamily) -> NftSet {
@@ -235,11 +257,12 @@ pub(super) fn log_rate_limit_set(family: IpFamily) -> NftSet {
 }
 
 impl DeniedFlowLogEntry {
-    /// Reads an element of one of the [`deny_log_sets`].
+    /// Parses an element of one of the [`deny_log_sets`]. Returns `None` if its key has another
+    /// layout.
     pub fn from_set_element(element: &ExpiringSetElement) -> Option<Self> {
         use NftValue::{Address, Number, Port, Protocol};
         let [
-            Number(kind),
+            Number(flags),
             Address(from),
             Address(to),
             Protocol(protocol),
@@ -248,14 +271,15 @@ impl DeniedFlowLogEntry {
         else {
             return None;
         };
+
         Some(Self {
-            direction: if kind & OUTBOUND_FLAG == 0 {
+            direction: if flags & OUTBOUND_FLAG == 0 {
                 AccessDirection::In
             } else {
                 AccessDirection::Out
             },
-            is_watched: kind & WATCH_MODE_FLAG != 0,
-            is_from_outside: kind & VIA_PUBLISHED_PORT_FLAG != 0,
+            is_watched: flags & WATCH_MODE_FLAG != 0,
+            is_from_outside: flags & VIA_PUBLISHED_PORT_FLAG != 0,
             from,
             to,
             protocol,

@@ -1,4 +1,5 @@
-//! The whole table, and its differences in words.
+//! Builds a router's complete access list table, and describes how the kernel's table differs from
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,18 +22,18 @@ use netpipe_sys::firewall::{
     DesiredChainsAndElements, NftTablePatch, NftTableSnapshot, NftValue, SetElement,
 };
 
-/// Whether a network of the tenant, or one of these attachments, has a list.
+/// Returns whether any network of the tenant, or any of `records`, has an access list.
 pub fn has_access_lists<'r>(
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
     records: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) -> bool {
     let mut networks = managed_networks.networks_of_tenant(tenant);
-    networks.any(|(_, it)| it.inbound.is_some() || it.outbound.is_some())
-        || (records.into_iter()).any(|it| it.inbound.is_some() || it.outbound.is_some())
+    networks.any(|(_, spec)| spec.inbound.is_some() || spec.outbound.is_some())
+        || (records.into_iter()).any(|record| record.inbound.is_some() || record.outbound.is_some())
 }
 
-/// All that a router's table follows from.
+/// Everything from which a router's access list table is computed.
 pub struct AccessTableInputs<'f> {
     pub served: &'f ManagedNetworks,
     pub tenant: &'f TenantName,
@@ -41,24 +42,30 @@ pub struct AccessTableInputs<'f> {
     pub records: Vec<AttachmentRecord>,
     /// The names of the router's links.
     pub links: BTreeSet<String>,
-    /// The addresses that the router leads to containers' ports, each with its port.
+    /// The router's routes to local containers: each container address, with the name of the port
+    /// that leads to it.
     pub routes: BTreeMap<IpAddr, String>,
-    /// The tenant's members on other hosts.
+    /// The tenant's containers on other hosts, by address.
     pub far: BTreeMap<IpAddr, AttachmentIdAndAccessListNames>,
-    /// Whether those were just read from the store. Otherwise the kernel may know better.
+    /// Whether `remote_members` was just read from the store. If not, the kernel's table may be
+    /// more recent.
     pub is_current: bool,
 }
 
 impl AccessTableInputs<'_> {
-    /// The local attachment of each address. The record of a container that is gone may still list an address that
-    /// another has got since.
+    /// Returns the local attachment that owns each address. The record of a removed container may
+    /// still list an address that another container has received since.
     fn local_attachments_by_address(&self) -> BTreeMap<IpAddr, &AttachmentRecord> {
         let mut claims = Vec::new();
         for record in &self.records {
             let port = record.router_port.as_ref().map(|port| port.as_str());
             let has_link = port.map_or(!record.detaching, |port| self.links.contains(port));
             let is_starting = record.is_unfinished() && !record.detaching;
-            for ip in record.routed_addresses().into_iter().map(|own| own.ip()) {
+            for ip in record
+                .routed_addresses()
+                .into_iter()
+                .map(|address| address.ip())
+            {
                 let is_routed = port.is_some() && self.routes.get(&ip).map(String::as_str) == port;
                 let is_unclaimed = !self.far.contains_key(&ip) && !self.routes.contains_key(&ip);
                 if has_link || is_starting || is_unclaimed && !record.detaching {
@@ -66,6 +73,8 @@ impl AccessTableInputs<'_> {
                 }
             }
         }
+
+        // If several attachments claim an address, the highest rank comes last and wins in the map.
         claims.sort_by_key(|(rank, ..)| *rank);
         claims
             .into_iter()
@@ -73,87 +82,112 @@ impl AccessTableInputs<'_> {
             .collect()
     }
 
-    /// Takes the default lists of lost or unreadable networks out of `seen`, as long as containers have routes in
-    /// their subnets.
+    /// Removes the default lists of lost or unreadable networks from `snapshot`, so that they are
+    /// not deleted while containers still have routes in their subnets. Returns the direction and
+    /// subnet of each kept list.
     fn preserve_lost_network_defaults(
         &self,
         snapshot: &mut NftTableSnapshot,
     ) -> Vec<(AccessDirection, IpNetwork)> {
         let networks = self.served.networks_of_tenant(self.tenant);
-        let known = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.subnets));
-        let is_stray = |ip: &&IpAddr| !known.iter().any(|subnet| subnet.contains(**ip));
-        let strays = Vec::from_iter(self.routes.keys().filter(is_stray));
-        let default = |chain: &str| {
-            let (direction, guarded) =
-                parse_chain_direction_and_address(chain).filter(|(_, it)| it.contains('/'))?;
-            let subnet: IpNetwork = guarded.parse().ok()?;
-            let is_used = strays.iter().any(|ip| subnet.contains(**ip));
+        let known_subnets = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.subnets));
+        let is_orphaned = |ip: &&IpAddr| !known_subnets.iter().any(|subnet| subnet.contains(**ip));
+        let orphaned_ips = Vec::from_iter(self.routes.keys().filter(is_orphaned));
+
+        let parse_used_default = |chain: &str| {
+            let (direction, subnet_text) =
+                parse_chain_direction_and_address(chain).filter(|(_, text)| text.contains('/'))?;
+            let subnet: IpNetwork = subnet_text.parse().ok()?;
+            let is_used = orphaned_ips.iter().any(|ip| subnet.contains(**ip));
             is_used.then_some((direction, subnet))
         };
+
         let mut kept = Vec::new();
         snapshot.chains.retain(|chain, _| {
-            let found = default(chain);
-            kept.extend(found);
-            found.is_none()
+            let used_default = parse_used_default(chain);
+            kept.extend(used_default);
+            used_default.is_none()
         });
         kept
     }
 
-    /// The wanted table, or none if nothing needs one. The pieces that have to stay as they are go out of `seen`.
+    /// Returns the desired table, or `None` if nothing needs a table. Removes from `snapshot` the
+    /// chains and elements that must stay unchanged.
     pub fn build_desired_ruleset(
         &self,
         snapshot: &mut NftTableSnapshot,
     ) -> Option<DesiredChainsAndElements> {
-        let local = self.local_attachments_by_address();
-        // A container whose record is lost or unreadable keeps its lists, as it keeps its port.
-        let unknown = self.routes.keys().filter(|ip| !local.contains_key(*ip));
-        let unknown = BTreeSet::from_iter(unknown.copied());
-        let mut is_needed = has_access_lists(self.served, self.tenant, local.values().copied());
-        for chain in unknown.iter().copied().flat_map(chain_names_for_address) {
+        let local_attachments = self.local_attachments_by_address();
+        // A container whose record is lost or unreadable keeps its access lists, just as it keeps
+        // its port.
+        let unknown_ips: BTreeSet<_> = self
+            .routes
+            .keys()
+            .filter(|ip| !local_attachments.contains_key(*ip))
+            .copied()
+            .collect();
+
+        let mut is_needed = has_access_lists(
+            self.served,
+            self.tenant,
+            local_attachments.values().copied(),
+        );
+        for chain in unknown_ips
+            .iter()
+            .copied()
+            .flat_map(chain_names_for_address)
+        {
             is_needed |= snapshot.chains.remove(&chain).is_some();
         }
-        for (ip, record) in local.iter().filter(|(ip, _)| self.routes.contains_key(*ip)) {
+        for (ip, record) in local_attachments
+            .iter()
+            .filter(|(ip, _)| self.routes.contains_key(*ip))
+        {
             is_needed |= preserve_lost_network_chains(snapshot, self.served, record, *ip);
         }
         let kept = self.preserve_lost_network_defaults(snapshot);
         if !is_needed && kept.is_empty() {
             return None;
         }
-        snapshot
-            .elements
-            .retain(|it| member_address_in_element(it).is_none_or(|ip| !unknown.contains(&ip)));
-        let far = self
+
+        snapshot.elements.retain(|element| {
+            member_address_in_element(element).is_none_or(|ip| !unknown_ips.contains(&ip))
+        });
+        let remote_ownerships = self
             .far
             .iter()
-            .map(|(ip, it)| (*ip, AddressOwnerAndNames::new(it, false)));
-        let mut holdings = BTreeMap::from_iter(far);
+            .map(|(ip, member)| (*ip, AddressOwnerAndNames::new(member, false)));
+        let mut ownerships = BTreeMap::from_iter(remote_ownerships);
         if !self.is_current {
-            let known = AddressOwnerAndNames::parse_map_elements(&snapshot.elements).into_iter();
-            holdings.extend(known.filter(|(_, it)| !it.holder.is_local()));
+            let kernel_ownerships =
+                AddressOwnerAndNames::parse_map_elements(&snapshot.elements).into_iter();
+            ownerships
+                .extend(kernel_ownerships.filter(|(_, ownership)| !ownership.holder.is_local()));
         }
-        holdings.retain(|ip, _| !unknown.contains(ip));
-        let mut pieces = build_base_ruleset(self.served, self.tenant, &self.lan, &kept);
-        pieces.chains.extend(build_log_only_chains());
-        for (ip, record) in local {
-            holdings.insert(
+        ownerships.retain(|ip, _| !unknown_ips.contains(ip));
+
+        let mut ruleset = build_base_ruleset(self.served, self.tenant, &self.lan, &kept);
+        ruleset.chains.extend(build_log_only_chains());
+        for (ip, record) in local_attachments {
+            ownerships.insert(
                 ip,
                 AddressOwnerAndNames::new(
                     &AttachmentIdAndAccessListNames::from_record(record),
                     true,
                 ),
             );
-            add_desired_chains_for_attachment_ip(&mut pieces, self.served, record, ip);
+            add_desired_chains_for_attachment_ip(&mut ruleset, self.served, record, ip);
         }
-        pieces.elements.extend(
-            holdings
+        ruleset.elements.extend(
+            ownerships
                 .iter()
-                .flat_map(|(ip, it)| it.build_set_elements(*ip)),
+                .flat_map(|(ip, ownership)| ownership.build_set_elements(*ip)),
         );
-        Some(pieces)
+        Some(ruleset)
     }
 }
 
-/// The member's address that an element is about.
+/// Returns the container address to which a set element belongs, if any.
 fn member_address_in_element(element: &SetElement) -> Option<IpAddr> {
     match (&element.key[..], &element.value[..]) {
         ([NftValue::Address(ip)], [NftValue::Verdict(_)])
@@ -162,19 +196,22 @@ fn member_address_in_element(element: &SetElement) -> Option<IpAddr> {
     }
 }
 
-/// The difference that a patch removes, in words.
+/// Describes, for the user, the difference that `patch` removes.
 pub fn describe_access_list_drift(patch: &NftTablePatch) -> String {
-    let chains = patch.changed_chain_names();
-    let chains = chains.map(|chain| match parse_chain_direction_and_address(chain) {
-        Some((direction, guarded)) => {
-            format!(
-                "the list `{}` of {}",
-                direction.as_str(),
-                escape_and_truncate(&guarded)
-            )
-        }
-        None => "the common rules".to_owned(),
-    });
+    let chains =
+        patch
+            .changed_chain_names()
+            .map(|chain| match parse_chain_direction_and_address(chain) {
+                Some((direction, address)) => {
+                    format!(
+                        "the list `{}` of {}",
+                        direction.as_str(),
+                        escape_and_truncate(&address)
+                    )
+                }
+                None => "the common rules".to_owned(),
+            });
+
     let elements = patch.edit.new.iter().chain(&patch.edit.gone);
     let elements = elements.map(|element| {
         match (
@@ -186,11 +223,13 @@ pub fn describe_access_list_drift(patch: &NftTablePatch) -> String {
             (None, None) => "the addresses of `lan` and `host`".to_owned(),
         }
     });
-    let all = BTreeSet::from_iter(chains.chain(elements));
-    let first = all.first().map_or("", String::as_str);
-    let line = format!("the access lists in the nftables table `{TABLE_NAME}` differ in {first}");
-    match all.len() {
-        0 | 1 => line,
-        count => format!("{line}, and in {} more places", count - 1),
+
+    let differences = BTreeSet::from_iter(chains.chain(elements));
+    let first = differences.first().map_or("", String::as_str);
+    let description =
+        format!("the access lists in the nftables table `{TABLE_NAME}` differ in {first}");
+    match differences.len() {
+        0 | 1 => description,
+        count => format!("{description}, and in {} more places", count - 1),
     }
 }

@@ -1,4 +1,5 @@
-//! The chain of a list: a rule for each entry, for one address or one subnet.
+//! Builds the chain that enforces the access list of one address or subnet, with rules for each
+//! list entry.
 
 use std::net::IpAddr;
 
@@ -30,39 +31,42 @@ use netpipe_sys::firewall::{
     NftTableSnapshot, NftValue, NftVerdict, SetElement, SetKeyField,
 };
 
-/// The set of the local backends, each as client and server. nftables cannot compare two fields of a packet.
+/// Returns the set that holds each local backend's address twice, as client and as server. The set
+/// detects a backend that connects to itself, because nftables cannot compare two fields of a
+/// packet.
 pub(super) fn backend_hairpin_set(family: IpFamily) -> NftSet {
     let key = [NftDataType::Address(family); 2];
     NftSet::new(NftSet::name_with_family_suffix("selves", family), &key, &[])
 }
 
-/// The keys that an address may have in those maps and in that set.
+/// Returns the keys that `ip` may have in the two address-to-chain maps and in the backend hairpin
+/// set.
 pub fn nft_set_keys_for_address(ip: IpAddr) -> [(NftSet, Vec<NftValue>); 3] {
     let family = IpFamily::from_ip(ip);
     let key = |parts| vec![NftValue::Address(ip); parts];
     let [inbound, outbound] =
-        AccessDirection::BOTH.map(|it| (address_to_chain_map(it, family), key(1)));
+        AccessDirection::BOTH.map(|direction| (address_to_chain_map(direction, family), key(1)));
     [inbound, outbound, (backend_hairpin_set(family), key(2))]
 }
 
-/// The direction of a list's chain, and its address or subnet as text.
+/// Parses the name of an access list's chain into its direction and its address or subnet, as text.
 pub(super) fn parse_chain_direction_and_address(chain: &str) -> Option<(AccessDirection, String)> {
-    let (word, guarded) = chain.split_once('-')?;
+    let (prefix, address) = chain.split_once('-')?;
     let direction = AccessDirection::BOTH
         .into_iter()
-        .find(|it| it.as_str() == word)?;
-    Some((direction, guarded.replace('_', ":")))
+        .find(|direction| direction.as_str() == prefix)?;
+    Some((direction, address.replace('_', ":")))
 }
 
-/// The chains that an address may have.
+/// Returns the names of the inbound and outbound chains that `ip` may have.
 pub fn chain_names_for_address(ip: IpAddr) -> [String; 2] {
     AccessDirection::BOTH.map(|direction| chain_name_for_ip_or_subnet(direction, ip))
 }
 
-/// Adds the chains of one address of a local attachment. Its network's lists hold by subnet, so only an address
-/// outside those subnets needs a copy of them.
+/// Adds the chains for one address of a local attachment to `ruleset`. A network's default lists
+/// apply by subnet, so only an address outside the network's subnets needs a copy of them.
 pub fn add_desired_chains_for_attachment_ip(
-    pieces: &mut DesiredChainsAndElements,
+    ruleset: &mut DesiredChainsAndElements,
     managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
@@ -70,41 +74,46 @@ pub fn add_desired_chains_for_attachment_ip(
     let Some(tenant) = &record.tenant else {
         return;
     };
+
     let network = record
         .network
         .as_ref()
         .and_then(|name| managed_networks.networks.get(name));
-    let is_outside = network.is_some_and(|spec| !spec.subnets.iter().any(|it| it.contains(ip)));
+    let is_outside_subnets =
+        network.is_some_and(|spec| !spec.subnets.iter().any(|subnet| subnet.contains(ip)));
     let lists = record.own_access_lists().with_defaults(
         network
             .map(NetworkSpec::default_access_lists)
             .unwrap_or_default(),
     );
     let lists = (
-        (lists.inbound.as_ref()).filter(|_| is_outside || record.inbound.is_some()),
-        (lists.outbound.as_ref()).filter(|_| is_outside || record.outbound.is_some()),
+        (lists.inbound.as_ref()).filter(|_| is_outside_subnets || record.inbound.is_some()),
+        (lists.outbound.as_ref()).filter(|_| is_outside_subnets || record.outbound.is_some()),
     );
+
     let family = IpFamily::from_ip(ip);
     if record.backend.is_some() {
         let key = [ip; 2].map(NftValue::Address);
-        let itself = SetElement::new(backend_hairpin_set(family).name, &key, &[]);
-        pieces.elements.insert(itself);
+        let hairpin_element = SetElement::new(backend_hairpin_set(family).name, &key, &[]);
+        ruleset.elements.insert(hairpin_element);
     }
+
     for (direction, rules) in
         access_lists_to_nft_rules(managed_networks.for_tenant(tenant), lists, family)
     {
         let chain = chain_name_for_ip_or_subnet(direction, ip);
         let verdict = NftValue::Verdict(NftVerdict::Goto(chain.clone()));
         let map = address_to_chain_map(direction, family).name;
-        pieces
+        ruleset
             .elements
             .insert(SetElement::new(map, &[NftValue::Address(ip)], &[verdict]));
-        pieces.chains.insert(chain, rules);
+        ruleset.chains.insert(chain, rules);
     }
 }
 
-/// If the record of an attachment's network is lost or unreadable, takes the address's copies of that network's lists
-/// out of `seen`, so that they stay. Returns whether it has any.
+/// If the record of an attachment's network is lost or unreadable, removes the address's copies of
+/// the network's lists from `snapshot`, so that they are not deleted. Returns whether there were
+/// any copies.
 pub fn preserve_lost_network_chains(
     snapshot: &mut NftTableSnapshot,
     managed_networks: &ManagedNetworks,
@@ -115,9 +124,10 @@ pub fn preserve_lost_network_chains(
     if network.is_none_or(|name| managed_networks.networks.contains_key(name)) {
         return false;
     }
-    let own = [record.inbound.is_some(), record.outbound.is_some()];
+
+    let has_own_lists = [record.inbound.is_some(), record.outbound.is_some()];
     let mut has_any = false;
-    for (direction, has_own) in AccessDirection::BOTH.into_iter().zip(own) {
+    for (direction, has_own) in AccessDirection::BOTH.into_iter().zip(has_own_lists) {
         if !has_own
             && snapshot
                 .chains
@@ -127,14 +137,14 @@ pub fn preserve_lost_network_chains(
             let map = address_to_chain_map(direction, IpFamily::from_ip(ip)).name;
             snapshot
                 .elements
-                .retain(|it| it.set != map || it.key != [NftValue::Address(ip)]);
+                .retain(|element| element.set != map || element.key != [NftValue::Address(ip)]);
             has_any = true;
         }
     }
     has_any
 }
 
-/// The rules of those lists that are given.
+/// Returns the rules of each access list that is `Some`, with the list's direction.
 pub(super) fn access_lists_to_nft_rules(
     tenant: TenantNameAndManagedNetworks<'_>,
     (inbound, outbound): (Option<&InboundList>, Option<&OutboundList>),
@@ -154,30 +164,43 @@ pub(super) fn access_lists_to_nft_rules(
             outbound_list_to_nft_rules(list, family),
         )
     });
-    let ended = |(direction, is_watched, mut rules): (AccessDirection, bool, Vec<NftRule>)| {
-        let end = UnmatchedPacketAction {
-            direction,
-            is_watched,
+
+    let append_default_rule =
+        |(direction, is_watched, mut rules): (AccessDirection, bool, Vec<NftRule>)| {
+            let action = UnmatchedPacketAction {
+                direction,
+                is_watched,
+            };
+            rules.push(rule!("all others" => goto_verdict(action.chain_name(family))));
+            (direction, rules)
         };
-        rules.push(rule!("all others" => goto_verdict(end.chain_name(family))));
-        (direction, rules)
-    };
-    inbound.into_iter().chain(outbound).map(ended).collect()
+    inbound
+        .into_iter()
+        .chain(outbound)
+        .map(append_default_rule)
+        .collect()
 }
 
-/// Allows one packet.
-fn build_packet_accept_rule(why: &'static str, parts: &[&[NftExpr]]) -> NftRule {
+/// Builds a rule that accepts only the matching packet, not its whole connection.
+fn build_packet_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> NftRule {
     let mut terms = parts.concat();
     terms.push(NftExpr::Accept);
-    NftRule { why, terms }
+    NftRule {
+        why: comment,
+        terms,
+    }
 }
 
-/// Allows the whole connection: the base chain [remembers](netpipe_sys::firewall::build_skip_if_allowed_nft_rules) those
-/// that return.
-fn build_connection_accept_rule(why: &'static str, parts: &[&[NftExpr]]) -> NftRule {
+/// Builds a rule that allows the whole connection: the base chain
+/// [remembers](netpipe_sys::firewall::build_skip_if_allowed_nft_rules) each connection for which a
+/// list returns.
+fn build_connection_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> NftRule {
     let mut terms = parts.concat();
     terms.push(NftExpr::Verdict(NftVerdict::Return));
-    NftRule { why, terms }
+    NftRule {
+        why: comment,
+        terms,
+    }
 }
 
 fn match_server_ports(ports: PortRange, server: PacketSide) -> Vec<NftExpr> {
@@ -187,41 +210,46 @@ fn match_server_ports(ports: PortRange, server: PacketSide) -> Vec<NftExpr> {
     ]
 }
 
-/// None for a subnet of the other family.
+/// Returns the expressions that match a connection whose `side` is in `subnet`, or `None` if the
+/// subnet is of the other IP family.
 fn subnet_match_exprs(
     family: IpFamily,
-    end: PacketSide,
+    side: PacketSide,
     subnet: IpNetwork,
 ) -> Option<Vec<NftExpr>> {
-    let is_all = subnet.prefix() == 0;
-    let term = (!is_all).then_some(NftExpr::Connection(ConntrackExpr::Within(end, subnet)));
+    let matches_everything = subnet.prefix() == 0;
+    let term =
+        (!matches_everything).then_some(NftExpr::Connection(ConntrackExpr::Within(side, subnet)));
     (IpFamily::from_ip(subnet.ip()) == family).then(|| Vec::from_iter(term))
 }
 
-/// The ways in which a client can match, which is that `end` of the connection.
+/// Returns the alternative expression lists that match a client from `source`. `side` says which
+/// side of the tracked connection the client is.
 fn inbound_source_to_nft_matches(
     tenant: TenantNameAndManagedNetworks<'_>,
-    who: &InboundSource,
+    source: &InboundSource,
     family: IpFamily,
-    end: PacketSide,
+    side: PacketSide,
 ) -> Vec<Vec<NftExpr>> {
     let outside = |subnet| NftExpr::Connection(ConntrackExpr::Outside(Source, subnet));
-    let published =
+    let via_published_port =
         |terms: &[NftExpr]| [&[ingress::match_published_port_connmark()][..], terms].concat();
-    match who {
+
+    match source {
         InboundSource::Any => vec![Vec::new()],
-        // A client at a published port never crosses.
-        InboundSource::Lan | InboundSource::Internet if end == Destination => Vec::new(),
-        InboundSource::Host if end == Destination => {
-            vec![vec![match_member_name(family, end, "host")]]
+        // A client of a published port is never part of a simultaneous open, so the reverse check
+        // needs no rule for it.
+        InboundSource::Lan | InboundSource::Internet if side == Destination => Vec::new(),
+        InboundSource::Host if side == Destination => {
+            vec![vec![match_member_name(family, side, "host")]]
         }
-        InboundSource::Lan => vec![published(&[
+        InboundSource::Lan => vec![via_published_port(&[
             match_in_lan(family, Source),
             outside(all_tenant_router_uplinks_subnet(family)),
         ])],
         InboundSource::Internet if family == IpFamily::V4 => {
             let loopback = IpAddr::from(HOST_LOOPBACK_SNAT_ADDRESS).into();
-            vec![published(&[
+            vec![via_published_port(&[
                 match_not_in_lan(family, Source),
                 outside(loopback),
             ])]
@@ -232,43 +260,44 @@ fn inbound_source_to_nft_matches(
                 all_tenant_router_uplinks_subnet(family),
             ));
             vec![
-                published(&[match_not_in_lan(family, Source)]),
-                published(&[containers]),
+                via_published_port(&[match_not_in_lan(family, Source)]),
+                via_published_port(&[containers]),
             ]
         }
         InboundSource::Host => {
-            let own = NftExpr::In(
+            let is_host_address = NftExpr::In(
                 host_address_set(family).name,
                 vec![SetKeyField::Peer(family, Source)],
             );
-            // Through another host's port, the containers of all tenants have this host's address too.
-            let directly =
+            // Require this host's own published port: through another host's port, containers of
+            // every tenant arrive with this host's address too.
+            let via_local_port =
                 NftExpr::Connection(ConntrackExpr::HasMark(ingress::PUBLISHED_PORT_CONNMARK));
             vec![
-                vec![directly, own],
-                vec![match_member_name(family, end, "host")],
+                vec![via_local_port, is_host_address],
+                vec![match_member_name(family, side, "host")],
             ]
         }
-        InboundSource::Subnet(subnet) => Vec::from_iter(subnet_match_exprs(family, end, *subnet)),
+        InboundSource::Subnet(subnet) => Vec::from_iter(subnet_match_exprs(family, side, *subnet)),
         InboundSource::Network(name) => {
             let spec = tenant.served.networks.get(name);
             let spec = spec.filter(|spec| spec.tenant.as_ref() == Some(tenant.name));
             let subnets = spec.into_iter().flat_map(|spec| &spec.subnets);
             subnets
-                .filter_map(|it| subnet_match_exprs(family, end, *it))
+                .filter_map(|subnet| subnet_match_exprs(family, side, *subnet))
                 .collect()
         }
-        InboundSource::Name(name) => vec![vec![match_member_name(family, end, name.as_str())]],
+        InboundSource::Name(name) => vec![vec![match_member_name(family, side, name.as_str())]],
     }
 }
 
-/// The rules for a connection whose two ends may [both be clients](simultaneous_open).
+/// Builds the rules for a UDP connection whose two ends may [both be clients](simultaneous_open).
 fn build_udp_simultaneous_open_rules(
     tenant: TenantNameAndManagedNetworks<'_>,
     list: &InboundList,
     family: IpFamily,
 ) -> Vec<NftRule> {
-    let crossed = |ports: &[NftExpr], client: &[NftExpr]| {
+    let reverse_accept_rule = |ports: &[NftExpr], client: &[NftExpr]| {
         build_packet_accept_rule(
             "both send first",
             &[
@@ -279,23 +308,29 @@ fn build_udp_simultaneous_open_rules(
             ],
         )
     };
+
     if list.watch {
-        return vec![crossed(&[], &[])];
+        return vec![reverse_accept_rule(&[], &[])];
     }
+
     let mut rules = Vec::new();
     for entry in &list.entries {
         let udp = entry
             .ports
             .iter()
-            .filter(|it| it.protocol == PortProtocol::Udp);
-        let mut ports = Vec::from_iter(udp.map(|it| match_server_ports(*it, Source)));
+            .filter(|range| range.protocol == PortProtocol::Udp);
+        let mut ports = Vec::from_iter(udp.map(|range| match_server_ports(*range, Source)));
         ports.extend(entry.ports.is_empty().then(Vec::new));
         for client in entry
             .from
             .iter()
-            .flat_map(|who| inbound_source_to_nft_matches(tenant, who, family, Destination))
+            .flat_map(|source| inbound_source_to_nft_matches(tenant, source, family, Destination))
         {
-            rules.extend(ports.iter().map(|ports| crossed(ports, &client)));
+            rules.extend(
+                ports
+                    .iter()
+                    .map(|ports| reverse_accept_rule(ports, &client)),
+            );
         }
     }
     rules.push(simultaneous_open::goto_reverse_denied_chain_rule());
@@ -313,7 +348,7 @@ fn inbound_list_to_nft_rules(
         for client in entry
             .from
             .iter()
-            .flat_map(|who| inbound_source_to_nft_matches(tenant, who, family, Source))
+            .flat_map(|source| inbound_source_to_nft_matches(tenant, source, family, Source))
         {
             if entry.ports.is_empty() {
                 rules.push(build_connection_accept_rule("entry", &[&client]));
@@ -322,10 +357,11 @@ fn inbound_list_to_nft_rules(
             let ports = entry
                 .ports
                 .iter()
-                .map(|it| match_server_ports(*it, Destination));
+                .map(|range| match_server_ports(*range, Destination));
             rules.extend(
                 ports.map(|ports| build_connection_accept_rule("entry", &[&ports, &client])),
             );
+
             let ping = build_connection_accept_rule(
                 "ping",
                 &[&[NftExpr::Protocol(icmp_protocol_number(family))], &client],
@@ -344,9 +380,9 @@ fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftR
     for entry in &list.entries {
         let ports = entry
             .ports
-            .map(|it| match_server_ports(it, Destination))
+            .map(|range| match_server_ports(range, Destination))
             .unwrap_or_default();
-        let to = match &entry.to {
+        let destination_match = match &entry.to {
             OutboundDestination::Any => Some(Vec::new()),
             OutboundDestination::Lan => Some(vec![match_in_lan(family, Destination)]),
             OutboundDestination::Internet => Some(vec![match_not_in_lan(family, Destination)]),
@@ -356,7 +392,9 @@ fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftR
                 continue;
             }
         };
-        rules.extend(to.map(|to| build_packet_accept_rule("entry", &[&ports, &to])));
+        rules.extend(destination_match.map(|destination_match| {
+            build_packet_accept_rule("entry", &[&ports, &destination_match])
+        }));
     }
     rules
 }

@@ -1,7 +1,7 @@
-//! The names of a tenant's members, as elements of one set.
+//! Stores the names of a tenant's containers as elements of one nftables set.
 //!
-//! The kernel cannot find the elements of an address in that set. So an index has, for each address, its holder at
-//! position 0 and its names from position 1 on.
+//! The kernel cannot look up that set's elements by address. So a separate map serves as an index:
+//! for each address, it has the owner at position 0 and the names from position 1 on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,15 +16,15 @@ use netpipe_sys::firewall::{
     SetKeyField,
 };
 
-/// The attachment for which an address has its elements: a word for its port, and one for its owner. The lowest bit
-/// is set if it is on this host.
+/// Identifies the attachment that owns an address: a 32-bit hash of its router port, and a 32-bit
+/// hash of its ID. The lowest bit is set if the attachment is on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressOwnerHash(NameHash);
 
 impl AddressOwnerHash {
     fn new(member: &AttachmentIdAndAccessListNames, is_local: bool) -> Self {
         let NameHash([port, _]) =
-            NameHash::from_name(member.port.as_ref().map_or("", |it| it.as_str()));
+            NameHash::from_name(member.port.as_ref().map_or("", |port| port.as_str()));
         Self(NameHash([
             port,
             Self::hash_attachment_id(&member.owner, is_local),
@@ -48,7 +48,7 @@ impl AddressOwnerHash {
     }
 }
 
-/// The holder and the names of one address.
+/// The owner and the hashed names of one address, as the access list table stores them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressOwnerAndNames {
     pub holder: AddressOwnerHash,
@@ -73,19 +73,19 @@ pub(super) fn ip_to_owner_and_names_nft_map(family: IpFamily) -> NftSet {
     )
 }
 
-/// The index, and the key of an address's position in it.
+/// Returns the owner map, and the key of the entry for `ip` at `position`.
 pub fn owner_map_key_at_position(ip: IpAddr, position: u32) -> (NftSet, Vec<NftValue>) {
     let key = vec![NftValue::Address(ip), NftValue::Number(position)];
     (ip_to_owner_and_names_nft_map(IpFamily::from_ip(ip)), key)
 }
 
-/// Matches a connection whose `end` has this name.
-pub(super) fn match_member_name(family: IpFamily, end: PacketSide, name: &str) -> NftExpr {
-    let key = NameHash::from_name(name).lookup_key_with(&[SetKeyField::Peer(family, end)]);
+/// Matches a connection whose `side` is a container with this name.
+pub(super) fn match_member_name(family: IpFamily, side: PacketSide, name: &str) -> NftExpr {
+    let key = NameHash::from_name(name).lookup_key_with(&[SetKeyField::Peer(family, side)]);
     NftExpr::In(name_hash_and_ip_pairs_set(family).name, key)
 }
 
-/// The address that an element of the names or of the index is about.
+/// Returns the address in an element of the names set or of the owner map.
 pub(super) fn address_in_element(element: &SetElement) -> Option<IpAddr> {
     match element.key[..] {
         [NftValue::Address(ip), NftValue::Number(_)] | [_, _, NftValue::Address(ip)] => Some(ip),
@@ -105,11 +105,11 @@ impl AddressOwnerAndNames {
         }
     }
 
-    /// The holdings in the sorted elements of the index.
+    /// Parses sorted elements of the owner map into each address's owner and names.
     pub fn parse_map_elements<'e>(
         elements: impl IntoIterator<Item = &'e SetElement>,
     ) -> BTreeMap<IpAddr, Self> {
-        let mut all: BTreeMap<IpAddr, Self> = BTreeMap::new();
+        let mut ownerships: BTreeMap<IpAddr, Self> = BTreeMap::new();
         for element in elements {
             use NftValue::{Address, Number};
             let (&[Address(ip), Number(position)], &[Number(high), Number(low)]) =
@@ -117,19 +117,20 @@ impl AddressOwnerAndNames {
             else {
                 continue;
             };
+
             let digest = NameHash([high, low]);
             if position == 0 {
                 let holder = AddressOwnerHash(digest);
                 let names = Vec::new();
-                all.insert(ip, Self { holder, names });
-            } else if let Some(holding) = all.get_mut(&ip) {
-                holding.names.push(digest);
+                ownerships.insert(ip, Self { holder, names });
+            } else if let Some(ownership) = ownerships.get_mut(&ip) {
+                ownership.names.push(digest);
             }
         }
-        all
+        ownerships
     }
 
-    /// The keys of its names, each with its set.
+    /// Returns the names set and the key in it for each name of `ip`.
     pub fn name_set_keys(&self, ip: IpAddr) -> impl Iterator<Item = (NftSet, Vec<NftValue>)> {
         self.names.iter().map(move |name| {
             let key = [&name.to_nft_values()[..], &[NftValue::Address(ip)]].concat();
@@ -143,32 +144,37 @@ impl AddressOwnerAndNames {
             let (set, key) = owner_map_key_at_position(ip, position);
             SetElement::new(set.name, &key, &digest.to_nft_values())
         });
-        let names = self.name_set_keys(ip);
-        let names = names.map(|(set, key)| SetElement::new(set.name, &key, &[]));
+        let names = self
+            .name_set_keys(ip)
+            .map(|(set, key)| SetElement::new(set.name, &key, &[]));
         index.chain(names).collect()
     }
 }
 
-/// The addresses that a patch takes from their holders, or gives to new ones. A renamed holder keeps its address.
+/// Returns the addresses that `patch` takes from their owners, or gives to new owners. Renaming an
+/// owner does not count as a change.
 pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> VacatedAndTakenAddresses {
-    let holders = |elements: &[SetElement]| {
-        let all = AddressOwnerAndNames::parse_map_elements(elements).into_iter();
-        BTreeSet::from_iter(all.map(|(ip, it)| (ip, it.holder.router_port_hash())))
+    let ips_and_ports = |elements: &[SetElement]| -> BTreeSet<_> {
+        AddressOwnerAndNames::parse_map_elements(elements)
+            .into_iter()
+            .map(|(ip, ownership)| (ip, ownership.holder.router_port_hash()))
+            .collect()
     };
-    let gone = holders(&patch.edit.gone);
-    let new = holders(&patch.edit.new);
-    let vacated = BTreeSet::from_iter(gone.difference(&new).map(|it| it.0));
-    let local = AddressOwnerAndNames::parse_map_elements(&patch.edit.gone)
+    let removed = ips_and_ports(&patch.edit.gone);
+    let added = ips_and_ports(&patch.edit.new);
+
+    let vacated = BTreeSet::from_iter(removed.difference(&added).map(|entry| entry.0));
+    let removed_local = AddressOwnerAndNames::parse_map_elements(&patch.edit.gone)
         .into_iter()
-        .filter(|(_, it)| it.holder.is_local());
+        .filter(|(_, entry)| entry.holder.is_local());
     VacatedAndTakenAddresses {
-        ended: local
+        ended: removed_local
             .map(|(ip, _)| ip)
             .filter(|ip| vacated.contains(ip))
             .collect(),
         learnt: IpFamily::ALL.map(resolved_ips_set).into(),
         vacated,
-        taken: new.difference(&gone).map(|it| it.0).collect(),
+        taken: added.difference(&removed).map(|entry| entry.0).collect(),
         notes: Vec::from_iter(deny_log_sets()),
         noted_for: DENY_LOG_TIMEOUT,
     }

@@ -1,6 +1,7 @@
-//! The table that enforces a tenant's access lists in its router, as a pure function of the records.
+//! Builds the nftables table that enforces a tenant's access lists in its router, as a pure
+//! function of the records.
 //!
-//! docs/design/access.md has the reasons.
+//! docs/design/access.md explains the design.
 
 mod base_ruleset;
 mod deny_log;
@@ -40,7 +41,7 @@ use netpipe_sys::firewall::{
 
 pub const TABLE_NAME: &str = "netpipe-access";
 
-/// One of the two lists.
+/// Selects the inbound or the outbound access list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AccessDirection {
@@ -58,7 +59,8 @@ impl AccessDirection {
         }
     }
 
-    /// The end of a connection that has this list.
+    /// Returns the side of a connection that this list protects: the server for inbound lists, the
+    /// client for outbound lists.
     fn filtered_connection_end(self) -> PacketSide {
         match self {
             Self::In => PacketSide::Destination,
@@ -67,15 +69,22 @@ impl AccessDirection {
     }
 }
 
-/// A name as part of a key. Every host and command computes the same, so no name has to be given a number.
+/// A 64-bit hash of a name, for use in set keys. Every host and command computes the same hash, so
+/// names need no allocated numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct NameHash([u32; 2]);
 
 impl NameHash {
     fn from_name(name: &str) -> Self {
         let hash = Sha256::digest(name);
-        let word =
-            |at: usize| u32::from_be_bytes([hash[at], hash[at + 1], hash[at + 2], hash[at + 3]]);
+        let word = |offset: usize| {
+            u32::from_be_bytes([
+                hash[offset],
+                hash[offset + 1],
+                hash[offset + 2],
+                hash[offset + 3],
+            ])
+        };
         Self([word(0), word(4)])
     }
 
@@ -83,13 +92,13 @@ impl NameHash {
         self.0.map(NftValue::Number)
     }
 
-    /// A key that begins with the digest.
+    /// Returns a set key that consists of this hash followed by `rest`.
     fn lookup_key_with(self, rest: &[SetKeyField]) -> Vec<SetKeyField> {
         [&self.0.map(SetKeyField::Number)[..], rest].concat()
     }
 }
 
-/// The map from a guarded address to its chain.
+/// Returns the verdict map from an address that has an access list to the list's chain.
 fn address_to_chain_map(direction: AccessDirection, family: IpFamily) -> NftSet {
     let name = NftSet::name_with_family_suffix(&format!("lists-{}", direction.as_str()), family);
     NftSet::new(
@@ -99,19 +108,20 @@ fn address_to_chain_map(direction: AccessDirection, family: IpFamily) -> NftSet 
     )
 }
 
-/// The chain for an address or a subnet. nft reads no colon in a name.
+/// Returns the name of the chain with the access list of an address or subnet. Colons are replaced,
+/// because nft cannot parse them in a name.
 fn chain_name_for_ip_or_subnet(
     direction: AccessDirection,
-    guarded: impl std::fmt::Display,
+    ip_or_subnet: impl std::fmt::Display,
 ) -> String {
-    format!("{}-{guarded}", direction.as_str()).replace(':', "_")
+    format!("{}-{ip_or_subnet}", direction.as_str()).replace(':', "_")
 }
 
 fn goto_verdict(chain: String) -> NftExpr {
     NftExpr::Verdict(NftVerdict::Goto(chain))
 }
 
-/// Matches a segment of TCP with SYN and without ACK.
+/// Matches a TCP segment that has SYN set and ACK clear.
 fn match_initial_syn() -> [NftExpr; 2] {
     [
         NftExpr::Protocol(libc::IPPROTO_TCP as u8),
@@ -119,7 +129,7 @@ fn match_initial_syn() -> [NftExpr; 2] {
     ]
 }
 
-/// The protocol of pings and errors.
+/// Returns the IP protocol number of ICMP or ICMPv6.
 fn icmp_protocol_number(family: IpFamily) -> u8 {
     match family {
         IpFamily::V4 => libc::IPPROTO_ICMP as u8,

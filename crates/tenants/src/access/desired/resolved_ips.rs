@@ -1,4 +1,5 @@
-//! What DNS has told containers about the names in their lists `out`, as elements of a set with timeouts.
+//! Stores the addresses to which containers have resolved the domains in their outbound lists, as
+//! elements of an nftables set with timeouts.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -12,27 +13,33 @@ use netpipe_sys::firewall::{
     SetKeyField,
 };
 
-/// How long an address is kept after an answer. Programs such as nginx resolve a name only at their start.
+/// How long a resolved address is kept after the DNS answer. The timeout is long because programs
+/// such as nginx resolve a name only at startup.
 pub const RESOLVED_IP_TIMEOUT: Duration = Duration::from_hours(7 * 24);
 
-/// How long it is kept after its last packet. This is longer, so an element's time tells whether it is in use.
+/// How long a resolved address is kept after its last packet. This exceeds `RESOLVED_IP_TIMEOUT`,
+/// so an element's remaining time shows whether it is in use.
 const USED_ENTRY_TIMEOUT_SECS: u32 = 30 * 24 * 60 * 60;
 
-/// The most elements of a tenant on a host. The kernel takes the lower 16 bits as a hint, and allocates that much.
+/// The maximum number of resolved addresses per tenant and host. The kernel uses the lower 16 bits
+/// as a hint for how much to preallocate, so they are zero.
 const MAX_ENTRIES: u32 = 1 << 20;
 
-/// Set in the marks of connections that a DNS name has allowed. The lower marks are free for other uses.
+/// The connmark bit that is set on connections allowed by a DNS name. Marks without this bit are
+/// free for other uses.
 const ALLOWED_BY_DNS_CONNMARK_BIT: u32 = 1 << 31;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ResolvedIpOrCnameTarget {
     Address(IpAddr),
-    /// The target of a CNAME, SRV or MX record, which the client may resolve next. No rule reads it; it is in the set
-    /// so that it outlasts the agent, and ends with the client.
+    /// The target of a CNAME, SRV or MX record, which the client may resolve next. No rule matches
+    /// on it: it is stored in the set so that it survives an agent restart and is deleted with the
+    /// client.
     Name(String),
 }
 
-/// What an answer has given a container for a name in its list `out`.
+/// An address or name that a DNS answer has given a container for a domain in the container's
+/// outbound list.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AllowedDnsAnswer {
     pub domain: DomainPattern,
@@ -41,7 +48,8 @@ pub struct AllowedDnsAnswer {
 }
 
 impl AllowedDnsAnswer {
-    /// None for an address of the other family than the client's.
+    /// Returns the element for the set of resolved addresses, or `None` if the resolved address and
+    /// the client differ in IP family.
     pub fn to_set_element(&self) -> Option<SetElement> {
         let Self { domain, client, .. } = self;
         let family = IpFamily::from_ip(self.client);
@@ -49,6 +57,7 @@ impl AllowedDnsAnswer {
             ResolvedIpOrCnameTarget::Address(address) => (domain.to_string(), *address),
             ResolvedIpOrCnameTarget::Name(name) => (format!("{domain} {name}"), *client),
         };
+
         let key = [
             NameHash::from_name(&text).to_nft_values(),
             [*client, address].map(NftValue::Address),
@@ -69,7 +78,9 @@ pub fn resolved_ips_set(family: IpFamily) -> NftSet {
     )
 }
 
-/// Each packet renews its address. The mark keeps a connection when the table has lost that address.
+/// Builds the rules that accept packets to the addresses resolved for `domain`. Each packet renews
+/// its address's timeout, and a connmark keeps a connection open after the address has left the
+/// set.
 pub(super) fn build_domain_accept_rules(
     domain: &DomainPattern,
     ports: &[NftExpr],
@@ -78,15 +89,18 @@ pub(super) fn build_domain_accept_rules(
     let digest = NameHash::from_name(&domain.to_string());
     let set = resolved_ips_set(family).name;
     let mark = digest.0[0] | ALLOWED_BY_DNS_CONNMARK_BIT;
-    // Whoever controls one name below the domain could point it at the LAN.
-    let public = Vec::from_iter(
+
+    // A wildcard never allows LAN addresses: whoever controls one name below the domain could point
+    // that name at the LAN.
+    let public_only = Vec::from_iter(
         domain
             .is_wildcard
             .then(|| match_not_in_lan(family, Destination)),
     );
+
     let key =
-        digest.lookup_key_with(&[Source, Destination].map(|end| SetKeyField::Peer(family, end)));
-    let learnt = [
+        digest.lookup_key_with(&[Source, Destination].map(|side| SetKeyField::Peer(family, side)));
+    let resolved = [
         NftExpr::In(set.clone(), key.clone()),
         NftExpr::Connection(ConntrackExpr::SetMark(mark)),
         NftExpr::Renew(set, key, USED_ENTRY_TIMEOUT_SECS),
@@ -95,12 +109,13 @@ pub(super) fn build_domain_accept_rules(
         NftExpr::Connection(ConntrackExpr::HasMark(mark)),
         NftExpr::Accept,
     ];
+
     [
-        ("addresses of a DNS name", &learnt[..]),
+        ("addresses of a DNS name", &resolved[..]),
         ("connections to a DNS name", &marked),
     ]
-    .map(|(why, last)| NftRule {
-        why,
-        terms: [ports, &public, last].concat(),
+    .map(|(comment, tail)| NftRule {
+        why: comment,
+        terms: [ports, &public_only, tail].concat(),
     })
 }

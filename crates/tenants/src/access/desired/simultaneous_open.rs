@@ -1,9 +1,12 @@
-//! Judges the packets of two containers on different hosts that both send first, between the same ports.
+//! Applies access lists when two containers on different hosts both send first, between the same
+//! pair of ports.
 //!
-//! Each router tracks its own container as the client, and takes the other's packets for answers, so neither list
-//! would apply. Therefore a router judges such a connection the other way round too. If its container's list does not
-//! admit the far end, the container's packets cannot be answers, and get a TTL that says so. A router that takes such
-//! a packet for an answer drops it, unless the receiver's list admits the sender.
+//! Each router tracks its local container as the client and treats the peer's packets as replies,
+//! so neither inbound list would apply. Therefore a router also checks such a connection in
+//! reverse. If the local container's inbound list does not allow the peer, the container's packets
+//! cannot be legitimate replies, and the router flags them with a special TTL. A router that
+//! receives a flagged packet as a reply drops it, unless the receiver's inbound list allows the
+//! sender.
 
 use ipnetwork::IpNetwork;
 
@@ -22,13 +25,15 @@ const REVERSE_CHECK_CHAIN: &str = "crossing";
 const REVERSE_DENIED_CHAIN: &str = "unadmitted";
 pub(super) const CHAIN_COUNT: usize = 2;
 
-/// The mark of a packet while a list judges it the other way round.
+/// The fwmark that a packet carries while an inbound list checks it in reverse.
 const REVERSE_CHECK_FWMARK: u32 = 1;
 
-/// The TTL of a packet that is no answer. Any other has lost at least one by then.
+/// The TTL that flags a packet as not being a reply. Any other forwarded packet has a lower TTL at
+/// this point.
 const NOT_A_REPLY_TTL: u8 = 255;
 
-/// The tunnel would choose the host's route by the mark.
+/// Clears the fwmark after the reverse check. Otherwise the mark would influence the host's route
+/// for the tunnel packet.
 pub(super) fn clear_fwmark_expr() -> NftExpr {
     NftExpr::Mark(FwmarkExpr::Set(0))
 }
@@ -37,54 +42,63 @@ pub(super) fn match_reverse_check_fwmark() -> NftExpr {
     NftExpr::Mark(FwmarkExpr::Is(REVERSE_CHECK_FWMARK))
 }
 
-/// The end of a list's reversed rules.
+/// Builds the rule that ends an inbound list's reverse check, for packets that no entry has
+/// allowed.
 pub(super) fn goto_reverse_denied_chain_rule() -> NftRule {
     rule!("both send first" => match_reverse_check_fwmark(), clear_fwmark_expr(), goto_verdict(REVERSE_DENIED_CHAIN.into()))
 }
 
-/// The rules that find those packets. TCP and ICMP show by themselves which packet is an answer.
+/// Builds the rules that send packets of a possible simultaneous open to the reverse check. TCP and
+/// ICMP are exempt, because their headers show which packet is a reply.
 pub(super) fn build_non_tcp_jumps_to_reverse_check() -> Vec<NftRule> {
-    let overlay = |end| match_ifname(end, names::routed_vxlan_ifname().as_str());
-    let sent = |end| NftExpr::Connection(ConntrackExpr::SentBy(end));
-    let evident = [
+    let overlay = |side| match_ifname(side, names::routed_vxlan_ifname().as_str());
+    let sent_by = |side| NftExpr::Connection(ConntrackExpr::SentBy(side));
+    let exempt_protocols = [
         L4Protocol::Tcp as u8,
         icmp_protocol_number(IpFamily::V4),
         icmp_protocol_number(IpFamily::V6),
     ];
-    let mut leaving = rule!("both may send first" => overlay(Destination), sent(Source));
-    leaving.terms.extend(evident.map(NftExpr::NotProtocol));
+
+    let mut leaving = rule!("both may send first" => overlay(Destination), sent_by(Source));
+    leaving
+        .terms
+        .extend(exempt_protocols.map(NftExpr::NotProtocol));
     leaving.terms.push(goto_verdict(REVERSE_CHECK_CHAIN.into()));
+
     let arriving = IpFamily::ALL.map(|family| {
         let hops = NftExpr::Hops(family, NOT_A_REPLY_TTL - 1, NOT_A_REPLY_TTL - 1);
-        rule!("both have sent first" => overlay(Source), sent(Destination), hops, goto_verdict(REVERSE_CHECK_CHAIN.into()))
+        rule!("both have sent first" => overlay(Source), sent_by(Destination), hops, goto_verdict(REVERSE_CHECK_CHAIN.into()))
     });
     [leaving].into_iter().chain(arriving).collect()
 }
 
-/// `defaults` are the subnets with a list `in`.
+/// Builds the chains of the reverse check. `defaults` are the subnets whose network has a default
+/// inbound list.
 pub(super) fn build_reverse_check_chains(
     defaults: impl Iterator<Item = IpNetwork>,
 ) -> [(String, Vec<NftRule>); CHAIN_COUNT] {
-    let mut lists =
+    let mut check_rules =
         vec![rule!("the other way round" => NftExpr::Mark(FwmarkExpr::Set(REVERSE_CHECK_FWMARK)))];
-    lists.extend(IpFamily::ALL.map(|family| {
-        let own = vec![SetKeyField::Peer(family, Source)];
-        rule!("a container's list" => NftExpr::VerdictMap(address_to_chain_map(AccessDirection::In, family).name, own))
+    check_rules.extend(IpFamily::ALL.map(|family| {
+        let key = vec![SetKeyField::Peer(family, Source)];
+        rule!("a container's list" => NftExpr::VerdictMap(address_to_chain_map(AccessDirection::In, family).name, key))
     }));
-    lists.extend(defaults.map(|subnet| {
+    check_rules.extend(defaults.map(|subnet| {
         let within = NftExpr::Connection(ConntrackExpr::Within(Source, subnet));
         rule!("a network's list" => within, goto_verdict(chain_name_for_ip_or_subnet(AccessDirection::In, subnet)))
     }));
-    lists.push(rule!("no list" => clear_fwmark_expr(), NftExpr::Accept));
-    let answer = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
-    let mut unadmitted = vec![rule!("it is no answer" => answer, NftExpr::Drop)];
-    // A packet of traceroute still ends at the next router.
-    unadmitted.extend(IpFamily::ALL.map(|family| {
+    check_rules.push(rule!("no list" => clear_fwmark_expr(), NftExpr::Accept));
+
+    let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
+    let mut denied_rules = vec![rule!("it is no answer" => is_reply, NftExpr::Drop)];
+    // Leave a TTL of 1 unchanged, so that a traceroute probe still expires at the next router.
+    denied_rules.extend(IpFamily::ALL.map(|family| {
         rule!("tell the other host" => NftExpr::Hops(family, 2, u8::MAX), NftExpr::SetHops(family, NOT_A_REPLY_TTL))
     }));
-    unadmitted.push(rule!("the server's host decides" => NftExpr::Accept));
+    denied_rules.push(rule!("the server's host decides" => NftExpr::Accept));
+
     [
-        (REVERSE_CHECK_CHAIN.into(), lists),
-        (REVERSE_DENIED_CHAIN.into(), unadmitted),
+        (REVERSE_CHECK_CHAIN.into(), check_rules),
+        (REVERSE_DENIED_CHAIN.into(), denied_rules),
     ]
 }

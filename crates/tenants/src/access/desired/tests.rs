@@ -1,3 +1,5 @@
+//! Tests of the access list table that is computed from the records.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -16,7 +18,7 @@ fn parse_ip(text: &str) -> IpAddr {
 }
 
 fn lan_from_addresses(addresses: &[&str]) -> HostLanAddresses {
-    HostLanAddresses::new(addresses.iter().map(|it| it.parse().unwrap()))
+    HostLanAddresses::new(addresses.iter().map(|address| address.parse().unwrap()))
 }
 
 #[test]
@@ -27,7 +29,7 @@ fn each_client_at_a_published_port_has_its_words() {
         "169.254.64.2/31",
         "127.0.0.1/8",
     ]);
-    for (client, wanted) in [
+    for (client, expected) in [
         ("192.168.0.1", "lan"),
         ("100.127.0.1", "lan"),
         ("198.51.100.9", "lan"),
@@ -38,30 +40,33 @@ fn each_client_at_a_published_port_has_its_words() {
         ("fd6e:6574:7069:7065::2", "internet"),
         ("2001:db8:1::9", "internet"),
     ] {
-        let words = [
+        let keywords: Vec<_> = [
             InboundSource::Lan,
             InboundSource::Internet,
             InboundSource::Host,
         ]
-        .into_iter();
-        let words = words.filter(|who| lan.client_matches_source(who, parse_ip(client)));
-        let words = Vec::from_iter(words.map(|who| who.to_string()));
-        assert_eq!(words.join(" "), wanted, "{client}");
+        .into_iter()
+        .filter(|source| lan.client_matches_source(source, parse_ip(client)))
+        .map(|source| source.to_string())
+        .collect();
+        assert_eq!(keywords.join(" "), expected, "{client}");
     }
 }
 
 #[test]
 fn subnets_that_touch_or_overlap_are_one_range() {
     let lan = lan_from_addresses(&["11.0.0.1/8", "192.168.1.2/24", "255.255.255.1/24"]);
+
     let bounds = lan
         .build_set_elements()
         .into_iter()
-        .filter(|it| it.set == "lan4");
-    let bounds = bounds.map(|it| match it.key[..] {
-        [NftValue::Address(ip)] if it.value.is_empty() => format!("{ip}-"),
+        .filter(|element| element.set == "lan4");
+    let bounds = bounds.map(|element| match element.key[..] {
+        [NftValue::Address(ip)] if element.value.is_empty() => format!("{ip}-"),
         [NftValue::Address(ip)] => format!("{ip} "),
         _ => String::new(),
     });
+
     assert_eq!(
         String::from_iter(bounds),
         "0.0.0.0 10.0.0.0-12.0.0.0 100.64.0.0-100.128.0.0 172.16.0.0-172.32.0.0 \
@@ -69,25 +74,32 @@ fn subnets_that_touch_or_overlap_are_one_range() {
     );
 }
 
-fn sample_attachment(host: &str, name: &str, address: &str, more: &Json) -> AttachmentRecord {
+fn sample_attachment(
+    host: &str,
+    name: &str,
+    address: &str,
+    extra_fields: &Json,
+) -> AttachmentRecord {
     let mut record = json!({
         "version": 1, "host": host, "target": name, "ifname": "eth1", "state": "active", "boot_id": "b",
         "netns_cookie": 1, "kind": "routed", "link": "npr1", "mac": "02:00:00:00:00:01", "mtu": 1500,
         "network": "shop", "tenant": "acme", "router_port": name, "addresses": [format!("{address}/24")],
     });
     let fields = record.as_object_mut().unwrap();
-    fields.extend(more.as_object().unwrap().clone());
+    fields.extend(extra_fields.as_object().unwrap().clone());
     serde_json::from_value(record).unwrap()
 }
 
-/// The table of a router that has `db` at 10.0.0.5, with a list.
+/// Builds the access list table of a router whose container `db`, at 10.0.0.5, has an inbound list.
+/// `change` edits the inputs first.
 fn build_sample_ruleset(
     snapshot: &mut NftTableSnapshot,
     change: impl FnOnce(&mut AccessTableInputs<'_>),
 ) -> Option<DesiredChainsAndElements> {
-    let (served, tenant): (_, TenantName) = (ManagedNetworks::default(), "acme".parse().unwrap());
-    let mut facts = AccessTableInputs {
-        served: &served,
+    let (managed_networks, tenant): (_, TenantName) =
+        (ManagedNetworks::default(), "acme".parse().unwrap());
+    let mut inputs = AccessTableInputs {
+        served: &managed_networks,
         tenant: &tenant,
         lan: HostLanAddresses::default(),
         records: vec![sample_attachment(
@@ -101,18 +113,18 @@ fn build_sample_ruleset(
         far: BTreeMap::new(),
         is_current: true,
     };
-    change(&mut facts);
-    facts.build_desired_ruleset(snapshot)
+    change(&mut inputs);
+    inputs.build_desired_ruleset(snapshot)
 }
 
-fn ruleset_to_kernel_table(pieces: DesiredChainsAndElements) -> NftTableSnapshot {
+fn ruleset_to_kernel_table(ruleset: DesiredChainsAndElements) -> NftTableSnapshot {
     NftTableSnapshot {
-        chains: pieces
+        chains: ruleset
             .chains
             .into_keys()
-            .map(|it| (it, Vec::new()))
+            .map(|name| (name, Vec::new()))
             .collect(),
-        elements: pieces.elements,
+        elements: ruleset.elements,
         ..NftTableSnapshot::default()
     }
 }
@@ -126,10 +138,12 @@ fn names_of_other_hosts_go_only_if_the_store_says_so() {
         &json!({}),
     ));
     let before = ruleset_to_kernel_table(
-        build_sample_ruleset(&mut NftTableSnapshot::default(), |it| it.far = api).unwrap(),
+        build_sample_ruleset(&mut NftTableSnapshot::default(), |inputs| inputs.far = api).unwrap(),
     );
+
     for (is_current, count) in [(false, 2), (true, 1)] {
-        let after = build_sample_ruleset(&mut before.clone(), |it| it.is_current = is_current);
+        let after =
+            build_sample_ruleset(&mut before.clone(), |inputs| inputs.is_current = is_current);
         assert_eq!(
             AddressOwnerAndNames::parse_map_elements(&after.unwrap().elements).len(),
             count
@@ -142,18 +156,20 @@ fn a_list_stays_as_long_as_its_port() {
     let before = ruleset_to_kernel_table(
         build_sample_ruleset(&mut NftTableSnapshot::default(), |_| {}).unwrap(),
     );
-    let detaching = build_sample_ruleset(&mut before.clone(), |it| it.records[0].detaching = true);
+    let detaching = build_sample_ruleset(&mut before.clone(), |inputs| {
+        inputs.records[0].detaching = true
+    });
     assert!(detaching.unwrap().chains.contains_key("in-10.0.0.5"));
 
     let mut compared = before.clone();
-    assert!(build_sample_ruleset(&mut compared, |it| it.records.clear()).is_some());
+    assert!(build_sample_ruleset(&mut compared, |inputs| inputs.records.clear()).is_some());
     assert!(!compared.chains.contains_key("in-10.0.0.5"));
 
-    let gone = build_sample_ruleset(&mut before.clone(), |it| {
-        it.records[0].detaching = true;
-        (it.links, it.routes) = (BTreeSet::new(), BTreeMap::new());
+    let without_port = build_sample_ruleset(&mut before.clone(), |inputs| {
+        inputs.records[0].detaching = true;
+        (inputs.links, inputs.routes) = (BTreeSet::new(), BTreeMap::new());
     });
-    assert_eq!(gone, None);
+    assert_eq!(without_port, None);
     assert_eq!(
         before.chains.len() - 1 + build_nft_table_skeleton(StoreId::random()).sets.len(),
         base_chain_and_set_count()
@@ -165,7 +181,7 @@ fn an_address_has_the_names_of_the_container_that_it_leads_to() {
     let former = sample_attachment("h1", "api", "10.0.0.5", &json!({ "in": "any" }));
     let alone = build_sample_ruleset(&mut NftTableSnapshot::default(), |_| {});
     assert_eq!(
-        build_sample_ruleset(&mut NftTableSnapshot::default(), |it| it
+        build_sample_ruleset(&mut NftTableSnapshot::default(), |inputs| inputs
             .records
             .push(former)),
         alone
@@ -177,21 +193,23 @@ fn a_rename_vacates_no_address() {
     let before = ruleset_to_kernel_table(
         build_sample_ruleset(&mut NftTableSnapshot::default(), |_| {}).unwrap(),
     );
+
     let vacates = |name: &str, port: &str| {
-        let now = sample_attachment(
+        let record = sample_attachment(
             "h1",
             name,
             "10.0.0.5",
             &json!({ "in": "none", "router_port": port }),
         );
-        let after = build_sample_ruleset(&mut NftTableSnapshot::default(), |it| {
-            (it.records, it.links) = (vec![now], [String::from(port)].into());
+        let after = build_sample_ruleset(&mut NftTableSnapshot::default(), |inputs| {
+            (inputs.records, inputs.links) = (vec![record], [String::from(port)].into());
         });
         let layout = build_nft_table_skeleton(StoreId::random());
         find_ips_changing_owner_in_patch(&NftTablePatch::from_diff(layout, &before, after.unwrap()))
             .vacated
             .contains(&parse_ip("10.0.0.5"))
     };
+
     assert!(!vacates("db", "db") && !vacates("renamed", "db"));
     assert!(vacates("heir", "heir"));
 }
@@ -202,13 +220,16 @@ fn the_lists_of_a_lost_network_stay_as_long_as_its_routes() {
     let mut compared = NftTableSnapshot::default();
     compared
         .chains
-        .extend(names.map(|it| (it.to_owned(), Vec::new())));
-    let pieces = build_sample_ruleset(&mut compared, |it| it.records[0].inbound = None).unwrap();
+        .extend(names.map(|name| (name.to_owned(), Vec::new())));
+
+    let ruleset =
+        build_sample_ruleset(&mut compared, |inputs| inputs.records[0].inbound = None).unwrap();
+
     assert_eq!(Vec::from_iter(compared.chains.keys()), [names[2]]);
     let jump = goto_verdict(names[0].into());
     assert!(
-        pieces.chains["judge"]
+        ruleset.chains["judge"]
             .iter()
-            .any(|it| it.terms.contains(&jump))
+            .any(|rule| rule.terms.contains(&jump))
     );
 }

@@ -1,4 +1,4 @@
-//! Finds the source address, the link and the routes that an exit stands for on a host.
+//! Resolves a tenant's exit to a source address, a link and routes on this host.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,25 +9,29 @@ use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::link::Link;
 use netpipe_sys::route::Route;
 
-/// The most routes of a link that are copied. Its gateway gets the packets of the others.
+/// The maximum number of a link's routes that are copied to an exit's routing table. Packets for
+/// the remaining routes go to the link's gateway.
 const MAX_COPIED_ROUTES: usize = 64;
 
-/// The facts that exits depend on.
+/// The host's links, addresses and routes, from which exits are resolved.
 #[derive(Debug, Default)]
 pub struct HostRoutingState {
-    /// At least the links that exits name, or whose addresses they name.
+    /// The host's links: at least those that an exit names, or that have an address that an exit
+    /// names.
     pub links: Vec<Link>,
     pub addresses: Vec<InterfaceAddress>,
     /// The routes of all tables except netpipe's, those of the main table first.
     pub routes: Vec<Route>,
-    /// The link by which the host itself reaches the internet, for IPv4 and for IPv6.
+    /// The index of the link through which the host itself reaches the internet: `[IPv4, IPv6]`.
+    /// `None` if there is no route.
     pub usual: [Option<u32>; 2],
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct EgressSourceIpAndLink {
     pub source: IpAddr,
-    /// None if the host's own routes choose the link.
+    /// The link through which the packets must leave. `None` if the host's own routes choose the
+    /// link.
     pub bound: Option<EgressLink>,
 }
 
@@ -36,20 +40,20 @@ pub struct EgressSourceIpAndLink {
 pub struct EgressLink {
     pub link: IfName,
     pub routes: Vec<Route>,
-    /// Whether it is an Ethernet link for which the host knows no router.
+    /// Whether the link is an Ethernet link on which the host has no gateway.
     pub lacks_gateway: bool,
     pub has_carrier: bool,
 }
 
-/// The reason why an exit cannot be used in a family.
+/// The reason why an exit cannot be used for an IP family.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ExitUnavailable {
     NoLink(IfName),
     Down(String),
     NoAddressOn(IfName),
-    /// The exit has no address of the family.
+    /// The exit lists no address of this IP family.
     NotNamed,
-    /// The host has none of the exit's addresses of the family.
+    /// The host has none of the addresses that the exit lists for this IP family.
     NotHeld,
 }
 
@@ -75,14 +79,16 @@ impl HostRoutingState {
     ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
         match exit {
             TenantExitSelector::Link(name) => self.resolve_link_exit(name, ipv6),
-            TenantExitSelector::Addresses(all) => self.resolve_address_exit(all, ipv6),
+            TenantExitSelector::Addresses(addresses) => self.resolve_address_exit(addresses, ipv6),
         }
     }
 
-    /// An address whose duplicate address detection still runs counts, because NAT does not need to bind it.
+    /// Returns the host's addresses that can be an exit's source. An address that is still in
+    /// duplicate address detection counts, because NAT does not need to bind it.
     fn usable_addresses(&self, ipv6: bool) -> impl DoubleEndedIterator<Item = &InterfaceAddress> {
-        let all = self.addresses.iter();
-        all.filter(move |it| it.ip.is_ipv6() == ipv6 && !it.link_scope && !it.duplicate)
+        self.addresses.iter().filter(move |address| {
+            address.ip.is_ipv6() == ipv6 && !address.link_scope && !address.duplicate
+        })
     }
 
     fn resolve_link_exit(
@@ -92,99 +98,125 @@ impl HostRoutingState {
     ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
         let is_named = |link: &&Link| {
             let mut names = link.other_names.iter().chain([&link.name]);
-            names.any(|it| it == name.as_str())
+            names.any(|link_name| link_name == name.as_str())
         };
-        let link = self.links.iter().find(is_named);
-        let link = link.ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?;
+        let link = self
+            .links
+            .iter()
+            .find(is_named)
+            .ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?;
         if !link.up {
             return Err(ExitUnavailable::Down(link.name.clone()));
         }
-        let mut own = self
+
+        let mut link_addresses = self
             .usable_addresses(ipv6)
-            .filter(|it| it.link == link.index);
+            .filter(|address| address.link == link.index);
         let is_private = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unique_local());
         let source = if ipv6 {
-            // The kernel lists the newest address first, and the oldest one changes least often.
-            own.rev()
-                .min_by_key(|it| (it.left.1 == 0, is_private(it.ip.ip())))
+            // Prefer the oldest address, which changes least often. The kernel lists the newest
+            // address first.
+            link_addresses
+                .rev()
+                .min_by_key(|address| (address.left.1 == 0, is_private(address.ip.ip())))
         } else {
-            own.next()
+            link_addresses.next()
         };
         let source = source.ok_or_else(|| ExitUnavailable::NoAddressOn(name.clone()))?;
-        let bound = self.compute_egress_link_routes(link, ipv6);
+
+        let required_link = self.compute_egress_link_routes(link, ipv6);
         Ok(EgressSourceIpAndLink {
             source: source.ip.ip(),
-            bound: Some(bound.ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?),
+            bound: Some(required_link.ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?),
         })
     }
 
-    /// An address on a second uplink leaves by that link, because the first one's provider would drop it.
+    /// Resolves an exit that lists source addresses. An address on a secondary uplink must leave
+    /// through that link, because the primary uplink's provider would drop its packets.
     fn resolve_address_exit(
         &self,
-        all: &[IpAddr],
+        addresses: &[IpAddr],
         ipv6: bool,
     ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
-        let mut lack = ExitUnavailable::NotNamed;
-        for &source in all.iter().filter(|ip| ip.is_ipv6() == ipv6) {
-            let holds = |link: &&Link| {
-                let mut held = self.usable_addresses(ipv6);
-                held.any(|it| it.link == link.index && it.ip.ip() == source)
+        let mut reason = ExitUnavailable::NotNamed;
+        for &source in addresses.iter().filter(|ip| ip.is_ipv6() == ipv6) {
+            let has_source = |link: &&Link| {
+                let mut usable = self.usable_addresses(ipv6);
+                usable.any(|address| address.link == link.index && address.ip.ip() == source)
             };
-            let holders = self.links.iter().filter(holds);
-            match holders.min_by_key(|link| !link.up) {
+            let candidate_links = self.links.iter().filter(has_source);
+            match candidate_links.min_by_key(|link| !link.up) {
                 Some(link) if link.up => {
-                    let is_second = self.usual[usize::from(ipv6)] != Some(link.index)
+                    let is_secondary_uplink = self.usual[usize::from(ipv6)] != Some(link.index)
                         && self.routes_on_link(link, ipv6).any(Route::is_default);
-                    let bound = self
+                    let required_link = self
                         .compute_egress_link_routes(link, ipv6)
-                        .filter(|_| is_second);
-                    return Ok(EgressSourceIpAndLink { source, bound });
+                        .filter(|_| is_secondary_uplink);
+                    return Ok(EgressSourceIpAndLink {
+                        source,
+                        bound: required_link,
+                    });
                 }
-                Some(link) => lack = ExitUnavailable::Down(link.name.clone()),
-                None if lack == ExitUnavailable::NotNamed => lack = ExitUnavailable::NotHeld,
+                Some(link) => reason = ExitUnavailable::Down(link.name.clone()),
+                None if reason == ExitUnavailable::NotNamed => reason = ExitUnavailable::NotHeld,
                 None => {}
             }
         }
-        Err(lack)
+        Err(reason)
     }
 
     fn routes_on_link(&self, link: &Link, ipv6: bool) -> impl Iterator<Item = &Route> {
         let index = link.index;
-        let all = self.routes.iter();
-        all.filter(move |it| it.link == index && it.destination.is_ipv6() == ipv6)
+        self.routes
+            .iter()
+            .filter(move |route| route.link == index && route.destination.is_ipv6() == ipv6)
     }
 
-    /// Copies a link's routes, and makes the widest one with a gateway the default route. Returns none for a link
-    /// whose name rules cannot have.
+    /// Copies a link's routes, and turns the widest route with a gateway into the default route.
+    /// Returns `None` if the link's name cannot be used in a rule.
     fn compute_egress_link_routes(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
-        let copy = |to, model: Option<&Route>| Route {
-            onlink: model.is_some_and(|it| it.onlink),
-            ..Route::new(to, model.and_then(|it| it.gateway), link.index, None)
+        let copy_route = |destination, original: Option<&Route>| Route {
+            onlink: original.is_some_and(|route| route.onlink),
+            ..Route::new(
+                destination,
+                original.and_then(|route| route.gateway),
+                link.index,
+                None,
+            )
         };
-        let leads_on = |it: &&Route| it.is_default() || it.gateway.is_some();
-        let widest = self.routes_on_link(link, ipv6).filter(leads_on);
-        let widest = widest.min_by_key(|it| it.destination.prefix());
+
+        let is_default_or_via_gateway =
+            |route: &&Route| route.is_default() || route.gateway.is_some();
+        let widest = self
+            .routes_on_link(link, ipv6)
+            .filter(is_default_or_via_gateway);
+        let widest = widest.min_by_key(|route| route.destination.prefix());
         let is_ethernet = link.hardware == libc::ARPHRD_ETHER;
+
         let mut routes: Vec<Route> = Vec::new();
-        // On a tunnel without gateways, the default route covers all others.
-        if is_ethernet || widest.is_some_and(|it| it.gateway.is_some()) {
-            let mut own = Vec::from_iter(
+        // Copy no routes for a tunnel without gateways: its default route covers all other routes.
+        if is_ethernet || widest.is_some_and(|route| route.gateway.is_some()) {
+            let mut link_routes = Vec::from_iter(
                 self.routes_on_link(link, ipv6)
-                    .filter(|it| !it.is_default()),
+                    .filter(|route| !route.is_default()),
             );
-            own.sort_by_key(|it| it.gateway.is_some());
-            for route in own.into_iter().take(MAX_COPIED_ROUTES) {
-                if routes.iter().all(|it| it.destination != route.destination) {
-                    routes.push(copy(route.destination, Some(route)));
+            link_routes.sort_by_key(|route| route.gateway.is_some());
+            for route in link_routes.into_iter().take(MAX_COPIED_ROUTES) {
+                if routes
+                    .iter()
+                    .all(|copied| copied.destination != route.destination)
+                {
+                    routes.push(copy_route(route.destination, Some(route)));
                 }
             }
         }
-        let everywhere: IpAddr = if ipv6 {
+
+        let unspecified: IpAddr = if ipv6 {
             Ipv6Addr::UNSPECIFIED.into()
         } else {
             Ipv4Addr::UNSPECIFIED.into()
         };
-        routes.push(copy(names::build_ip_network(everywhere, 0), widest));
+        routes.push(copy_route(names::build_ip_network(unspecified, 0), widest));
         Some(EgressLink {
             link: link.name.parse().ok()?,
             routes,
@@ -198,7 +230,8 @@ impl HostRoutingState {
 mod tests {
     use super::*;
 
-    /// `eth0` is the usual way out, `eth1` has a gateway of its own, `eth2` has none, and `eth3` is down.
+    /// Returns a host on which `eth0` has the default route, `eth1` has a separate gateway, `eth2`
+    /// has no gateway, and `eth3` is down.
     fn sample_host_state() -> HostRoutingState {
         let link = |(index, name): (u32, &str)| Link {
             index,
@@ -220,6 +253,7 @@ mod tests {
         let route = |(to, via, link): (&str, &str, u32)| {
             Route::new(to.parse().unwrap(), via.parse().ok(), link, None)
         };
+
         let routes = [
             ("0.0.0.0/0", "10.0.1.1", 1),
             ("10.9.0.0/16", "10.0.2.9", 2),
@@ -237,14 +271,18 @@ mod tests {
 
     fn describe_egress_path(exit: &str, ipv6: bool) -> String {
         match sample_host_state().resolve_egress_path(&exit.parse().unwrap(), ipv6) {
-            Err(lack) => lack.to_string(),
-            Ok(EgressSourceIpAndLink { source, bound }) => {
-                bound.map_or(source.to_string(), |bound| {
-                    let routes = netpipe_spec::join_with_commas(&bound.routes);
-                    let doubt = if bound.lacks_gateway { "?" } else { "" };
-                    format!("{source} by {}: {routes}{doubt}", bound.link)
-                })
-            }
+            Err(reason) => reason.to_string(),
+            Ok(EgressSourceIpAndLink {
+                source,
+                bound: required_link,
+            }) => required_link.map_or(source.to_string(), |required_link| {
+                let routes = netpipe_spec::join_with_commas(&required_link.routes);
+                let gateway_marker = if required_link.lacks_gateway { "?" } else { "" };
+                format!(
+                    "{source} by {}: {routes}{gateway_marker}",
+                    required_link.link
+                )
+            }),
         }
     }
 
@@ -252,7 +290,7 @@ mod tests {
     fn an_exit_has_a_source_and_perhaps_a_link() {
         let second =
             "10.0.2.2 by eth1: 10.0.2.0/24, 10.9.0.0/16 via 10.0.2.9, default via 10.0.2.1";
-        for (exit, wanted) in [
+        for (exit, expected) in [
             ("192.0.2.1,10.0.4.2,10.0.1.2", "10.0.1.2"),
             ("10.0.3.2", "10.0.3.2"),
             ("10.0.2.2", second),
@@ -263,8 +301,9 @@ mod tests {
             ("eth3", "`eth3` is down"),
             ("10.0.4.2", "`eth3` is down"),
         ] {
-            assert_eq!(describe_egress_path(exit, false), wanted);
+            assert_eq!(describe_egress_path(exit, false), expected);
         }
+
         assert_eq!(
             describe_egress_path("10.0.1.2", true),
             ExitUnavailable::NotNamed.to_string()

@@ -1,4 +1,4 @@
-//! The host's nftables table for tenants with an exit.
+//! Builds the host's nftables table for tenants with an exit.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,21 +21,21 @@ use netpipe_sys::route::tenant_exit_rule::EXIT_FWMARK;
 
 pub const TABLE_NAME: &str = "netpipe-exit";
 
-/// The uplinks of the tenants with an exit.
+/// The nftables set of the uplinks of all tenants with an exit.
 const TENANT_UPLINKS_SET: &str = "tenants";
 
-/// Each of these uplinks with its source address.
+/// The nftables set that pairs each tenant's uplink with the source address of its exit.
 const SOURCE_ADDRESSES_SET: &str = "sources";
 
 const LOCAL_CONTAINERS_CHAIN: &str = "on_host";
 
-/// Behind the translation of the destination and wg-quick's marks, and before firewalld's check of the reverse path.
+/// Runs after DNAT and after wg-quick sets its marks, but before firewalld's reverse path check.
 const FWMARK_CHAIN_PRIORITY: i32 = -90;
 
-/// The offset of TCP's flags, and the bit of SYN (RFC 9293 section 3.1).
+/// The byte offset of the TCP flags, and the SYN bit (RFC 9293 section 3.1).
 const TCP_SYN_OFFSET_AND_MASK: (u32, u8) = (13, 0x02);
 
-/// The uplink that an element of the table is about.
+/// Returns the name of the uplink to which an element of the exit table belongs.
 pub fn parse_uplink_from_set_element(element: &SetElement) -> Option<&str> {
     match element.key.first()? {
         NftValue::Link(name) => Some(name),
@@ -59,21 +59,22 @@ fn match_exit_connmark() -> NftExpr {
     NftExpr::Connection(ConntrackExpr::HasBits(EXIT_FWMARK))
 }
 
-fn match_from_tenant_uplink(tenant: &ResolvedExit) -> NftExpr {
-    match_ifname(Source, tenant.uplink_name().as_str())
+fn match_from_tenant_uplink(exit: &ResolvedExit) -> NftExpr {
+    match_ifname(Source, exit.uplink_name().as_str())
 }
 
-/// Marks the packets that the tenant's own routing table is for. Those that arrive by the exit get the mark too,
-/// because `rp_filter` looks up their way back.
-fn build_nft_rules_setting_fwmark(all: &[ResolvedExit]) -> Vec<NftRule> {
+/// Builds the rules that set the fwmark on packets that must use the exit's routing table. Packets
+/// that arrive through the exit get the mark too, because `rp_filter` looks up their reverse path.
+fn build_nft_rules_setting_fwmark(exits: &[ResolvedExit]) -> Vec<NftRule> {
     let mark = || NftExpr::AddMark(EXIT_FWMARK);
-    let arrival = |tenant: &ResolvedExit| {
-        let by = match_ifname(Source, tenant.required_egress_link()?.link.as_str());
-        let to = NftExpr::Within(Destination, tenant.address.into());
-        let note = NftExpr::Connection(ConntrackExpr::AddBits(EXIT_FWMARK));
-        Some(rule!("arrives by the exit" => by, to, note, mark()))
+    let arrival_rule = |exit: &ResolvedExit| {
+        let from_exit_link = match_ifname(Source, exit.required_egress_link()?.link.as_str());
+        let to_tenant = NftExpr::Within(Destination, exit.address.into());
+        let set_connmark = NftExpr::Connection(ConntrackExpr::AddBits(EXIT_FWMARK));
+        Some(rule!("arrives by the exit" => from_exit_link, to_tenant, set_connmark, mark()))
     };
-    let mut rules = Vec::from_iter(all.iter().filter_map(arrival));
+
+    let mut rules = Vec::from_iter(exits.iter().filter_map(arrival_rule));
     rules.extend([
         build_non_exit_accept_rule(),
         rule!("the connection uses the exit" => match_exit_connmark(), mark(), Accept),
@@ -84,54 +85,60 @@ fn build_nft_rules_setting_fwmark(all: &[ResolvedExit]) -> Vec<NftRule> {
     rules
 }
 
-/// Stops everything that is not about to leave by the exit, whatever has routed it.
-fn build_forward_only_via_exit_rules(all: &[ResolvedExit]) -> Vec<NftRule> {
+/// Builds the rules that reject each packet of a tenant that is not about to leave through the
+/// tenant's exit, however it was routed.
+fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
     let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
     let (offset, bit) = TCP_SYN_OFFSET_AND_MASK;
     let syn = NftExpr::Bits(offset, vec![bit], vec![bit]);
-    // A VPN's link is narrower than the container's, and many servers never learn that.
+
+    // Clamp the MSS: a VPN link has a smaller MTU than the container's link, and path MTU discovery
+    // fails with many servers.
     let mut rules = vec![
         build_non_exit_accept_rule(),
         rule!("segments that fit" => tcp, syn, NftExpr::ClampMss),
     ];
-    for tenant in all.iter().filter(|it| it.way.is_ok()) {
+
+    for exit in exits.iter().filter(|exit| exit.way.is_ok()) {
         let mut terms = vec![
-            match_from_tenant_uplink(tenant),
-            NftExpr::IsFamily(IpFamily::from_ip(tenant.address)),
+            match_from_tenant_uplink(exit),
+            NftExpr::IsFamily(IpFamily::from_ip(exit.address)),
         ];
         terms.extend(
-            tenant
-                .required_egress_link()
-                .map(|it| match_ifname(Destination, it.link.as_str())),
+            exit.required_egress_link()
+                .map(|egress| match_ifname(Destination, egress.link.as_str())),
         );
         terms.push(Accept);
         let why = "the exit";
         rules.push(NftRule { why, terms });
     }
+
     rules.extend([
         rule!("only by the exit" => match_exit_connmark(), Drop),
         build_reply_accept_rule(),
         dnat_jump_to_local_containers_rule(),
     ]);
-    // The client gets an error at once. The second rule is for a kernel that cannot reject.
-    rules.extend([NftExpr::Reject, Drop].map(|end| rule!("only by the exit" => end)));
+    // Reject, so that the client gets an error at once. The drop rule is for a kernel that cannot
+    // reject.
+    rules.extend([NftExpr::Reject, Drop].map(|verdict| rule!("only by the exit" => verdict)));
     rules
 }
 
-fn build_snat_chain(all: &[ResolvedExit]) -> NftChain {
-    let snat = |tenant: &ResolvedExit| {
-        let snat = match tenant.way.as_ref().ok()?.source {
+fn build_snat_chain(exits: &[ResolvedExit]) -> NftChain {
+    let snat_rule = |exit: &ResolvedExit| {
+        let snat = match exit.way.as_ref().ok()?.source {
             IpAddr::V4(ip) => NftExpr::Snat(ip),
             IpAddr::V6(ip) => NftExpr::Snat6(ip),
         };
-        Some(rule!("the exit's address" => match_from_tenant_uplink(tenant), snat))
+        Some(rule!("the exit's address" => match_from_tenant_uplink(exit), snat))
     };
     let rules = [
         build_non_exit_accept_rule(),
         dnat_jump_to_local_containers_rule(),
     ]
-    .into_iter();
-    let rules = rules.chain(all.iter().filter_map(snat)).collect();
+    .into_iter()
+    .chain(exits.iter().filter_map(snat_rule))
+    .collect();
     base_chain(
         "translate",
         NfHook::Postrouting,
@@ -140,58 +147,67 @@ fn build_snat_chain(all: &[ResolvedExit]) -> NftChain {
     )
 }
 
-/// Stops a connection that has another translation, and all of them once the host has lost the address.
+/// Builds the rules that drop a tenant's packets whose source is not the exit's address, and all of
+/// its packets once the host has lost that address.
 fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
-    // The kernel's neighbour discovery on an uplink seems to have come by that link.
-    let inward = rule!("to a router" => match_ifname(Destination, UPLINK_IFNAME_PATTERN), Accept);
+    // Accept packets to a router: the kernel's neighbour discovery on an uplink appears to have
+    // arrived through that uplink.
+    let to_router =
+        rule!("to a router" => match_ifname(Destination, UPLINK_IFNAME_PATTERN), Accept);
     let mut rules = vec![
         build_non_exit_accept_rule(),
-        inward,
+        to_router,
         build_reply_accept_rule(),
         dnat_jump_to_local_containers_rule(),
     ];
+
     rules.extend(IpFamily::ALL.map(|family| {
         let key = vec![
             SetKeyField::Link(Source),
             SetKeyField::Address(family, Source),
         ];
-        let is_exits = NftExpr::In(
+        let has_exit_source = NftExpr::In(
             NftSet::name_with_family_suffix(SOURCE_ADDRESSES_SET, family),
             key,
         );
-        rule!("the exit's address" => is_exits, NftExpr::FromLocal, Accept)
+        rule!("the exit's address" => has_exit_source, NftExpr::FromLocal, Accept)
     }));
     rules.push(rule!("only with the exit's address" => Drop));
     rules
 }
 
-/// Accepts the packets for this host's own containers, which do not leave it.
+/// Builds the rules that accept packets to this host's own containers, because those packets do not
+/// leave the host.
 fn rules_accepting_to_local_containers(nat: &HostNatConfig) -> Vec<NftRule> {
     let bridges = nat.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
-    let all =
+    let link_patterns =
         BTreeSet::from_iter(bridges.chain([UPLINK_IFNAME_PATTERN, "docker*", "br-*", "podman*"]));
     let accept = |name| rule!("containers of this host" => match_ifname(Destination, name), Accept);
-    all.into_iter().map(accept).collect()
+    link_patterns.into_iter().map(accept).collect()
 }
 
-pub fn build_exit_nft_table(all: &[ResolvedExit], nat: &HostNatConfig, store: StoreId) -> NftTable {
-    let is_tenants = NftExpr::In(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]);
-    let unseal = rule!("these frames are not forwarded without this table" => is_tenants, NftExpr::TakeAsOwn);
+pub fn build_exit_nft_table(
+    exits: &[ResolvedExit],
+    nat: &HostNatConfig,
+    store: StoreId,
+) -> NftTable {
+    let from_exit_tenant = NftExpr::In(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]);
+    let unseal = rule!("these frames are not forwarded without this table" => from_exit_tenant, NftExpr::TakeAsOwn);
     let chains = vec![
         base_chain("unseal", NfHook::Prerouting, RAW_PRIORITY, vec![unseal]),
         base_chain(
             "steer",
             NfHook::Prerouting,
             FWMARK_CHAIN_PRIORITY,
-            build_nft_rules_setting_fwmark(all),
+            build_nft_rules_setting_fwmark(exits),
         ),
         base_chain(
             "forward",
             NfHook::Forward,
             FILTER_PRIORITY,
-            build_forward_only_via_exit_rules(all),
+            build_forward_only_via_exit_rules(exits),
         ),
-        build_snat_chain(all),
+        build_snat_chain(exits),
         base_chain(
             "leaving",
             NfHook::Postrouting,
@@ -203,6 +219,7 @@ pub fn build_exit_nft_table(all: &[ResolvedExit], nat: &HostNatConfig, store: St
             rules_accepting_to_local_containers(nat),
         ),
     ];
+
     let mut table = nft::build_table(TABLE_NAME, store, chains);
     table
         .sets
@@ -215,17 +232,18 @@ pub fn build_exit_nft_table(all: &[ResolvedExit], nat: &HostNatConfig, store: St
             &[],
         )
     }));
-    for tenant in all {
-        let uplink = || NftValue::Link(tenant.uplink_name().to_string());
+
+    for exit in exits {
+        let uplink = || NftValue::Link(exit.uplink_name().to_string());
         table
             .elements
             .insert(SetElement::new(TENANT_UPLINKS_SET, &[uplink()], &[]));
-        if let Ok(way) = &tenant.way {
+        if let Ok(egress_path) = &exit.way {
             let set = NftSet::name_with_family_suffix(
                 SOURCE_ADDRESSES_SET,
-                IpFamily::from_ip(way.source),
+                IpFamily::from_ip(egress_path.source),
             );
-            let key = [uplink(), NftValue::Address(way.source)];
+            let key = [uplink(), NftValue::Address(egress_path.source)];
             table.elements.insert(SetElement::new(set, &key, &[]));
         }
     }

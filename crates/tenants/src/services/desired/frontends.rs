@@ -1,4 +1,4 @@
-//! Fronts with their backends, to and from the elements of the table.
+//! Converts frontends and their backends to and from the set elements of the service table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,88 +13,97 @@ use netpipe_sys::firewall::{
     SetElementChanges,
 };
 
-/// Some or all fronts of a router, each with the backends that get its new connections.
+/// Some or all frontends of a router, each with the backends that get its new connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackendsByFrontend(pub BTreeMap<Frontend, BTreeMap<SocketAddr, BackendOwnerHash>>);
 
 impl BackendsByFrontend {
-    /// The fronts in these elements. A position without its backend or its holder is left out.
+    /// Parses the frontends from the service table's elements. A position that lacks its backend
+    /// address or its owner is skipped.
     pub fn from_set_elements(elements: &BTreeSet<SetElement>) -> Self {
-        let mut all = Self::default();
+        let mut frontends = Self::default();
         let mut targets = Vec::new();
-        let mut holders = BTreeMap::new();
+        let mut owners = BTreeMap::new();
+
         for element in elements {
             match (Frontend::from_set_element(element), &element.value[..]) {
                 (None, _) => {}
-                (Some((front, None)), _) => all.add_frontend(front),
-                (Some(place), &[NftValue::Number(host), NftValue::Number(own)]) => {
-                    holders.insert(place, BackendOwnerHash([host, own]));
+                (Some((frontend, None)), _) => frontends.add_frontend(frontend),
+                (Some(slot), &[NftValue::Number(host), NftValue::Number(attachment)]) => {
+                    owners.insert(slot, BackendOwnerHash([host, attachment]));
                 }
-                (Some(place), _) => {
-                    targets.extend(backend_address_in_element(element).map(|it| (place, it)));
+                (Some(slot), _) => {
+                    targets
+                        .extend(backend_address_in_element(element).map(|target| (slot, target)));
                 }
             }
         }
-        for (place, target) in targets {
-            if let Some((backends, holder)) = all.0.get_mut(&place.0).zip(holders.get(&place)) {
-                backends.insert(target, *holder);
+
+        for (slot, target) in targets {
+            if let Some((backends, owner)) = frontends.0.get_mut(&slot.0).zip(owners.get(&slot)) {
+                backends.insert(target, *owner);
             }
         }
-        all
+        frontends
     }
 
-    /// Adds a front, which refuses connections until it has a backend.
-    pub fn add_frontend(&mut self, front: Frontend) {
-        self.0.entry(front).or_default();
+    /// Adds a frontend, which refuses connections until it has a backend.
+    pub fn add_frontend(&mut self, frontend: Frontend) {
+        self.0.entry(frontend).or_default();
     }
 
-    /// Adds an attachment to these fronts. An address that this host has stays with this host's attachment.
+    /// Adds an attachment as a backend of each frontend in `targets`. If a local and a remote
+    /// attachment have the same address, the local attachment keeps it.
     pub fn add_backend(
         &mut self,
-        holder: BackendOwnerHash,
-        all: impl IntoIterator<Item = (Frontend, SocketAddr)>,
+        owner: BackendOwnerHash,
+        targets: impl IntoIterator<Item = (Frontend, SocketAddr)>,
     ) {
-        for (front, target) in all {
-            let backends = self.0.entry(front).or_default();
-            let known = backends.entry(target).or_insert(holder);
-            if holder.is_local() || !known.is_local() {
-                *known = holder;
+        for (frontend, target) in targets {
+            let backends = self.0.entry(frontend).or_default();
+            let current_owner = backends.entry(target).or_insert(owner);
+            if owner.is_local() || !current_owner.is_local() {
+                *current_owner = owner;
             }
         }
     }
 
-    /// Takes backends out of all fronts.
-    pub fn remove_backends_if(&mut self, is_gone: impl Fn(BackendOwnerHash) -> bool) {
+    /// Removes from all frontends the backends whose owner satisfies `predicate`.
+    pub fn remove_backends_if(&mut self, predicate: impl Fn(BackendOwnerHash) -> bool) {
         for backends in self.0.values_mut() {
-            backends.retain(|_, holder| !is_gone(*holder));
+            backends.retain(|_, owner| !predicate(*owner));
         }
     }
 
-    /// Removes the ports that backends of this host share.
+    /// Removes the frontends of the host ports that this host's backends share.
     pub fn remove_shared_port_frontends(&mut self) {
         self.0
-            .retain(|front, _| !matches!(front, Frontend::Port(..)));
+            .retain(|frontend, _| !matches!(frontend, Frontend::Port(..)));
     }
 
-    /// The numbers of backends that occur.
+    /// Returns each distinct number of backends that a frontend has.
     pub fn distinct_backend_counts(&self) -> BTreeSet<u32> {
-        self.0.values().map(|all| all.len() as u32).collect()
+        self.0
+            .values()
+            .map(|backends| backends.len() as u32)
+            .collect()
     }
 
     pub fn service_address_routes(&self) -> BTreeSet<NetnsConfigObject> {
         self.0
             .keys()
-            .filter_map(|front| front.proxy_arp_route())
+            .filter_map(|frontend| frontend.proxy_arp_route())
             .collect()
     }
 
-    /// Their elements and chains. The chains in `seen` for other numbers of backends stay, because a change of one
-    /// front cannot tell whether another front needs them.
+    /// Builds the frontends' set elements and balancer chains. The chains in `snapshot` for other
+    /// backend counts are kept, because an update of one frontend cannot tell whether another
+    /// frontend needs them.
     pub fn build_chains_and_elements(
         &self,
         snapshot: &NftTableSnapshot,
     ) -> DesiredChainsAndElements {
-        let mut pieces = DesiredChainsAndElements::default();
+        let mut ruleset = DesiredChainsAndElements::default();
         let mut counts = self.distinct_backend_counts();
         counts.extend(
             snapshot
@@ -103,73 +112,89 @@ impl BackendsByFrontend {
                 .filter_map(|name| backend_count_in_chain_name(name)),
         );
         for (chain, (_, element)) in counts.into_iter().map(build_balancer_chain) {
-            pieces.chains.extend([chain]);
-            pieces.elements.insert(element);
+            ruleset.chains.extend([chain]);
+            ruleset.elements.insert(element);
         }
-        for (front, backends) in &self.0 {
+
+        for (frontend, backends) in &self.0 {
             let count = NftValue::Number(backends.len() as u32);
-            let mut all = vec![(front.backend_count_key(), vec![count])];
-            for (position, (target, holder)) in (0..).zip(backends) {
+            let mut entries = vec![(frontend.backend_count_key(), vec![count])];
+            for (position, (target, owner)) in (0..).zip(backends) {
                 let mut value = vec![NftValue::Address(target.ip())];
                 value.extend(
-                    front
+                    frontend
                         .is_published_port()
                         .then_some(NftValue::Port(target.port())),
                 );
-                let values = [value, holder.0.map(NftValue::Number).into()];
-                all.extend(front.backend_slot_keys(position).into_iter().zip(values));
-                if holder.is_local() && !front.is_published_port() {
-                    all.push((hairpin_set_and_key(target.ip()), Vec::new()));
+                let values = [value, owner.0.map(NftValue::Number).into()];
+                entries.extend(frontend.backend_slot_keys(position).into_iter().zip(values));
+                if owner.is_local() && !frontend.is_published_port() {
+                    entries.push((hairpin_set_and_key(target.ip()), Vec::new()));
                 }
             }
-            let all = all.into_iter();
-            let elements = all.map(|((set, key), value)| SetElement::new(set.name, &key, &value));
-            pieces.elements.extend(elements);
+            let elements = entries
+                .into_iter()
+                .map(|((set, key), value)| SetElement::new(set.name, &key, &value));
+            ruleset.elements.extend(elements);
         }
-        pieces
+        ruleset
     }
 }
 
-/// The difference that a patch removes, in words.
+/// Describes, for the user, the difference that `patch` removes.
 pub fn describe_nft_table_difference(patch: &NftTablePatch) -> String {
-    let elements = patch.edit.new.iter().chain(&patch.edit.gone);
-    let fronts = elements.filter_map(Frontend::from_set_element);
-    let fronts = BTreeSet::from_iter(fronts.map(|(front, _)| front));
-    match (fronts.first(), fronts.len()) {
+    let frontends: BTreeSet<_> = patch
+        .edit
+        .new
+        .iter()
+        .chain(&patch.edit.gone)
+        .filter_map(Frontend::from_set_element)
+        .map(|(frontend, _)| frontend)
+        .collect();
+    match (frontends.first(), frontends.len()) {
         (None, _) => format!("the nftables table `{TABLE_NAME}` has other rules"),
-        (Some(front), 1) => format!("the backends of {front} differ"),
-        (Some(front), all) => format!("the backends of {front} and of {} more differ", all - 1),
+        (Some(frontend), 1) => format!("the backends of {frontend} differ"),
+        (Some(frontend), count) => format!(
+            "the backends of {frontend} and of {} more differ",
+            count - 1
+        ),
     }
 }
 
-/// The flows that an edit of the table makes stale.
+/// Returns the tracked connections that an edit of the service table makes stale.
 pub fn conntrack_flows_made_stale_by_edit(edit: &SetElementChanges) -> StaleServiceFlows {
-    let backends = |all: &[SetElement]| {
-        let backend = |it: &SetElement| {
+    let backends = |elements: &[SetElement]| {
+        let backend = |element: &SetElement| {
             Some((
-                Frontend::from_set_element(it)?.0,
-                backend_address_in_element(it)?,
+                Frontend::from_set_element(element)?.0,
+                backend_address_in_element(element)?,
             ))
         };
-        BTreeSet::from_iter(all.iter().filter_map(backend))
+        BTreeSet::from_iter(elements.iter().filter_map(backend))
     };
-    // The addresses whose number of backends is in these elements, and is not 0.
-    let served = |all: &[SetElement]| {
-        let all = all.iter().filter(|it| it.value != [NftValue::Number(0)]);
-        BTreeSet::from_iter(all.filter_map(|it| match Frontend::from_set_element(it)? {
-            (Frontend::Address(ip), None) => Some(ip),
-            _ => None,
+
+    // Finds the service addresses for which `elements` has a non-zero backend count.
+    let addresses_with_backends = |elements: &[SetElement]| {
+        let elements = elements
+            .iter()
+            .filter(|element| element.value != [NftValue::Number(0)]);
+        BTreeSet::from_iter(elements.filter_map(|element| {
+            match Frontend::from_set_element(element)? {
+                (Frontend::Address(ip), None) => Some(ip),
+                _ => None,
+            }
         }))
     };
+
     let mut stale = StaleServiceFlows {
-        first_served: &served(&edit.new) - &served(&edit.gone),
+        first_served: &addresses_with_backends(&edit.new) - &addresses_with_backends(&edit.gone),
         ..StaleServiceFlows::default()
     };
-    for (front, backend) in &backends(&edit.gone) - &backends(&edit.new) {
-        match front {
+    for (frontend, backend) in &backends(&edit.gone) - &backends(&edit.new) {
+        match frontend {
             Frontend::Address(ip) => stale.left_addresses.insert((ip, backend.ip())),
-            Frontend::Port(_, by, port) | Frontend::FabricPort(_, by, port) => {
-                stale.left_ports.insert((by, port, backend))
+            Frontend::Port(_, protocol, port) | Frontend::FabricPort(_, protocol, port) => {
+                stale.left_ports.insert((protocol, port, backend))
             }
         };
     }

@@ -1,4 +1,4 @@
-//! The maps of the table, and their keys and values.
+//! Defines the nftables maps of the service table, and their keys and values.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -12,18 +12,19 @@ use netpipe_sys::firewall::{
 };
 use netpipe_sys::route::static_route::StaticRoute;
 
-/// A destination whose connections are spread over backends.
+/// A destination whose connections are balanced over backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Frontend {
-    /// A service address, with all its ports. The addresses of its backends have the port 0.
+    /// A service's virtual address, with all its ports. Its backends' socket addresses have port 0.
     Address(IpAddr),
-    /// A port of the uplink that backends of this host share.
+    /// A port on the router's uplink that this host's backends share.
     Port(IpFamily, L4Protocol, u16),
-    /// A port that every host opens. The uplink has it under the same number.
+    /// A fabric-wide port, which every host opens. It has the same number on the router's uplink.
     FabricPort(IpFamily, L4Protocol, u16),
 }
 
-/// The kinds of fronts. If a store that was wrong has given a port twice, the earlier kind has it.
+/// The kinds of frontend. If an inconsistent store has assigned a port twice, the kind that is
+/// listed first wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrontendKind {
     Address,
@@ -32,7 +33,7 @@ pub(super) enum FrontendKind {
 }
 
 impl FrontendKind {
-    /// The beginning of the names of its maps.
+    /// Returns the prefix of the names of this kind's nftables maps.
     fn map_name_prefix(self) -> &'static str {
         match self {
             Self::Address => "",
@@ -42,7 +43,7 @@ impl FrontendKind {
     }
 }
 
-/// The maps for one kind of front in one family.
+/// The nftables maps for one kind of frontend in one IP family.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FrontendNftMaps {
     pub family: IpFamily,
@@ -51,20 +52,20 @@ pub(super) struct FrontendNftMaps {
 
 impl FrontendNftMaps {
     pub fn all_kinds_and_families() -> impl Iterator<Item = Self> {
-        let both = |kind| IpFamily::ALL.map(|family| Self { family, kind });
+        let for_both_families = |kind| IpFamily::ALL.map(|family| Self { family, kind });
         let kinds = [
             FrontendKind::Address,
             FrontendKind::Port,
             FrontendKind::FabricPort,
         ];
-        kinds.into_iter().flat_map(both)
+        kinds.into_iter().flat_map(for_both_families)
     }
 
     pub fn is_keyed_by_port(self) -> bool {
         self.kind != FrontendKind::Address
     }
 
-    /// The fields that tell a packet's front.
+    /// Returns the packet fields that identify a packet's frontend.
     pub fn key_fields(self) -> Vec<SetKeyField> {
         if self.is_keyed_by_port() {
             vec![
@@ -83,8 +84,8 @@ impl FrontendNftMaps {
         value: &[NftDataType],
     ) -> NftSet {
         let stem = [self.kind.map_name_prefix(), stem].concat();
-        let front = self.key_fields().into_iter().map(SetKeyField::key_type);
-        let key = Vec::from_iter(front.chain(position));
+        let frontend = self.key_fields().into_iter().map(SetKeyField::key_type);
+        let key = Vec::from_iter(frontend.chain(position));
         NftSet::new(
             NftSet::name_with_family_suffix(&stem, self.family),
             &key,
@@ -92,19 +93,20 @@ impl FrontendNftMaps {
         )
     }
 
-    /// The number of each front's backends.
+    /// Returns the map from each frontend to its number of backends.
     pub fn backend_count_map(self) -> NftSet {
         self.build_map_definition("count", None, &[NftDataType::Number])
     }
 
-    /// The backends of each front, at the positions from 0 on.
+    /// Returns the map from a frontend and a position, counted from 0, to the backend's address.
     pub fn backend_address_map(self) -> NftSet {
         let value = [NftDataType::Address(self.family), NftDataType::Port];
         let value = &value[..=usize::from(self.is_keyed_by_port())];
         self.build_map_definition("backends", Some(NftDataType::Random), value)
     }
 
-    /// The [`BackendOwnerHash`] of each of those positions. No rule reads it.
+    /// Returns the map from a frontend and a position to the backend's [`BackendOwnerHash`]. No
+    /// rule reads this map.
     pub fn backend_owner_map(self) -> NftSet {
         self.build_map_definition(
             "holders",
@@ -137,12 +139,13 @@ impl Frontend {
         }
     }
 
-    /// The map and the key of the number of its backends.
+    /// Returns the map, and the key in it, that hold this frontend's number of backends.
     pub fn backend_count_key(self) -> (NftSet, Vec<NftValue>) {
         (self.nft_maps().backend_count_map(), self.map_key())
     }
 
-    /// The same for the backend at a position, and for its holder.
+    /// Returns the maps and keys that hold the address and the owner of this frontend's backend at
+    /// `position`.
     pub fn backend_slot_keys(self, position: u32) -> [(NftSet, Vec<NftValue>); 2] {
         let key = [self.map_key(), vec![NftValue::Number(position)]].concat();
         let maps = self.nft_maps();
@@ -152,9 +155,10 @@ impl Frontend {
         ]
     }
 
-    /// The front that an element belongs to, with the position that it is about.
+    /// Parses the frontend to which a set element belongs, and the backend position if the key has
+    /// one.
     pub(super) fn from_set_element(element: &SetElement) -> Option<(Self, Option<u32>)> {
-        let (front, rest) = match &element.key[..] {
+        let (frontend, rest) = match &element.key[..] {
             [NftValue::Address(ip), rest @ ..] => (Self::Address(*ip), rest),
             [NftValue::Protocol(number), NftValue::Port(port), rest @ ..] => {
                 let family = if element.set.ends_with('4') {
@@ -174,14 +178,16 @@ impl Frontend {
             }
             _ => return None,
         };
+
         match rest {
-            [] => Some((front, None)),
-            [NftValue::Number(position)] => Some((front, Some(*position))),
+            [] => Some((frontend, None)),
+            [NftValue::Number(position)] => Some((frontend, Some(*position))),
             _ => None,
         }
     }
 
-    /// The route that makes the router answer ARP for it. IPv6 needs none, because containers send all to the gateway.
+    /// Returns the route that makes the router answer ARP for an IPv4 service address. IPv6 needs
+    /// no route, because containers send all IPv6 to the gateway.
     pub fn proxy_arp_route(self) -> Option<NetnsConfigObject> {
         let Self::Address(ip @ IpAddr::V4(_)) = self else {
             return None;
@@ -209,7 +215,7 @@ impl fmt::Display for Frontend {
     }
 }
 
-/// The backend in the value of an element.
+/// Parses the backend's address from the value of a map element.
 pub(super) fn backend_address_in_element(element: &SetElement) -> Option<SocketAddr> {
     match element.value[..] {
         [NftValue::Address(ip)] => Some(SocketAddr::new(ip, 0)),
@@ -218,7 +224,8 @@ pub(super) fn backend_address_in_element(element: &SetElement) -> Option<SocketA
     }
 }
 
-/// The set of this host's backends that may get their own connections, and the key of one.
+/// Returns the set of local backends that may be balanced to themselves, and the key of `ip` in
+/// that set.
 pub fn hairpin_set_and_key(ip: IpAddr) -> (NftSet, Vec<NftValue>) {
     (
         hairpin_set(IpFamily::from_ip(ip)),
@@ -231,25 +238,27 @@ pub(super) fn hairpin_set(family: IpFamily) -> NftSet {
     NftSet::new(NftSet::name_with_family_suffix("self", family), &key, &[])
 }
 
-/// The attachment that a backend's address is in a front for: a digest of its host, which is 0 for this host, and
-/// one of the attachment. An address may pass to another attachment before the record of the first one is deleted.
+/// Identifies the attachment behind a backend address: a hash of its host, which is 0 for this
+/// host, and a hash of the attachment. Needed because an address may pass to another attachment
+/// before the first attachment's record is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackendOwnerHash(pub(super) [u32; 2]);
 
-/// It is never 0.
+/// Returns a 32-bit hash of `text` that is never 0.
 fn nonzero_hash(text: &str) -> u32 {
     let hash = Sha256::digest(text);
     u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]).max(1)
 }
 
 impl BackendOwnerHash {
-    /// An attachment of this host is known by its port, which a rename keeps.
+    /// Identifies a local attachment by its router port, which stays the same when the container is
+    /// renamed.
     pub fn for_local_attachment(record: &AttachmentRecord) -> Self {
         let port = record.router_port.as_ref();
-        Self([0, nonzero_hash(port.map_or("", |it| it.as_str()))])
+        Self([0, nonzero_hash(port.map_or("", |port| port.as_str()))])
     }
 
-    /// An attachment of another host.
+    /// Identifies an attachment on another host by its ID.
     pub fn for_remote_attachment(owner: &AttachmentId) -> Self {
         Self([nonzero_hash(&owner.host), nonzero_hash(&owner.to_string())])
     }
@@ -258,7 +267,7 @@ impl BackendOwnerHash {
         self.0[0] == 0
     }
 
-    /// Whether it is on that other host.
+    /// Returns whether the backend is on `host`, which must not be this host.
     pub fn is_on_host(self, host: &str) -> bool {
         self.0[0] == nonzero_hash(host)
     }

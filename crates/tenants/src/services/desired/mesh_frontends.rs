@@ -1,4 +1,4 @@
-//! The fronts that follow from the services and their backends.
+//! Derives a router's frontends from the mesh's services and backends.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,67 +12,84 @@ use netpipe_spec::{PortProtocol, TenantName};
 use netpipe_sys::firewall::IpFamily;
 
 impl MeshBackend {
-    /// The fronts that it serves, each with the address to which that front sends.
+    /// Returns the frontends that this backend serves, each with the backend address to which it is
+    /// translated.
     pub fn dnat_targets(&self) -> Vec<(Frontend, SocketAddr)> {
         let target = |service: &IpAddr| {
-            let mut all = self.addresses.iter();
-            let own = all.find(|own| own.is_ipv6() == service.is_ipv6())?;
-            Some((Frontend::Address(*service), SocketAddr::new(*own, 0)))
+            let ip = self
+                .addresses
+                .iter()
+                .find(|ip| ip.is_ipv6() == service.is_ipv6())?;
+            Some((Frontend::Address(*service), SocketAddr::new(*ip, 0)))
         };
-        let mut all = Vec::from_iter(self.services.iter().filter_map(target));
+
+        let mut targets = Vec::from_iter(self.services.iter().filter_map(target));
         for forward in build_direct_forwards(&self.ports, &self.addresses) {
             let family = IpFamily::from_ip(forward.to.ip());
-            let front = Frontend::FabricPort(family, forward.transport, forward.port);
-            all.push((front, forward.to));
+            let frontend = Frontend::FabricPort(family, forward.transport, forward.port);
+            targets.push((frontend, forward.to));
         }
-        all
+        targets
     }
 
-    /// The fronts of its services and ports, also those in a family in which it has no address.
+    /// Returns the frontends of this backend's services and fabric-wide ports, even in an IP family
+    /// in which it has no address.
     pub fn frontends(&self) -> impl Iterator<Item = Frontend> {
-        let ports = self.ports.iter();
-        let ports = ports.flat_map(|it| fabric_port_frontends(it.protocol, it.host_ports()));
-        ports.chain(self.services.iter().copied().map(Frontend::Address))
+        self.ports
+            .iter()
+            .flat_map(|port| fabric_port_frontends(port.protocol, port.host_ports()))
+            .chain(self.services.iter().copied().map(Frontend::Address))
     }
 }
 
 impl MeshServices {
-    /// A tenant's fronts with the backends of the other hosts. `kept` is what the router has while the store cannot
-    /// tell which of those are gone.
+    /// Returns a tenant's frontends with the backends of the other hosts. `kept` are the router's
+    /// current frontends, which are kept while the store cannot say which backends were removed.
     pub fn frontends_with_remote_backends(
         &self,
         tenant: &TenantName,
         unreachable: &BTreeSet<String>,
         kept: BackendsByFrontend,
     ) -> BackendsByFrontend {
-        let mut all = kept;
-        let out = &self.drained | unreachable;
-        all.remove_backends_if(|holder| {
-            holder.is_local() || out.iter().any(|host| holder.is_on_host(host))
+        let mut frontends = kept;
+        let excluded_hosts = &self.drained | unreachable;
+        frontends.remove_backends_if(|owner| {
+            owner.is_local() || excluded_hosts.iter().any(|host| owner.is_on_host(host))
         });
-        all.remove_shared_port_frontends();
-        let addresses = self.addresses.get(tenant).into_iter().flatten();
-        let addresses = addresses.copied().map(Frontend::Address);
-        let ports = self.ports.iter().filter(|claim| claim.tenant == *tenant);
-        let ports =
-            ports.flat_map(|claim| fabric_port_frontends(claim.protocol, claim.ports.clone()));
-        for front in addresses.chain(ports) {
-            all.add_frontend(front);
+        frontends.remove_shared_port_frontends();
+
+        let addresses = self
+            .addresses
+            .get(tenant)
+            .into_iter()
+            .flatten()
+            .copied()
+            .map(Frontend::Address);
+        let ports = self
+            .ports
+            .iter()
+            .filter(|claim| claim.tenant == *tenant)
+            .flat_map(|claim| fabric_port_frontends(claim.protocol, claim.ports.clone()));
+        for frontend in addresses.chain(ports) {
+            frontends.add_frontend(frontend);
         }
-        for offer in &self.backends {
-            if offer.tenant == *tenant && !out.contains(&offer.owner.host) {
-                offer.frontends().for_each(|front| all.add_frontend(front));
-                all.add_backend(
-                    BackendOwnerHash::for_remote_attachment(&offer.owner),
-                    offer.dnat_targets(),
+
+        for backend in &self.backends {
+            if backend.tenant == *tenant && !excluded_hosts.contains(&backend.owner.host) {
+                for frontend in backend.frontends() {
+                    frontends.add_frontend(frontend);
+                }
+                frontends.add_backend(
+                    BackendOwnerHash::for_remote_attachment(&backend.owner),
+                    backend.dnat_targets(),
                 );
             }
         }
-        all
+        frontends
     }
 }
 
-/// The fronts of ports that every host opens.
+/// Returns the frontends of a range of fabric-wide ports, in both IP families.
 fn fabric_port_frontends(
     protocol: PortProtocol,
     ports: RangeInclusive<u16>,

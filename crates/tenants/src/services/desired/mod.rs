@@ -1,7 +1,7 @@
-//! The table that spreads the connections to a tenant's services over their backends, as a pure function of the
-//! records.
+//! Builds the nftables table that balances connections to a tenant's services over their backends,
+//! as a pure function of the records.
 //!
-//! docs/design/services.md has the reasons.
+//! docs/design/services.md explains the design.
 
 mod frontends;
 mod maps;

@@ -1,4 +1,5 @@
-//! The chains of the table. All belong to NAT, so only the first packet of a connection passes them.
+//! Builds the chains of the service table. They are all NAT chains, so only the first packet of a
+//! connection passes through them.
 
 use super::TABLE_NAME;
 use super::maps::{FrontendKind, FrontendNftMaps, hairpin_set};
@@ -14,13 +15,14 @@ use netpipe_sys::firewall::{
 const BACKEND_SELECTION_CHAIN: &str = "choose";
 const HAIRPIN_SNAT_CHAIN: &str = "itself";
 
-/// Behind the chain `publish` of the router's own table, so that a container keeps a port which every host should open.
+/// Runs after the `publish` chain of the router's main table, so that a container's published port
+/// wins over a fabric-wide port of the same number.
 const DSTNAT_PRIORITY: i32 = -104;
 
-/// Before that table's chain `translate`.
+/// Runs before the `translate` chain of the router's main table.
 const SRCNAT_PRIORITY: i32 = 90;
 
-/// The beginning of the name of each chain for a number of backends.
+/// The name prefix of the balancer chains. There is one chain for each number of backends.
 const BALANCER_CHAIN_PREFIX: &str = "one_of_";
 
 pub fn build_nft_maps_and_empty_chains(store: StoreId) -> NftTable {
@@ -35,24 +37,25 @@ pub fn build_nft_maps_and_empty_chains(store: StoreId) -> NftTable {
         .map(hairpin_set)
         .into_iter()
         .chain([backend_count_verdict_map()]);
-    let base = |name, at, priority| NftChain {
+
+    let base = |name, hook, priority| NftChain {
         is_nat: true,
-        ..NftChain::new_base(name, at, priority, Vec::new())
+        ..NftChain::new_base(name, hook, priority, Vec::new())
     };
     let choose = base(BACKEND_SELECTION_CHAIN, NfHook::Prerouting, DSTNAT_PRIORITY);
-    let itself = base(HAIRPIN_SNAT_CHAIN, NfHook::Postrouting, SRCNAT_PRIORITY);
+    let hairpin = base(HAIRPIN_SNAT_CHAIN, NfHook::Postrouting, SRCNAT_PRIORITY);
     NftTable {
         is_patched: true,
         sets: maps.chain(others).collect(),
-        ..build_table(TABLE_NAME, store, vec![choose, itself])
+        ..build_table(TABLE_NAME, store, vec![choose, hairpin])
     }
 }
 
-/// The maps of the ports that backends of this host share.
+/// Returns the nftables maps of the host ports that this host's backends share.
 pub fn nft_maps_for_replica_host_ports() -> impl Iterator<Item = NftSet> {
-    let all =
+    let port_maps =
         FrontendNftMaps::all_kinds_and_families().filter(|maps| maps.kind == FrontendKind::Port);
-    all.flat_map(|maps| {
+    port_maps.flat_map(|maps| {
         [
             maps.backend_count_map(),
             maps.backend_address_map(),
@@ -61,13 +64,15 @@ pub fn nft_maps_for_replica_host_ports() -> impl Iterator<Item = NftSet> {
     })
 }
 
-/// The chain for each number of backends. If fronts led to chains themselves, the kernel would check the jumps of
-/// all fronts at each change of one (`nft_lookup_validate`).
+/// Returns the verdict map from a number of backends to its balancer chain. If each frontend mapped
+/// directly to a chain, the kernel would validate the jumps of all frontends whenever one changes
+/// (`nft_lookup_validate`).
 fn backend_count_verdict_map() -> NftSet {
     NftSet::new("chains", &[NftDataType::Number], &[NftDataType::Verdict])
 }
 
-/// Only ports are reached from outside: the router lets in whatever is translated.
+/// Matches the input link for a kind of frontend. Only ports may be reached through the uplink, not
+/// service addresses, because the router accepts every connection that has been translated.
 fn match_iifname_for_frontend_kind(maps: FrontendNftMaps) -> NftExpr {
     if maps.is_keyed_by_port() {
         match_ifname(Source, ROUTER_UPLINK_IFNAME)
@@ -76,8 +81,9 @@ fn match_iifname_for_frontend_kind(maps: FrontendNftMaps) -> NftExpr {
     }
 }
 
-/// Translates to one of the first so many backends of a packet's front.
-fn build_random_dnat_rules(why: &'static str, count: u32) -> impl Iterator<Item = NftRule> {
+/// Builds the rules that DNAT a packet to a random one of the first `count` backends of its
+/// frontend.
+fn build_random_dnat_rules(comment: &'static str, count: u32) -> impl Iterator<Item = NftRule> {
     FrontendNftMaps::all_kinds_and_families().map(move |maps| {
         let key = [maps.key_fields(), vec![SetKeyField::Random(count)]].concat();
         let dnat = if maps.is_keyed_by_port() {
@@ -85,13 +91,13 @@ fn build_random_dnat_rules(why: &'static str, count: u32) -> impl Iterator<Item 
         } else {
             NftExpr::DnatAddressMap(maps.family, maps.backend_address_map().name, key)
         };
-        rule!(why => match_iifname_for_frontend_kind(maps), dnat)
+        rule!(comment => match_iifname_for_frontend_kind(maps), dnat)
     })
 }
 
-/// The chains that every table has.
+/// Builds the two chains that every service table has: backend selection and hairpin SNAT.
 pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
-    let count = |maps: FrontendNftMaps| {
+    let count_rule = |maps: FrontendNftMaps| {
         let mut terms = vec![match_iifname_for_frontend_kind(maps)];
         terms.extend(
             maps.is_keyed_by_port()
@@ -105,21 +111,27 @@ pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
             backend_count_verdict_map().name,
             vec![SetKeyField::Mark],
         ));
-        let why = "the number of backends";
-        NftRule { why, terms }
+        let comment = "the number of backends";
+        NftRule {
+            why: comment,
+            terms,
+        }
     };
-    // A change may come between a packet's two lookups, and leave its position empty.
+
+    // Fall back to the first backend: the table may change between a packet's two lookups, and
+    // leave the chosen position empty.
     let choose = FrontendNftMaps::all_kinds_and_families()
-        .map(count)
+        .map(count_rule)
         .chain(build_random_dnat_rules("amid a change", 1));
-    let itself = IpFamily::ALL.map(|family| {
-        let key = [Source, Destination].map(|end| SetKeyField::Address(family, end));
-        let is_own = NftExpr::In(hairpin_set(family).name, key.into());
-        rule!("a backend that gets itself" => is_own, NftExpr::SnatToDestination(family))
+    let hairpin = IpFamily::ALL.map(|family| {
+        let key = [Source, Destination].map(|side| SetKeyField::Address(family, side));
+        let is_hairpin = NftExpr::In(hairpin_set(family).name, key.into());
+        rule!("a backend that gets itself" => is_hairpin, NftExpr::SnatToDestination(family))
     });
+
     let chains = [
         (BACKEND_SELECTION_CHAIN.into(), choose.collect()),
-        (HAIRPIN_SNAT_CHAIN.into(), itself.into()),
+        (HAIRPIN_SNAT_CHAIN.into(), hairpin.into()),
     ];
     DesiredChainsAndElements {
         chains: chains.into(),
@@ -127,17 +139,20 @@ pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
     }
 }
 
-/// The chain for the fronts with so many backends, and the element that leads to it with its map.
+/// Returns the balancer chain for frontends with `count` backends, and the verdict map with the
+/// element that jumps to the chain.
 pub fn build_balancer_chain(count: u32) -> ((String, Vec<NftRule>), (NftSet, SetElement)) {
     let mut rules = vec![rule!("the mark was the number" => NftExpr::ClearMark)];
     if count == 0 {
         let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
         rules.push(rule!("no backend" => tcp, NftExpr::Reset));
-        // The last rule is for a kernel that cannot reject.
-        rules.extend([NftExpr::Refuse, NftExpr::Drop].map(|end| rule!("no backend" => end)));
+        // The final drop rule is for a kernel that cannot reject.
+        rules
+            .extend([NftExpr::Refuse, NftExpr::Drop].map(|verdict| rule!("no backend" => verdict)));
     } else {
         rules.extend(build_random_dnat_rules("any backend", count));
     }
+
     let name = format!("{BALANCER_CHAIN_PREFIX}{count}");
     let map = backend_count_verdict_map();
     let jump = NftValue::Verdict(NftVerdict::Jump(name.clone()));
@@ -145,7 +160,7 @@ pub fn build_balancer_chain(count: u32) -> ((String, Vec<NftRule>), (NftSet, Set
     ((name, rules), (map, element))
 }
 
-/// The number of backends that a chain is for.
+/// Parses the number of backends from a balancer chain's name.
 pub(super) fn backend_count_in_chain_name(chain: &str) -> Option<u32> {
     chain.strip_prefix(BALANCER_CHAIN_PREFIX)?.parse().ok()
 }

@@ -1,3 +1,5 @@
+//! Tests of the service table's elements, and of the flows that a change makes stale.
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
@@ -26,33 +28,34 @@ fn sample_backend_owner(host: u8) -> BackendOwnerHash {
     })
 }
 
-/// A service address and a port with the backend 10.1.0.N on each of the hosts hN.
+/// Returns a service address and a port, each with one backend 10.1.0.N on every host hN in
+/// `hosts`.
 fn sample_frontends(hosts: &[u8]) -> BackendsByFrontend {
-    let mut all = BackendsByFrontend::default();
-    all.add_frontend(sample_service_frontend());
+    let mut frontends = BackendsByFrontend::default();
+    frontends.add_frontend(sample_service_frontend());
     for &host in hosts {
         let targets = [
             (sample_service_frontend(), sample_socket_address(host, 0)),
             (SAMPLE_PORT_FRONTEND, sample_socket_address(host, 5353)),
         ];
-        all.add_backend(sample_backend_owner(host), targets);
+        frontends.add_backend(sample_backend_owner(host), targets);
     }
-    all
+    frontends
 }
 
 fn stale_flows_after_change(before: &[u8], after: &[u8]) -> StaleServiceFlows {
-    let seen = NftTableSnapshot {
+    let snapshot = NftTableSnapshot {
         elements: sample_frontends(before)
             .build_chains_and_elements(&NftTableSnapshot::default())
             .elements,
         ..NftTableSnapshot::default()
     };
-    let wanted = sample_frontends(after).build_chains_and_elements(&seen);
+    let desired = sample_frontends(after).build_chains_and_elements(&snapshot);
     super::conntrack_flows_made_stale_by_edit(
         &NftTablePatch::from_diff(
             build_nft_maps_and_empty_chains(StoreId::random()),
-            &seen,
-            wanted,
+            &snapshot,
+            desired,
         )
         .edit,
     )
@@ -73,16 +76,20 @@ fn the_elements_tell_the_fronts() {
 
 #[test]
 fn only_the_flows_of_a_backend_that_has_left_are_stale() {
-    // The two others move up by one position.
+    // Backends 2 and 3 each move up by one position, but their flows must stay.
     let stale = stale_flows_after_change(&[1, 2, 3], &[2, 3]);
-    for (to, port) in [
+    for (destination, port) in [
         (sample_socket_address(254, 80), 80),
         (sample_socket_address(99, 53), 5353),
     ] {
-        let found = [1, 2, 3].map(|last| {
-            stale.contains_flow(L4Protocol::Udp, to, sample_socket_address(last, port))
+        let is_stale = [1, 2, 3].map(|last| {
+            stale.contains_flow(
+                L4Protocol::Udp,
+                destination,
+                sample_socket_address(last, port),
+            )
         });
-        assert_eq!(found, [true, false, false]);
+        assert_eq!(is_stale, [true, false, false]);
     }
     assert!(!stale.contains_flow(
         L4Protocol::Tcp,
@@ -112,13 +119,17 @@ fn untranslated_flows_are_stale_when_the_first_backend_comes() {
 
 #[test]
 fn without_the_store_only_drained_and_unreachable_hosts_lose_their_backends() {
-    let offers = MeshServices {
+    let services = MeshServices {
         drained: ["h1".to_owned()].into(),
         ..MeshServices::default()
     };
     let tenant = "acme".parse().unwrap();
     let unreachable = BTreeSet::from(["h2".to_owned()]);
-    let left =
-        offers.frontends_with_remote_backends(&tenant, &unreachable, sample_frontends(&[1, 2, 3]));
-    assert_eq!(left, sample_frontends(&[3]));
+
+    let remaining = services.frontends_with_remote_backends(
+        &tenant,
+        &unreachable,
+        sample_frontends(&[1, 2, 3]),
+    );
+    assert_eq!(remaining, sample_frontends(&[3]));
 }
