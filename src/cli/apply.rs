@@ -83,7 +83,7 @@ impl RunCommand for ApplyTopologyCommand {
 
         let changed_networks = report.changes.iter().filter_map(|(change, result)| {
             let is_applied_network =
-                change.sort == ResourceKind::Network && matches!(result, ChangeResult::Done);
+                change.kind == ResourceKind::Network && matches!(result, ChangeResult::Done);
             if is_applied_network {
                 change.name.parse().ok()
             } else {
@@ -141,8 +141,10 @@ fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
             (ChangeResult::Done, ChangeAction::Change) => "changed".into(),
             (ChangeResult::Done, ChangeAction::Remove) => "removed".into(),
             (ChangeResult::Failed(_), _) => out.colourize(StatusColour::Bad, "failed"),
-            (ChangeResult::TakenBack, _) => out.colourize(StatusColour::Warn, result.status_text()),
-            (ChangeResult::NotBegun, _) => out.colourize(StatusColour::Warn, "not started"),
+            (ChangeResult::RolledBack, _) => {
+                out.colourize(StatusColour::Warn, result.status_text())
+            }
+            (ChangeResult::NotStarted, _) => out.colourize(StatusColour::Warn, "not started"),
         };
         out.print_line(&format!("{label}: {}", describe_changed_object(change)));
         if let ChangeResult::Failed(error) = result {
@@ -157,7 +159,7 @@ fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
 }
 
 fn describe_changed_object(change: &ResourceChange) -> String {
-    let kind = change.sort.section_name().trim_end_matches('s');
+    let kind = change.kind.section_name().trim_end_matches('s');
     let text = format!("{kind} {} {}", change.name, change.what);
     text.trim_end().to_owned()
 }

@@ -215,7 +215,7 @@ impl AttachCommand {
 
         Ok(HookCommand::Attach(AttachHook {
             target: resolve_target(&self.target)?,
-            words: argv,
+            args: argv,
             exact: self.exact,
             no_service: self.no_service,
         }))

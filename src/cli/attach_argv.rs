@@ -37,15 +37,15 @@ pub fn scan_positional_args(argv: &[OsString]) -> Option<OriginalAttachArgv> {
         match arg.strip_prefix('-') {
             Some("-") if !after_double_dash => after_double_dash = true,
             Some(option) if !after_double_dash => {
-                is_option_value = option_takes_next_arg(&options, option)
+                is_option_value = option_takes_next_arg(&options, option);
             }
             _ => positional_indices.push(index),
         }
     }
 
     Some(OriginalAttachArgv {
-        words: args,
-        places: positional_indices,
+        arguments: args,
+        positional_indices,
     })
 }
 

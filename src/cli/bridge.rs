@@ -169,9 +169,9 @@ impl RunCommand for BridgeCommand {
             }
             Self::Show(BridgeNameArg { name }) => {
                 if ovs_bridge::exists(ctx, &name)? {
-                    print_ovs_bridge(ctx, &name, out)?
+                    print_ovs_bridge(ctx, &name, out)?;
                 } else {
-                    print_linux_bridge(ctx, &name, out)?
+                    print_linux_bridge(ctx, &name, out)?;
                 }
             }
             Self::Port(port) => port.run(ctx, out)?,
@@ -212,10 +212,7 @@ impl BridgeAddArgs {
             return out.print_dry_run_commands(bridge::dry_run_add(ctx, &desired));
         }
 
-        let BridgeAddOutcome {
-            made: created,
-            changes,
-        } = bridge::add(ctx, &desired)?;
+        let BridgeAddOutcome { created, changes } = bridge::add(ctx, &desired)?;
         sync_nat_with_host_routing(ctx);
         bridge::change::warn_of_kept_options(ctx, &desired)?;
         claim_for_topology_or_command(

@@ -96,11 +96,11 @@ define_json_view! {
         network: Option<&'a str> = network.map(|claim| claim.name.as_str()),
         tunnel: Option<&'a str> = tunnel.map(|claim| claim.name.as_str()),
         made: Vec<&'a str> = [
-            bridge.filter(|claim| claim.made).map(|_| "bridge"),
-            network.filter(|claim| claim.made).map(|_| "network"),
-            tunnel.filter(|claim| claim.made).map(|_| "tunnel"),
+            bridge.filter(|claim| claim.created).map(|_| "bridge"),
+            network.filter(|claim| claim.created).map(|_| "network"),
+            tunnel.filter(|claim| claim.created).map(|_| "tunnel"),
         ].into_iter().flatten().collect(),
-        options: &'a [String] = &record.asked,
+        options: &'a [String] = &record.raw_options,
     }
 }
 

@@ -213,7 +213,7 @@ fn print_leases(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) ->
             ]
         };
 
-        for kind in &record.leasing.asks {
+        for kind in &record.leasing.requested_kinds {
             let mut leases = record.leasing.leases_of_kind(*kind).peekable();
             if leases.peek().is_none() {
                 table_rows.push(format_row(*kind, None));

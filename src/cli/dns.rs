@@ -122,7 +122,7 @@ impl ListDnsRecordsCommand {
             Some(name) => match name.parse() {
                 Ok(ip) => table.reverse_lookup(ip, None).into_iter().collect(),
                 Err(_) => {
-                    let resolve_tasks = || tables.withheld.resolve_tasks_name(table, name);
+                    let resolve_tasks = || tables.excluded_hosts.resolve_tasks_name(table, name);
                     table
                         .find(name, None)
                         .or_else(resolve_tasks)

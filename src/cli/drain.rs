@@ -143,7 +143,7 @@ fn drain_result_to_json(
     remaining: &ConnectionsLeftOnDrainedHost,
 ) -> serde_json::Value {
     let unserved = impact
-        .unserved
+        .services_without_backend
         .iter()
         .map(|(tenant, name)| json!({ "tenant": tenant, "service": name }));
     json!({

@@ -51,13 +51,13 @@ impl RunCommand for GcCommand {
 
         if !self.dry_run {
             let report = netpipe_topology::hooks::clean_up_removed_projects(ctx)?;
-            outcome.done.extend(report.changes);
+            outcome.actions.extend(report.changes);
             outcome.errors.extend(report.errors);
             netpipe_tenants::sync_nat_with_host_routing(ctx);
         }
 
         let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
-        let changes = &outcome.done;
+        let changes = &outcome.actions;
         out.print_json(&if self.dry_run {
             json!({ "done": [], "errors": errors, "would": changes })
         } else {

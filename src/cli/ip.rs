@@ -72,7 +72,7 @@ define_json_view! {
         service: Option<&'a str> = taken.2.service_name(),
         note: Option<&'a str> = taken.2.note.as_deref(),
         #[serde(skip_serializing_if = "Option::is_none")]
-        holder: Option<&'a HostLinkId> = taken.2.holder.as_ref(),
+        holder: Option<&'a HostLinkId> = taken.2.host_link.as_ref(),
     }
 }
 
@@ -198,7 +198,7 @@ fn format_address_owner(view: &RegisteredAddressView<'_>) -> String {
         (None, Some(owner), _) => owner.to_string(),
         (None, None, Some(ReservationNote::Docker(host, container))) => {
             let name = Some(container.name.as_str()).filter(|name| !name.is_empty());
-            let state = if container.uses { "" } else { " (stopped)" };
+            let state = if container.in_use { "" } else { " (stopped)" };
             format!(
                 "{}/{}{state}",
                 escape_and_truncate(host),

@@ -50,7 +50,7 @@ fn attachment_to_json(
 ) -> Value {
     let mut view = lookup.attachment_to_json(&attachment.record);
     view["kernel"] = attachment.kernel.as_str().into();
-    if let Some((_, kernel)) = &attachment.far {
+    if let Some((_, kernel)) = &attachment.peer {
         view["peer_kernel"] = kernel.as_str().into();
     }
     view
@@ -162,7 +162,7 @@ impl RunCommand for ListAttachmentsCommand {
             .iter()
             .flat_map(|attachment| {
                 let peer = attachment
-                    .far
+                    .peer
                     .as_ref()
                     .map(|(record, kernel)| (record, *kernel));
                 std::iter::once((&attachment.record, attachment.kernel)).chain(peer)

@@ -37,7 +37,7 @@ pub struct NetnsNameArg {
 define_json_view! {
     NetnsView of named: NamedNetns {
         name: &'a str = &named.name,
-        namespace: bool = named.namespace,
+        namespace: bool = named.is_valid,
         attachments: Vec<&'a str> =
             named.attachments.iter().map(|record| record.owner.ifname.as_str()).collect(),
     }

@@ -71,7 +71,7 @@ define_json_view! {
         #[serde(skip_serializing_if = "Option::is_none")]
         pkey: Option<Pkey> = record.ipoib.pkey,
         #[serde(skip_serializing_if = "Option::is_none")]
-        home: Option<&'a OriginalNicState> = record.home.as_deref(),
+        home: Option<&'a OriginalNicState> = record.original_nic_state.as_deref(),
         host_ifname: Option<&'a str> = record.host_ifname.as_ref().map(|name| name.as_str()),
         /// For a routed attachment, the name of the veth peer in the tenant's router.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -95,7 +95,7 @@ define_json_view! {
         inbound: Option<&'a InboundList> = record.inbound.as_ref(),
         #[serde(rename = "out", skip_serializing_if = "Option::is_none")]
         outbound: Option<&'a OutboundList> = record.outbound.as_ref(),
-        asks: &'a [LeaseKind] = &record.leasing.asks,
+        asks: &'a [LeaseKind] = &record.leasing.requested_kinds,
         leases: &'a [AddressLease] = &record.leasing.leases,
         gateways: &'a [IpAddr] = &record.gateways,
         routes: &'a [RouteSpec] = &record.routes,

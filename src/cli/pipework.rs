@@ -89,7 +89,7 @@ impl PipeworkCompatCommand {
             )
         };
 
-        match parsed.line {
+        match parsed.action {
             // `--wait` runs inside a container, where there is no netpipe state to build a context
             // from.
             PipeworkAction::Wait(ifname) => interface_wait::wait_until_any_ready(
@@ -104,7 +104,7 @@ impl PipeworkCompatCommand {
                 out,
                 &command,
             ),
-            PipeworkAction::Plug(attach_args) => {
+            PipeworkAction::Attach(attach_args) => {
                 let store_access = StoreAccessMode::from_read_only_flag(self.dry_run);
                 let ctx = open_context(store_access, Interrupt::install_handlers()?)?;
                 run_and_print_warnings(ctx, out, |ctx| {
@@ -176,7 +176,7 @@ fn attach_guest(
     out.print_json(&AttachOutcomeView::from(&outcome));
 
     let owner = &outcome.record.owner;
-    if !resolved.stays {
+    if !resolved.keeps_renewing {
         return Ok(());
     }
 

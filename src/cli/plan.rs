@@ -89,22 +89,22 @@ pub fn print_plan(plan: &apply::ApplyPlan, out: &ConsolePrinter) -> Result<bool>
     });
     out.print_json(&json!({
         "add": add, "change": change, "remove": remove,
-        "unchanged": plan.unchanged, "changes": views, "kept": plan.kept,
+        "unchanged": plan.unchanged, "changes": views, "kept": plan.prunable,
     }));
 
     let mut section = None;
     for (change, commands) in &plan.changes {
-        let change_section = (change.sort, change.action == ChangeAction::Remove);
+        let change_section = (change.kind, change.action == ChangeAction::Remove);
         if section != Some(change_section) {
-            out.print_line(change.sort.section_name());
+            out.print_line(change.kind.section_name());
             section = Some(change_section);
         }
         print_planned_change(change, commands, out);
     }
 
-    if !plan.kept.is_empty() {
+    if !plan.prunable.is_empty() {
         out.print_line("not in the file, and kept without --prune");
-        for object in &plan.kept {
+        for object in &plan.prunable {
             out.print_line(&format!("  {object}"));
         }
     }

@@ -164,9 +164,9 @@ impl BridgePortAddArgs {
         let request = NicPortAddRequest {
             bridge,
             nic,
-            take: self.take_address,
-            confirm: self.confirm,
-            firewall: !self.no_firewall,
+            take_addresses: self.take_address,
+            confirm_seconds: self.confirm,
+            check_firewall: !self.no_firewall,
         };
         if self.dry_run {
             return out.print_dry_run_commands(port::dry_run_add(ctx, &request));
@@ -185,16 +185,21 @@ impl BridgePortAddArgs {
             .collect();
         let view = json!({
             "bridge": bridge, "name": nic, "taken": moved_addresses,
-            "routes": routes, "confirmed": added.confirmed,
+            "routes": routes, "confirmed": added.confirmed_gateways,
         });
-        out.print_change("made", added.made, view, &format!("port {nic} of {bridge}"));
+        out.print_change(
+            "made",
+            added.created,
+            view,
+            &format!("port {nic} of {bridge}"),
+        );
 
-        if added.made && !moved_addresses.is_empty() {
+        if added.created && !moved_addresses.is_empty() {
             out.print_field("taken", comma_list_or_dash(&moved_addresses));
             out.print_field("routes", routes.len());
         }
-        if !added.confirmed.is_empty() {
-            out.print_field("confirmed", comma_list_or_dash(&added.confirmed));
+        if !added.confirmed_gateways.is_empty() {
+            out.print_field("confirmed", comma_list_or_dash(&added.confirmed_gateways));
         }
         Ok(())
     }

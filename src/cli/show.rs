@@ -168,7 +168,7 @@ fn find_attachments_by_name(
 }
 
 fn print_lease_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, String)) {
-    print_field("asks", comma_list_or_dash(&record.leasing.asks));
+    print_field("asks", comma_list_or_dash(&record.leasing.requested_kinds));
 
     let now = unix_now_secs();
     for lease in &record.leasing.leases {
@@ -206,7 +206,7 @@ fn print_host_link_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, 
 
     print_field("partition", comma_list_or_dash(record.ipoib.pkey));
     print_field("mode", comma_list_or_dash(record.ipoib.mode));
-    if let Some(home) = &record.home {
+    if let Some(home) = &record.original_nic_state {
         let original_state = if home.up { "up" } else { "down" };
         let addresses = comma_list_or_dash(home.addresses.iter().map(|addresses| addresses.ip));
         let link = &record.link;
@@ -298,7 +298,7 @@ fn print_attachment(
     for (key, own_list) in record.own_access_lists().text_by_direction() {
         match narrowed.iter().find(|entry| entry.0 == key) {
             Some((_, effective)) => {
-                print_field(key, format!("{effective} ({IMAGE_LABEL_NARROWS_HINT})"))
+                print_field(key, format!("{effective} ({IMAGE_LABEL_NARROWS_HINT})"));
             }
             None => print_field(key, comma_list_or_dash(own_list)),
         }

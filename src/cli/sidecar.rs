@@ -266,7 +266,7 @@ fn command_to_recordable_hook(
             let (definition, matches) =
                 parse_innermost_subcommand(args_with_pipework_verb_from_argv0())?;
             Ok(Some(HookCommand::Host {
-                words: clap_matches_to_canonical_argv(&definition, &matches),
+                args: clap_matches_to_canonical_argv(&definition, &matches),
                 objects: objects.list_objects(),
             }))
         }

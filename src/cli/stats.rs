@@ -113,9 +113,9 @@ fn print_resource_usage(stats: &stats::StatsReport, has_targets: bool, out: &Con
     let header = "CONTAINER STATE CPU MEMORY DISK TASKS IMAGE PORTS COMMAND";
     let hideable = "COMMAND TASKS DISK";
     if has_targets {
-        out.print_truncated_table(header, hideable, rows.collect())
+        out.print_truncated_table(header, hideable, rows.collect());
     } else {
-        print_table_if_nonempty(out, header, hideable, rows)
+        print_table_if_nonempty(out, header, hideable, rows);
     }
 
     let all_interfaces = stats

@@ -111,10 +111,10 @@ fn diagnose_attach_args(argv: &OriginalAttachArgv) -> Option<(String, String)> {
 
 /// Diagnoses `--hold VALUE` and `--wait VALUE`, whose values must be joined with `=`.
 fn diagnose_missing_equals(argv: &OriginalAttachArgv) -> Option<(String, String)> {
-    let mut indices = argv.places.iter().filter(|index| **index > 0);
+    let mut indices = argv.positional_indices.iter().filter(|index| **index > 0);
     indices.find_map(|index| {
-        let option = argv.words[index - 1].as_str();
-        let value = argv.words[*index].as_str();
+        let option = argv.arguments[index - 1].as_str();
+        let value = argv.arguments[*index].as_str();
         let is_value = match option {
             "--hold" => ["background", "foreground"].contains(&value),
             "--wait" => netpipe_spec::parse_duration_as_seconds(value).is_some(),
@@ -140,7 +140,7 @@ fn pipework_or_docker_syntax_hints(args: &[OsString]) -> Vec<String> {
     match texts.as_slice() {
         ["network", "connect" | "disconnect", ..] => return vec![docker_hint.into()],
         ["help", _] => return vec!["`netpipe --help` lists the commands and the topics".into()],
-        _ if !parsed.is_ok_and(|parsed| matches!(parsed.line, PipeworkAction::Plug(_))) => {
+        _ if !parsed.is_ok_and(|parsed| matches!(parsed.action, PipeworkAction::Attach(_))) => {
             return Vec::new();
         }
         _ => {}

@@ -110,8 +110,8 @@ fn parse_connection_limit(text: &str) -> Result<ConnectionLimitArg, String> {
 
 /// A tenant's state on this host, together with its attachments on other hosts.
 struct TenantAcrossHosts {
-    here: tenant::LocalTenantOverview,
-    others: Vec<RemoteHostAttachments>,
+    local: tenant::LocalTenantOverview,
+    remote_hosts: Vec<RemoteHostAttachments>,
 }
 
 impl TenantAcrossHosts {
@@ -122,8 +122,8 @@ impl TenantAcrossHosts {
                 (
                     local.name.clone(),
                     Self {
-                        here: local,
-                        others: Vec::new(),
+                        local,
+                        remote_hosts: Vec::new(),
                     },
                 )
             })
@@ -142,7 +142,7 @@ impl TenantAcrossHosts {
             for (name, attachments) in host.split_by_tenant() {
                 by_name
                     .entry(name)
-                    .and_modify(|tenant| tenant.others.push(attachments));
+                    .and_modify(|tenant| tenant.remote_hosts.push(attachments));
             }
         }
         Ok(by_name.into_values().collect())
@@ -150,14 +150,14 @@ impl TenantAcrossHosts {
 
     /// Returns the tenant's attachments on all hosts, starting with this host's.
     fn attachments(&self) -> impl Iterator<Item = &AttachmentRecord> {
-        let remote = self.others.iter().flat_map(|host| &host.attachments);
-        self.here.attachments.iter().chain(remote)
+        let remote = self.remote_hosts.iter().flat_map(|host| &host.attachments);
+        self.local.attachments.iter().chain(remote)
     }
 }
 
 define_json_view! {
     TenantView of overview: TenantAcrossHosts where
-        tenant = &overview.here;
+        tenant = &overview.local;
     {
         name: &'a TenantName = &tenant.name,
         /// The name of the router's network namespace.
@@ -172,7 +172,7 @@ define_json_view! {
         attachments: Vec<AttachmentView<'a>> = tenant.attachments.iter().map(AttachmentView::from).collect(),
         ports: Vec<&'a PortMapping> = tenant.attachments.iter().flat_map(|record| &record.publish).collect(),
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        other_hosts: Vec<RemoteHostAttachmentsView<'a>> = overview.others.iter().map(RemoteHostAttachmentsView::from).collect(),
+        other_hosts: Vec<RemoteHostAttachmentsView<'a>> = overview.remote_hosts.iter().map(RemoteHostAttachmentsView::from).collect(),
     }
 }
 
@@ -194,13 +194,13 @@ fn router_state_label(tenant: &tenant::LocalTenantOverview) -> &'static str {
 }
 
 fn format_table_row(overview: &TenantAcrossHosts) -> Vec<String> {
-    let tenant = &overview.here;
+    let tenant = &overview.local;
     let ports: usize = overview
         .attachments()
         .flat_map(|record| &record.publish)
         .map(|mapping| usize::from(mapping.count))
         .sum();
-    let is_elsewhere = !tenant.is_up && !tenant.is_needed && !overview.others.is_empty();
+    let is_elsewhere = !tenant.is_up && !tenant.is_needed && !overview.remote_hosts.is_empty();
 
     vec![
         tenant.name.to_string(),
@@ -222,8 +222,8 @@ fn format_table_row(overview: &TenantAcrossHosts) -> Vec<String> {
 /// another host has an attachment.
 fn print_tenant_table(tenants: &[TenantAcrossHosts], out: &ConsolePrinter) {
     let mut header = split_column_names("TENANT NETWORKS ATTACHMENTS PORTS UPLINK ROUTER STATE");
-    let has_remote_hosts = tenants.iter().any(|tenant| !tenant.others.is_empty());
-    let has_exits = tenants.iter().any(|tenant| tenant.here.exit.is_some());
+    let has_remote_hosts = tenants.iter().any(|tenant| !tenant.remote_hosts.is_empty());
+    let has_exits = tenants.iter().any(|tenant| tenant.local.exit.is_some());
     header.extend(has_exits.then_some("EXIT"));
     header.extend(has_remote_hosts.then_some("HOSTS"));
 
@@ -233,7 +233,7 @@ fn print_tenant_table(tenants: &[TenantAcrossHosts], out: &ConsolePrinter) {
             .map(|record| &record.owner.host)
             .collect();
         let mut row = format_table_row(tenant);
-        row.extend(has_exits.then(|| comma_list_or_dash(&tenant.here.exit)));
+        row.extend(has_exits.then(|| comma_list_or_dash(&tenant.local.exit)));
         row.extend(has_remote_hosts.then(|| comma_list_or_dash(hosts)));
         row
     });
@@ -293,7 +293,7 @@ fn print_tenant_details(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
     print_tenant_table(std::slice::from_ref(overview), out);
     out.print_line("");
 
-    let rows = overview.here.networks.iter().map(|(name, spec)| {
+    let rows = overview.local.networks.iter().map(|(name, spec)| {
         vec![
             name.to_string(),
             spec.bridge
@@ -319,7 +319,7 @@ fn print_tenant_details(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
 /// Prints a row for each access list of the tenant's networks and containers. The entries are the
 /// last column, because they contain spaces.
 fn print_access_lists(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
-    let default_lists = overview.here.networks.iter().map(|(name, spec)| {
+    let default_lists = overview.local.networks.iter().map(|(name, spec)| {
         (
             "(default)".to_owned(),
             name.to_string(),
@@ -349,7 +349,7 @@ fn print_access_lists(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
 
 fn print_tenant_attachment_table(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
     out.print_line("");
-    let has_remote_hosts = !overview.others.is_empty();
+    let has_remote_hosts = !overview.remote_hosts.is_empty();
     let rows = overview.attachments().map(|record| {
         let mut row = vec![
             record.owner.target.to_string(),
@@ -365,6 +365,6 @@ fn print_tenant_attachment_table(overview: &TenantAcrossHosts, out: &ConsolePrin
     let mut header = split_column_names("TARGET IFNAME NETWORK ADDRESSES PORTS");
     header.extend(has_remote_hosts.then_some("HOST"));
     let mut hideable = vec!["IFNAME"];
-    hideable.extend((overview.here.networks.len() == 1).then_some("NETWORK"));
+    hideable.extend((overview.local.networks.len() == 1).then_some("NETWORK"));
     out.print_table_to_fit(&header, &hideable, rows);
 }

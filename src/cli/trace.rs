@@ -58,9 +58,9 @@ pub struct TracePathCommand {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct DestinationArg {
     /// The whole argument parsed as an endpoint, without a port.
-    whole: Option<TraceEndpointArg>,
+    without_port: Option<TraceEndpointArg>,
     /// The argument split at its last colon into an endpoint and a port.
-    split: Option<(TraceEndpointArg, u16)>,
+    with_port: Option<(TraceEndpointArg, u16)>,
 }
 
 impl FromStr for DestinationArg {
@@ -88,7 +88,10 @@ impl FromStr for DestinationArg {
             Some(_) => whole.ok(),
             None => Some(whole?),
         };
-        Ok(Self { whole, split })
+        Ok(Self {
+            without_port: whole,
+            with_port: split,
+        })
     }
 }
 
@@ -98,9 +101,11 @@ impl DestinationArg {
         exists: impl Fn(&TraceEndpointArg) -> bool,
     ) -> Option<(TraceEndpointArg, Option<u16>)> {
         let whole = self
-            .whole
-            .filter(|endpoint| self.split.is_none() || exists(endpoint));
-        let split = self.split.map(|(endpoint, port)| (endpoint, Some(port)));
+            .without_port
+            .filter(|endpoint| self.with_port.is_none() || exists(endpoint));
+        let split = self
+            .with_port
+            .map(|(endpoint, port)| (endpoint, Some(port)));
         whole.map(|endpoint| (endpoint, None)).or(split)
     }
 }
@@ -125,9 +130,9 @@ impl RunCommand for TracePathCommand {
 
         let trace_result = trace::trace_and_probe_path(ctx, &self.from, &to, port)?;
         out.print_json(&trace_result);
-        if !trace_result.way.is_empty() {
+        if !trace_result.hops.is_empty() {
             let rows = trace_result
-                .way
+                .hops
                 .iter()
                 .map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
             out.print_table(&split_column_names("AT LINK DETAIL"), rows);
@@ -188,7 +193,7 @@ fn print_trace_result(
     is_one_of_several: bool,
     out: &ConsolePrinter,
 ) {
-    let Some(stop) = &result.stop else {
+    let Some(stop) = &result.blockage else {
         return out.print_line(&format!(
             "{}: {endpoints}",
             out.colourize(StatusColour::Good, "reaches")

@@ -212,13 +212,13 @@ impl TunnelAddArgs {
 
         let entry = TunnelListEntry {
             record: Some(added.record),
-            found: None,
-            port: None,
+            kernel_tunnel: None,
+            ovs_port: None,
         };
         let mut view = json!(TunnelView::from(&entry));
         view["state"] = "active".into();
         let description = format!("tunnel {}, MTU {}", spec.name, view["mtu"]);
-        out.print_change("made", added.made, view, &description);
+        out.print_change("made", added.changed, view, &description);
         Ok(())
     }
 }
@@ -272,7 +272,7 @@ impl TunnelPeerCommand {
                 let peers = tunnel::list_peers(ctx, &name)?;
                 let views = peers.iter().map(|peer| {
                     json!({
-                        "peer": peer.host, "remote": peer.is_default, "there": peer.is_there
+                        "peer": peer.host, "remote": peer.is_default, "there": peer.is_live
                     })
                 });
                 out.print_json(&views.collect::<Vec<_>>());
@@ -281,7 +281,7 @@ impl TunnelPeerCommand {
                     vec![
                         peer.host.to_string(),
                         if peer.is_default { "remote" } else { "peer" }.to_owned(),
-                        if peer.is_there { "active" } else { "missing" }.to_owned(),
+                        if peer.is_live { "active" } else { "missing" }.to_owned(),
                     ]
                 });
                 out.print_table(&["PEER", "KIND", "STATE"], rows);
@@ -293,9 +293,9 @@ impl TunnelPeerCommand {
 
 define_json_view! {
     TunnelView of listed: TunnelListEntry where
-        port = listed.port.as_ref(),
+        port = listed.ovs_port.as_ref(),
         record = listed.record.as_ref(),
-        link = listed.found.as_ref().map(|found| &found.link),
+        link = listed.kernel_tunnel.as_ref().map(|found| &found.link),
         encap = encap_params_of_list_entry(listed),
         gre = encap.kind.is_gre();
     {
@@ -343,7 +343,7 @@ define_json_view! {
 }
 
 fn encap_params_of_list_entry(entry: &TunnelListEntry) -> &TunnelEncapParams {
-    match (&entry.record, &entry.found, &entry.port) {
+    match (&entry.record, &entry.kernel_tunnel, &entry.ovs_port) {
         (.., Some(port)) => &port.encap,
         (Some(record), ..) => &record.encap,
         (None, Some(kernel_tunnel), _) => &kernel_tunnel.encap,
@@ -370,7 +370,7 @@ impl TunnelView<'_> {
         out.print_field("local", comma_list_or_dash(self.local));
         out.print_field("remote", comma_list_or_dash(self.remote));
         if self.kind.is_gre() {
-            out.print_field("key", comma_list_or_dash(self.key))
+            out.print_field("key", comma_list_or_dash(self.key));
         } else {
             out.print_field("vni", comma_list_or_dash(self.vni));
             out.print_field("port", comma_list_or_dash(self.port));

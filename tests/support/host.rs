@@ -75,9 +75,9 @@ impl Host {
         let mut ovs = self.ovs.borrow_mut();
         let ovs = ovs.as_mut().expect("a database was started");
         if runs {
-            ovs.start_vswitchd(&self.place)
+            ovs.start_vswitchd(&self.place);
         } else {
-            ovs.stop_vswitchd()
+            ovs.stop_vswitchd();
         }
     }
 

@@ -121,7 +121,7 @@ pub struct WorkInbox {
     hints: Mutex<BTreeMap<String, ContainerStateHint>>,
     /// The routers whose next check compares all access lists. Link and route events, which every
     /// container start causes, do not request that.
-    thorough: Mutex<BTreeSet<ObjectId>>,
+    routers_to_check_fully: Mutex<BTreeSet<ObjectId>>,
     /// Notified when the agent is asked to stop without an error.
     pub stopped: Notify,
 }
@@ -132,7 +132,7 @@ impl WorkInbox {
             queue,
             subscriptions: Mutex::default(),
             hints: Mutex::default(),
-            thorough: Mutex::default(),
+            routers_to_check_fully: Mutex::default(),
             stopped: Notify::new(),
         }
     }
@@ -161,12 +161,12 @@ impl WorkInbox {
         if let WorkKey::Object(id) = key
             && id.kind == ObjectKind::Router
         {
-            lock_ignoring_poison(&self.thorough).insert(id.clone());
+            lock_ignoring_poison(&self.routers_to_check_fully).insert(id.clone());
         }
     }
 
     pub fn take_full_check_request(&self, id: &ObjectId) -> bool {
-        lock_ignoring_poison(&self.thorough).remove(id)
+        lock_ignoring_poison(&self.routers_to_check_fully).remove(id)
     }
 
     /// Stores a hint for a container. If it already has a hint, the one that assumes less wins.

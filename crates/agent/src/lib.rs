@@ -121,7 +121,7 @@ pub fn run_agent(
 
     let shared = Arc::new(AgentSharedResources {
         started: Instant::now(),
-        origin: work::SettingsFingerprint::new(options, &settings),
+        initial_fingerprint: work::SettingsFingerprint::new(options, &settings),
         settings,
         cache,
         interrupt: interrupt.clone(),
@@ -131,7 +131,7 @@ pub fn run_agent(
         watches,
         docker: docker.clone(),
         discovery,
-        switches: Default::default(),
+        ovsdb_watchers: Default::default(),
         memory: work::CrossRunWorkMemory::default(),
     });
 

@@ -97,7 +97,7 @@ pub enum WorkHealthChange {
 struct RepairHistory {
     last: Instant,
     differences: String,
-    equal: u32,
+    identical_in_a_row: u32,
     total: u32,
     /// The number of repairs since the key became contested; 0 if it is not contested.
     contested: u32,
@@ -109,8 +109,8 @@ struct QueueEntry {
     started: Option<Instant>,
     /// The end of the key's backoff after a failure or a contested repair. No event makes the key
     /// run earlier.
-    floor: Option<Instant>,
-    echo_until: Option<Instant>,
+    not_before: Option<Instant>,
+    ignore_events_until: Option<Instant>,
     /// The number of failures since the last event.
     failures: u32,
     /// The number of recent runs that found nothing to do, and when the last of them ended.
@@ -127,7 +127,7 @@ impl QueueEntry {
     fn schedule(&mut self, at: Instant, priority: WorkPriority) {
         let throttled = self.idle.filter(|(count, _)| *count >= IDLE_RUN_THROTTLE.0);
         let not_before = self
-            .floor
+            .not_before
             .max(throttled.map(|(_, last)| last + IDLE_RUN_THROTTLE.1));
         let at = not_before.map_or(at, |not_before| not_before.max(at));
 
@@ -140,13 +140,13 @@ impl QueueEntry {
         // Forget the repairs unless the key is contested: a flapping NIC is not another program
         // undoing them, and there each repair follows a failure.
         self.repairs.take_if(|history| history.contested == 0);
-        self.floor = Some(now + FAILURE_BACKOFF_RANGE.0);
+        self.not_before = Some(now + FAILURE_BACKOFF_RANGE.0);
 
         let pending = self
             .due
             .take()
             .filter(|(_, priority)| !may_cause_events || *priority == WorkPriority::Engine);
-        self.echo_until = may_cause_events.then(|| now + SELF_CAUSED_EVENT_WINDOW);
+        self.ignore_events_until = may_cause_events.then(|| now + SELF_CAUSED_EVENT_WINDOW);
 
         self.schedule(
             now + exponential_backoff_delay(FAILURE_BACKOFF_RANGE, self.failures),
@@ -185,7 +185,7 @@ impl QueueEntry {
         let identical = previous
             .as_ref()
             .filter(|history| history.differences == differences);
-        let identical_in_a_row = identical.map_or(0, |history| history.equal) + 1;
+        let identical_in_a_row = identical.map_or(0, |history| history.identical_in_a_row) + 1;
         let (total, mut contested) =
             previous.map_or((1, 0), |history| (history.total + 1, history.contested));
 
@@ -194,16 +194,17 @@ impl QueueEntry {
             || total >= CONTESTED_REPAIR_THRESHOLDS.1
         {
             contested += 1;
-            self.floor = Some(now + exponential_backoff_delay(CONTESTED_BACKOFF_RANGE, contested));
+            self.not_before =
+                Some(now + exponential_backoff_delay(CONTESTED_BACKOFF_RANGE, contested));
             self.due = None;
         }
 
         self.repairs = Some(RepairHistory {
             // Measure the expiry from the end of the backoff: until then, the other program has
             // nothing to undo.
-            last: self.floor.map_or(now, |floor| floor.max(now)),
+            last: self.not_before.map_or(now, |floor| floor.max(now)),
             differences,
-            equal: identical_in_a_row,
+            identical_in_a_row,
             total,
             contested,
         });
@@ -255,7 +256,7 @@ impl<K: RankedWorkKey> WorkQueue<K> {
         let entry = self.entries.entry(key).or_default();
         if priority == WorkPriority::Engine {
             entry.idle = None;
-        } else if entry.echo_until.is_some_and(|until| now < until) {
+        } else if entry.ignore_events_until.is_some_and(|until| now < until) {
             return;
         }
 

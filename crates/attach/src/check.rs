@@ -39,8 +39,8 @@ fn group_key_for_recorded_netns(record: &AttachmentRecord) -> impl PartialEq {
 }
 
 struct TargetSnapshot {
-    inside: NetnsSnapshot,
-    guard: DockerDnsRejectTableState,
+    netns_state: NetnsSnapshot,
+    dns_reject_table: DockerDnsRejectTableState,
     processes: Option<NetnsInodeAndMainPid>,
     records: Vec<AttachmentRecord>,
 }
@@ -61,8 +61,8 @@ fn read_target_snapshot(
         DockerDnsRejectTableState::default()
     };
     Ok(Ok(TargetSnapshot {
-        inside: netns_state,
-        guard: dns_reject_table,
+        netns_state,
+        dns_reject_table,
         processes: resolved_target.container_processes(),
         records,
     }))
@@ -77,25 +77,25 @@ pub struct DriftChecker<'a> {
     /// for each target.
     pub records: Option<Vec<AttachmentRecord>>,
     /// Whether to dump all host links at once, which is faster when many attachments are checked.
-    is_for_many: bool,
+    dumps_all_links: bool,
     host: Option<HostLinkSnapshot<'a>>,
     target: Option<(AttachmentRecord, TargetSnapshotResult)>,
     networks: BTreeMap<NetworkName, Option<NetworkRecord>>,
     /// The container engines that could not be reached, each with its error message.
-    silent: Vec<(Option<String>, String)>,
+    unreachable_engines: Vec<(Option<String>, String)>,
 }
 
 impl<'a> DriftChecker<'a> {
     pub fn new(ctx: &'a Context) -> Self {
         Self {
             ctx,
-            depth: ComparisonDepth::Whole,
+            depth: ComparisonDepth::Full,
             records: None,
-            is_for_many: true,
+            dumps_all_links: true,
             host: None,
             target: None,
             networks: BTreeMap::new(),
-            silent: Vec::new(),
+            unreachable_engines: Vec::new(),
         }
     }
 
@@ -103,7 +103,7 @@ impl<'a> DriftChecker<'a> {
     /// skips the firewall rules that are shared with other attachments.
     pub fn for_single_attachment(ctx: &'a Context) -> Self {
         Self {
-            is_for_many: false,
+            dumps_all_links: false,
             ..Self::new(ctx)
         }
     }
@@ -138,12 +138,12 @@ impl<'a> DriftChecker<'a> {
     pub fn find_drift(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
         Ok(match self.compare_with_kernel(record) {
             Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
-            Err(error) => vec![Drift::Unseen(error.to_string())],
+            Err(error) => vec![Drift::TargetUnreadable(error.to_string())],
             // A missing DHCP renewer is reported only if the link and its lease are intact.
             Ok(drift)
                 if drift.is_empty() && renewer_process::is_renewer_missing(self.ctx, record) =>
             {
-                vec![Drift::NoHolder]
+                vec![Drift::NoRenewer]
             }
             Ok(drift) => drift,
         })
@@ -161,8 +161,8 @@ impl<'a> DriftChecker<'a> {
         };
         let (_, snapshot_result) = self.target.insert(cached);
         let TargetSnapshot {
-            inside: netns_state,
-            guard: dns_reject_table,
+            netns_state,
+            dns_reject_table,
             processes,
             records,
         } = match snapshot_result {
@@ -172,7 +172,7 @@ impl<'a> DriftChecker<'a> {
 
         let host_side = match &mut self.host {
             Some(host) => host.read_host_side(record)?,
-            None if self.is_for_many => self
+            None if self.dumps_all_links => self
                 .host
                 .insert(HostLinkSnapshot::read(self.ctx)?)
                 .read_host_side(record)?,
@@ -214,7 +214,7 @@ impl<'a> DriftChecker<'a> {
         };
 
         if inherited_settings::is_on_old_bridge_or_vlan(self.ctx, record, network)? {
-            return Ok(Some(Drift::LeftBehind));
+            return Ok(Some(Drift::NetworkMoved));
         }
         let updated = inherited_settings::plan_record_matching_network(self.ctx, record, network)?;
         Ok(updated.map(|updated| {
@@ -230,16 +230,17 @@ impl<'a> DriftChecker<'a> {
     ) -> Result<TargetSnapshotResult> {
         let target = &record.owner.target;
         let is_container = matches!(target, Target::Container(_));
-        let mut unreachable_engines = self.silent.iter().filter(|_| is_container);
+        let mut unreachable_engines = self.unreachable_engines.iter().filter(|_| is_container);
         if let Some((_, reason)) = unreachable_engines.find(|(engine, _)| *engine == record.engine)
         {
-            return Ok(Err(Drift::Unseen(reason.clone())));
+            return Ok(Err(Drift::TargetUnreadable(reason.clone())));
         }
 
         let target_state =
             target_state::query_for_record(self.ctx, record).inspect_err(|error| {
                 if is_container && error.kind() == ErrorKind::Unreachable {
-                    self.silent.push((record.engine.clone(), error.to_string()));
+                    self.unreachable_engines
+                        .push((record.engine.clone(), error.to_string()));
                 }
             })?;
         if matches!(target_state, TargetState::Stopped) {
@@ -295,7 +296,7 @@ pub fn list_attachments_with_drift(
             .filter(has_selected_peer),
     );
 
-    for broken in list.broken {
+    for broken in list.unreadable {
         match &broken.owner {
             Some(owner) if !is_selected(&owner.ifname) => {}
             _ if records.is_empty() => return Err(broken.error),
@@ -355,7 +356,7 @@ pub fn load_attachments_to_check(ctx: &Context, target: Option<&Target>) -> Resu
             let mut list = ctx.registry()?.attachment_list_of_target(&name)?;
             list.records
                 .extend(ctx.registry()?.attachments_with_peer_in(&name)?);
-            if list.records.is_empty() && list.broken.is_empty() {
+            if list.records.is_empty() && list.unreadable.is_empty() {
                 spelling::reject_unknown_target(ctx, target)?;
             }
             list

@@ -71,7 +71,7 @@ pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSp
 
     let used = ip_and_mac_in_use::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
     let pool = AddressPool {
-        beside: &other_spaces,
+        sibling_spaces: &other_spaces,
         ..AddressPool::new(name, spec, used)
     };
     pool.find_free_addresses(&registry, 0).map(drop)

@@ -211,7 +211,7 @@ fn converge_affected_tenants(ctx: &Context, changed: &FabricPortClaims) -> Resul
         .map(ConvergeComponentId::Router)
         .chain([ConvergeComponentId::Nat])
     {
-        converge(ctx, ConvergeScope::Part(&part))?;
+        converge(ctx, ConvergeScope::Component(&part))?;
     }
     Ok(())
 }

@@ -150,9 +150,9 @@ fn gateway_displaces_default_route(
 pub(crate) struct FormerIpsAndRetryCount<'a> {
     /// The member's addresses from before a change that is being rolled back. They are preferred on
     /// the first attempt.
-    pub former: &'a [IpNetwork],
+    pub former_addresses: &'a [IpNetwork],
     /// How many times another process has taken the chosen address first.
-    pub lost: u32,
+    pub lost_races: u32,
 }
 
 /// Updates a record in memory to match its stored network. Writes nothing, so the caller must
@@ -209,14 +209,14 @@ fn choose_free_ip_per_new_subnet(
         return Ok(Vec::new());
     };
 
-    let mut former = choice.former.to_vec();
+    let mut former = choice.former_addresses.to_vec();
     former.retain(|address| {
         network
             .subnets
             .iter()
             .any(|subnet| subnet.contains(address.ip()))
     });
-    if choice.lost == 0 && !former.is_empty() {
+    if choice.lost_races == 0 && !former.is_empty() {
         return Ok(former);
     }
 
@@ -246,11 +246,11 @@ fn choose_free_ip_per_new_subnet(
     }
 
     let pool = AddressPool {
-        beside: &other_spaces,
+        sibling_spaces: &other_spaces,
         from_top: ctx.records.is_awaiting_hosts_after_restore()?,
         ..AddressPool::new(name, network, &used)
     };
-    let chosen = pool.find_free_addresses(&registry, choice.lost)?;
+    let chosen = pool.find_free_addresses(&registry, choice.lost_races)?;
 
     // Skip the probe if the attach point cannot be resolved, as for a NIC that has moved off the
     // host.

@@ -169,8 +169,8 @@ fn apply_network_settings_to_member(
     }
 
     let mut choice = FormerIpsAndRetryCount {
-        former: former_addresses,
-        lost: 0,
+        former_addresses,
+        lost_races: 0,
     };
     loop {
         let mut chosen = Vec::new();
@@ -185,10 +185,10 @@ fn apply_network_settings_to_member(
 
         // Retry on a conflict, because the agents of all hosts choose addresses at the same moment.
         if error.kind() == ErrorKind::Conflict
-            && choice.lost < MAX_CAS_ATTEMPTS
+            && choice.lost_races < MAX_CAS_ATTEMPTS
             && is_any_ip_taken_by_other(ctx, member, &chosen)?
         {
-            choice.lost += 1;
+            choice.lost_races += 1;
         } else if !neighbour_probe::send_queued_address_probes(ctx)? {
             return Err(error);
         }

@@ -277,7 +277,7 @@ pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) ->
             .address
             .filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
         if let Some(ip) = specific_ip
-            && !route_get::lookup_route_to_ip(&mut host, ip, None).is_ok_and(|route| route.is_own)
+            && !route_get::lookup_route_to_ip(&mut host, ip, None).is_ok_and(|route| route.is_local)
             && !allows_nonlocal_bind(ip)
         {
             return Err(Error::usage(format!(
@@ -408,7 +408,7 @@ pub fn choose_service_owning_ports(
 /// Chooses host ports that are not in use. Successive choices are consecutive where possible.
 pub struct HostPortAllocator {
     published: Vec<AttachmentRecord>,
-    everywhere: FabricPortClaims,
+    fabric_claims: FabricPortClaims,
     sockets: BTreeMap<PortProtocol, BTreeSet<u16>>,
     /// The position in [`AUTO_PORT_RANGE`] of the next port to try.
     next: usize,
@@ -423,7 +423,7 @@ impl HostPortAllocator {
         );
         Ok(Self {
             published: ctx.registry()?.attachments_publishing_ports()?,
-            everywhere: port_claims::read_fabric_port_claims(ctx)?,
+            fabric_claims: port_claims::read_fabric_port_claims(ctx)?,
             sockets: BTreeMap::new(),
             next: random as usize % AUTO_PORT_RANGE.len(),
         })
@@ -445,12 +445,15 @@ impl HostPortAllocator {
             .take(AUTO_PORT_RANGE.len())
         {
             self.next = (self.next + 1) % AUTO_PORT_RANGE.len();
-            let mapping = PortMapping { host, ..requested };
+            let mapping = PortMapping {
+                host_port: host,
+                ..requested
+            };
             if already_chosen
                 .iter()
                 .all(|other| other.conflicting_host_port(&mapping).is_none())
                 && find_port_owner(&[mapping], &self.published).is_none()
-                && !self.everywhere.overlaps(&mapping)
+                && !self.fabric_claims.overlaps(&mapping)
                 && !sockets.contains(&host)
             {
                 return Ok(mapping);
@@ -461,7 +464,7 @@ impl HostPortAllocator {
         let last = AUTO_PORT_RANGE.end();
         Err(Error::conflict(format!(
             "the host has no port left for port {}: netpipe chooses at most the ports {first} to {last}",
-            requested.port
+            requested.container_port
         ))
         .with_hint("specify the host's ports, as in -p 8000-8009:8000-8009"))
     }

@@ -24,12 +24,12 @@ use netpipe_sys::qdisc::RootQdiscOwnership;
 struct AttachmentEnd {
     record: AttachmentRecord,
     /// Whether this is the peer end of a veth pair, instead of the end in the record's own target.
-    far: bool,
+    is_peer: bool,
 }
 
 impl AttachmentEnd {
     fn to_record(&self) -> Result<AttachmentRecord> {
-        let view = if self.far {
+        let view = if self.is_peer {
             self.record.peer_view()
         } else {
             Some(self.record.clone())
@@ -40,7 +40,7 @@ impl AttachmentEnd {
     fn with_shape(&self, shape: Option<TrafficShape>) -> Self {
         let mut end = self.clone();
         match &mut end.record.peer {
-            Some(peer) if self.far => peer.shape = shape,
+            Some(peer) if self.is_peer => peer.shape = shape,
             _ => end.record.shape = shape,
         }
         end
@@ -55,7 +55,10 @@ fn find_attachment_or_veth_peer(
     let registry = ctx.registry()?;
     let name = ctx.recorded_target_name(target)?;
     if let Some(record) = registry.attachment(&ctx.attachment_id(&name, ifname))? {
-        return Ok(AttachmentEnd { record, far: false });
+        return Ok(AttachmentEnd {
+            record,
+            is_peer: false,
+        });
     }
 
     let has_peer_ifname = |record: &AttachmentRecord| {
@@ -66,14 +69,17 @@ fn find_attachment_or_veth_peer(
         .attachments_with_peer_in(&name)?
         .into_iter()
         .find(has_peer_ifname);
-    veth.map(|record| AttachmentEnd { record, far: true })
-        .ok_or_else(|| {
-            let message = format!("nothing of netpipe's is attached to `{target}` as `{ifname}`");
-            Error::not_found(message).with_hint(format!(
-                "`netpipe list` shows all attachments; to shape another link: netpipe tc {target} \
+    veth.map(|record| AttachmentEnd {
+        record,
+        is_peer: true,
+    })
+    .ok_or_else(|| {
+        let message = format!("nothing of netpipe's is attached to `{target}` as `{ifname}`");
+        Error::not_found(message).with_hint(format!(
+            "`netpipe list` shows all attachments; to shape another link: netpipe tc {target} \
              qdisc add dev {ifname} …"
-            ))
-        })
+        ))
+    })
 }
 
 /// The result of setting or clearing an attachment's traffic shaping.
@@ -85,7 +91,7 @@ pub struct ShapingOutcome {
 
 /// A planned shaping change: the attachment before and after, and the steps that apply the change.
 struct PlannedChange {
-    end: AttachmentEnd,
+    before: AttachmentEnd,
     after: AttachmentEnd,
     steps: Vec<Step>,
 }
@@ -174,13 +180,13 @@ fn plan_qdisc_change<'p>(
     shape: Option<TrafficShape>,
 ) -> Result<(OpenTarget<'p>, PlannedChange)> {
     let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, &end.record)?;
-    open_target.far = OpenVethPeerTarget::open_for_record(ctx, &end.record)?;
+    open_target.peer = OpenVethPeerTarget::open_for_record(ctx, &end.record)?;
     let after = end.with_shape(shape);
     let view = after.to_record()?;
     let desired = desired_qdiscs(&view)?;
 
-    let peer = open_target.far.as_ref().filter(|_| end.far);
-    let netns_state = peer.map_or(&open_target.inside, |peer| &peer.inside);
+    let peer = open_target.peer.as_ref().filter(|_| end.is_peer);
+    let netns_state = peer.map_or(&open_target.netns_state, |peer| &peer.netns_state);
     let dev = &view.owner.ifname;
     let is_same_netns = view.is_in_netns(ctx.boot_id()?, netns_state.cookie);
     let link = netns_state.link(dev);
@@ -196,11 +202,18 @@ fn plan_qdisc_change<'p>(
     if !desired.matches_within_rounding(&root.netpipe_shaping()) {
         let step = set_qdiscs_step(dev, desired, root.netpipe_shaping());
         steps.push(match peer {
-            Some(peer) => veth_step::step_in_peer_netns(&peer.enter, step),
+            Some(peer) => veth_step::step_in_peer_netns(&peer.exec_prefix, step),
             None => step,
         });
     }
-    Ok((open_target, PlannedChange { end, after, steps }))
+    Ok((
+        open_target,
+        PlannedChange {
+            before: end,
+            after,
+            steps,
+        },
+    ))
 }
 
 /// Writes the record, then runs the steps. A crash in between leaves drift, which repeating the
@@ -210,7 +223,11 @@ fn write_record_and_set_qdiscs(
     open_target: &mut OpenTarget<'_>,
     change: PlannedChange,
 ) -> Result<ShapingOutcome> {
-    let PlannedChange { end, after, steps } = change;
+    let PlannedChange {
+        before: end,
+        after,
+        steps,
+    } = change;
     let registry = ctx.registry()?;
     let record_changed = after.record != end.record;
     if record_changed {
@@ -275,7 +292,7 @@ pub fn list_shaped_interfaces(
     let name = target
         .map(|target| ctx.recorded_target_name(target))
         .transpose()?;
-    for broken in &list.broken {
+    for broken in &list.unreadable {
         ctx.warn(broken.to_string());
     }
 

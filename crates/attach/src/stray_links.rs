@@ -48,7 +48,7 @@ pub struct StrayLink {
 /// Returns whether a link is a veth whose peer is in another namespace. The kernel deletes such a
 /// link together with that namespace.
 pub fn is_cross_netns_veth(link: &Link) -> bool {
-    link.peer_elsewhere && link.kind.as_deref() == Some("veth")
+    link.peer_in_other_netns && link.kind.as_deref() == Some("veth")
 }
 
 /// Runs `read` in each network namespace of `paths`. Skips namespaces that no longer exist or
@@ -177,7 +177,7 @@ fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Ve
 fn keep_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
     let list = ctx.registry()?.attachments()?;
     let unreadable: HashSet<_> = list
-        .broken
+        .unreadable
         .into_iter()
         .filter_map(|broken| broken.owner)
         .collect();
@@ -600,7 +600,7 @@ fn infer_network(
         if let Some(address_record) =
             address_record.filter(|address_record| address_record.owner.as_ref() == Some(owner))
         {
-            return Ok(address_record.of.unwrap_or(space));
+            return Ok(address_record.actual_network.unwrap_or(space));
         }
         let spec = registry.network(&space)?;
         if spec.is_some_and(|spec| spec.subnets.iter().any(|subnet| subnet.contains(ip))) {

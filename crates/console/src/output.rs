@@ -29,8 +29,8 @@ pub struct ConsolePrinter {
     json: bool,
     colour: bool,
     /// The first error from writing to stdout.
-    failure: RefCell<Option<io::Error>>,
-    status: Cell<u8>,
+    write_error: RefCell<Option<io::Error>>,
+    exit_status: Cell<u8>,
 }
 
 /// The meaning of a word, which decides its colour on a terminal.
@@ -181,8 +181,8 @@ impl ConsolePrinter {
         Self {
             json,
             colour,
-            failure: RefCell::new(None),
-            status: Cell::new(0),
+            write_error: RefCell::new(None),
+            exit_status: Cell::new(0),
         }
     }
 
@@ -206,14 +206,14 @@ impl ConsolePrinter {
     pub fn write_raw(&self, bytes: &[u8]) {
         let written = io::stdout().lock().write_all(bytes);
         if let Err(error) = written {
-            self.failure.borrow_mut().get_or_insert(error);
+            self.write_error.borrow_mut().get_or_insert(error);
         }
     }
 
     /// Fails if the reader has closed stdout. Commands that run until they are stopped call this to
     /// exit where SIGPIPE would end other programs.
     pub fn check_stdout_open(&self) -> Result<()> {
-        match &*self.failure.borrow() {
+        match &*self.write_error.borrow() {
             None => Ok(()),
             Some(_) => Err(Error::interrupted(libc::SIGPIPE)),
         }
@@ -242,7 +242,7 @@ impl ConsolePrinter {
         }
         match serde_json::to_string_pretty(value) {
             Ok(text) => self.write_raw(format!("{text}\n").as_bytes()),
-            Err(error) => *self.failure.borrow_mut() = Some(error.into()),
+            Err(error) => *self.write_error.borrow_mut() = Some(error.into()),
         }
     }
 
@@ -513,16 +513,16 @@ impl ConsolePrinter {
 
     /// Sets the program's exit status for the case that no error occurs.
     pub fn set_exit_status(&self, status: u8) {
-        self.status.set(status);
+        self.exit_status.set(status);
     }
 
     pub fn exit_status(&self) -> u8 {
-        self.status.get()
+        self.exit_status.get()
     }
 
     /// Returns the error from writing the output, if any. A broken pipe is not an error.
     pub fn take_write_error(&self) -> Result<()> {
-        match self.failure.borrow_mut().take() {
+        match self.write_error.borrow_mut().take() {
             Some(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                 Err(Error::failed("cannot write the output").with_cause(error))
             }
@@ -550,8 +550,8 @@ mod tests {
         let out = ConsolePrinter {
             json: false,
             colour: true,
-            failure: None.into(),
-            status: 0.into(),
+            write_error: None.into(),
+            exit_status: 0.into(),
         };
         for colour in StatusColour::ALL {
             let word = out.colourize(colour, "word");

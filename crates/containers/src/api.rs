@@ -55,7 +55,7 @@ pub(super) enum EngineApiError {
         message: String,
     },
     /// The engine did not respond in time, or its event stream ended.
-    Silent,
+    NoResponse,
     Broken(anyhow::Error),
 }
 
@@ -79,7 +79,7 @@ impl From<Error> for EngineApiError {
                 let message = message.trim().to_owned();
                 Self::Refused { status, message }
             }
-            Error::RequestTimeoutError => Self::Silent,
+            Error::RequestTimeoutError => Self::NoResponse,
             // Unwrap the I/O error, because callers search the cause chain for it.
             Error::IOError { err } => Self::from_cause(err),
             other => Self::from_cause(other),
@@ -109,7 +109,7 @@ struct NegotiatedApi {
 pub(super) struct EngineApiClient {
     socket: PathBuf,
     version: Option<SystemVersion>,
-    dialect: Option<NegotiatedApi>,
+    negotiated: Option<NegotiatedApi>,
 }
 
 impl EngineApiClient {
@@ -117,7 +117,7 @@ impl EngineApiClient {
         Self {
             socket: socket.to_owned(),
             version: None,
-            dialect: None,
+            negotiated: None,
         }
     }
 
@@ -283,10 +283,10 @@ impl EngineApiClient {
     }
 
     async fn negotiated_api(&mut self) -> EngineApiResult<NegotiatedApi> {
-        if self.dialect.is_none() {
-            self.dialect = Some(self.negotiate_api_version().await?);
+        if self.negotiated.is_none() {
+            self.negotiated = Some(self.negotiate_api_version().await?);
         }
-        Ok(self.dialect.unwrap_or_default())
+        Ok(self.negotiated.unwrap_or_default())
     }
 
     /// Determines the API version, and whether the engine is Podman. Tries the headers of a ping
@@ -294,8 +294,8 @@ impl EngineApiClient {
     async fn negotiate_api_version(&mut self) -> EngineApiResult<NegotiatedApi> {
         let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
         let ping = async { Ok(transport.bollard_client()?.ping().await?) };
-        if let Err(EngineApiError::Silent) = with_timeout(REQUEST_TIMEOUT, ping).await {
-            return Err(EngineApiError::Silent);
+        if let Err(EngineApiError::NoResponse) = with_timeout(REQUEST_TIMEOUT, ping).await {
+            return Err(EngineApiError::NoResponse);
         }
 
         let header = |name| transport.headers.get()?.get(name)?.to_str().ok();
@@ -314,7 +314,7 @@ impl EngineApiClient {
                         .as_deref()
                         .and_then(newest_common_api_version);
                 }
-                Err(EngineApiError::Silent) => return Err(EngineApiError::Silent),
+                Err(EngineApiError::NoResponse) => return Err(EngineApiError::NoResponse),
                 Err(_) => {}
             }
         }
@@ -361,7 +361,7 @@ pub(super) async fn with_timeout<T>(
     request: impl Future<Output = EngineApiResult<T>>,
 ) -> EngineApiResult<T> {
     let result = tokio::time::timeout(timeout, request).await;
-    result.unwrap_or(Err(EngineApiError::Silent))
+    result.unwrap_or(Err(EngineApiError::NoResponse))
 }
 
 async fn request_with_lenient_parsing<T: DeserializeOwned>(
@@ -420,7 +420,7 @@ struct HttpTransport {
     /// The API version to request. With `None`, the engine uses its newest version.
     version: Option<ClientVersion>,
     /// How many more bytes of the response may be read.
-    allowance: AtomicUsize,
+    remaining_bytes: AtomicUsize,
     headers: OnceLock<HeaderMap>,
     /// Notified when the headers of a successful response arrive.
     accepted: Notify,
@@ -431,7 +431,7 @@ impl HttpTransport {
         Arc::new(Self {
             socket: socket.to_owned(),
             version,
-            allowance: limit.into(),
+            remaining_bytes: limit.into(),
             headers: OnceLock::new(),
             accepted: Notify::new(),
         })
@@ -439,7 +439,7 @@ impl HttpTransport {
 
     /// Sets how many more bytes of the response may be read.
     fn set_read_limit(&self, bytes: usize) {
-        self.allowance.store(bytes, Relaxed);
+        self.remaining_bytes.store(bytes, Relaxed);
     }
 
     fn bollard_client(self: &Arc<Self>) -> Result<Docker, Error> {
@@ -494,7 +494,7 @@ impl AsyncRead for SizeLimitedReader {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let allowance = self.1.allowance.load(Relaxed);
+        let allowance = self.1.remaining_bytes.load(Relaxed);
         if allowance == 0 {
             return Poll::Ready(Err(io::Error::other("the answer is too long")));
         }

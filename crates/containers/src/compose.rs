@@ -249,7 +249,7 @@ async fn wait_for_hook_execs(
             continue;
         };
 
-        let message = message.ok_or(EngineApiError::Silent)??;
+        let message = message.ok_or(EngineApiError::NoResponse)??;
         let action = message.action.unwrap_or_default();
         let mut attributes = message
             .actor

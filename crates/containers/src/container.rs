@@ -28,7 +28,7 @@ pub struct Container {
     /// The value of `--mac-address`. Available only from Docker's files.
     pub requested_mac: Option<Mac>,
     /// The result of the container's health check; `None` if it has no check.
-    pub check: Option<BackendHealth>,
+    pub health: Option<BackendHealth>,
     /// How many networks the engine itself connects the container to, as `eth0`, `eth1` and so on.
     pub networks: u32,
     /// The DNS servers configured with `--dns`.
@@ -132,7 +132,7 @@ impl From<ContainerInspectResponse> for Container {
             hostname: config.hostname,
             labels: EngineLabels::from_api(config.labels, host_config.annotations, inspected.image),
             volumes_from: host_config.volumes_from.unwrap_or_default(),
-            check,
+            health: check,
             networks: endpoints.len().try_into().unwrap_or(u32::MAX),
             dns: parse_dns_server_addresses(host_config.dns),
             resolv_conf: resolv_conf.filter(|path| {

@@ -51,7 +51,7 @@ impl BlockingApiClient {
         runtime.block_on(async {
             tokio::select! {
                 answer = request(api) => answer,
-                () = wait_for_interrupt(interrupt) => Err(EngineApiError::Silent),
+                () = wait_for_interrupt(interrupt) => Err(EngineApiError::NoResponse),
             }
         })
     }
@@ -454,7 +454,7 @@ impl EngineClient {
                 escape_and_truncate(name),
                 escape_and_truncate(&message)
             )),
-            EngineApiError::Silent => engine_timeout_error(&self.socket),
+            EngineApiError::NoResponse => engine_timeout_error(&self.socket),
             EngineApiError::Broken(cause) => {
                 Error::unreachable(format!("cannot talk to the engine at {socket}"))
                     .with_cause(cause)

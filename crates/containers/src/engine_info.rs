@@ -20,7 +20,7 @@ pub struct EngineInfo {
 #[derive(Debug, PartialEq, Eq)]
 pub enum CdiSupport {
     /// The engine reads CDI specifications from these directories.
-    In(Vec<PathBuf>),
+    EnabledIn(Vec<PathBuf>),
     /// The engine supports CDI, but its configuration does not enable it.
     Off,
     Unknown,
@@ -91,8 +91,8 @@ impl EngineInfo {
             .unwrap_or_default();
 
         match (self.is_podman(), spec_dirs.is_empty()) {
-            (true, _) => CdiSupport::In(PODMAN_CDI_DIRS.map(PathBuf::from).to_vec()),
-            (false, false) => CdiSupport::In(spec_dirs),
+            (true, _) => CdiSupport::EnabledIn(PODMAN_CDI_DIRS.map(PathBuf::from).to_vec()),
+            (false, false) => CdiSupport::EnabledIn(spec_dirs),
             (false, true) if major >= 25 => CdiSupport::Off,
             (false, true) => CdiSupport::Unknown,
         }
@@ -111,8 +111,8 @@ mod tests {
 
     #[test]
     fn engines_differ_in_what_they_do_with_devices() {
-        let etc = || CdiSupport::In(vec!["/etc/cdi".into()]);
-        let podman = || CdiSupport::In(vec!["/etc/cdi".into(), "/var/run/cdi".into()]);
+        let etc = || CdiSupport::EnabledIn(vec!["/etc/cdi".into()]);
+        let podman = || CdiSupport::EnabledIn(vec!["/etc/cdi".into(), "/var/run/cdi".into()]);
         for (text, name, cdi_support) in [
             (
                 r#"{"ServerVersion": "28.5.1", "CDISpecDirs": ["/etc/cdi"]}"#,

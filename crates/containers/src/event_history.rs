@@ -22,7 +22,7 @@ pub struct EventBookmark(u64);
 
 struct PastEvent {
     action: String,
-    at: EventBookmark,
+    time: EventBookmark,
 }
 
 impl PastEvent {
@@ -42,11 +42,11 @@ impl EngineClient {
         interrupt: &Interrupt,
     ) -> Option<EventBookmark> {
         let settled = listed_at.checked_sub(EVENT_SETTLE_TIME)?;
-        let is_old = |event: &PastEvent| UNIX_EPOCH + Duration::from_nanos(event.at.0) < settled;
+        let is_old = |event: &PastEvent| UNIX_EPOCH + Duration::from_nanos(event.time.0) < settled;
         let events = self.query_events_since(EventBookmark(1), interrupt)?;
 
         let recent = &events[events.iter().rposition(is_old)? + 1..];
-        let last = events.last()?.at;
+        let last = events.last()?.time;
         recent
             .iter()
             .all(PastEvent::is_exec_or_health_event)
@@ -58,7 +58,7 @@ impl EngineClient {
             .query_events_since(bookmark, interrupt)
             .unwrap_or_default();
         events.split_first().is_some_and(|(first, later)| {
-            first.at == bookmark && later.iter().all(PastEvent::is_exec_or_health_event)
+            first.time == bookmark && later.iter().all(PastEvent::is_exec_or_health_event)
         })
     }
 
@@ -80,7 +80,7 @@ impl EngineClient {
             }
             let events = api.stream_events(options).await?.map_ok(|event| PastEvent {
                 action: event.action.unwrap_or_default(),
-                at: EventBookmark(event.time_nano.unwrap_or_default().cast_unsigned()),
+                time: EventBookmark(event.time_nano.unwrap_or_default().cast_unsigned()),
             });
             with_timeout(REQUEST_TIMEOUT, events.try_collect()).await
         });

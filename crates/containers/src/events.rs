@@ -51,7 +51,7 @@ pub enum EngineEvent {
     /// A container was created that has the label `netpipe.discovery`, or belongs to a Compose
     /// service. Its labels may be inherited from its image.
     Created {
-        asks: bool,
+        wants_discovery: bool,
         compose: Option<(ComposeName, ComposeName)>,
     },
     Started {
@@ -65,7 +65,7 @@ pub enum EngineEvent {
     /// Something happened to a running container that may change its health.
     Health {
         id: String,
-        sign: ContainerHealthEvent,
+        event: ContainerHealthEvent,
     },
     /// A container has stopped; it may be started again.
     Stopped {
@@ -73,7 +73,7 @@ pub enum EngineEvent {
         project: Option<ComposeName>,
     },
     /// The event stream has ended. The containers may still be running.
-    Gone,
+    Disconnected,
     Removed {
         id: String,
         project: Option<ComposeName>,
@@ -142,7 +142,7 @@ pub fn watch_events(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool
                 Err(fault) => tracing::debug!(?fault, "no events"),
             }
 
-            if was_connected && !on_event(EngineEvent::Gone) {
+            if was_connected && !on_event(EngineEvent::Disconnected) {
                 return Ok(());
             }
             // Retry shortly: the engine is about to start listening, or to remove its socket.
@@ -202,8 +202,8 @@ async fn forward_event_stream(
     let mut docker_stopping = pin!(engine_status::wait_until_docker_begins_stopping(socket));
     while event.is_none_or(&mut *on_event) {
         event = tokio::select! {
-            message = messages.next() => EngineEvent::from_message(message.ok_or(EngineApiError::Silent)??),
-            () = &mut docker_stopping => return Err(EngineApiError::Silent),
+            message = messages.next() => EngineEvent::from_message(message.ok_or(EngineApiError::NoResponse)??),
+            () = &mut docker_stopping => return Err(EngineApiError::NoResponse),
             _ = clock.readable(), if is_podman => {
                 return Err(EngineApiError::from_cause(anyhow::anyhow!("the clock was set")));
             }
@@ -232,7 +232,10 @@ pub(super) async fn wait_until_running(
             Some(messages) => messages,
             slot => slot.insert(api.stream_events(options.clone()).await?),
         };
-        while !may_concern_container(messages.next().await.ok_or(EngineApiError::Silent)??, name) {}
+        while !may_concern_container(
+            messages.next().await.ok_or(EngineApiError::NoResponse)??,
+            name,
+        ) {}
     }
 }
 
@@ -292,7 +295,7 @@ impl EngineEvent {
                 let labels = attributes.into_iter().collect();
                 let compose = compose_dns_alias(&labels).and(compose_project_and_service(&labels));
                 return (wants_discovery || compose.is_some()).then_some(Self::Created {
-                    asks: wants_discovery,
+                    wants_discovery,
                     compose,
                 });
             }
@@ -309,7 +312,7 @@ impl EngineEvent {
         let health_event = health_event.unwrap_or(ContainerHealthEvent::Unclear);
         Some(Self::Health {
             id,
-            sign: health_event,
+            event: health_event,
         })
     }
 }

@@ -123,8 +123,8 @@ pub struct ContainerHealthAndSignals {
     /// The cookie of the container's network namespace; `None` if it is not running.
     pub cookie: Option<u64>,
     /// The PID of the container's first process; `None` if it is not running.
-    pub process: Option<u32>,
-    pub is_podmans: bool,
+    pub pid: Option<u32>,
+    pub is_podman: bool,
     pub description: Arc<ContainerDescription>,
 }
 
@@ -172,11 +172,11 @@ impl ContainerHealthAndSignals {
                 .collect(),
             signals,
             cookie: state.pid.filter(|pid| *pid > 0).and_then(netns_cookie_of),
-            process: state
+            pid: state
                 .pid
                 .filter(|pid| *pid > 0)
                 .and_then(|pid| pid.try_into().ok()),
-            is_podmans: is_podman,
+            is_podman,
             description: Arc::new(discovery::inspect_to_discovery_description(inspected)),
         }
     }

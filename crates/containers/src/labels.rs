@@ -162,7 +162,7 @@ impl EngineLabels {
 
         let mut parsed = ContainerLabels::parse(&labels);
         if !self.has_services_or_ports() {
-            parsed.offer = Ok(ServicesAndPorts::default());
+            parsed.services_and_ports = Ok(ServicesAndPorts::default());
         }
         parsed
     }
@@ -198,7 +198,7 @@ mod tests {
         hook.inherit_hook_service_labels(&parse_labels(&service));
         let parsed = hook.parse();
         assert_eq!(parsed.lists.unwrap().outbound.unwrap().to_string(), "none");
-        assert!(parsed.offer.unwrap().is_empty());
+        assert!(parsed.services_and_ports.unwrap().is_empty());
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub struct ListedNetwork {
     pub labels: HashMap<String, String>,
     /// The name of the registered netpipe network behind this Docker network; `None` if it has
     /// another driver.
-    pub leads_to: Option<String>,
+    pub registered_network: Option<String>,
     pub subnets: Vec<IpNetwork>,
 }
 
@@ -47,7 +47,7 @@ pub struct DockerNetworkGateways {
     pub listed: Vec<IpAddr>,
     /// Whether `listed` may include gateways that Docker chose itself, as it does since Docker 29
     /// (`buildIPAMResources` in moby's daemon/network.go).
-    pub may_be_made_up: bool,
+    pub may_be_auto_assigned: bool,
 }
 
 impl ListedNetwork {
@@ -69,7 +69,7 @@ impl ListedNetwork {
             id: network.id?,
             name,
             labels: network.labels.unwrap_or_default(),
-            leads_to: options.remove(NETWORK_OPTION).or(tenant_network),
+            registered_network: options.remove(NETWORK_OPTION).or(tenant_network),
             subnets: pools.filter_map(|pool| pool.subnet?.parse().ok()).collect(),
         })
     }
@@ -185,7 +185,7 @@ impl EngineClient {
             .find(|network| network.id.as_deref() == Some(id))?;
         Some(DockerNetworkGateways {
             listed: user_specified_gateways(&network.ipam?.config?),
-            may_be_made_up: major.is_none_or(|major| major >= 29),
+            may_be_auto_assigned: major.is_none_or(|major| major >= 29),
         })
     }
 

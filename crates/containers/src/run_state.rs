@@ -21,7 +21,7 @@ const STARTUP_GRACE_SECS: i64 = 20;
 #[derive(Debug, PartialEq, Eq)]
 pub enum ContainerRunState {
     /// The container is a job, or is still starting, so its state says nothing about failure.
-    Passing,
+    Transient,
     /// The container is running. Holds its restart count if it restarted recently.
     Running(Option<i64>),
     Unhealthy,
@@ -31,7 +31,7 @@ pub enum ContainerRunState {
     Crashing(i64),
     CannotStart(String),
     /// The container exited by itself, with this exit code.
-    Ended(i64),
+    Exited(i64),
     /// A user stopped the container, or it may be a job that failed.
     Stopped,
 }
@@ -87,18 +87,18 @@ fn classify_run_state(
         has_ports_or_services || matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
     let has_failed = is_server
         || exit_code > 128
-        || exit_code != 0 && (container.check.is_some() || restarts > 0);
+        || exit_code != 0 && (container.health.is_some() || restarts > 0);
 
     // After `docker unpause`, Docker reports a container as unhealthy until its next check, so
     // require a failed check.
     let failures = state.health.and_then(|health| health.failing_streak);
-    let is_unhealthy = container.check == Some(BackendHealth::Unhealthy) && failures != Some(0);
+    let is_unhealthy = container.health == Some(BackendHealth::Unhealthy) && failures != Some(0);
 
     match (container.pid, state.error.filter(|error| !error.is_empty())) {
-        _ if is_one_off(&container.labels) => ContainerRunState::Passing,
+        _ if is_one_off(&container.labels) => ContainerRunState::Transient,
         // A worker may exit successfully after each batch, and be restarted.
         _ if state.restarting == Some(true) && exit_code == 0 && !has_ports_or_services => {
-            ContainerRunState::Passing
+            ContainerRunState::Transient
         }
         _ if state.restarting == Some(true) => ContainerRunState::Crashing(restarts),
         _ if state.paused == Some(true) => ContainerRunState::Paused,
@@ -110,17 +110,17 @@ fn classify_run_state(
             ContainerRunState::Running(Some(restarts))
         }
         (Some(_), _)
-            if container.check == Some(BackendHealth::Starting)
+            if container.health == Some(BackendHealth::Starting)
                 || uptime_secs < STARTUP_GRACE_SECS =>
         {
-            ContainerRunState::Passing
+            ContainerRunState::Transient
         }
         (Some(_), _) => ContainerRunState::Running(None),
         (None, Some(error)) if has_failed => ContainerRunState::CannotStart(error),
-        (None, _) if started.is_none() => ContainerRunState::Passing,
+        (None, _) if started.is_none() => ContainerRunState::Transient,
         (None, _) if manually_stopped.unwrap_or(is_signalled) => ContainerRunState::Stopped,
-        (None, _) if has_failed => ContainerRunState::Ended(exit_code),
-        (None, _) if exit_code == 0 => ContainerRunState::Passing,
+        (None, _) if has_failed => ContainerRunState::Exited(exit_code),
+        (None, _) if exit_code == 0 => ContainerRunState::Transient,
         (None, _) => ContainerRunState::Stopped,
     }
 }
@@ -142,21 +142,21 @@ mod tests {
         #[rustfmt::skip]
         let table = [
             ("always", 0, 60, running(), None, Running( None)),
-            ("always", 0, 2, running(), None, Passing),
+            ("always", 0, 2, running(), None, Transient),
             ("always", 3, 2, running(), None, Crashing(3)),
             ("always", 3, 60, running(), None, Running( None)),
             ("always", 3, 60, json!({"Restarting": true, "ExitCode": 1}), None, Crashing(3)),
-            ("always", 3, 60, json!({"Restarting": true, "ExitCode": 0}), None, Passing),
+            ("always", 3, 60, json!({"Restarting": true, "ExitCode": 0}), None, Transient),
             ("always", 0, 60, unhealthy(3), None, Unhealthy),
             ("always", 0, 60, unhealthy(0), None, Running(None)),
             ("always", 3, 60, exited(1), Some(true), Stopped),
             ("always", 0, 60, start_failed(), Some(true), CannotStart("port".into())),
             ("always", 0, 60, exited(143), None, Stopped),
-            ("always", 0, 60, json!({"ExitCode": 137, "OOMKilled": true}), None, Ended(137)),
-            ("on-failure", 3, 60, exited(1), Some(false), Ended(1)),
-            ("on-failure", 3, 60, exited(0), Some(false), Passing),
+            ("always", 0, 60, json!({"ExitCode": 137, "OOMKilled": true}), None, Exited(137)),
+            ("on-failure", 3, 60, exited(1), Some(false), Exited(1)),
+            ("on-failure", 3, 60, exited(0), Some(false), Transient),
             ("always", 3, 12, running(), None, Running( Some(3))),
-            ("no", 0, 60, exited(137), Some(false), Ended(137)),
+            ("no", 0, 60, exited(137), Some(false), Exited(137)),
             ("no", 0, 60, exited(1), Some(false), Stopped),
             ("no", 0, 60, start_failed(), Some(false), Stopped),
         ];

@@ -15,7 +15,7 @@ type IfindexAndIp = (u32, IpAddr);
 #[derive(Debug)]
 pub struct QueuedAddressProbe {
     pub ip: IpAddr,
-    pub by: Link,
+    pub link: Link,
     pub mac: Mac,
 }
 
@@ -26,13 +26,13 @@ pub struct ProbeResultsAndQueue {
     /// free.
     pub answers: RefCell<HashMap<IfindexAndIp, Option<Mac>>>,
     /// The probes that the current planning pass has requested.
-    pub open: RefCell<Vec<QueuedAddressProbe>>,
+    pub requested: RefCell<Vec<QueuedAddressProbe>>,
     /// The probes to send before planning again.
-    pub due: RefCell<Vec<QueuedAddressProbe>>,
+    pub scheduled: RefCell<Vec<QueuedAddressProbe>>,
     /// For each bridge's interface index, whether the bridge leads to machines without a record.
-    pub bridges: RefCell<HashMap<u32, bool>>,
+    pub has_unrecorded_hosts: RefCell<HashMap<u32, bool>>,
     /// The addresses of the host and of its gateways, once they have been read.
-    pub host: OnceCell<Vec<IpAddr>>,
+    pub host_ips: OnceCell<Vec<IpAddr>>,
 }
 
 impl ProbeResultsAndQueue {
@@ -52,9 +52,9 @@ impl ProbeResultsAndQueue {
         let result = self.answers.borrow().get(&(link.index, ip)).copied();
         if result.is_none() {
             let probe_link = link.clone();
-            self.open.borrow_mut().push(QueuedAddressProbe {
+            self.requested.borrow_mut().push(QueuedAddressProbe {
                 ip,
-                by: probe_link,
+                link: probe_link,
                 mac,
             });
         }
@@ -64,11 +64,11 @@ impl ProbeResultsAndQueue {
     /// Fails if planning since the last call has requested probes, and schedules those probes for
     /// sending.
     pub fn fail_and_schedule_if_pending(&self) -> Result<()> {
-        let requested = self.open.take();
+        let requested = self.requested.take();
         if requested.is_empty() {
             return Ok(());
         }
-        self.due.replace(requested);
+        self.scheduled.replace(requested);
         Err(Error::failed("the neighbours have not been asked yet"))
     }
 }

@@ -8,25 +8,25 @@ pub type AttachArgvGetter = fn() -> Option<OriginalAttachArgv>;
 /// The arguments of an `attach` command, starting at the word `attach`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OriginalAttachArgv {
-    pub words: Vec<String>,
+    pub arguments: Vec<String>,
     /// The indices of the target, the link and the addresses in `arguments`.
-    pub places: Vec<usize>,
+    pub positional_indices: Vec<usize>,
 }
 
 impl OriginalAttachArgv {
     /// Returns a positional argument: 0 is the target, 1 the link, and the addresses follow.
     pub fn positional_arg(&self, position: usize) -> Option<&str> {
-        self.places
+        self.positional_indices
             .get(position)
-            .map(|index| self.words[*index].as_str())
+            .map(|index| self.arguments[*index].as_str())
     }
 
     /// Formats the command with some positional arguments replaced. An empty replacement removes
     /// the argument.
     pub fn format_with_replacements(&self, replacements: &[(usize, &str)]) -> String {
-        let mut arguments: Vec<&str> = self.words.iter().map(String::as_str).collect();
+        let mut arguments: Vec<&str> = self.arguments.iter().map(String::as_str).collect();
         for (position, argument) in replacements {
-            if let Some(index) = self.places.get(*position) {
+            if let Some(index) = self.positional_indices.get(*position) {
                 arguments[*index] = argument;
             }
         }

@@ -77,7 +77,7 @@ pub struct Context {
     /// The signals that cancel and roll back the operation.
     pub interrupt: Interrupt,
     warnings: Rc<RefCell<Vec<String>>>,
-    held: Rc<HeldTargetLocks>,
+    target_locks: Rc<HeldTargetLocks>,
     services: Rc<targets::compose_services::ContainerNamesByService>,
     first_scan: Rc<OnceCell<Instant>>,
     pub probes: Rc<ProbeResultsAndQueue>,
@@ -98,7 +98,7 @@ impl Context {
             records: Rc::new(records),
             interrupt,
             warnings: Rc::default(),
-            held: Rc::default(),
+            target_locks: Rc::default(),
             services: Rc::default(),
             first_scan: Rc::default(),
             probes: Rc::default(),
@@ -270,7 +270,7 @@ impl Context {
 
     pub fn ovs_connect_options(&self) -> ovs::OvsdbAddressAndInterrupt<'_> {
         ovs::OvsdbAddressAndInterrupt {
-            given: self.ovs_db.as_ref(),
+            configured_address: self.ovs_db.as_ref(),
             interrupt: &self.interrupt,
         }
     }

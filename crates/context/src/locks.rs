@@ -24,11 +24,11 @@ impl Context {
     pub fn lock_target(&self, target: &Target) -> Result<TargetLock> {
         let name = target.to_string();
         let bucket = lock::hash_name_to_lock_bucket(&name);
-        if let Some(existing_lock) = self.held.get(bucket) {
+        if let Some(existing_lock) = self.target_locks.get(bucket) {
             return Ok(existing_lock);
         }
 
-        let new_lock = if self.held.would_break_lock_order(bucket) {
+        let new_lock = if self.target_locks.would_break_lock_order(bucket) {
             lock::try_acquire_exclusive(&self.state_dir, "target", &name)?.ok_or_else(|| {
                 Error::failed(format!("another netpipe works on `{target}`"))
                     .with_hint("repeat the command when that process has finished")
@@ -36,7 +36,7 @@ impl Context {
         } else {
             lock::acquire_exclusive(&self.state_dir, "target", &name, &self.interrupt)?
         };
-        Ok(self.held.add(bucket, new_lock))
+        Ok(self.target_locks.add(bucket, new_lock))
     }
 
     /// Locks several targets in the order that prevents deadlock.
@@ -62,7 +62,7 @@ impl Context {
     /// Returns whether this process holds the target's lock. Several targets may share one lock
     /// file.
     pub fn holds_target_lock(&self, target: &Target) -> bool {
-        self.held
+        self.target_locks
             .get(lock::hash_name_to_lock_bucket(&target.to_string()))
             .is_some()
     }
@@ -71,12 +71,12 @@ impl Context {
     pub fn try_lock_target(&self, target: &Target) -> Result<Option<TargetLock>> {
         let name = target.to_string();
         let bucket = lock::hash_name_to_lock_bucket(&name);
-        if let Some(existing_lock) = self.held.get(bucket) {
+        if let Some(existing_lock) = self.target_locks.get(bucket) {
             return Ok(Some(existing_lock));
         }
 
         let new_lock = lock::try_acquire_exclusive(&self.state_dir, "target", &name)?;
-        Ok(new_lock.map(|lock| self.held.add(bucket, lock)))
+        Ok(new_lock.map(|lock| self.target_locks.add(bucket, lock)))
     }
 
     /// Locks a bridge, or a NIC with its VLANs.
@@ -210,7 +210,7 @@ fn find_vlan_base_link(
         root = link.name;
         let parent_index = link
             .peer
-            .filter(|_| link.vlan.is_some() && !link.peer_elsewhere);
+            .filter(|_| link.vlan.is_some() && !link.peer_in_other_netns);
         let Some(parent_index) = parent_index else {
             break;
         };

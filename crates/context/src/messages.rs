@@ -48,7 +48,7 @@ pub fn describe_drift_fixed_by_step(step: &Step) -> String {
         }
         Step::Vlan(VlanStep::SetPortVlans {
             port,
-            wanted: desired,
+            desired,
             before,
             ..
         }) => match desired.pvid {

@@ -89,14 +89,16 @@ impl HostGlobalOptions {
         if membership.etcd.is_none() {
             let state_dir = settings.state_dir.clone();
             let first = membership.clone();
-            fabric_store.access.directory =
-                Some(Arc::new(ManagerUrlsFromMembershipFile { state_dir, first }));
+            fabric_store.access.member_provider = Some(Arc::new(ManagerUrlsFromMembershipFile {
+                state_dir,
+                initial_membership: first,
+            }));
         }
 
         match &mut settings.remote {
             // Keep the configured store, whose credentials for the fabric's etcd may be newer.
             Some(configured) if configured.is_same_store(&fabric_store) => {
-                configured.access.directory = fabric_store.access.directory;
+                configured.access.member_provider = fabric_store.access.member_provider;
             }
             Some(configured) => {
                 return Err(netpipe_base::Error::conflict(format!(
@@ -157,7 +159,7 @@ impl ResolvedHostOptions {
             Some(remote) => remote.to_store_location(marker_key),
             None => StoreLocation::Host {
                 state_dir,
-                mark: marker_key,
+                marker_key,
             },
         };
         let cache = RecordCache::start(location, &host)?;

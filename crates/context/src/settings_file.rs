@@ -46,7 +46,7 @@ pub struct SettingsFile {
     pub options: HostGlobalOptions,
     pub member: Option<KvServeSettings>,
     /// Where each global option was set, as `FILE:LINE` or `FILE`, keyed by option name.
-    pub places: BTreeMap<String, String>,
+    pub option_sources: BTreeMap<String, String>,
 }
 
 /// Returns the system root whose settings file applies: `NETPIPE_SETUP_ROOT`, else the root saved
@@ -106,7 +106,7 @@ impl SettingsFile {
             let is_missing_state_dir = key == "state-dir" && !Path::new(value).exists();
             if !is_default && !is_missing_state_dir && file.set_option(key, &value.into()).is_ok() {
                 let source = cdi_spec_path.display().to_string();
-                file.places.insert(key.into(), source);
+                file.option_sources.insert(key.into(), source);
             }
         }
 
@@ -143,7 +143,7 @@ impl SettingsFile {
                     .toml_item_to_json(key, item)
                     .and_then(|value| file.set_option(key, &value));
                 result.map_err(|error| error_at_line(error, line))?;
-                file.places
+                file.option_sources
                     .insert(key.into(), format!("{shown_path}:{line}"));
                 line_by_key.insert(key, line);
                 continue;
@@ -371,7 +371,7 @@ mod tests {
         assert_eq!(remote.access.endpoints.len(), 2);
         assert_eq!(remote.access.tls.ca, Some("/etc/n/tls/ca.crt".into()));
         assert_eq!(remote.access.request_timeout.as_secs(), 7);
-        assert_eq!(file.places["kv-timeout"], "/etc/n/n.toml:3");
+        assert_eq!(file.option_sources["kv-timeout"], "/etc/n/n.toml:3");
         assert_eq!(file.member, None);
     }
 

@@ -27,9 +27,9 @@ pub struct DnsAttachment {
     pub(super) project: Option<String>,
     /// The container engine's name for the network. `None` if no engine has connected the
     /// attachment.
-    pub(super) engines_name: Option<String>,
+    pub(super) engine_network_name: Option<String>,
     pub(super) bridge: IfName,
-    pub(super) seat: Option<SegmentId>,
+    pub(super) segment: Option<SegmentId>,
     pub(super) addresses: Vec<IpNetwork>,
     gateways: Vec<IpAddr>,
     has_leases: bool,
@@ -41,12 +41,12 @@ pub struct DnsAttachment {
     pub(super) priority: i64,
     /// Whether the attachment is an endpoint of a Docker network, so that Docker's DNS server knows
     /// its neighbours on this host.
-    pub(super) is_dockers: bool,
+    pub(super) is_docker_endpoint: bool,
     /// Whether the attachment belongs to a container, as opposed to a named namespace or the host.
-    is_containers: bool,
+    is_container: bool,
     /// The attachment's own outbound access list. `None` means that the network's default applies.
     pub(super) outbound: Option<OutboundList>,
-    foreign: ForeignSubnetCache,
+    foreign_subnets: ForeignSubnetCache,
     forward: Option<ForwardingTarget>,
     /// The DNS servers that the container was given with `--dns`.
     servers: Vec<IpAddr>,
@@ -76,8 +76,8 @@ impl Eq for ForeignSubnetCache {}
 /// Where to forward a container's queries for names that netpipe does not serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ForwardingTarget {
-    To(ServersQueriedInsideNetns),
-    Listed(EngineDnsServerLocator),
+    Servers(ServersQueriedInsideNetns),
+    ResolvConf(EngineDnsServerLocator),
 }
 
 impl DnsAttachment {
@@ -86,9 +86,9 @@ impl DnsAttachment {
         let dns = record.dns.as_ref();
         let name = engine_network.and_then(|network| network.engine_and_name());
         let from_resolv_conf =
-            || EngineDnsServerLocator::from_record(record).map(ForwardingTarget::Listed);
+            || EngineDnsServerLocator::from_record(record).map(ForwardingTarget::ResolvConf);
         let forward = ServersQueriedInsideNetns::from_record(record)
-            .map(ForwardingTarget::To)
+            .map(ForwardingTarget::Servers)
             .or_else(from_resolv_conf);
 
         Self {
@@ -98,24 +98,24 @@ impl DnsAttachment {
             project: record
                 .compose_project_and_service()
                 .map(|(project, _)| project.to_owned()),
-            engines_name: name.map(|(_, name)| name.to_owned()),
+            engine_network_name: name.map(|(_, name)| name.to_owned()),
             bridge: record.link.clone(),
-            seat: SegmentId::from_record(record),
+            segment: SegmentId::from_record(record),
             addresses: record.static_and_leased_addresses(),
             gateways: record.gateways.clone(),
-            has_leases: !record.leasing.asks.is_empty(),
+            has_leases: !record.leasing.requested_kinds.is_empty(),
             plugin_id: engine_network
                 .filter(|_| !record.is_docker_endpoint())
                 .map(|network| network.container.clone()),
             is_internal: engine_network.is_some_and(|network| network.internal),
             priority: dns.and_then(|dns| dns.priority).unwrap_or_default(),
-            is_dockers: record.is_docker_endpoint(),
-            is_containers: record.container.is_some() || engine_network.is_some(),
-            foreign: ForeignSubnetCache::default(),
+            is_docker_endpoint: record.is_docker_endpoint(),
+            is_container: record.container.is_some() || engine_network.is_some(),
+            foreign_subnets: ForeignSubnetCache::default(),
             outbound: record.outbound.clone(),
             servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
             replaces_docker: match &forward {
-                Some(ForwardingTarget::To(_)) => dns.is_some_and(|dns| !dns.refused),
+                Some(ForwardingTarget::Servers(_)) => dns.is_some_and(|dns| !dns.refused),
                 other => other.is_some(),
             },
             forward,
@@ -133,7 +133,7 @@ impl DnsAttachment {
         let compose = dns.and_then(|dns| dns.compose.as_ref());
         Self {
             project: compose.map(|(project, _)| project.to_string()),
-            forward: Some(ForwardingTarget::To(upstreams)),
+            forward: Some(ForwardingTarget::Servers(upstreams)),
             servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
             replaces_docker: dns.is_some_and(|dns| !dns.refused),
             ..Self::from_record(record)
@@ -152,8 +152,8 @@ impl DnsAttachment {
 
     fn netns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
         match self.forward.as_ref()? {
-            ForwardingTarget::To(upstreams) => Some(upstreams.clone()),
-            ForwardingTarget::Listed(locator) => locator.find_engine_dns_upstream(),
+            ForwardingTarget::Servers(upstreams) => Some(upstreams.clone()),
+            ForwardingTarget::ResolvConf(locator) => locator.find_engine_dns_upstream(),
         }
     }
 }
@@ -185,7 +185,7 @@ impl AttachmentsByNetns {
     }
 
     pub fn has_any_container(&self) -> bool {
-        self.0.0.values().flatten().any(|link| link.is_containers)
+        self.0.0.values().flatten().any(|link| link.is_container)
     }
 
     pub fn get_container(&self, cookie: u64) -> ContainerDnsAttachments {
@@ -230,7 +230,8 @@ impl ContainerDnsAttachments {
             .links
             .iter()
             .filter(|link| link.tenant.as_ref() != tenant);
-        self.hides_engine = others.any(|link| link.tenant.is_some() && link.engines_name.is_some());
+        self.hides_engine =
+            others.any(|link| link.tenant.is_some() && link.engine_network_name.is_some());
         self.links.retain(|link| link.tenant.as_ref() == tenant);
         self
     }
@@ -322,7 +323,7 @@ impl ContainerDnsAttachments {
             return Vec::new();
         };
 
-        let mut cache = lock_ignoring_poison(&link.foreign.0);
+        let mut cache = lock_ignoring_poison(&link.foreign_subnets.0);
         cache.take_if(|(time, _)| time.elapsed() > FOREIGN_SUBNET_CACHE_TTL);
         let (_, subnets) =
             cache.get_or_insert_with(|| (Instant::now(), self.read_foreign_docker_subnets()));
@@ -339,7 +340,7 @@ impl ContainerDnsAttachments {
     /// through Docker's DNS server.
     pub fn custom_dns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
         let (upstreams, servers) = self.links.iter().find_map(|link| match &link.forward {
-            Some(ForwardingTarget::To(upstreams)) => Some((upstreams, &link.servers)),
+            Some(ForwardingTarget::Servers(upstreams)) => Some((upstreams, &link.servers)),
             _ => None,
         })?;
         (!servers.is_empty()).then(|| ServersQueriedInsideNetns {
@@ -363,7 +364,7 @@ impl ContainerDnsAttachments {
     /// record.
     pub fn managed_resolv_conf(&self) -> Option<&EngineDnsServerLocator> {
         self.links.iter().find_map(|link| match &link.forward {
-            Some(ForwardingTarget::Listed(locator)) => Some(locator),
+            Some(ForwardingTarget::ResolvConf(locator)) => Some(locator),
             _ => None,
         })
     }

@@ -15,10 +15,10 @@ use netpipe_spec::{NetworkName, NetworkSpec, TenantName};
 #[derive(Debug, Default)]
 pub struct NameTablesByTenant {
     /// The names in the networks that have no tenant.
-    pub plain: NameTable,
+    pub without_tenant: NameTable,
     tenants: BTreeMap<TenantName, NameTable>,
     /// The hosts whose service backends are left out of answers.
-    pub withheld: ExcludedBackendHosts,
+    pub excluded_hosts: ExcludedBackendHosts,
 }
 
 impl NameTablesByTenant {
@@ -26,9 +26,9 @@ impl NameTablesByTenant {
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut tables = Self::default();
         let registry = ctx.registry()?;
-        tables.withheld = ExcludedBackendHosts::new(ctx);
+        tables.excluded_hosts = ExcludedBackendHosts::new(ctx);
         tables
-            .withheld
+            .excluded_hosts
             .drained
             .extend(registry.drained_hosts()?.into_keys());
 
@@ -47,11 +47,15 @@ impl NameTablesByTenant {
     /// Returns the names of `tenant`, or those of the networks without a tenant if it is `None`.
     /// Returns `None` for an unknown tenant.
     pub fn names_for_tenant(&self, tenant: Option<&TenantName>) -> Option<&NameTable> {
-        tenant.map_or(Some(&self.plain), |tenant| self.tenants.get(tenant))
+        tenant.map_or(Some(&self.without_tenant), |tenant| {
+            self.tenants.get(tenant)
+        })
     }
 
     pub fn all_name_tables(&self) -> impl Iterator<Item = &NameTable> {
-        [&self.plain].into_iter().chain(self.tenants.values())
+        [&self.without_tenant]
+            .into_iter()
+            .chain(self.tenants.values())
     }
 
     /// Returns whether `client` is in a routed network but has no local attachment. Only a local
@@ -86,7 +90,9 @@ impl NameTablesByTenant {
             Some(tenant) => self.update_tenant_table(tenant, |names| {
                 names.add_or_remove_attachment(edit, record, host);
             }),
-            None => self.plain.add_or_remove_attachment(edit, record, host),
+            None => self
+                .without_tenant
+                .add_or_remove_attachment(edit, record, host),
         }
     }
 

@@ -12,10 +12,10 @@ pub struct HostLiveness {
     host: String,
     agents: BTreeSet<String>,
     /// The hosts whose agent's key has recently disappeared, and when it did.
-    left: BTreeMap<String, Instant>,
+    absent_since: BTreeMap<String, Instant>,
     /// When this host's own agent key appeared. `None` means that the store is not shared or has
     /// let all leases expire, so a missing key says nothing about its host.
-    since: Option<Instant>,
+    own_key_since: Option<Instant>,
 }
 
 impl HostLiveness {
@@ -29,15 +29,15 @@ impl HostLiveness {
     /// Records that the key of a host's agent has appeared or disappeared.
     pub fn set_agent_present(&mut self, host: &str, has_key: bool, now: Instant) {
         if host == self.host {
-            self.since = has_key.then(|| self.since.unwrap_or(now));
+            self.own_key_since = has_key.then(|| self.own_key_since.unwrap_or(now));
         }
 
-        self.left
+        self.absent_since
             .retain(|_, since| now < *since + AGENT_ABSENCE_GRACE_PERIOD);
         if has_key {
             self.agents.insert(host.into());
         } else if self.agents.remove(host) {
-            self.left.insert(host.into(), now);
+            self.absent_since.insert(host.into(), now);
         }
     }
 
@@ -51,18 +51,18 @@ impl HostLiveness {
     /// Returns the time until a host may count as dead without any key changing, or `None` if no
     /// grace period is running.
     pub fn time_until_next_grace_expiry(&self, now: Instant) -> Option<Duration> {
-        self.left
+        self.absent_since
             .values()
-            .chain(&self.since)
+            .chain(&self.own_key_since)
             .filter_map(|since| (*since + AGENT_ABSENCE_GRACE_PERIOD).checked_duration_since(now))
             .min()
     }
 
     pub fn is_dead(&self, host: &str, now: Instant) -> bool {
         let is_over = |since: &Instant| *since + AGENT_ABSENCE_GRACE_PERIOD <= now;
-        self.since.as_ref().is_some_and(is_over)
+        self.own_key_since.as_ref().is_some_and(is_over)
             && !self.agents.contains(host)
-            && self.left.get(host).is_none_or(is_over)
+            && self.absent_since.get(host).is_none_or(is_over)
     }
 }
 

@@ -33,7 +33,7 @@ struct JoinedEndpointsState {
     endpoints: BTreeMap<String, (u64, Arc<DnsAttachment>)>,
     /// The netns cookies of the endpoints that have most recently left their containers, by
     /// endpoint ID.
-    left: BoundedMap<String, u64>,
+    recently_left: BoundedMap<String, u64>,
     containers: AttachmentsByNetns,
     server: Option<UnboundedSender<ContainerChangeNotice>>,
 }
@@ -61,7 +61,7 @@ impl JoinedDockerEndpoints {
         let mut state = lock_ignoring_poison(&self.0);
         if let Some((cookie, link)) = state.endpoints.remove(endpoint) {
             state
-                .left
+                .recently_left
                 .insert(endpoint.into(), cookie, MAX_REMEMBERED_STOPPED);
             state
                 .containers
@@ -95,7 +95,7 @@ impl JoinedDockerEndpoints {
         let engine_network = record.engine_network.as_ref();
         let remembered = engine_network.and_then(|network| {
             lock_ignoring_poison(&self.0)
-                .left
+                .recently_left
                 .get(&network.container)
                 .copied()
         });

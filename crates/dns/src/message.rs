@@ -74,17 +74,17 @@ struct ResourceRecordSpan {
 pub struct DnsMessage<'m> {
     bytes: &'m [u8],
     /// The byte offset at which the question section ends.
-    asked: usize,
+    question_end: usize,
     records: Vec<ResourceRecordSpan>,
     /// Whether the message contains all the records that its header counts.
-    is_whole: bool,
+    is_complete: bool,
 }
 
 /// How useful an upstream server's response is, ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UpstreamResponseQuality {
     /// The server did not understand the query (FORMERR or NOTIMP), perhaps because of EDNS.
-    Misread,
+    NotUnderstood,
     /// The server failed, refused the query, or only sent a referral.
     Failed,
     Truncated,
@@ -193,11 +193,11 @@ impl<'m> DnsMessage<'m> {
 
         let mut message = Self {
             bytes,
-            asked: (question_end <= bytes.len()).then_some(question_end)?,
+            question_end: (question_end <= bytes.len()).then_some(question_end)?,
             records: Vec::new(),
-            is_whole: false,
+            is_complete: false,
         };
-        message.is_whole = message.parse_records().is_some();
+        message.is_complete = message.parse_records().is_some();
         Some(message)
     }
 
@@ -218,7 +218,9 @@ impl<'m> DnsMessage<'m> {
     }
 
     fn end_offset(&self) -> usize {
-        self.records.last().map_or(self.asked, |last| last.span.end)
+        self.records
+            .last()
+            .map_or(self.question_end, |last| last.span.end)
     }
 
     /// Returns the message's bytes, without anything that follows its last complete record.
@@ -239,11 +241,11 @@ impl<'m> DnsMessage<'m> {
     }
 
     fn question_bytes(&self) -> &'m [u8] {
-        &self.bytes[HEADER_BYTES..self.asked]
+        &self.bytes[HEADER_BYTES..self.question_end]
     }
 
     fn qname_bytes(&self) -> &'m [u8] {
-        &self.bytes[HEADER_BYTES..self.asked - 4]
+        &self.bytes[HEADER_BYTES..self.question_end - 4]
     }
 
     /// Returns the question's name as text, or `None` if it cannot be written as text
@@ -253,11 +255,11 @@ impl<'m> DnsMessage<'m> {
     }
 
     pub(super) fn qtype(&self) -> u16 {
-        self.u16_at(self.asked - 4)
+        self.u16_at(self.question_end - 4)
     }
 
     pub(super) fn qclass(&self) -> u16 {
-        self.u16_at(self.asked - 2)
+        self.u16_at(self.question_end - 2)
     }
 
     /// Returns the names to which the answer leads, through a chain of CNAMEs and through the
@@ -350,7 +352,7 @@ impl<'m> DnsMessage<'m> {
     /// well formed (RFC 6891 sections 6.1.1 and 6.1.3).
     pub(super) fn malformed_query_rcode(&self) -> Option<u16> {
         let opt = self.opt_record_without_options();
-        if !self.is_whole || self.opt_records().count() != usize::from(opt.is_some()) {
+        if !self.is_complete || self.opt_records().count() != usize::from(opt.is_some()) {
             return Some(rcode::FORMERR);
         }
         opt.filter(|opt| opt[6] != 0).map(|_| rcode::BADVERS)
@@ -367,7 +369,7 @@ impl<'m> DnsMessage<'m> {
     }
 
     pub(super) fn copy_with_qtype(&self, kind: u16) -> Vec<u8> {
-        self.copy_with_u16_at(self.asked - 4, kind)
+        self.copy_with_u16_at(self.question_end - 4, kind)
     }
 
     /// Returns a copy of the query without EDNS, for a server that does not support it. Returns
@@ -382,7 +384,7 @@ impl<'m> DnsMessage<'m> {
     /// ID, and with the name in lower case.
     pub fn deduplication_key(&self) -> Vec<u8> {
         let mut key = self.copy_with_id(0);
-        key[HEADER_BYTES..self.asked - 4].make_ascii_lowercase();
+        key[HEADER_BYTES..self.question_end - 4].make_ascii_lowercase();
         key
     }
 
@@ -444,7 +446,7 @@ impl<'m> DnsMessage<'m> {
         let has_records_in = |section| self.records.iter().any(|record| record.section == section);
         match self.u16_at(2) & flag::RCODE_MASK {
             rcode::NOERROR | rcode::NXDOMAIN
-                if self.has_flag(flag::TRUNCATED) || !self.is_whole =>
+                if self.has_flag(flag::TRUNCATED) || !self.is_complete =>
             {
                 UpstreamResponseQuality::Truncated
             }
@@ -455,7 +457,7 @@ impl<'m> DnsMessage<'m> {
                 UpstreamResponseQuality::Absent
             }
             rcode::NXDOMAIN => UpstreamResponseQuality::Absent,
-            rcode::FORMERR | rcode::NOTIMP => UpstreamResponseQuality::Misread,
+            rcode::FORMERR | rcode::NOTIMP => UpstreamResponseQuality::NotUnderstood,
             _ => UpstreamResponseQuality::Failed,
         }
     }
@@ -472,14 +474,14 @@ impl<'m> DnsMessage<'m> {
             (false, None) => MAX_PLAIN_UDP_BYTES,
         };
 
-        let mut bytes = if answer.is_whole && answer.end_offset() <= max_size {
+        let mut bytes = if answer.is_complete && answer.end_offset() <= max_size {
             answer.bytes().to_vec()
         } else {
             answer.truncated_copy(max_size)
         };
 
         bytes[..2].copy_from_slice(&self.bytes[..2]);
-        bytes[HEADER_BYTES..self.asked].copy_from_slice(self.question_bytes());
+        bytes[HEADER_BYTES..self.question_end].copy_from_slice(self.question_bytes());
         Some(bytes)
     }
 
@@ -494,7 +496,7 @@ impl<'m> DnsMessage<'m> {
         let kept = &self.records[..fitting];
         let answers = kept.partition_point(|record| record.section == Section::Answer);
 
-        let flags = if fitting < needed || !self.is_whole {
+        let flags = if fitting < needed || !self.is_complete {
             self.u16_at(2) | flag::TRUNCATED
         } else {
             self.u16_at(2)
@@ -503,7 +505,7 @@ impl<'m> DnsMessage<'m> {
         let counts = [1, answers, fitting - answers, opt.iter().len()];
         let mut bytes = encode_header(self.id(), flags, counts);
         bytes.extend(
-            &self.bytes[HEADER_BYTES..kept.last().map_or(self.asked, |last| last.span.end)],
+            &self.bytes[HEADER_BYTES..kept.last().map_or(self.question_end, |last| last.span.end)],
         );
         bytes.extend(opt.iter().flatten());
         bytes
@@ -619,7 +621,10 @@ pub(super) mod tests {
 
         let bare = |code| verdict(&encode_header(7, flag::RESPONSE | code, [0; 4]));
         assert_eq!(bare(rcode::REFUSED), Some(UpstreamResponseQuality::Failed));
-        assert_eq!(bare(rcode::FORMERR), Some(UpstreamResponseQuality::Misread));
+        assert_eq!(
+            bare(rcode::FORMERR),
+            Some(UpstreamResponseQuality::NotUnderstood)
+        );
         assert_eq!(bare(rcode::NXDOMAIN), None);
 
         let mut empty = sent.build_response(rcode::NOERROR, 0, &[], &[]);

@@ -129,7 +129,7 @@ impl NameOwnerHistory {
             let prefix = format!("{tenant}/{name} ");
             let matching = state
                 .lines
-                .all
+                .lines
                 .keys_from(prefix.clone())
                 .map_while(|line| line.strip_prefix(&prefix))
                 .filter_map(|rest| rest.trim_end().split_once(' '))

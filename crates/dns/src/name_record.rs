@@ -27,10 +27,10 @@ pub struct NameRecord {
     pub(super) interface: InterfaceHashesAndMetric,
     /// The segment of the interface, with all of the interface's addresses.
     #[serde(skip)]
-    pub(super) seat: Option<Arc<(SegmentId, Vec<IpNetwork>)>>,
+    pub(super) segment: Option<Arc<(SegmentId, Vec<IpNetwork>)>>,
     /// The target's own name in its original case, if that has capital letters.
     #[serde(skip)]
-    pub(super) written: Option<Box<str>>,
+    pub(super) original_case: Option<Box<str>>,
 }
 
 impl NameRecord {
@@ -48,14 +48,14 @@ impl NameRecord {
             alias_of: None,
             is_service: true,
             interface: InterfaceHashesAndMetric::default(),
-            seat: None,
-            written: None,
+            segment: None,
+            original_case: None,
         }
     }
 
     /// Returns the name for a PTR record, which keeps its original case, as in Docker.
     pub(super) fn name_in_original_case(&self) -> &str {
-        self.written.as_deref().unwrap_or(&self.name)
+        self.original_case.as_deref().unwrap_or(&self.name)
     }
 }
 

@@ -43,10 +43,10 @@ pub struct NameTable {
     by_address: MultiMap<IpAddr, Arc<NameRecord>>,
     /// The names of netpipe's networks, by the names that this host's engines use for them. Another
     /// host may use the same names for other networks.
-    of_engines: MultiMap<String, String>,
+    networks_by_engine_name: MultiMap<String, String>,
     /// This host's attachments, by address.
     clients: MultiMap<IpAddr, LocalClient>,
-    seats: MultiMap<SegmentId, ()>,
+    local_segments: MultiMap<SegmentId, ()>,
     /// The addresses on which netpipe's DNS server listens, each with its bridge.
     pub servers: Vec<(IfName, IpNetwork)>,
 }
@@ -62,9 +62,9 @@ pub enum ClientQuotaKey {
     /// hash of the tenant.
     Tenant(u64),
     /// All known containers that are not local clients, together.
-    Elsewhere,
+    OtherContainers,
     /// All addresses that belong to no attachment, together.
-    Stranger,
+    Unknown,
 }
 
 /// An attachment of this host, as a DNS client.
@@ -72,14 +72,14 @@ pub enum ClientQuotaKey {
 struct LocalClient {
     link: IfName,
     is_tagged: bool,
-    account: ClientQuotaKey,
+    quota_key: ClientQuotaKey,
     is_internal: bool,
     /// The cookie of the container's network namespace. `None` until Docker has reported it.
     cookie: Option<u64>,
     /// The engine's ID for the attachment, which for Docker is the endpoint ID.
     endpoint: Option<String>,
     /// The attachment's details. Only kept in a tenant, where it may have an outbound access list.
-    own: Option<Arc<DnsAttachment>>,
+    attachment: Option<Arc<DnsAttachment>>,
 }
 
 /// Returns the engine's name and netpipe's name for an attachment's network, in lower case.
@@ -145,23 +145,23 @@ impl NameTable {
         }
 
         if let Some((engine_name, netpipe_name)) = engine_and_netpipe_network_names(record) {
-            self.of_engines
+            self.networks_by_engine_name
                 .add_or_remove(edit, &engine_name, netpipe_name);
         }
         let segment = SegmentId::from_record(record);
         if let Some(segment) = &segment {
-            self.seats.add_or_remove(edit, segment, ());
+            self.local_segments.add_or_remove(edit, segment, ());
         }
 
         let engine_network = record.engine_network.as_ref();
         let client = LocalClient {
             link: record.link.clone(),
             is_tagged: segment.is_some_and(|id| id.segment.vlan.is_some()),
-            account: ClientQuotaKey::Container(hash_to_u64((&self.tenant, &record.owner.target))),
+            quota_key: ClientQuotaKey::Container(hash_to_u64((&self.tenant, &record.owner.target))),
             is_internal: engine_network.is_some_and(|network| network.internal),
             cookie: (!record.awaits_engine_move()).then_some(record.netns_cookie),
             endpoint: engine_network.map(|network| network.container.clone()),
-            own: self
+            attachment: self
                 .tenant
                 .is_some()
                 .then(|| Arc::new(DnsAttachment::from_record(record))),
@@ -210,8 +210,8 @@ impl NameTable {
                     alias_of: is_alias.then(|| attachment.owner.target.to_string()),
                     is_service: false,
                     interface,
-                    seat: segment.clone(),
-                    written: original_name
+                    segment: segment.clone(),
+                    original_case: original_name
                         .filter(|original| !is_alias && original != name)
                         .map(Into::into),
                 };
@@ -279,7 +279,7 @@ impl NameTable {
             return false;
         };
         let (Some(client_segment), Some((segment, addresses))) =
-            (&link.seat, record.seat.as_deref())
+            (&link.segment, record.segment.as_deref())
         else {
             return false;
         };
@@ -290,7 +290,8 @@ impl NameTable {
                 .any(|address| subnet.contains(address.ip()))
         });
         is_in_client_subnet
-            && client_segment.is_different_segment(segment, self.seats.0.contains_key(segment))
+            && client_segment
+                .is_different_segment(segment, self.local_segments.0.contains_key(segment))
     }
 
     /// Returns the record for a reverse lookup of `address`. If separate segments have the same
@@ -332,10 +333,10 @@ impl NameTable {
             {
                 ClientQuotaKey::Host
             }
-            Some(client) => client.account,
+            Some(client) => client.quota_key,
             None if self.tenant.is_some() => ClientQuotaKey::Tenant(hash_to_u64(&self.tenant)),
-            None if self.by_address.0.contains_key(&address) => ClientQuotaKey::Elsewhere,
-            None => ClientQuotaKey::Stranger,
+            None if self.by_address.0.contains_key(&address) => ClientQuotaKey::OtherContainers,
+            None => ClientQuotaKey::Unknown,
         }
     }
 
@@ -347,7 +348,7 @@ impl NameTable {
 
     /// Returns the tenant's local attachment that has `address`.
     pub(super) fn local_attachment_by_address(&self, address: IpAddr) -> Option<&DnsAttachment> {
-        self.local_client_by_address(address)?.own.as_deref()
+        self.local_client_by_address(address)?.attachment.as_deref()
     }
 
     /// Returns the netns cookie of the local container that has `address`.
@@ -505,7 +506,7 @@ impl NameTable {
                 .filter(|matches| !matches.is_empty())
         };
 
-        let engine_networks = self.of_engines.0.get(network);
+        let engine_networks = self.networks_by_engine_name.0.get(network);
         let is_engine_network =
             |candidate: &String| engine_networks.is_some_and(|names| names.contains(candidate));
         find_where(&is_engine_network).or_else(|| find_where(&|candidate| candidate == network))
@@ -527,8 +528,8 @@ mod tests {
                 alias_of: None,
                 is_service: false,
                 interface: super::InterfaceHashesAndMetric::default(),
-                seat: None,
-                written: None,
+                segment: None,
+                original_case: None,
             }
         }
     }
@@ -550,7 +551,7 @@ mod tests {
         let engine_name = "lan".into();
         let netpipe_name = "br0.10".into();
         names
-            .of_engines
+            .networks_by_engine_name
             .add_or_remove(MapEditKind::Add, &engine_name, netpipe_name);
         names
     }

@@ -25,11 +25,11 @@ const MAX_PROC_NET_UDP_BYTES: u64 = 1 << 20;
 
 /// Returns the address of Podman's DNS server if the resolv.conf lists it.
 pub fn find_podman_dns_server(conf: &ResolvConf) -> Option<IpAddr> {
-    let first = resolv_conf::parse_nameservers(&conf.engines)
+    let first = resolv_conf::parse_nameservers(&conf.engine_lines)
         .first()
         .copied();
     first.filter(|_| {
-        resolv_conf::parse_search_domains(&conf.engines).contains(&PODMAN_SEARCH_DOMAIN)
+        resolv_conf::parse_search_domains(&conf.engine_lines).contains(&PODMAN_SEARCH_DOMAIN)
     })
 }
 
@@ -53,7 +53,7 @@ pub struct EngineDnsServerLocator {
     cookie: u64,
     /// Caches the result, because the container controls the size of its resolv.conf and of its
     /// socket list, and so the cost of reading them.
-    sandbox: Arc<CpuCostBasedTtlCache<Option<ServersQueriedInsideNetns>>>,
+    upstream_cache: Arc<CpuCostBasedTtlCache<Option<ServersQueriedInsideNetns>>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,7 +74,7 @@ impl EngineDnsServerLocator {
             file,
             id: record.container.clone()?,
             cookie: record.netns_cookie,
-            sandbox: Arc::new(CpuCostBasedTtlCache::new()),
+            upstream_cache: Arc::new(CpuCostBasedTtlCache::new()),
         })
     }
 
@@ -90,9 +90,9 @@ impl EngineDnsServerLocator {
     /// Returns the engine's DNS server and the container's namespace, if that server answers in the
     /// container.
     pub(super) fn find_engine_dns_upstream(&self) -> Option<ServersQueriedInsideNetns> {
-        self.sandbox.get_or_compute(|| {
+        self.upstream_cache.get_or_compute(|| {
             let conf = ResolvConf::read(&self.find_path()?).ok()?;
-            let pid = conf.listed?.process?;
+            let pid = conf.netpipe_server?.process?;
             let docker_server = || {
                 (conf.has_only_docker_nameserver() || is_docker_dns_listening(pid))
                     .then_some(DOCKER_DNS_IP)

@@ -49,7 +49,7 @@ pub fn build_allowed_answer_set_elements<'d>(
             entries.extend(matching_clients.map(|&client| AllowedDnsAnswer {
                 domain: domain.clone(),
                 client,
-                told: answer.clone(),
+                answer: answer.clone(),
             }));
         }
     }
@@ -90,11 +90,11 @@ pub enum NamePolicyVerdict {
 /// The outbound access lists of all attachments of a container.
 #[derive(Debug, Clone, Default)]
 pub struct OutboundDnsPolicy {
-    pub exits: Vec<AttachmentWithOutboundList>,
+    pub attachments: Vec<AttachmentWithOutboundList>,
     /// Whether the container has an attachment without an outbound list that may reach the outside.
     has_open_link: bool,
     /// The tenant whose exit the container's queries must take, if any.
-    pub by_exit_of: Option<TenantName>,
+    pub exit_tenant: Option<TenantName>,
 }
 
 fn tenant_has_exit(names: &NameTable) -> bool {
@@ -130,7 +130,7 @@ impl OutboundDnsPolicy {
             // A client without a record, such as a machine in a VLAN, has no list but must still
             // use the tenant's exit.
             None => {
-                policy.by_exit_of = tenant
+                policy.exit_tenant = tenant
                     .filter(|_| names.is_some_and(tenant_has_exit))
                     .cloned();
             }
@@ -152,8 +152,8 @@ impl OutboundDnsPolicy {
         let names = directory.names_for_tenant(link.tenant.as_ref());
         let network = names.and_then(|names| names.networks.get(link.network.as_ref()?));
         let is_internal = link.is_internal || network.is_some_and(|network| network.internal);
-        if self.by_exit_of.is_none() && !is_internal && names.is_some_and(tenant_has_exit) {
-            self.by_exit_of.clone_from(&link.tenant);
+        if self.exit_tenant.is_none() && !is_internal && names.is_some_and(tenant_has_exit) {
+            self.exit_tenant.clone_from(&link.tenant);
         }
 
         let list = OutboundList::effective_list(
@@ -161,7 +161,7 @@ impl OutboundDnsPolicy {
             network.and_then(|network| network.outbound.as_ref()),
         );
         match link.tenant.as_ref().zip(list) {
-            Some((tenant, list)) => self.exits.push(AttachmentWithOutboundList {
+            Some((tenant, list)) => self.attachments.push(AttachmentWithOutboundList {
                 tenant: tenant.clone(),
                 clients: link.addresses.iter().map(|address| address.ip()).collect(),
                 list,
@@ -175,7 +175,7 @@ impl OutboundDnsPolicy {
     /// if no other attachment has a list, so they never allow a name that another list blocks.
     pub fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
         let best = |is_internal: bool| {
-            self.exits
+            self.attachments
                 .iter()
                 .filter(|attachment| attachment.is_internal == is_internal)
                 .map(|attachment| attachment.verdict_for_name(name))
@@ -193,15 +193,17 @@ impl OutboundDnsPolicy {
     /// Returns whether any outbound list is in `watch` mode, and so lets names resolve that it
     /// would otherwise refuse.
     pub fn has_watch_mode_list(&self) -> bool {
-        self.exits.iter().any(|attachment| attachment.list.watch)
+        self.attachments
+            .iter()
+            .any(|attachment| attachment.list.watch)
     }
 
     /// Returns whether Docker's DNS server is blocked in the container, even for netpipe's
     /// forwarded queries.
     pub fn blocks_docker_dns(&self) -> bool {
-        self.by_exit_of.is_some()
+        self.exit_tenant.is_some()
             || self
-                .exits
+                .attachments
                 .iter()
                 .any(|attachment| attachment.list.restricts_dns_lookups())
     }
@@ -209,9 +211,9 @@ impl OutboundDnsPolicy {
     /// Returns whether netpipe's DNS server must answer in the container, regardless of the
     /// `netpipe.dns` label.
     pub fn needs_netpipe_dns(&self) -> bool {
-        self.by_exit_of.is_some()
+        self.exit_tenant.is_some()
             || self
-                .exits
+                .attachments
                 .iter()
                 .any(|attachment| attachment.list.needs_netpipe_dns())
     }
@@ -223,7 +225,7 @@ impl OutboundDnsPolicy {
             let mut entries = attachment.list.entries.iter();
             entries.any(|entry| entry.to == OutboundDestination::Any && entry.ports.is_none())
         };
-        !self.exits.iter().all(allows_all)
+        !self.attachments.iter().all(allows_all)
     }
 }
 
@@ -241,7 +243,7 @@ mod tests {
             is_internal: list.starts_with('!'),
         };
         OutboundDnsPolicy {
-            exits: lists.iter().map(attachment).collect(),
+            attachments: lists.iter().map(attachment).collect(),
             ..OutboundDnsPolicy::default()
         }
     }
@@ -274,7 +276,8 @@ mod tests {
 
     #[test]
     fn an_address_is_learnt_for_each_entry_that_covers_the_name() {
-        let attachment = &policy_from_lists(&["api.test:443, *.test:80, other.test"]).exits[0];
+        let attachment =
+            &policy_from_lists(&["api.test:443, *.test:80, other.test"]).attachments[0];
         let answer = ResolvedIpOrCnameTarget::Address([192, 0, 2, 7].into());
         let domains = attachment.list.domains();
         let entries = build_allowed_answer_set_elements(

@@ -22,12 +22,12 @@ const MAX_LINES_PER_TRIM: usize = 1024;
 #[derive(Default)]
 pub struct PersistentLineSet {
     /// The lines, each including its newline.
-    pub all: BoundedMap<String, ()>,
+    pub lines: BoundedMap<String, ()>,
     file: PathBuf,
     /// The number of lines in the file, including evicted lines that have not been compacted away.
-    written: usize,
+    lines_in_file: usize,
     /// Whether the file could not be read. It is never replaced then, because its lines would be lost.
-    is_unread: bool,
+    is_unreadable: bool,
     /// Whether the file may end in the middle of a line, as after a power cut or on a full disk.
     is_torn: bool,
 }
@@ -40,17 +40,17 @@ impl PersistentLineSet {
         }
         let mut lines = Self {
             file,
-            is_unread: read_result.is_err(),
+            is_unreadable: read_result.is_err(),
             ..Self::default()
         };
 
         let bytes = read_result.ok().flatten().unwrap_or_default();
         for line in String::from_utf8_lossy(&bytes).split_inclusive('\n') {
-            lines.written += 1;
+            lines.lines_in_file += 1;
             lines.is_torn = !line.ends_with('\n');
             // Normalise the line ending: an editor may have left out the last newline.
             lines
-                .all
+                .lines
                 .insert(format!("{}\n", line.trim_end()), (), HARD_MAX_LINES);
         }
         lines
@@ -59,8 +59,8 @@ impl PersistentLineSet {
     /// Adds a line, or marks it as the newest. If the file cannot be written, the line is only kept
     /// until the server exits.
     pub fn add(&mut self, line: String) {
-        let new = self.all.get(&line).is_none().then(|| line.clone());
-        self.all.insert(line, (), HARD_MAX_LINES);
+        let new = self.lines.get(&line).is_none().then(|| line.clone());
+        self.lines.insert(line, (), HARD_MAX_LINES);
         if let Some(line) = new {
             self.is_torn = self.append_or_compact_file(&line).is_err();
         }
@@ -71,25 +71,25 @@ impl PersistentLineSet {
     pub fn evict_oldest_unused(&mut self, is_in_use: impl Fn(&str) -> bool) {
         for _ in 0..MAX_LINES_PER_TRIM {
             let oldest = self
-                .all
+                .lines
                 .oldest_key()
-                .filter(|_| self.all.len() > SOFT_MAX_LINES);
+                .filter(|_| self.lines.len() > SOFT_MAX_LINES);
             let Some(line) = oldest.cloned() else {
                 return;
             };
-            self.all.remove(&line);
+            self.lines.remove(&line);
             if is_in_use(&line) {
-                self.all.insert(line, (), HARD_MAX_LINES);
+                self.lines.insert(line, (), HARD_MAX_LINES);
             }
         }
     }
 
     fn append_or_compact_file(&mut self, line: &str) -> Result<()> {
-        self.written += 1;
-        if self.written > 2 * self.all.len().max(SOFT_MAX_LINES) && !self.is_unread {
-            let newest = Vec::from_iter(self.all.iter().map(|(line, ())| line.as_str()));
+        self.lines_in_file += 1;
+        if self.lines_in_file > 2 * self.lines.len().max(SOFT_MAX_LINES) && !self.is_unreadable {
+            let newest = Vec::from_iter(self.lines.iter().map(|(line, ())| line.as_str()));
             let text: String = newest.into_iter().rev().collect();
-            self.written = self.all.len();
+            self.lines_in_file = self.lines.len();
             return file::write_atomically(
                 &self.file,
                 text.as_bytes(),
@@ -113,7 +113,7 @@ mod tests {
     use super::{PersistentLineSet, SOFT_MAX_LINES};
 
     fn contains_line(lines: &PersistentLineSet, line: &str) -> bool {
-        lines.all.get(&format!("{line}\n")).is_some()
+        lines.lines.get(&format!("{line}\n")).is_some()
     }
 
     #[test]
@@ -126,11 +126,11 @@ mod tests {
             lines.add(format!("job{number}\n"));
             lines.evict_oldest_unused(|line| line == "db\n");
         }
-        assert_eq!(lines.all.len(), SOFT_MAX_LINES);
+        assert_eq!(lines.lines.len(), SOFT_MAX_LINES);
 
         let lines = PersistentLineSet::load(path);
         assert!(contains_line(&lines, "db") && !contains_line(&lines, "job0"));
-        assert!(lines.written <= 2 * SOFT_MAX_LINES + 2);
+        assert!(lines.lines_in_file <= 2 * SOFT_MAX_LINES + 2);
     }
 
     #[test]

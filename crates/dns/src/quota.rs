@@ -15,12 +15,12 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 pub struct PerClientQuota<K> {
-    each: usize,
-    all: usize,
+    per_client: usize,
+    total: usize,
     /// The free capacity. An evicted permit keeps its share until it is dropped and its files are
     /// closed.
     free: Arc<Semaphore>,
-    held: Arc<Mutex<ActivePermits<K>>>,
+    active: Arc<Mutex<ActivePermits<K>>>,
 }
 
 /// The active permits of each client, by sequence number. Dropping a permit's sender evicts the
@@ -28,14 +28,14 @@ pub struct PerClientQuota<K> {
 struct ActivePermits<K> {
     by_client: HashMap<K, BTreeMap<u64, oneshot::Sender<()>>>,
     count: usize,
-    last: u64,
+    last_number: u64,
 }
 
 pub struct QuotaPermit<K: Hash + Eq + Copy> {
-    held: Arc<Mutex<ActivePermits<K>>>,
+    active: Arc<Mutex<ActivePermits<K>>>,
     client: K,
     number: u64,
-    ended: oneshot::Receiver<()>,
+    evicted: oneshot::Receiver<()>,
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -70,13 +70,13 @@ impl<K: Hash + Eq + Copy> PerClientQuota<K> {
         let active = ActivePermits {
             by_client: HashMap::new(),
             count: 0,
-            last: 0,
+            last_number: 0,
         };
         Self {
-            each: per_client,
-            all: total,
+            per_client,
+            total,
             free: Arc::new(Semaphore::new(total)),
-            held: Arc::new(Mutex::new(active)),
+            active: Arc::new(Mutex::new(active)),
         }
     }
 
@@ -89,9 +89,9 @@ impl<K: Hash + Eq + Copy> PerClientQuota<K> {
     }
 
     fn add_permit_evicting_oldest(&self, client: K) -> QuotaPermit<K> {
-        let mut active = lock_ignoring_poison(&self.held);
+        let mut active = lock_ignoring_poison(&self.active);
         let client_count = active.by_client.get(&client).map_or(0, BTreeMap::len);
-        let victim = match (client_count >= self.each, active.count >= self.all) {
+        let victim = match (client_count >= self.per_client, active.count >= self.total) {
             (true, _) => active.oldest_permit_of_client(client),
             (false, true) => active.oldest_permit_of_busiest_client(),
             (false, false) => None,
@@ -101,16 +101,16 @@ impl<K: Hash + Eq + Copy> PerClientQuota<K> {
         }
 
         active.count += 1;
-        active.last += 1;
-        let number = active.last;
+        active.last_number += 1;
+        let number = active.last_number;
         let (evict, evicted) = oneshot::channel();
         let permits = active.by_client.entry(client).or_default();
         permits.insert(number, evict);
         QuotaPermit {
-            held: Arc::clone(&self.held),
+            active: Arc::clone(&self.active),
             client,
             number,
-            ended: evicted,
+            evicted,
             permit: None,
         }
     }
@@ -121,7 +121,7 @@ impl<K: Hash + Eq + Copy> QuotaPermit<K> {
     pub async fn run_until_evicted<T>(mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            _ = &mut self.ended => None,
+            _ = &mut self.evicted => None,
             output = work => Some(output),
         }
     }
@@ -129,7 +129,7 @@ impl<K: Hash + Eq + Copy> QuotaPermit<K> {
 
 impl<K: Hash + Eq + Copy> Drop for QuotaPermit<K> {
     fn drop(&mut self) {
-        lock_ignoring_poison(&self.held).remove(self.client, self.number);
+        lock_ignoring_poison(&self.active).remove(self.client, self.number);
     }
 }
 
@@ -149,13 +149,13 @@ mod tests {
             .collect();
         let survivors = permits
             .into_iter()
-            .map(|mut permit| match permit.ended.try_recv() {
+            .map(|mut permit| match permit.evicted.try_recv() {
                 Err(TryRecvError::Empty) => permit.client,
                 _ => '-',
             });
         let survivors = survivors.collect();
 
-        let active = lock_ignoring_poison(&quota.held);
+        let active = lock_ignoring_poison(&quota.active);
         assert_eq!((active.count, active.by_client.len()), (0, 0));
         survivors
     }

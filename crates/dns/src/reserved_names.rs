@@ -46,7 +46,7 @@ impl NeverForwardedNames {
         for names in view.name_tables() {
             let is_new = self
                 .answered
-                .all
+                .lines
                 .get(&format_tenant_and_name_line(names, name))
                 .is_none()
                 && !view.is_dotted_container_name(name);
@@ -123,7 +123,7 @@ impl NeverForwardedNames {
         };
 
         self.answered
-            .all
+            .lines
             .get(&format_tenant_and_name_line(names, service.unwrap_or(name)))
             .is_some()
             || service.is_some_and(may_be_service)
@@ -136,7 +136,7 @@ impl NeverForwardedNames {
         name.starts_with("tasks.")
             || self
                 .answered
-                .all
+                .lines
                 .iter()
                 .any(|(line, ())| line.ends_with(&suffix))
     }

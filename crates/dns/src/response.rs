@@ -127,8 +127,10 @@ fn answer_locally_or_choose_forwarding(
     }
 
     let lookup = find_local_address_or_ptr_records(view, bare_name.unwrap_or(&name), client);
-    let docker_comes_first =
-        lookup.as_ref().is_some_and(|records| records.is_far) && view.has_engine_or_custom_dns();
+    let docker_comes_first = lookup
+        .as_ref()
+        .is_some_and(|records| records.is_in_other_network)
+        && view.has_engine_or_custom_dns();
     // Do not answer in netpipe's domain if Docker comes first: the client then tries the bare name,
     // for which Docker's server is asked.
     let ttl = lookup
@@ -136,8 +138,8 @@ fn answer_locally_or_choose_forwarding(
         .and_then(|records| records.ttl)
         .unwrap_or(DEFAULT_TTL_SECS);
     let Some(FoundRecords {
-        all: records,
-        rivals: competing_subnets,
+        records,
+        competing_subnets,
         ..
     }) = lookup.filter(|_| !docker_comes_first || bare_name.is_none())
     else {
@@ -348,13 +350,13 @@ pub fn is_netpipe_detection_query(question: &[u8]) -> bool {
 /// All local records of a name, ready to be encoded.
 #[derive(Default)]
 struct FoundRecords {
-    all: Vec<TypeAndRdata>,
+    records: Vec<TypeAndRdata>,
     /// Whether the name belongs to containers in other networks than the client's, so that the
     /// engine's answer takes precedence.
-    is_far: bool,
+    is_in_other_network: bool,
     /// The subnets from [`NamesVisibleToClient::competing_docker_subnets`], in which an answer from
     /// Docker takes precedence.
-    rivals: Vec<IpNetwork>,
+    competing_subnets: Vec<IpNetwork>,
     /// The TTL in seconds. `None` means the default.
     ttl: Option<u32>,
 }
@@ -366,7 +368,7 @@ fn find_local_address_or_ptr_records(
 ) -> Option<FoundRecords> {
     let with_records = |records| {
         Some(FoundRecords {
-            all: records,
+            records,
             ..FoundRecords::default()
         })
     };
@@ -390,15 +392,15 @@ fn find_local_address_or_ptr_records(
         .or_else(find_tasks)?;
     // Most clients take the first address, so a random order spreads them over the replicas.
     let order = RandomState::new();
-    (matches.all).sort_by_cached_key(|record| order.hash_one(record.address));
+    (matches.records).sort_by_cached_key(|record| order.hash_one(record.address));
     let records = matches
-        .all
+        .records
         .iter()
         .map(|record| address_to_rdata(record.address));
     Some(FoundRecords {
-        all: records.collect(),
-        is_far: matches.is_far,
-        rivals: view.competing_docker_subnets(&matches),
+        records: records.collect(),
+        is_in_other_network: matches.is_in_other_network,
+        competing_subnets: view.competing_docker_subnets(&matches),
         ttl,
     })
 }

@@ -10,7 +10,7 @@ use netpipe_spec::NetworkName;
 pub(super) struct SegmentId {
     pub segment: Segment,
     network: NetworkName,
-    is_dockers: bool,
+    is_docker_endpoint: bool,
 }
 
 impl SegmentId {
@@ -25,7 +25,7 @@ impl SegmentId {
         Some(Self {
             segment,
             network: record.network.clone()?,
-            is_dockers: record.is_docker_endpoint(),
+            is_docker_endpoint: record.is_docker_endpoint(),
         })
     }
 
@@ -38,7 +38,7 @@ impl SegmentId {
         a != b
             && (a.vlan.zip(b.vlan).is_some_and(|(a, b)| a != b)
                 || a.link == b.link && self.network != other.network
-                || has_both && self.is_dockers && other.is_dockers)
+                || has_both && self.is_docker_endpoint && other.is_docker_endpoint)
     }
 }
 
@@ -52,7 +52,7 @@ mod tests {
         let segment_id = |(link, vlan, network): (&str, u16, &str)| SegmentId {
             segment: Segment::new(&link.parse().unwrap(), VlanId::new(vlan)),
             network: network.parse().unwrap(),
-            is_dockers: true,
+            is_docker_endpoint: true,
         };
         for (other, has_both, expected) in [
             (("br0", 10, "second"), true, false),

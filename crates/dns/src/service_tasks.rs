@@ -13,7 +13,7 @@ use netpipe_tenants::mesh::unreachable_hosts;
 pub struct ExcludedBackendHosts {
     pub(super) drained: BTreeSet<String>,
     /// This host's name if it is in no fabric, and so reaches no other host's backends.
-    alone: Option<String>,
+    standalone_host: Option<String>,
     state_dir: PathBuf,
 }
 
@@ -22,7 +22,7 @@ impl ExcludedBackendHosts {
     pub(super) fn new(ctx: &Context) -> Self {
         Self {
             drained: BTreeSet::new(),
-            alone: ctx.fabric_overlay().is_none().then(|| ctx.host.clone()),
+            standalone_host: ctx.fabric_overlay().is_none().then(|| ctx.host.clone()),
             state_dir: ctx.state_dir.clone(),
         }
     }
@@ -48,7 +48,7 @@ impl ExcludedBackendHosts {
                 self.drained.contains(&backend.host) || unreachable.contains(&backend.host);
             !is_excluded
                 && self
-                    .alone
+                    .standalone_host
                     .as_ref()
                     .is_none_or(|own_host| *own_host == backend.host)
         };

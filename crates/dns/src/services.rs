@@ -53,8 +53,8 @@ impl ServiceNameTable {
                     alias_of: Some(record.owner.target.to_string()),
                     is_service: false,
                     interface: InterfaceHashesAndMetric::default(),
-                    seat: None,
-                    written: None,
+                    segment: None,
+                    original_case: None,
                 };
                 self.healthy.add_or_remove(edit, &name, name_record);
             }

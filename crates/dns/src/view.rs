@@ -17,7 +17,7 @@ pub struct NamesVisibleToClient<'v> {
     scopes: Vec<NetworkScope<'v>>,
     container: Option<&'v ContainerDnsAttachments>,
     liveness: Option<&'v HostLiveness>,
-    withheld: Option<&'v ExcludedBackendHosts>,
+    excluded_hosts: Option<&'v ExcludedBackendHosts>,
     owners: Option<&'v NameOwnerHistory>,
 }
 
@@ -25,32 +25,32 @@ pub struct NamesVisibleToClient<'v> {
 struct NetworkScope<'v> {
     names: &'v NameTable,
     /// The client's subnet or, in a tenant, its address.
-    near: IpNetwork,
+    client_subnet: IpNetwork,
     link: Option<&'v DnsAttachment>,
     /// Whether the client also sees the names of other networks: all networks of its tenant or, if
     /// the host is in its subnet and may route for it, all networks without a tenant.
-    is_wide: bool,
+    sees_other_networks: bool,
     is_internal: bool,
 }
 
 /// The records that a name resolves to for one client.
 pub(super) struct MatchingNameRecords<'v> {
-    pub(super) all: Vec<&'v NameRecord>,
+    pub(super) records: Vec<&'v NameRecord>,
     /// Whether the name is the bare name of containers in networks other than the client's. Such a
     /// match must not hide a name that the engine's DNS server knows.
-    pub(super) is_far: bool,
+    pub(super) is_in_other_network: bool,
     /// Whether the name was found in one of the client's Docker networks, where Docker's order of
     /// networks decides.
-    is_dockers: bool,
+    is_in_docker_network: bool,
 }
 
 impl<'v> NetworkScope<'v> {
     fn for_subnet(names: &'v NameTable, client_subnet: IpNetwork) -> Self {
         Self {
             names,
-            near: client_subnet,
+            client_subnet,
             link: None,
-            is_wide: true,
+            sees_other_networks: true,
             is_internal: names
                 .network_containing(client_subnet.ip())
                 .is_some_and(|network| network.internal),
@@ -72,7 +72,7 @@ impl<'v> NetworkScope<'v> {
         let scope = Self::for_subnet(names, *client_subnet?);
         Some(Self {
             link: Some(link),
-            is_wide: link.tenant.is_some() || server.is_some(),
+            sees_other_networks: link.tenant.is_some() || server.is_some(),
             is_internal: scope.is_internal || link.is_internal,
             ..scope
         })
@@ -90,7 +90,7 @@ impl<'v> NetworkScope<'v> {
         &self,
         mut records: Vec<&'v NameRecord>,
     ) -> Option<Vec<&'v NameRecord>> {
-        records.retain(|record| self.is_wide || self.is_in_client_network(record));
+        records.retain(|record| self.sees_other_networks || self.is_in_client_network(record));
         records.retain(|record| !self.names.is_same_subnet_other_segment(record, self.link));
         (!records.is_empty()).then_some(records)
     }
@@ -105,7 +105,7 @@ impl<'v> NamesVisibleToClient<'v> {
             scopes: vec![NetworkScope::for_subnet(names, client_subnet)],
             container: None,
             liveness: None,
-            withheld: None,
+            excluded_hosts: None,
             owners: None,
         }
     }
@@ -130,7 +130,7 @@ impl<'v> NamesVisibleToClient<'v> {
                         .iter()
                         .any(|address| address.is_ipv6() == ipv6)
                 };
-                link.is_dockers && has_family(false) && has_family(true)
+                link.is_docker_endpoint && has_family(false) && has_family(true)
             });
             (
                 Reverse(priority),
@@ -144,7 +144,7 @@ impl<'v> NamesVisibleToClient<'v> {
             scopes,
             container: Some(container),
             liveness: None,
-            withheld: None,
+            excluded_hosts: None,
             owners: None,
         }
     }
@@ -156,7 +156,7 @@ impl<'v> NamesVisibleToClient<'v> {
         liveness: &'v HostLiveness,
         excluded_hosts: &'v ExcludedBackendHosts,
     ) -> Self {
-        (self.liveness, self.withheld) = (Some(liveness), Some(excluded_hosts));
+        (self.liveness, self.excluded_hosts) = (Some(liveness), Some(excluded_hosts));
         self
     }
 
@@ -172,13 +172,15 @@ impl<'v> NamesVisibleToClient<'v> {
     /// project.
     fn owner_hashes_for_name(&self, name: &str) -> Vec<u64> {
         let owners_per_scope = self.scopes.iter().filter_map(|scope| {
-            let link = scope
-                .link
-                .or_else(|| scope.names.local_attachment_by_address(scope.near.ip()));
+            let link = scope.link.or_else(|| {
+                scope
+                    .names
+                    .local_attachment_by_address(scope.client_subnet.ip())
+            });
             let containing = scope.names.networks.iter().find(|(_, spec)| {
                 spec.subnets
                     .iter()
-                    .any(|subnet| subnet.contains(scope.near.ip()))
+                    .any(|subnet| subnet.contains(scope.client_subnet.ip()))
             });
             let network = link
                 .and_then(|link| link.network.as_ref())
@@ -209,9 +211,10 @@ impl<'v> NamesVisibleToClient<'v> {
     pub(super) fn resolve_tasks_name(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
         let mut scopes = self.scopes.iter();
         Some(MatchingNameRecords {
-            all: scopes.find_map(|scope| self.withheld?.resolve_tasks_name(scope.names, name))?,
-            is_far: false,
-            is_dockers: false,
+            records: scopes
+                .find_map(|scope| self.excluded_hosts?.resolve_tasks_name(scope.names, name))?,
+            is_in_other_network: false,
+            is_in_docker_network: false,
         })
     }
 
@@ -226,7 +229,7 @@ impl<'v> NamesVisibleToClient<'v> {
     pub fn may_use_host_resolvers(&self) -> bool {
         self.scopes
             .iter()
-            .any(|scope| scope.is_wide && !scope.is_internal)
+            .any(|scope| scope.sees_other_networks && !scope.is_internal)
     }
 
     /// Returns the name table of each of the client's networks.
@@ -257,8 +260,8 @@ impl<'v> NamesVisibleToClient<'v> {
     pub fn bridge_listen_address(&self) -> Option<IpAddr> {
         self.scopes
             .iter()
-            .find(|scope| scope.is_wide && scope.names.tenant().is_none())
-            .map(|scope| scope.near.ip())
+            .find(|scope| scope.sees_other_networks && scope.names.tenant().is_none())
+            .map(|scope| scope.client_subnet.ip())
     }
 
     /// Returns whether the client's engine has a DNS server, or the client has `--dns` servers.
@@ -288,19 +291,23 @@ impl<'v> NamesVisibleToClient<'v> {
             // answer from Docker.
             let service = scope.names.find_service_records(&name);
             let is_in_docker_network =
-                service.is_none() && scope.link.is_some_and(|link| link.is_dockers);
+                service.is_none() && scope.link.is_some_and(|link| link.is_docker_endpoint);
             let records = service.or_else(|| {
-                scope.filter_visible_records(scope.names.find_in_client_network(&name, scope.near))
+                scope.filter_visible_records(
+                    scope
+                        .names
+                        .find_in_client_network(&name, scope.client_subnet),
+                )
             })?;
             Some(MatchingNameRecords {
-                all: records,
-                is_far: false,
-                is_dockers: is_in_docker_network,
+                records,
+                is_in_other_network: false,
+                is_in_docker_network,
             })
         });
 
         let in_other_networks = self.scopes.iter().filter_map(|scope| {
-            let mut records = scope.names.find(&name, Some(scope.near))?;
+            let mut records = scope.names.find(&name, Some(scope.client_subnet))?;
             let owners = self.owner_hashes_for_name(&name);
             records.retain(|record| owners.is_empty() || owners.contains(&record.interface.owner));
             let records = scope.filter_visible_records(records)?;
@@ -312,9 +319,9 @@ impl<'v> NamesVisibleToClient<'v> {
                         !container.read_foreign_docker_subnets().is_empty()
                     }));
             Some(MatchingNameRecords {
-                all: records,
-                is_far: is_in_other_network,
-                is_dockers: false,
+                records,
+                is_in_other_network,
+                is_in_docker_network: false,
             })
         });
 
@@ -328,7 +335,7 @@ impl<'v> NamesVisibleToClient<'v> {
         &self,
         matches: &MatchingNameRecords<'_>,
     ) -> Vec<IpNetwork> {
-        let container = self.container.filter(|_| matches.is_dockers);
+        let container = self.container.filter(|_| matches.is_in_docker_network);
         container
             .map(ContainerDnsAttachments::cached_foreign_subnets)
             .unwrap_or_default()
@@ -347,12 +354,13 @@ impl<'v> NamesVisibleToClient<'v> {
                 .is_none_or(|liveness| !liveness.is_dead(&record.host, now))
         };
         let may_be_unreachable = |matches: &MatchingNameRecords<'_>| {
-            matches.is_far && matches.all.iter().all(|record| record.tenant.is_none())
+            matches.is_in_other_network
+                && matches.records.iter().all(|record| record.tenant.is_none())
         };
 
         let mut best = candidates.min_by_key(may_be_unreachable)?;
-        if best.all.iter().any(is_live) {
-            best.all.retain(is_live);
+        if best.records.iter().any(is_live) {
+            best.records.retain(is_live);
         }
         Some(best)
     }
@@ -363,11 +371,11 @@ impl<'v> NamesVisibleToClient<'v> {
         let candidates = self.scopes.iter().filter_map(|scope| {
             let record = scope.names.reverse_lookup(address, scope.link)?;
             let link = scope.link.filter(|_| scope.is_in_client_network(record));
-            (scope.is_wide || link.is_some()).then_some((record, link))
+            (scope.sees_other_networks || link.is_some()).then_some((record, link))
         });
 
         let (record, link) = candidates.min_by_key(|(_, link)| link.is_none())?;
-        let engine_network_name = link.and_then(|link| link.engines_name.as_deref());
+        let engine_network_name = link.and_then(|link| link.engine_network_name.as_deref());
         Some((
             record.name_in_original_case(),
             engine_network_name.or(record.network.as_deref()),
@@ -401,11 +409,11 @@ mod tests {
             scopes: scopes.into(),
             container: None,
             liveness: Some(&liveness),
-            withheld: None,
+            excluded_hosts: None,
             owners: None,
         };
 
-        assert_eq!(view.find("db").unwrap().all[0].host, "h2");
+        assert_eq!(view.find("db").unwrap().records[0].host, "h2");
     }
 
     #[test]

@@ -25,17 +25,17 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
     // only informational, so a failure must not keep the lists from taking effect.
     let _ = delete_set_elements_for_ips(
         patch.table_name(),
-        &stale.notes,
+        &stale.pair_sets,
         &stale.taken,
-        stale.noted_for,
+        stale.pair_timeout,
     );
 
-    if !patch.is_anew {
+    if !patch.recreates_table {
         delete_set_elements_for_ips(
             patch.table_name(),
-            &stale.learnt,
+            &stale.resolved_address_sets,
             &stale.ended,
-            stale.noted_for,
+            stale.pair_timeout,
         )
         .or_fail_with(|| "cannot delete the addresses that a container has resolved".into())?;
     }

@@ -122,7 +122,7 @@ impl Executor<'_> {
         let socket = netns
             .run_inside(|| announce::send_garp_and_na(index, mac, addresses))?
             .or_fail_with(error_message)?;
-        self.spent.push(socket);
+        self.used_sockets.push(socket);
         Ok(true)
     }
 }

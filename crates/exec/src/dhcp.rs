@@ -33,7 +33,7 @@ pub enum KeptLeaseOrNoReplyError {
     /// The recorded lease was reused, and has been added to the acquired leases.
     Kept(Box<AddressLease>),
     /// The request ended without an address.
-    Without(Error),
+    NoAddress(Error),
 }
 
 impl Executor<'_> {
@@ -63,7 +63,7 @@ impl Executor<'_> {
                 let valid = address.valid;
                 let preferred = address.preferred;
                 self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, index| {
-                    addr::add_with_lifetimes(netlink, index, ip, valid, preferred, address.kept)
+                    addr::add_with_lifetimes(netlink, index, ip, valid, preferred, address.replace)
                 })?
                 .or_fail_with(|| format!("cannot give `{dev}` the address {ip}"))
                 .map(|()| true)
@@ -72,7 +72,7 @@ impl Executor<'_> {
     }
 
     pub fn acquired_leases(&self) -> Vec<DhcpOrSlaacResult> {
-        self.given.clone()
+        self.acquired_leases.clone()
     }
 
     pub fn take_unanswered_requests(&mut self) -> Vec<KeptLeaseOrNoReplyError> {
@@ -81,7 +81,7 @@ impl Executor<'_> {
 
     /// Adds a lease that was obtained outside this executor, such as by the DHCP renewer.
     pub fn add_acquired_lease(&mut self, response: DhcpOrSlaacResult) {
-        self.given.push(response);
+        self.acquired_leases.push(response);
     }
 
     pub fn host_netlink(&mut self) -> &mut NetlinkSocket {
@@ -96,15 +96,15 @@ impl Executor<'_> {
     /// Requests a lease. Returns whether a server granted one, which a rollback must then release.
     fn request_lease(&mut self, request: &DhcpOrSlaacRequest) -> Result<bool> {
         let deadline = self.wait_for_port_and_get_deadline(request)?;
-        self.patient_until = Some(deadline);
+        self.dhcp_deadline = Some(deadline);
 
         let has_time_left = |lease: &&AddressLease| {
             u64::from(lease.remaining_secs(unix_now_secs())) > MIN_LEASE_TIME_LEFT.as_secs()
         };
         let fallback = request
-            .before
+            .previous_lease
             .iter()
-            .filter(|_| request.keeps)
+            .filter(|_| request.keep_previous_on_timeout)
             .find(has_time_left);
         let fallback =
             fallback.and_then(|lease| Some((lease.clone(), lease_to_server_reply(lease)?)));
@@ -114,13 +114,13 @@ impl Executor<'_> {
             LeaseKind::Dhcp6 => self.request_dhcp6_lease(request, deadline, fallback.is_some()),
             LeaseKind::Slaac => self
                 .solicit_slaac_addresses(request, deadline)
-                .map(DhcpOrSlaacResult::Routers)
+                .map(DhcpOrSlaacResult::Slaac)
                 .map(Some),
         };
 
         match (response, fallback) {
             (Ok(None), Some((lease, response))) => {
-                self.given.push(response);
+                self.acquired_leases.push(response);
                 self.unanswered
                     .push(KeptLeaseOrNoReplyError::Kept(Box::new(lease)));
             }
@@ -128,10 +128,10 @@ impl Executor<'_> {
                 if request.optional && !matches!(error.kind(), ErrorKind::Interrupted(_)) =>
             {
                 self.unanswered
-                    .push(KeptLeaseOrNoReplyError::Without(error));
+                    .push(KeptLeaseOrNoReplyError::NoAddress(error));
             }
             (response, _) => {
-                self.given.extend(response?);
+                self.acquired_leases.extend(response?);
                 return Ok(true);
             }
         }
@@ -142,12 +142,12 @@ impl Executor<'_> {
     /// deadline for a reply.
     fn wait_for_port_and_get_deadline(&mut self, request: &DhcpOrSlaacRequest) -> Result<Instant> {
         let start = Instant::now();
-        let timeout = Duration::from_secs(request.seconds.into());
+        let timeout = Duration::from_secs(request.timeout_secs.into());
         let Some(port) = &request.port else {
             return Ok(start + timeout);
         };
 
-        let forwarding_timeout = if request.limited {
+        let forwarding_timeout = if request.is_user_timeout {
             timeout
         } else {
             STP_FORWARDING_TIMEOUT
@@ -160,7 +160,7 @@ impl Executor<'_> {
                 .with_hint("pass a longer --dhcp-timeout, or none"));
         }
 
-        let timeout_start = if request.limited {
+        let timeout_start = if request.is_user_timeout {
             start
         } else {
             Instant::now()
@@ -176,7 +176,10 @@ impl Executor<'_> {
     ) -> Result<Option<DhcpOrSlaacResult>> {
         let client = &request.client;
         let interrupt = self.interrupt;
-        let previous_binding = request.before.as_ref().and_then(lease_to_dhcp4_binding);
+        let previous_binding = request
+            .previous_lease
+            .as_ref()
+            .and_then(lease_to_dhcp4_binding);
         let mut previous_address = previous_binding.map(|binding| binding.address);
 
         if let Some(binding) = previous_binding.filter(|_| client.by_nic.is_none())
@@ -253,7 +256,7 @@ impl Executor<'_> {
                 interrupt,
             )
         })?;
-        self.spent.extend(answers.spent);
+        self.used_sockets.extend(answers.used_sockets);
 
         // Ignore the client's own MAC: the previous link has the same MAC, and still answers until
         // its namespace is deleted.
@@ -273,19 +276,20 @@ impl Executor<'_> {
         pause: Duration,
     ) -> Result<()> {
         let is_declined = |response: &DhcpOrSlaacResult| matches!(response, DhcpOrSlaacResult::V4(response) if response == declined);
-        self.given.retain(|response| !is_declined(response));
+        self.acquired_leases
+            .retain(|response| !is_declined(response));
         self.run_in_client_netns(&request.client, |client_config| {
             dhcp::send_decline(client_config, declined)
         })?;
 
-        let timeout = Duration::from_secs(request.seconds.into());
+        let timeout = Duration::from_secs(request.timeout_secs.into());
         let deadline = *self
-            .patient_until
+            .dhcp_deadline
             .get_or_insert_with(|| Instant::now() + timeout);
         self.interrupt
             .sleep_for(pause.min(duration_until(deadline)))?;
         let response = self.request_dhcp4_lease(request, deadline, false)?;
-        self.given.extend(response);
+        self.acquired_leases.extend(response);
         Ok(())
     }
 
@@ -331,7 +335,7 @@ impl Executor<'_> {
             return Ok(addresses);
         }
 
-        let seconds = request.seconds;
+        let seconds = request.timeout_secs;
         let message =
             format!("no router advertised a prefix for addresses on `{dev}` in {seconds} s");
         Err(Error::failed(message).with_hint(
@@ -354,13 +358,13 @@ impl Executor<'_> {
                 Some(LeaseToRelease::V6(Dhcp6Binding {
                     address: lease.address,
                     server: lease.server.clone(),
-                    left: (1, 2, 3),
+                    remaining_secs: (1, 2, 3),
                 }))
             }
             _ => None,
         };
 
-        let lease = self.given.iter().find_map(to_release);
+        let lease = self.acquired_leases.iter().find_map(to_release);
         self.send_lease_release(&request.client, lease)
     }
 
@@ -498,7 +502,7 @@ pub fn lease_to_dhcp4_binding(lease: &AddressLease) -> Option<Dhcp4Binding> {
     Some(Dhcp4Binding {
         address,
         server,
-        left: remaining,
+        remaining_secs: remaining,
     })
 }
 
@@ -509,7 +513,7 @@ pub fn lease_to_dhcp6_binding(lease: &AddressLease) -> Option<Dhcp6Binding> {
     Some(Dhcp6Binding {
         address,
         server: lease.server_id.as_deref().and_then(parse_colon_hex)?,
-        left: compute_remaining_timers(lease),
+        remaining_secs: compute_remaining_timers(lease),
     })
 }
 

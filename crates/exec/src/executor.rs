@@ -29,21 +29,21 @@ pub struct Executor<'a> {
     pub(super) host: &'a mut NetlinkSocket,
     pub(super) target: Option<(&'a Netns, &'a mut NetlinkSocket)>,
     /// The namespace of a veth pair's peer target, with a netlink socket in it.
-    pub(super) far: Option<(&'a Netns, &'a mut NetlinkSocket)>,
+    pub(super) peer: Option<(&'a Netns, &'a mut NetlinkSocket)>,
     pub(super) interrupt: &'a Interrupt,
     undo: Vec<Step>,
     /// Used sockets, which are closed in the background when the executor is dropped.
-    pub(super) spent: Vec<OwnedFd>,
+    pub(super) used_sockets: Vec<OwnedFd>,
     /// A cache of interface indices by namespace and name.
-    pub(super) indices: Vec<(NetnsSide, IfName, u32)>,
-    pub(super) switch: Option<OvsdbClient>,
+    pub(super) ifindex_cache: Vec<(NetnsSide, IfName, u32)>,
+    pub(super) ovsdb_client: Option<OvsdbClient>,
     /// The router namespace that the last router step used, with its name.
     pub(super) router: Option<(String, RouterNetnsHandle)>,
     /// The leases and SLAAC addresses acquired so far.
-    pub(super) given: Vec<DhcpOrSlaacResult>,
+    pub(super) acquired_leases: Vec<DhcpOrSlaacResult>,
     pub(super) unanswered: Vec<KeptLeaseOrNoReplyError>,
     /// The deadline for DHCP replies, set by the first DHCP request.
-    pub(super) patient_until: Option<Instant>,
+    pub(super) dhcp_deadline: Option<Instant>,
 }
 
 impl<'a> Executor<'a> {
@@ -55,22 +55,22 @@ impl<'a> Executor<'a> {
         Self {
             host,
             target,
-            far: None,
+            peer: None,
             interrupt,
             undo: Vec::new(),
-            spent: Vec::new(),
-            indices: Vec::new(),
-            switch: None,
+            used_sockets: Vec::new(),
+            ifindex_cache: Vec::new(),
+            ovsdb_client: None,
             router: None,
-            given: Vec::new(),
+            acquired_leases: Vec::new(),
             unanswered: Vec::new(),
-            patient_until: None,
+            dhcp_deadline: None,
         }
     }
 
     #[must_use]
     pub fn with_peer_netns(mut self, peer: Option<(&'a Netns, &'a mut NetlinkSocket)>) -> Self {
-        self.far = peer;
+        self.peer = peer;
         self
     }
 
@@ -266,7 +266,7 @@ impl<'a> Executor<'a> {
         side: NetnsSide,
         name: &IfName,
     ) -> Result<KernelResult<u32>> {
-        let mut cached = self.indices.iter();
+        let mut cached = self.ifindex_cache.iter();
         if let Some((_, _, index)) =
             cached.find(|(cached_side, cached_name, _)| *cached_side == side && cached_name == name)
         {
@@ -275,7 +275,7 @@ impl<'a> Executor<'a> {
 
         let index = link::require_index_by_name(self.netlink_for_side(side)?, name.as_str());
         if let Ok(index) = index {
-            self.indices.push((side, name.clone(), index));
+            self.ifindex_cache.push((side, name.clone(), index));
         }
         Ok(index)
     }
@@ -331,7 +331,7 @@ where
 
 impl Drop for Executor<'_> {
     fn drop(&mut self) {
-        process::close_sockets_in_background(std::mem::take(&mut self.spent));
+        process::close_sockets_in_background(std::mem::take(&mut self.used_sockets));
     }
 }
 

@@ -74,7 +74,7 @@ impl Executor<'_> {
             HostIpConfigStep::Confirm {
                 dev,
                 mac,
-                questions: queries,
+                queries,
                 seconds,
             } => return self.probe_gateways(dev, *mac, queries, *seconds),
             HostIpConfigStep::Announce {
@@ -109,7 +109,7 @@ impl Executor<'_> {
             .or_fail_with(error_message)?;
         let socket =
             announce::send_garp_and_na(index, mac, addresses).or_fail_with(error_message)?;
-        self.spent.push(socket);
+        self.used_sockets.push(socket);
         Ok(())
     }
 
@@ -143,12 +143,12 @@ impl Executor<'_> {
         let source = arp_probe::ProbeSourceInterface::new(index, mac);
         let answers =
             arp_probe::probe_neighbours_by_arp_or_ndp(source, queries, deadline, self.interrupt)?;
-        self.spent.extend(answers.spent);
+        self.used_sockets.extend(answers.used_sockets);
 
         let unanswered: Vec<_> = queries
             .iter()
             .map(|query| query.neighbour)
-            .filter(|neighbour| !answers.from.contains(neighbour))
+            .filter(|neighbour| !answers.responders.contains(neighbour))
             .map(|neighbour| format!("`{neighbour}`"))
             .collect();
         if unanswered.is_empty() {

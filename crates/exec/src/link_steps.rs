@@ -23,14 +23,14 @@ impl Executor<'_> {
                 mac,
                 mtu,
                 stp,
-                birth,
+                creation_mark: birth,
             } => {
                 let bridge = link::NewBridgeParams {
                     name,
                     mac: *mac,
                     mtu: *mtu,
                     stp: *stp,
-                    birth: birth.as_deref(),
+                    future_owner_mark: birth.as_deref(),
                 };
                 link::add_bridge(self.host, &bridge)
             }
@@ -109,7 +109,7 @@ impl Executor<'_> {
         // Cache the peer's index to save a lookup. If the kernel did not report it, it is looked up
         // when needed.
         let cache_entry = peer_index.map(|index| (NetnsSide::Target, pair.ifname.clone(), index));
-        self.indices.extend(cache_entry);
+        self.ifindex_cache.extend(cache_entry);
         Ok(true)
     }
 
@@ -173,12 +173,12 @@ impl Executor<'_> {
             return Ok(true);
         }
         let result = link::delete_by_index(netlink, owned_link.index).or_fail_with(error_message);
-        self.indices.clear();
+        self.ifindex_cache.clear();
         result
     }
 
     pub(super) fn delete_host_links(&mut self, names: &[IfName]) -> Result<bool> {
-        self.indices.clear();
+        self.ifindex_cache.clear();
         let error_message = || format!("cannot delete {} links", names.len());
         let group = link::find_unused_group(self.host).or_fail_with(error_message)?;
         link::delete_batch(self.host, names, group).or_fail_with(error_message)?;
@@ -215,7 +215,7 @@ impl Executor<'_> {
         if dry_run::is_enabled() {
             return Ok(true);
         }
-        self.indices.clear();
+        self.ifindex_cache.clear();
         link::delete(self.host, name).or_fail_with(error_message)
     }
 

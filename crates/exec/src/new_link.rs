@@ -38,7 +38,7 @@ pub(super) fn retry_on_errno(
 
 impl Executor<'_> {
     pub(super) fn create_link_in_target(&mut self, spec: &NewTargetLink) -> Result<bool> {
-        let parent = match &spec.what {
+        let parent = match &spec.spec {
             DummyOrSubinterfaceSpec::Dummy => Ok(0),
             DummyOrSubinterfaceSpec::OnNic { parent, .. } => {
                 self.cached_ifindex(NetnsSide::Host, parent)?
@@ -49,10 +49,10 @@ impl Executor<'_> {
             name: &spec.ifname,
             mtu: Some(spec.mtu),
             mac: spec.mac,
-            birth: spec.birth.as_deref(),
+            future_owner_mark: spec.creation_mark.as_deref(),
         };
 
-        let result = parent.and_then(|parent| match &spec.what {
+        let result = parent.and_then(|parent| match &spec.spec {
             DummyOrSubinterfaceSpec::Dummy => new_link::add_dummy(self.host, &link),
             DummyOrSubinterfaceSpec::OnNic { mode, sources, .. } => {
                 retry_on_errno(self.interrupt, libc::EBUSY, || {
@@ -80,7 +80,7 @@ impl Executor<'_> {
             mtu: Some(child.mtu),
             // The NIC assigns the 20-byte hardware address.
             mac: None,
-            birth: None,
+            future_owner_mark: None,
         };
 
         let result =
@@ -108,14 +108,14 @@ impl Executor<'_> {
             return Ok(false);
         }
 
-        self.indices.clear();
+        self.ifindex_cache.clear();
         link::delete(self.netlink_for_side(NetnsSide::Target)?, name).or_fail_with(error_message)
     }
 }
 
 fn link_creation_error(spec: &NewTargetLink, error: KernelError) -> Error {
     let NewTargetLink {
-        ifname, what: kind, ..
+        ifname, spec: kind, ..
     } = spec;
     let errno = error.errno;
     let wrapped = wrap_kernel_error(format!("cannot create `{ifname}`"), error);

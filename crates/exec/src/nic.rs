@@ -39,9 +39,9 @@ impl Executor<'_> {
                 let on = matches!(step, NicSubinterfaceStep::Mark { .. });
                 new_link::set_or_clear_owner_mark(self.netlink_for_side(*side)?, name, mark, on)
             }
-            NicSubinterfaceStep::SetManner {
+            NicSubinterfaceStep::SetMode {
                 name,
-                wanted: host_route,
+                desired: host_route,
                 ..
             } => {
                 let netlink = self.netlink_for_side(NetnsSide::Target)?;
@@ -90,7 +90,7 @@ fn build_host_link_params<'a>(
         name,
         mtu: None,
         mac,
-        birth: Some(mark),
+        future_owner_mark: Some(mark),
     }
 }
 
@@ -142,9 +142,9 @@ fn format_vlan_or_shim_step_failure(step: &NicSubinterfaceStep) -> String {
         NicSubinterfaceStep::Mark { name, .. } | NicSubinterfaceStep::Unmark { name, .. } => {
             format!("cannot mark `{name}`")
         }
-        NicSubinterfaceStep::SetManner {
+        NicSubinterfaceStep::SetMode {
             name,
-            wanted: host_route,
+            desired: host_route,
             ..
         } => {
             format!("cannot set the mode of `{name}` to `{}`", host_route.mode)

@@ -27,7 +27,7 @@ pub(super) fn create_tunnel_from_host_or_hub(
         RouterNetnsHandle::open(name)?
             .ok_or_else(|| Error::failed(format!("the hub `{name}` no longer exists")))
     };
-    let mut hub = desired.below.as_ref().map(open).transpose()?;
+    let mut hub = desired.underlay_netns.as_ref().map(open).transpose()?;
     let underlay = hub.as_mut().map_or(host, |hub| &mut hub.netlink);
     create_tunnel_or_wireguard_link(underlay, desired, netns)
         .map_err(|error| tunnel_creation_error(desired, error))

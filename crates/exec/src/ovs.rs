@@ -16,7 +16,7 @@ impl Executor<'_> {
         let uninterrupted = Interrupt::default();
         match step {
             OvsStep::AddBridge { db, bridge } => {
-                self.indices.clear();
+                self.ifindex_cache.clear();
                 self.with_ovsdb_client(interruptible, db, |client| {
                     ovsdb::add_bridge(client, bridge)
                 })
@@ -31,7 +31,7 @@ impl Executor<'_> {
                 if *only_unused && self.host_link_has_address(name)? {
                     return Ok(false);
                 }
-                self.indices.clear();
+                self.ifindex_cache.clear();
                 self.with_ovsdb_client(&uninterrupted, db, |client| {
                     ovsdb::delete_bridge_if_owned(client, name, mark, *only_unused)
                 })
@@ -64,7 +64,9 @@ impl Executor<'_> {
                     ovsdb::delete_port_if_owned(client, name, mark)
                 })
             }
-            OvsStep::WholeChecksums { dev } => self.disable_tx_checksum_offload(dev).map(|()| true),
+            OvsStep::DisableChecksumOffload { dev } => {
+                self.disable_tx_checksum_offload(dev).map(|()| true)
+            }
         }
     }
 
@@ -84,7 +86,10 @@ impl Executor<'_> {
         db: &OvsdbRemote,
         work: impl FnOnce(&mut OvsdbClient) -> Result<T>,
     ) -> Result<T> {
-        let cached = self.switch.take().filter(|client| client.remote() == db);
+        let cached = self
+            .ovsdb_client
+            .take()
+            .filter(|client| client.remote() == db);
         let mut client = match cached {
             Some(client) => client,
             None => OvsdbClient::connect(db, interrupt)?,
@@ -92,7 +97,7 @@ impl Executor<'_> {
 
         client.set_interrupt(interrupt);
         let value = work(&mut client)?;
-        self.switch = Some(client);
+        self.ovsdb_client = Some(client);
         Ok(value)
     }
 

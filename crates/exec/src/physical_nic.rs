@@ -17,7 +17,7 @@ impl Executor<'_> {
     pub(super) fn apply_physical_nic_step(&mut self, step: &PhysicalNicStep) -> Result<bool> {
         match step {
             PhysicalNicStep::MoveIn(nic) => self.move_nic_into_target(nic),
-            PhysicalNicStep::GoHome(nic) => self.return_nic_to_host(nic),
+            PhysicalNicStep::ReturnToHost(nic) => self.return_nic_to_host(nic),
             PhysicalNicStep::Unmark(nic) => self.restore_nic_alias(nic),
         }
     }
@@ -31,8 +31,9 @@ impl Executor<'_> {
     ) -> Result<Option<Link>> {
         let links =
             link::list(self.netlink_for_side(side)?).or_fail_with(|| "cannot list links".into())?;
-        let is_nic =
-            |link: &Link| link.alias.as_deref() == Some(&nic.mark) && link.kind == nic.home.kind;
+        let is_nic = |link: &Link| {
+            link.alias.as_deref() == Some(&nic.mark) && link.kind == nic.original_state.kind
+        };
         Ok(links.into_iter().find(is_nic))
     }
 
@@ -60,7 +61,7 @@ impl Executor<'_> {
             .as_fd()
             .try_clone_to_owned()
             .or_fail_with(error_message)?;
-        match nic.home.radio {
+        match nic.original_state.radio {
             None => {
                 link::move_to_netns_and_rename(
                     self.host,
@@ -76,7 +77,7 @@ impl Executor<'_> {
             }
         }
 
-        self.indices.clear();
+        self.ifindex_cache.clear();
         self.rename_nic_in_target(nic).map(|()| true)
     }
 
@@ -105,7 +106,7 @@ impl Executor<'_> {
 
     fn return_nic_to_host(&mut self, nic: &NicMovedIntoTarget) -> Result<bool> {
         let error_message = || format!("cannot return `{}` to the host", nic.name);
-        self.indices.clear();
+        self.ifindex_cache.clear();
         if self.target.is_some()
             && let Some(nic_link) = self.find_nic_by_owner_mark(NetnsSide::Target, nic)?
         {
@@ -131,7 +132,7 @@ impl Executor<'_> {
     fn move_nic_to_host_netns(&mut self, nic: &NicMovedIntoTarget, nic_link: &Link) -> Result<()> {
         let error_message = || format!("cannot return `{}` to the host", nic.name);
         let host_netns = Netns::current()?;
-        if let Some(radio) = nic.home.radio {
+        if let Some(radio) = nic.original_state.radio {
             let netns = self.target_netns()?;
             let nl80211 = netns
                 .run_inside(Nl80211Socket::open)?
@@ -166,7 +167,7 @@ impl Executor<'_> {
             return Ok(false);
         }
 
-        link::set_alias(self.host, name, &nic.home.alias)
+        link::set_alias(self.host, name, &nic.original_state.alias)
             .or_fail_with(|| format!("cannot restore the alias of `{name}`"))?;
         Ok(true)
     }
@@ -196,7 +197,7 @@ fn restore_nic_config(
 ) -> Result<()> {
     let NicMovedIntoTarget {
         name,
-        home: original,
+        original_state: original,
         ..
     } = nic;
     let mut errors = Vec::new();
@@ -253,7 +254,7 @@ fn restore_nic_routes(
     let action = |route: &RawRoute| format!("add the route `{route} dev {}`", nic.name);
     // Add direct routes first, because the gateways of the other routes may depend on them.
     let (direct, via_gateway): (Vec<_>, Vec<_>) =
-        (nic.home.routes.iter()).partition(|route| route.gateway.is_none());
+        (nic.original_state.routes.iter()).partition(|route| route.gateway.is_none());
     let mut errors = Vec::new();
     for route in direct.into_iter().chain(via_gateway) {
         let result = raw_ip_config::add_route(netlink, index, route);
@@ -262,7 +263,7 @@ fn restore_nic_routes(
 
     // Prepend the routes that share destination and metric with another route, in reverse to keep
     // their order.
-    for route in nic.home.beside.iter().rev() {
+    for route in nic.original_state.tied_routes.iter().rev() {
         let result = raw_ip_config::prepend_route(netlink, index, route);
         errors.extend(error_unless_eexist(&action(route), result));
     }

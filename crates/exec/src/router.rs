@@ -40,7 +40,7 @@ impl Executor<'_> {
         };
 
         if matches!(step, RouterStep::AddPort { .. } | RouterStep::DelPort(_)) {
-            self.indices.clear();
+            self.ifindex_cache.clear();
         }
         let HostOrRouterNetns::Router(name) = location else {
             return run_step_and_delete_stale_flows(self.host, location, step, peer);
@@ -126,8 +126,8 @@ fn apply_step_in_current_netns(
         RouterStep::SetWireguard {
             key_file,
             port,
-            gone: removed_peers,
-            new: added_peers,
+            removed_peers,
+            new_peers: added_peers,
         } => overlay::set_wireguard_key_and_peers(key_file, *port, removed_peers, added_peers)?,
         RouterStep::Add(item) => {
             return apply_link_route_or_sysctl_setting(netlink, item)
@@ -137,7 +137,7 @@ fn apply_step_in_current_netns(
             return ignore_not_found(delete_address_route_or_l2_entry(netlink, item))
                 .or_fail_with(|| format!("cannot delete {item}"));
         }
-        RouterStep::WholeChecksums(port) => ethtool::set_tx_checksum(port, false)
+        RouterStep::DisableChecksumOffload(port) => ethtool::set_tx_checksum(port, false)
             .or_fail_with(|| format!("cannot turn off the checksum offload of `{port}`"))?,
         RouterStep::WriteTable { table, .. } => return write_nft_table(table),
         RouterStep::DelTable(name, _) => {
@@ -156,7 +156,7 @@ fn apply_step_in_current_netns(
                 .apply()
                 .map_err(|error| nft_table_error(patch.table_name(), error))?;
         }
-        RouterStep::PatchTable(patch, StaleFlowsAndSetElements::Holders(stale)) => {
+        RouterStep::PatchTable(patch, StaleFlowsAndSetElements::AddressOwners(stale)) => {
             access_lists::patch_nft_table_and_purge_old_ips(patch, stale)?;
         }
         RouterStep::Exit(step) => return tenant_exit::apply_exit_routing_step(netlink, step),
@@ -170,7 +170,7 @@ fn apply_step_in_current_netns(
 fn write_nft_table(table: &NftTable) -> Result<bool> {
     match table.create_or_replace() {
         Ok(()) => Ok(true),
-        Err(_) if table.layer != NftFamily::Inet && !table.layer.is_supported() => Ok(false),
+        Err(_) if table.family != NftFamily::Inet && !table.family.is_supported() => Ok(false),
         Err(error) => Err(nft_table_error(table.name, error)),
     }
 }
@@ -238,7 +238,7 @@ fn apply_link_route_or_sysctl_setting(
                 mac: names::ROUTER_PORT_MAC,
                 mtu: None,
                 stp: false,
-                birth: None,
+                future_owner_mark: None,
             };
             link::add_bridge(netlink, &bridge)
         }

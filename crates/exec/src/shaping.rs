@@ -10,11 +10,7 @@ use netpipe_sys::qdisc::{self, NETEM_HANDLE, RootQdiscOwnership, ShapingQdiscs, 
 
 impl Executor<'_> {
     pub(super) fn apply_shaping_step(&mut self, step: &ShapingStep) -> Result<bool> {
-        let ShapingStep {
-            dev,
-            wanted: desired,
-            ..
-        } = step;
+        let ShapingStep { dev, desired, .. } = step;
         let error_message = || format!("cannot shape `{dev}`");
         let index = match self.cached_ifindex(NetnsSide::Target, dev)? {
             Ok(index) => index,
@@ -68,7 +64,7 @@ fn update_qdiscs(
     current: &ShapingQdiscs,
 ) -> QdiscResult {
     let keeps_root = match (&desired.netem, &current.netem) {
-        (Some(_), Some(current)) => !current.odd,
+        (Some(_), Some(current)) => !current.has_foreign_options,
         (None, None) => desired.tbf.is_some() && current.tbf.is_some(),
         _ => false,
     };

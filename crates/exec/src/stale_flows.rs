@@ -65,7 +65,7 @@ pub(super) enum StaleFlowFilter {
     /// The outbound UDP flows to a subnet that was just added to the tenant.
     Rerouted(IpNetwork),
     /// The outbound flows with a stale source translation, as for
-    /// [`TenantExitRoutingStep::Forget`].
+    /// [`TenantExitRoutingStep::DeleteConnections`].
     Outbound(Vec<(IpAddr, Option<IpAddr>)>),
 }
 
@@ -86,7 +86,7 @@ impl StaleFlowFilter {
                 PublishedPortChange::from_element_changes(before, [], &[]).map(Self::Ports)
             }
             RouterStep::EditTable { edit, .. } => {
-                PublishedPortChange::from_element_changes(&edit.gone, &edit.new, &[])
+                PublishedPortChange::from_element_changes(&edit.removed, &edit.added, &[])
                     .map(Self::Ports)
             }
             RouterStep::PatchTable(_, StaleFlowsAndSetElements::Flows(stale))
@@ -102,7 +102,7 @@ impl StaleFlowFilter {
                 let is_subnet = route.to.prefix() > 0 && route.to != route.to.ip().into();
                 is_subnet.then_some(Self::Rerouted(route.to))
             }
-            RouterStep::Exit(TenantExitRoutingStep::Forget(sources)) => {
+            RouterStep::Exit(TenantExitRoutingStep::DeleteConnections(sources)) => {
                 Some(Self::Outbound(sources.clone().into_iter().collect()))
             }
             _ => None,
@@ -125,7 +125,7 @@ impl StaleFlowFilter {
             }
             Self::Services(stale) => {
                 let is_stale = |flow: &ConntrackFlow| {
-                    stale.contains_flow(flow.transport, flow.destination, flow.answerer)
+                    stale.contains_flow(flow.transport, flow.destination, flow.reply_source)
                 };
                 for family in stale.affected_ip_families() {
                     conntrack::delete_matching_udp_flows(family, is_stale)
@@ -159,7 +159,8 @@ impl StaleFlowFilter {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PublishedPortChange {
     /// Each removed port: protocol, host port, and the destination that it was forwarded to.
-    gone: BTreeSet<(L4Protocol, u16, SocketAddr)>,
+    #[serde(rename = "gone")]
+    removed_ports: BTreeSet<(L4Protocol, u16, SocketAddr)>,
     new_udp: Vec<PortForward>,
     /// The subnets that are newly masqueraded.
     translated: Vec<IpNetwork>,
@@ -188,7 +189,7 @@ impl PublishedPortChange {
 
         let is_empty = removed.is_empty() && added.is_empty() && translated.is_empty();
         (!is_empty).then(|| Self {
-            gone: removed,
+            removed_ports: removed,
             new_udp: added,
             translated: translated.to_vec(),
         })
@@ -199,8 +200,8 @@ impl PublishedPortChange {
     fn is_flow_stale(&self, flow: &ConntrackFlow, local_ips: &BTreeSet<IpAddr>) -> bool {
         let destination = flow.destination;
         if self
-            .gone
-            .contains(&(flow.transport, destination.port(), flow.answerer))
+            .removed_ports
+            .contains(&(flow.transport, destination.port(), flow.reply_source))
         {
             return true;
         }
@@ -212,15 +213,16 @@ impl PublishedPortChange {
                 && forward
                     .address
                     .map_or(is_to_local, |address| address == destination.ip())
-                && flow.answerer != forward.to
+                && flow.reply_source != forward.to
                 && forward
                     .with_link_local_target()
-                    .is_none_or(|link_local| link_local.to != flow.answerer)
+                    .is_none_or(|link_local| link_local.to != flow.reply_source)
         };
 
         let is_masqueraded = |ip: IpAddr| self.translated.iter().any(|subnet| subnet.contains(ip));
-        let is_outbound =
-            is_masqueraded(flow.source.ip()) && !is_masqueraded(flow.answerer.ip()) && !is_to_local;
+        let is_outbound = is_masqueraded(flow.source.ip())
+            && !is_masqueraded(flow.reply_source.ip())
+            && !is_to_local;
         flow.transport == L4Protocol::Udp
             && (self.new_udp.iter().any(should_be_forwarded)
                 || is_outbound && !flow.is_source_translated)

@@ -24,7 +24,7 @@ pub(super) fn apply_exit_routing_step(
         TenantExitRoutingStep::DelRoute(route) => {
             ignore_not_found(policy_routing::delete_non_main_table_route(netlink, route))
         }
-        TenantExitRoutingStep::Forget(sources) => {
+        TenantExitRoutingStep::DeleteConnections(sources) => {
             conntrack::delete_flows_with_stale_snat(sources).map(|count| count > 0)
         }
     };

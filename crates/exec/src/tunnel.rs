@@ -44,7 +44,7 @@ impl Executor<'_> {
                     .map(|()| true)
             }
             TunnelStep::Rename {
-                wanted: identity,
+                desired: identity,
                 before,
             } => self.rename_tunnel(&before.name, identity).map(|()| true),
             TunnelStep::BridgeMtu {
@@ -109,7 +109,7 @@ impl Executor<'_> {
             return Ok(false);
         }
 
-        self.indices.clear();
+        self.ifindex_cache.clear();
         link::delete(self.host, name).or_fail_with(error_message)
     }
 
@@ -146,7 +146,7 @@ impl Executor<'_> {
                     renamed => renamed,
                 }
             })?;
-        self.indices.clear();
+        self.ifindex_cache.clear();
         renamed.or_fail_with(|| format!("cannot rename `{before}` to `{name}`"))
     }
 

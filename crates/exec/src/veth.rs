@@ -13,7 +13,7 @@ impl Executor<'_> {
     pub(super) fn apply_veth_step(&mut self, step: &VethStep) -> Result<bool> {
         match step {
             VethStep::Add(pair) => self.create_veth_between_targets(pair),
-            VethStep::Far { step, .. } => {
+            VethStep::InPeer { step, .. } => {
                 self.with_peer_as_target(|executor| executor.apply_step(step))
             }
             VethStep::AwaitCarrier { ifname, .. } => self
@@ -25,7 +25,7 @@ impl Executor<'_> {
     }
 
     fn create_veth_between_targets(&mut self, pair: &TargetToTargetVeth) -> Result<bool> {
-        let (Some((peer_netns, _)), Some((_, netlink))) = (&self.far, &mut self.target) else {
+        let (Some((peer_netns, _)), Some((_, netlink))) = (&self.peer, &mut self.target) else {
             return Err(peer_netns_gone_error());
         };
 
@@ -49,15 +49,15 @@ impl Executor<'_> {
 
     /// Runs `work` with the peer's namespace temporarily in place of the target's.
     fn with_peer_as_target<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
-        if self.far.is_none() {
+        if self.peer.is_none() {
             return Err(peer_netns_gone_error());
         }
 
-        std::mem::swap(&mut self.target, &mut self.far);
-        let indices = std::mem::take(&mut self.indices);
+        std::mem::swap(&mut self.target, &mut self.peer);
+        let indices = std::mem::take(&mut self.ifindex_cache);
         let result = work(self);
-        self.indices = indices;
-        std::mem::swap(&mut self.target, &mut self.far);
+        self.ifindex_cache = indices;
+        std::mem::swap(&mut self.target, &mut self.peer);
         result
     }
 }

@@ -19,8 +19,8 @@ impl Executor<'_> {
             } => bridge_vlan::set_protocol(self.host, bridge, *protocol).map(|()| true),
             VlanStep::SetPortVlans {
                 port,
-                own,
-                wanted: desired,
+                is_bridge_itself: own,
+                desired,
                 ..
             } => self.with_netlink_and_ifindex(NetnsSide::Host, port, |host, index| {
                 let is_bridge = *own;
@@ -74,8 +74,8 @@ fn apply_port_vlan_diff(
     changes: &PortVlanDiff,
 ) -> KernelResult<()> {
     let PortVlanDiff {
-        gets: added,
-        loses: removed,
+        to_add: added,
+        to_remove: removed,
     } = changes;
     bridge_vlan::add(netlink, port_index, &added.untagged, true, added.pvid)?;
     bridge_vlan::add(netlink, port_index, &added.tagged, false, added.pvid)?;

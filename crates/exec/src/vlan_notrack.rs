@@ -33,7 +33,7 @@ pub fn is_nft_table_outdated(snapshot: &VlanBridgeNotrackSnapshot) -> bool {
         (Some(current), None) => current.elements.iter().any(exists),
         (Some(current), Some(desired)) => match current.diff_against_desired(&desired) {
             Some(NftTableDiff::Elements(edit)) => {
-                !edit.new.is_empty() || edit.gone.iter().any(exists)
+                !edit.added.is_empty() || edit.removed.iter().any(exists)
             }
             difference => difference.is_some(),
         },

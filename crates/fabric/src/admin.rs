@@ -33,7 +33,7 @@ pub struct FabricAdminClient {
     pub(super) kv: EtcdKv,
     /// Whether the fabric runs its own store. In an external etcd, netpipe manages no users or
     /// members.
-    pub(super) has_members: bool,
+    pub(super) runs_own_store: bool,
 }
 
 /// Calls a gRPC method of the store.
@@ -79,7 +79,10 @@ impl FabricAdminClient {
         // Use a marker key that belongs to no host, so that these writes advance no host's
         // last-write marker.
         let kv = kv.with_marker_key(keys::host_last_write_key("@managers"));
-        Ok(Self { kv, has_members })
+        Ok(Self {
+            kv,
+            runs_own_store: has_members,
+        })
     }
 
     /// Opens the store for a command. `action` is named in the error if this host is not a manager.
@@ -198,7 +201,7 @@ impl FabricAdminClient {
 
     /// Lets the host with public key digest `key` write its own records.
     pub(super) fn grant_host_access(&self, host: &str, key: HexBytes32) -> Result<()> {
-        if !self.has_members {
+        if !self.runs_own_store {
             return Ok(());
         }
 
@@ -223,7 +226,7 @@ impl FabricAdminClient {
     /// Deletes the store user of the host with public key digest `key`. The store members then
     /// close that host's connections.
     pub(super) fn revoke_host_access(&self, key: HexBytes32) -> Result<()> {
-        if !self.has_members {
+        if !self.runs_own_store {
             return Ok(());
         }
 
@@ -237,7 +240,7 @@ impl FabricAdminClient {
     /// Makes the store members reject each removed host that may hold a manager's certificate.
     pub(super) fn revoke_removed_managers(&self, removed: &RemovedHosts) -> Result<()> {
         let holders = self.read_ca_record()?.holders;
-        if !self.has_members {
+        if !self.runs_own_store {
             return Ok(());
         }
 

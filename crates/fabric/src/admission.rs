@@ -349,7 +349,7 @@ impl FabricAdminClient {
         undo_log: &AdmissionUndoLog,
     ) -> Result<()> {
         let delete_records = |registry: &Registry<'_>| {
-            if self.has_members || undo_log.imported.has_only_new_keys() {
+            if self.runs_own_store || undo_log.imported.has_only_new_keys() {
                 self.delete_host_records(registry, joining_host.name)?;
             }
             undo_log.imported.undo(&self.kv)

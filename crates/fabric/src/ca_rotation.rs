@@ -28,7 +28,7 @@ pub struct CaRotationOutcome {
     /// The digest of the new CA's certificate.
     pub ca: HexBytes32,
     /// The hosts that do not have the new CA yet.
-    pub behind: Vec<String>,
+    pub outdated_hosts: Vec<String>,
 }
 
 fn manager_key_digests(hosts: &FabricHosts) -> BTreeSet<HexBytes32> {
@@ -206,7 +206,7 @@ impl FabricAdminClient {
             outcome = Some(rotated).filter(|rotated| rotated.ca != old_record.digest);
             let running_hosts_updated = |outcome: &CaRotationOutcome| {
                 outcome
-                    .behind
+                    .outdated_hosts
                     .iter()
                     .all(|name| !running_hosts.contains(name))
             };
@@ -217,7 +217,7 @@ impl FabricAdminClient {
             }
         }
 
-        let finished = outcome.filter(|rotated| !rotated.behind.contains(&ctx.host));
+        let finished = outcome.filter(|rotated| !rotated.outdated_hosts.contains(&ctx.host));
         finished.ok_or_else(|| {
             Error::failed("the CA is not replaced yet")
                 .with_hint("see `netpipe fabric status`: start the managers' agents, or remove the managers that no longer exist")
@@ -249,5 +249,11 @@ fn read_rotation_progress(ctx: &Context) -> Result<(CaRotationOutcome, BTreeSet<
         .map(|(name, _)| name)
         .collect();
     let agents = host::list_running_agents(&*kv)?.into_keys().collect();
-    Ok((CaRotationOutcome { ca, behind }, agents))
+    Ok((
+        CaRotationOutcome {
+            ca,
+            outdated_hosts: behind,
+        },
+        agents,
+    ))
 }

@@ -45,7 +45,7 @@ pub struct EnrolmentOutcome {
     /// Whether the host was in no fabric before.
     pub is_new: bool,
     /// The number of attachments and networks that were imported from the host.
-    pub brought: usize,
+    pub imported_count: usize,
     /// Whether systemd keeps the host's agent running.
     pub has_units: bool,
 }
@@ -54,7 +54,7 @@ pub struct EnrolmentOutcome {
 pub(super) struct LockedLocalHost<'o> {
     pub options: &'o HostGlobalOptions,
     /// A context that uses the host's own store, ignoring any fabric.
-    pub alone: Context,
+    pub standalone_ctx: Context,
     pub membership: Option<FabricMembership>,
     _lock: FileLock,
 }
@@ -106,35 +106,35 @@ impl<'o> LockedLocalHost<'o> {
         let alone = settings.build_context(StoreAccessMode::Claim, interrupt.clone())?;
         Ok(Self {
             options,
-            alone,
+            standalone_ctx: alone,
             membership,
             _lock,
         })
     }
 
     pub fn state_dir(&self) -> &Path {
-        &self.alone.state_dir
+        &self.standalone_ctx.state_dir
     }
 
     /// Opens a new context that, unlike `standalone_ctx`, uses the fabric's store if the host is a
     /// member.
     pub fn open_context(&self, access_mode: StoreAccessMode) -> Result<Context> {
         self.options
-            .build_context(access_mode, self.alone.interrupt.clone())
+            .build_context(access_mode, self.standalone_ctx.interrupt.clone())
     }
 
     /// Returns the records in the host's local store, or none if the host has moved to a shared
     /// store.
     pub fn read_local_records(&self) -> Result<Vec<(String, String)>> {
-        self.alone.records.check_embedded_store_allowed()?;
+        self.standalone_ctx.records.check_embedded_store_allowed()?;
         if is_taken_over_by_member(self.state_dir())
-            || self.alone.records.open_local_copy().is_some()
+            || self.standalone_ctx.records.open_local_copy().is_some()
         {
             return Ok(Vec::new());
         }
 
         let kv = LocalKv::open_read_only(self.state_dir());
-        let name = &self.alone.host;
+        let name = &self.standalone_ctx.host;
         if let Some(other) = host::list_host_names(&kv)?
             .into_iter()
             .find(|other| other != name)
@@ -191,7 +191,14 @@ impl<'o> LockedLocalHost<'o> {
             ..self.options.clone()
         };
 
-        SetupPlan::new(&options, None, false, paths, self.alone.interrupt.clone()).map(Some)
+        SetupPlan::new(
+            &options,
+            None,
+            false,
+            paths,
+            self.standalone_ctx.interrupt.clone(),
+        )
+        .map(Some)
     }
 
     /// Switches this host to the fabric's store. After a failure, [`LockedLocalHost::delete_membership`] undoes that.
@@ -202,7 +209,7 @@ impl<'o> LockedLocalHost<'o> {
         imported_count: usize,
     ) -> Result<EnrolmentOutcome> {
         let state_dir = self.state_dir();
-        self.alone.interrupt.fail_if_interrupted()?;
+        self.standalone_ctx.interrupt.fail_if_interrupted()?;
         if self.membership.is_none() {
             membership.write(state_dir)?;
         }
@@ -210,12 +217,12 @@ impl<'o> LockedLocalHost<'o> {
 
         let ctx = self.open_context(StoreAccessMode::Claim)?;
         let has_units =
-            setup.as_ref().is_some_and(|plan| plan.places.is_host) && systemd::is_init_system();
+            setup.as_ref().is_some_and(|plan| plan.paths.is_host) && systemd::is_init_system();
         if agent::running_pid(state_dir).is_none() || !has_units {
             controller_process::start(state_dir)?;
         }
         let ctx = wait_for_store(&ctx)?;
-        netpipe_tenants::converge(&ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?;
+        netpipe_tenants::converge(&ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?;
 
         if let Some(plan) = setup {
             let was_running = agent::running_pid(state_dir).is_some();
@@ -248,7 +255,7 @@ impl<'o> LockedLocalHost<'o> {
         Ok(EnrolmentOutcome {
             ctx,
             is_new: self.membership.is_none(),
-            brought: imported_count,
+            imported_count,
             has_units,
         })
     }
@@ -259,18 +266,18 @@ impl<'o> LockedLocalHost<'o> {
         let had_membership =
             self.membership.is_some() || FabricFileName::Membership.path(state_dir).exists();
         if had_membership {
-            self.alone.records.delete_fabric_membership()?;
+            self.standalone_ctx.records.delete_fabric_membership()?;
         }
 
         controller_process::stop(state_dir)?;
         membership::remove_dir_with_retries(&membership::fabric_dir_path(state_dir))?;
 
         // Also converge without a membership if a killed command has left the hub behind.
-        if had_membership || lookup::is_in_fabric_or_has_leftover_hub(&self.alone)? {
-            let ctx = self.alone.to_uninterruptible();
+        if had_membership || lookup::is_in_fabric_or_has_leftover_hub(&self.standalone_ctx)? {
+            let ctx = self.standalone_ctx.to_uninterruptible();
             converge_host_or_warn(&ctx);
             for warning in ctx.take_warnings() {
-                self.alone.warn(warning);
+                self.standalone_ctx.warn(warning);
             }
         }
         Ok(())
@@ -320,7 +327,7 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
         ca: Some(membership.fabric.id),
         port: underlay::wireguard_port(membership),
         local: underlay::local_address_behind_nat(membership),
-        hears: BTreeSet::new(),
+        reachable_hosts: BTreeSet::new(),
     };
 
     let dummy_peer = NodeRecord {
@@ -453,7 +460,7 @@ impl UnderlayOptions {
         Ok(PinnedUnderlay {
             is_given: self.advertise == Some(local),
             link: None,
-            port: underlay::choose_wireguard_port(&host.alone, fabric, self.port)?,
+            port: underlay::choose_wireguard_port(&host.standalone_ctx, fabric, self.port)?,
         })
     }
 

@@ -154,7 +154,7 @@ impl FabricAdminClient {
     /// If `host` is a voter, fails unless the other voters have a quorum to remove it without its
     /// help. Retries briefly, because an earlier removal may still be changing the voters.
     fn wait_for_quorum_without(&self, ctx: &Context, host: &str) -> Result<()> {
-        let Some(membership) = ctx.membership.as_ref().filter(|_| self.has_members) else {
+        let Some(membership) = ctx.membership.as_ref().filter(|_| self.runs_own_store) else {
             return Ok(());
         };
         let retry_timer = ctx.interrupt.retry_timer(

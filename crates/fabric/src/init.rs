@@ -113,7 +113,7 @@ pub fn init(
     let records = host.read_local_records()?;
     let (local, address) =
         underlay_options.local_and_advertised_addresses(underlay::choose_default_address)?;
-    let remote = host.alone.records.shared_store_config();
+    let remote = host.standalone_ctx.records.shared_store_config();
     let etcd = remote.map(EtcdCredentials::from_store_config).transpose()?;
 
     let mtu = underlay_options
@@ -127,11 +127,11 @@ pub fn init(
         etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
         address,
         votes: etcd.is_none(),
-        ..FabricMembership::new(fabric, &host.alone.host, local, mtu)
+        ..FabricMembership::new(fabric, &host.standalone_ctx.host, local, mtu)
     };
 
     let (vtep, wireguard) =
-        enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &membership)?;
+        enrolment::probe_ports_and_kernel_and_build_vtep(&host.standalone_ctx, &membership)?;
     let setup = host.plan_setup()?;
     let imported_count = enrolment::count_attachments_and_networks(&records);
     let key = host.load_or_generate_key()?;
@@ -213,7 +213,7 @@ pub(super) fn start_or_open_store(
     let remote = admin::store_client_config_as_manager(
         state_dir,
         membership,
-        host.alone.records.shared_store_config(),
+        host.standalone_ctx.records.shared_store_config(),
     )?;
     let start_member = || {
         MemberProcess::start(
@@ -225,8 +225,8 @@ pub(super) fn start_or_open_store(
     };
     let mut member = membership.etcd.is_none().then(start_member).transpose()?;
 
-    let retry_timer =
-        (host.alone.interrupt).retry_timer(MEMBER_START_TIMEOUT, Duration::from_millis(10));
+    let retry_timer = (host.standalone_ctx.interrupt)
+        .retry_timer(MEMBER_START_TIMEOUT, Duration::from_millis(10));
     let admin = loop {
         let connection = remote.connect(
             &membership.name,
@@ -276,12 +276,12 @@ fn bootstrap_store_with_first_host(
     }
 
     let (admin, undo_log) = created.insert((admin, None));
-    if admin.has_members {
+    if admin.runs_own_store {
         admin.enable_auth()?;
     }
     *undo_log = Some(admin.add_joining_host(joining_host, join_request)?);
 
-    if admin.has_members {
+    if admin.runs_own_store {
         let id = admin.list_members()?.first().map(|member| member.id);
         admin.update_record(
             &keys::node_enrolment_key(&membership.name),

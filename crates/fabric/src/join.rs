@@ -61,7 +61,7 @@ pub fn join(
     let hello = ControlRequest::Join(JoinHello {
         secret: token.secret,
         expires: token.expires,
-        name: host.alone.host.clone(),
+        name: host.standalone_ctx.host.clone(),
         clock: unix_now_secs(),
     });
     let (mut channel, offer): (_, JoinOffer) = protocol::call_first_reachable_manager(
@@ -82,7 +82,7 @@ pub fn join(
     let mut membership =
         build_membership_from_offer(&host, &offer, channel.local, underlay_options)?;
     let (vtep, wireguard) =
-        enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &membership)?;
+        enrolment::probe_ports_and_kernel_and_build_vtep(&host.standalone_ctx, &membership)?;
     let setup = host.plan_setup()?;
     let imported_count = enrolment::count_attachments_and_networks(&records);
 
@@ -190,9 +190,9 @@ fn build_membership_from_offer(
         .with_hint("pass such an address to --advertise, or omit the option"));
     }
 
-    let behind_nat = underlay_options.advertise.is_none() && offer.seen != source;
+    let behind_nat = underlay_options.advertise.is_none() && offer.observed_address != source;
     if behind_nat && offer.fabric.transport != FabricTransport::Wireguard {
-        let seen = offer.seen;
+        let seen = offer.observed_address;
         return Err(Error::failed(format!(
             "this host is behind NAT: it has {source}, and the manager sees {seen}"
         ))
@@ -204,11 +204,12 @@ fn build_membership_from_offer(
         ));
     }
     if behind_nat {
-        address = offer.seen;
+        address = offer.observed_address;
     }
 
-    if let Some(remote) = host.alone.records.shared_store_config() {
-        let stored = fabric::read_fabric_record(&*remote.connect(&host.alone.host, None)?)?;
+    if let Some(remote) = host.standalone_ctx.records.shared_store_config() {
+        let stored =
+            fabric::read_fabric_record(&*remote.connect(&host.standalone_ctx.host, None)?)?;
         if stored.is_none_or(|fabric| fabric.id != offer.fabric.id) {
             return Err(other_store_configured_error());
         }
@@ -221,7 +222,7 @@ fn build_membership_from_offer(
         address,
         behind_nat,
         fixed: underlay_options.choose_pinned_underlay(host, &offer.fabric, local)?,
-        ..FabricMembership::new(offer.fabric.clone(), &host.alone.host, local, mtu)
+        ..FabricMembership::new(offer.fabric.clone(), &host.standalone_ctx.host, local, mtu)
     })
 }
 
@@ -239,7 +240,7 @@ pub(super) fn require_same_store(
 ) -> Result<()> {
     let fabric_store =
         membership.shared_store_config(host.state_dir(), FabricFileName::Certificate)?;
-    match host.alone.records.shared_store_config() {
+    match host.standalone_ctx.records.shared_store_config() {
         Some(configured) if !configured.is_same_store(&fabric_store) => {
             Err(other_store_configured_error())
         }

@@ -82,10 +82,10 @@ pub fn leave(
     };
 
     if !is_removed {
-        host.alone.warn(format!(
+        host.standalone_ctx.warn(format!(
             "if the fabric still exists, it still lists this host; run this on a manager: netpipe \
              host del {}",
-            host.alone.host
+            host.standalone_ctx.host
         ));
     }
 
@@ -94,7 +94,7 @@ pub fn leave(
         // elsewhere.
         controller_process::stop(state_dir)?;
         if let Some(path) = member_process::archive_data_dir(state_dir)? {
-            host.alone.warn(format!(
+            host.standalone_ctx.warn(format!(
                 "this host's copy of the store is now in `{}`",
                 path.display()
             ));
@@ -105,7 +105,7 @@ pub fn leave(
     if !force && let Some(membership) = &host.membership {
         daily::remove_all(state_dir, membership)?;
     }
-    Ok((was_in_fabric, host.alone.take_warnings()))
+    Ok((was_in_fabric, host.standalone_ctx.take_warnings()))
 }
 
 fn add_force_hint(error: Error, is_voter: bool) -> Error {
@@ -141,16 +141,17 @@ fn switch_to_embedded_store(
 ) -> Result<()> {
     let state_dir = host.state_dir();
     let (class, name) = STORE_SWITCH_LOCK;
-    let lock = lock::acquire_exclusive(state_dir, class, name, &host.alone.interrupt)?;
+    let lock = lock::acquire_exclusive(state_dir, class, name, &host.standalone_ctx.interrupt)?;
     save()?;
-    host.alone.records.delete_fabric_membership()?;
+    host.standalone_ctx.records.delete_fabric_membership()?;
     drop(lock);
 
     // Wait for the agent to switch stores. An agent still using the fabric would see its records
     // deleted, and recreate the hub.
     let retry_timer =
         Interrupt::default().retry_timer(AGENT_STORE_SWITCH_TIMEOUT, Duration::from_millis(20));
-    let has_agent = !host.alone.records.is_shared() && agent::running_pid(state_dir).is_some();
+    let has_agent =
+        !host.standalone_ctx.records.is_shared() && agent::running_pid(state_dir).is_some();
     let has_switched = || {
         agent::query_status(state_dir).is_ok_and(|status| status.store == EMBEDDED_STORE_KEYWORD)
     };
@@ -239,7 +240,7 @@ fn wait_for_connection_drain(
     let remaining = wait.wait_until_drained(ctx, &ctx.host, &impact.awaited)?;
     if remaining.count() != Some(0) {
         let remaining = remaining.describe();
-        host.alone
+        host.standalone_ctx
             .warn(format!("the drain has timed out: {remaining}"));
     }
     Ok(())
@@ -249,7 +250,8 @@ fn wait_for_connection_drain(
 #[derive(Serialize, Deserialize)]
 struct PendingLeave {
     version: u32,
-    own: FabricMembership,
+    #[serde(rename = "own")]
+    membership: FabricMembership,
     /// Whether this is the last host, so that the fabric ends with it.
     is_last: bool,
 }
@@ -264,7 +266,7 @@ fn switch_store_and_deregister(
     let state_dir = host.state_dir();
     let leaving = PendingLeave {
         version: RECORD_VERSION,
-        own: membership.clone(),
+        membership: membership.clone(),
         is_last,
     };
 
@@ -304,13 +306,13 @@ pub(super) fn finish_interrupted_leave(host: &LockedLocalHost<'_>) -> Result<boo
 fn deregister_and_delete_key(
     host: &LockedLocalHost<'_>,
     PendingLeave {
-        own: membership,
+        membership,
         is_last,
         ..
     }: &PendingLeave,
 ) -> Result<()> {
     let state_dir = host.state_dir();
-    let keeps_records = host.alone.records.is_shared();
+    let keeps_records = host.standalone_ctx.records.is_shared();
     if !is_last {
         match protocol::call_known_managers::<()>(
             state_dir,
@@ -324,7 +326,7 @@ fn deregister_and_delete_key(
         let remote = admin::store_client_config_as_manager(
             state_dir,
             membership,
-            host.alone.records.shared_store_config(),
+            host.standalone_ctx.records.shared_store_config(),
         )?;
         let admin = FabricAdminClient::open(&remote, false)?;
         admin.remove_host(&membership.name, |registry| {
@@ -394,12 +396,12 @@ fn replace_embedded_store_records(
     all_networks: bool,
 ) -> Result<()> {
     // If the host's settings name the external etcd, its records stay there.
-    if host.alone.records.is_shared() {
+    if host.standalone_ctx.records.is_shared() {
         return Ok(());
     }
 
     let kv = LocalKv::open(host.state_dir())?;
-    let name = &host.alone.host;
+    let name = &host.standalone_ctx.host;
     let old_keys = kv.get_prefix(&keys::root_prefix())?;
     let old_keys = BTreeSet::from_iter(old_keys.into_iter().map(|pair| pair.key));
     retain_records_of_leaving_host(&mut pairs, name, all_networks, &old_keys)?;

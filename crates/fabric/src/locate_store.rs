@@ -25,9 +25,9 @@ const MAX_HOSTS_PER_ROUND: usize = 8;
 
 #[derive(Default)]
 pub struct MovedStoreAddressPoller {
-    asked: Option<Instant>,
+    last_round: Option<Instant>,
     /// The index in the address list at which the next round starts.
-    turn: usize,
+    next_index: usize,
 }
 
 impl MovedStoreAddressPoller {
@@ -42,12 +42,16 @@ impl MovedStoreAddressPoller {
         is_refused: bool,
         wait: Duration,
     ) {
-        if hosts.is_empty() || self.asked.is_some_and(|at| at.elapsed() < QUERY_INTERVAL) {
+        if hosts.is_empty()
+            || self
+                .last_round
+                .is_some_and(|at| at.elapsed() < QUERY_INTERVAL)
+        {
             return;
         }
 
         let (running_tx, finished_rx) = mpsc::channel::<()>();
-        let rotation = hosts.iter().cycle().skip(self.turn % hosts.len());
+        let rotation = hosts.iter().cycle().skip(self.next_index % hosts.len());
         for &ip in rotation.take(MAX_HOSTS_PER_ROUND.min(hosts.len())) {
             let state_dir = state_dir.to_owned();
             let membership = membership.clone();
@@ -73,7 +77,8 @@ impl MovedStoreAddressPoller {
             });
         }
 
-        (self.asked, self.turn) = (Some(Instant::now()), self.turn + MAX_HOSTS_PER_ROUND);
+        (self.last_round, self.next_index) =
+            (Some(Instant::now()), self.next_index + MAX_HOSTS_PER_ROUND);
         drop(running_tx);
         let _ = finished_rx.recv_timeout(wait);
     }
@@ -116,7 +121,7 @@ fn adopt_newer_fabric_record(
     };
     if let Some(fabric) = confirmed {
         FabricMembership::update_file(state_dir, |stored| {
-            stored.adopt_newer_fabric_record(fabric)
+            stored.adopt_newer_fabric_record(fabric);
         })?;
     }
     Ok(())

@@ -140,7 +140,7 @@ impl MemberProcess {
 
         let context = || "cannot start the member of the store".to_owned();
         let mut command =
-            process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::Parent)
+            process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::KillWithParent)
                 .or_fail_with(context)?;
         command.args(["kv", "serve"]).args(flags);
         command.stdout(Stdio::null()).stderr(log);

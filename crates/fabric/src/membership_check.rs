@@ -146,7 +146,8 @@ fn run_ca_and_removal_sync_loop(state_dir: &Path, managers_rx: &Receiver<Option<
         match managers_rx.recv_timeout(timeout.unwrap_or(Duration::MAX)) {
             Ok(new_managers) if new_managers == managers => {}
             Ok(new_managers) => {
-                (managers, delay, next_poll) = (new_managers, QUERY_BACKOFF_RANGE.0, Instant::now())
+                (managers, delay, next_poll) =
+                    (new_managers, QUERY_BACKOFF_RANGE.0, Instant::now());
             }
             Err(RecvTimeoutError::Timeout) => {
                 sync_ca_and_removal_from_managers(

@@ -94,7 +94,8 @@ pub struct JoinOffer {
     #[serde(default)]
     pub ca_history: CaRotationHistory,
     /// The joining host's address, as the manager sees it.
-    pub seen: IpAddr,
+    #[serde(rename = "seen")]
+    pub observed_address: IpAddr,
     /// The addresses and MTUs of some hosts, for measuring the path MTU.
     pub peers: Vec<(IpAddr, u32)>,
     /// Whether the manager can import networks with access lists. Release 0.2.0 would drop the
@@ -146,7 +147,8 @@ pub struct CertRenewalResponse {
 struct ErrorResponse {
     status: i32,
     /// Whether the error is temporary, so that another manager should be tried.
-    is_passing: bool,
+    #[serde(rename = "is_passing")]
+    is_temporary: bool,
     text: String,
     hints: Vec<String>,
 }
@@ -155,7 +157,7 @@ impl From<&Error> for ErrorResponse {
     fn from(error: &Error) -> Self {
         Self {
             status: error.exit_code(),
-            is_passing: error.kind() == ErrorKind::Unreachable,
+            is_temporary: error.kind() == ErrorKind::Unreachable,
             text: error.to_string(),
             hints: error.hints().into(),
         }
@@ -170,7 +172,7 @@ impl From<ErrorResponse> for Error {
         };
 
         let error = match response.status {
-            _ if response.is_passing => Self::unreachable,
+            _ if response.is_temporary => Self::unreachable,
             2 => Self::usage,
             3 => Self::conflict,
             4 => Self::not_found,
@@ -184,13 +186,13 @@ impl From<ErrorResponse> for Error {
 /// A TCP stream with a limit on the bytes read, and a deadline.
 struct LimitedTcpStream {
     tcp: TcpStream,
-    left: usize,
-    end: Instant,
+    bytes_left: usize,
+    deadline: Instant,
 }
 
 impl LimitedTcpStream {
     fn time_left(&self) -> io::Result<Option<Duration>> {
-        let remaining = self.end.checked_duration_since(Instant::now());
+        let remaining = self.deadline.checked_duration_since(Instant::now());
         remaining
             .map(Some)
             .ok_or_else(|| io::ErrorKind::TimedOut.into())
@@ -199,18 +201,18 @@ impl LimitedTcpStream {
 
 impl Read for LimitedTcpStream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.left == 0 {
+        if self.bytes_left == 0 {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
 
         self.tcp.set_read_timeout(self.time_left()?)?;
-        let max_length = buffer.len().min(self.left);
+        let max_length = buffer.len().min(self.bytes_left);
         let read = self.tcp.read(&mut buffer[..max_length]);
         let length = read.map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
             _ => error,
         })?;
-        self.left -= length;
+        self.bytes_left -= length;
         Ok(length)
     }
 }
@@ -248,7 +250,11 @@ impl ControlChannel {
         let left = MAX_UNAUTHENTICATED_BYTES;
         let end = Instant::now() + UNAUTHENTICATED_TIMEOUT;
         let mut tls = tls.into();
-        let mut socket = LimitedTcpStream { tcp, left, end };
+        let mut socket = LimitedTcpStream {
+            tcp,
+            bytes_left: left,
+            deadline: end,
+        };
 
         while tls.is_handshaking() {
             tls.complete_io(&mut socket)?;
@@ -292,12 +298,12 @@ impl ControlChannel {
 
     /// Extends the deadline to allow for a slow response, but keeps the byte limit.
     pub fn extend_deadline(&mut self) {
-        self.socket.end = Instant::now() + AUTHENTICATED_TIMEOUT;
+        self.socket.deadline = Instant::now() + AUTHENTICATED_TIMEOUT;
     }
 
     /// Switches to the limits for an authenticated peer.
     pub fn use_authenticated_limits(&mut self) {
-        self.socket.left = MAX_AUTHENTICATED_BYTES;
+        self.socket.bytes_left = MAX_AUTHENTICATED_BYTES;
         self.extend_deadline();
     }
 
@@ -329,7 +335,7 @@ impl ControlChannel {
     }
 
     pub fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
-        let max_length = MAX_MESSAGE_BYTES.min(self.socket.left + MAX_UNAUTHENTICATED_BYTES);
+        let max_length = MAX_MESSAGE_BYTES.min(self.socket.bytes_left + MAX_UNAUTHENTICATED_BYTES);
         let body = self.with_tls_stream(|stream| {
             let mut length = [0; 4];
             stream.read_exact(&mut length)?;

@@ -32,7 +32,10 @@ pub(super) fn start_controller_and_probe_store(host: &LockedLocalHost<'_>) -> Re
         2 * STORE_DOWN_TIMEOUT
     };
 
-    let retry_timer = host.alone.interrupt.retry_timer(timeout, POLL_INTERVAL);
+    let retry_timer = host
+        .standalone_ctx
+        .interrupt
+        .retry_timer(timeout, POLL_INTERVAL);
     loop {
         let membership =
             FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;

@@ -163,7 +163,7 @@ impl FabricPreflightConfig {
             let placeholder =
                 sample_external_address(peers.iter().any(IpAddr::is_ipv6)).to_string();
             let rules = collector
-                .found
+                .blockers
                 .iter()
                 .map(|blocker| blocker.fix.replace(&placeholder, "ADDRESS"))
                 .collect();

@@ -80,7 +80,7 @@ pub fn source_address_towards(others: &[IpAddr], ipv6: bool) -> Result<Option<Ip
         .filter_map(|destination| {
             route_get::lookup_route_to_ip(&mut netlink, *destination, None).ok()
         })
-        .filter(|route| !route.is_own)
+        .filter(|route| !route.is_local)
         .filter_map(|route| route.source)
         .find(|ip| is_routable_unicast(*ip)))
 }
@@ -423,7 +423,7 @@ impl VtepPublisher {
                 wireguard_port(membership),
                 local_address_behind_nat(membership),
             );
-            vtep.hears.clone_from(hears);
+            vtep.reachable_hosts.clone_from(hears);
         };
 
         let mut desired = stored.clone();

@@ -28,7 +28,7 @@ extern "C" fn __sanitizer_cov_8bit_counters_init(start: *mut u8, end: *mut u8) {
 
 pub(super) struct GuidedFuzzer {
     corpus: PathBuf,
-    end: Instant,
+    deadline: Instant,
     /// How often the last input took each edge of the control flow graph.
     counts: Vec<u8>,
     /// For each edge, a bit for each power of two that its count has reached.
@@ -43,7 +43,7 @@ impl GuidedFuzzer {
         assert!(edges > 0, "this build counts no edges: use scripts/fuzz");
         Some(Self {
             corpus,
-            end: Instant::now() + Duration::from_secs(seconds.parse().unwrap()),
+            deadline: Instant::now() + Duration::from_secs(seconds.parse().unwrap()),
             counts: vec![0; edges],
             seen: vec![0; edges],
         })
@@ -67,7 +67,7 @@ impl GuidedFuzzer {
         let mut tried = 0;
         let mut random = fastrand::Rng::new();
 
-        while !pending.is_empty() || Instant::now() < self.end {
+        while !pending.is_empty() || Instant::now() < self.deadline {
             let input = pending.pop().unwrap_or_else(|| {
                 let mut input = corpus[random.usize(..corpus.len())].clone();
                 for _ in 0..1u8 << random.u8(..3) {

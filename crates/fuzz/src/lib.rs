@@ -173,9 +173,9 @@ fn shrink_failing_input(mut input: Vec<u8>, property: PropertyFn<'_>) -> Vec<u8>
         while offset + size <= input.len() {
             let shorter = [&input[..offset], &input[offset + size..]].concat();
             if panics_on_input(property, &shorter) {
-                input = shorter
+                input = shorter;
             } else {
-                offset += size
+                offset += size;
             }
         }
         size /= 2;

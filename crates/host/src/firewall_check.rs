@@ -40,15 +40,15 @@ pub const MAX_CHECKED_PORTS: usize = 16;
 /// Collects the firewall rules that block the traffic of several objects, without duplicates.
 pub struct FirewallBlockerCollector<'a> {
     ctx: &'a Context,
-    pub probe: FirewallSimulator,
+    pub simulator: FirewallSimulator,
     /// The host links that have been looked up so far.
     links: Vec<Link>,
     /// The addresses of all host links. Empty until first needed.
     addresses: Vec<InterfaceAddress>,
     /// The names of the links of the IPv4 and the IPv6 default route. `None` until looked up.
-    pub exits: [Option<String>; 2],
+    pub default_route_links: [Option<String>; 2],
     /// The blocking rules found so far, in an order in which their suggested fixes can be run.
-    pub found: Vec<FirewallBlockerAdvice>,
+    pub blockers: Vec<FirewallBlockerAdvice>,
 }
 
 /// Runs `run_checks` and warns about every blocking rule that it finds. An unreadable firewall does
@@ -59,7 +59,7 @@ pub fn warn_of_blocking_rules(
 ) {
     if let Ok(mut collector) = FirewallBlockerCollector::new(ctx) {
         let _ = run_checks(&mut collector);
-        for blocker in &collector.found {
+        for blocker in &collector.blockers {
             ctx.warn_once(blocker.to_string());
         }
     }
@@ -126,11 +126,11 @@ impl<'a> FirewallBlockerCollector<'a> {
     pub fn new(ctx: &'a Context) -> Result<Self> {
         Ok(Self {
             ctx,
-            probe: FirewallSimulator::open()?,
+            simulator: FirewallSimulator::open()?,
             links: Vec::new(),
             addresses: Vec::new(),
-            exits: [None, None],
-            found: Vec::new(),
+            default_route_links: [None, None],
+            blockers: Vec::new(),
         })
     }
 
@@ -180,18 +180,18 @@ impl<'a> FirewallBlockerCollector<'a> {
             None
         };
         let bridge_nf_call = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
-        self.probe.find_blockers(flow, bridge_nf_call)
+        self.simulator.find_blockers(flow, bridge_nf_call)
     }
 
     pub fn add_findings(&mut self, blockers: Vec<FirewallBlockerAdvice>) {
         for blocker in blockers {
-            if !self.found.iter().any(|known| known.fix == blocker.fix) {
+            if !self.blockers.iter().any(|known| known.fix == blocker.fix) {
                 let position = self
-                    .found
+                    .blockers
                     .iter()
                     .take_while(|earlier| !earlier.would_shift_rule_index_of(&blocker))
                     .count();
-                self.found.insert(position, blocker);
+                self.blockers.insert(position, blocker);
             }
         }
     }
@@ -461,7 +461,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         let describe = |direction: &str| format!("traffic that is routed {direction} {subnet}");
         for (bridge, address) in local_endpoints {
             let flow = SimulatedFlow {
-                what: describe("from"),
+                description: describe("from"),
                 scope: AllowRuleLinksAndSubnets {
                     source: Some(subnet),
                     ..AllowRuleLinksAndSubnets::default()
@@ -510,7 +510,7 @@ pub fn build_reverse_flow(
     hook: FilterHook,
 ) -> SimulatedFlow {
     SimulatedFlow {
-        what: description,
+        description,
         hook,
         input: flow.output,
         output: flow.input,

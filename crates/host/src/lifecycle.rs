@@ -97,7 +97,7 @@ pub enum CrashRecoveryOutcome<T> {
     Outdated,
     /// The record was pending in an earlier boot, and has been deleted or reverted to its previous
     /// version.
-    Forgotten,
+    Discarded,
     /// The kernel had only part of the object, so the creation was rolled back.
     RolledBack,
     /// An interrupted removal was finished. Holds the message for `gc`.
@@ -118,7 +118,7 @@ impl<T> CrashRecoveryOutcome<T> {
             Self::Unchanged(_) | Self::Outdated => return None,
             Self::Completed(_) => "completed",
             Self::Kept(_) => "kept from before the reboot; to restore it: netpipe check --repair",
-            Self::Forgotten => "record removed, it is from before the reboot",
+            Self::Discarded => "record removed, it is from before the reboot",
             Self::RolledBack => "rolled back",
             Self::Removed(message) => message,
         })
@@ -304,7 +304,7 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
         }
         (_, false) => {
             restore_previous_record(ctx, record, build_pre_reboot_record(record).as_ref())?;
-            CrashRecoveryOutcome::Forgotten
+            CrashRecoveryOutcome::Discarded
         }
         (_, true) if is_complete_in_kernel(ctx, netlink, record)? => {
             CrashRecoveryOutcome::Completed(mark_record_active(ctx, record)?)

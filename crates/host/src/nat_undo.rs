@@ -23,11 +23,13 @@ use netpipe_spec::{IfName, Sysctl};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NatUndoState {
     /// The boot ID and the cookie of the host's network namespace for which this state is valid.
-    made_in: (String, u64),
+    #[serde(rename = "made_in")]
+    boot_and_netns: (String, u64),
     /// The gateway addresses that NAT added to bridges, each with its bridge.
     pub addresses: BTreeSet<(IfName, IpNetwork)>,
     /// The keys of the sysctls that were 0 before NAT enabled them, each with its link.
-    pub switches: BTreeMap<String, IfName>,
+    #[serde(rename = "switches")]
+    pub enabled_sysctls: BTreeMap<String, IfName>,
     /// The original values of the IPv6 sysctls, on a kernel that can enable IPv6 forwarding only
     /// for all links at once.
     pub ipv6: Vec<Sysctl>,
@@ -56,7 +58,7 @@ impl NatUndoState {
         let parsed = serde_json::from_slice::<Self>(&text).ok();
         Ok(Some(
             parsed
-                .filter(|state| state.made_in == empty.made_in)
+                .filter(|state| state.boot_and_netns == empty.boot_and_netns)
                 .unwrap_or(empty),
         ))
     }
@@ -64,7 +66,7 @@ impl NatUndoState {
     pub fn empty(ctx: &Context) -> Result<Self> {
         let boot_and_netns = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
         Ok(Self {
-            made_in: boot_and_netns,
+            boot_and_netns,
             ..Self::default()
         })
     }
@@ -74,7 +76,7 @@ impl NatUndoState {
     pub fn merged_with(&self, other: &Self) -> Self {
         let mut merged = self.clone();
         merged.addresses.extend(other.addresses.iter().cloned());
-        merged.switches.extend(other.switches.clone());
+        merged.enabled_sysctls.extend(other.enabled_sysctls.clone());
         if merged.ipv6.is_empty() {
             merged.ipv6.clone_from(&other.ipv6);
         }

@@ -16,7 +16,7 @@ use netpipe_sys::netns::named_netns;
 pub struct NamedNetns {
     pub name: String,
     /// Whether the name refers to a namespace that can be opened.
-    pub namespace: bool,
+    pub is_valid: bool,
     /// The attachments whose target is this namespace.
     pub attachments: Vec<AttachmentRecord>,
 }
@@ -67,7 +67,7 @@ pub fn list(ctx: &Context) -> Result<Vec<NamedNetns>> {
             .partition(|record| record.owner.target == target);
         records = remaining_records;
         NamedNetns {
-            namespace: Netns::open(&Path::new(NETNS_DIR).join(&name)).is_ok(),
+            is_valid: Netns::open(&Path::new(NETNS_DIR).join(&name)).is_ok(),
             name,
             attachments,
         }

@@ -20,7 +20,7 @@ pub struct ConnectionThreads(Vec<ConnectionThread>);
 struct ConnectionThread {
     runtime: Handle,
     stop: Option<oneshot::Sender<()>>,
-    ended: Option<JoinHandle<()>>,
+    join_handle: Option<JoinHandle<()>>,
 }
 
 impl ConnectionThreads {
@@ -60,7 +60,7 @@ impl ConnectionThread {
         Ok(Self {
             runtime: handle,
             stop: Some(stop),
-            ended: Some(join_handle),
+            join_handle: Some(join_handle),
         })
     }
 }
@@ -70,7 +70,7 @@ impl Drop for ConnectionThread {
     /// closed on return.
     fn drop(&mut self) {
         drop(self.stop.take());
-        if let Some(join_handle) = self.ended.take() {
+        if let Some(join_handle) = self.join_handle.take() {
             let _ = join_handle.join();
         }
     }

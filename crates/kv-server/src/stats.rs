@@ -41,11 +41,11 @@ impl Drop for DecrementOnDrop {
 /// A cumulative histogram of durations. Each bucket's upper bound is twice the previous bound.
 pub struct LatencyHistogram {
     /// The upper bound of the first bucket.
-    least: Duration,
-    bounds: usize,
+    first_bound: Duration,
+    bucket_count: usize,
     counts: [AtomicU64; MAX_BUCKETS],
-    all: AtomicU64,
-    nanoseconds: AtomicU64,
+    total_count: AtomicU64,
+    total_nanoseconds: AtomicU64,
 }
 
 const MAX_BUCKETS: usize = 16;
@@ -53,11 +53,11 @@ const MAX_BUCKETS: usize = 16;
 impl LatencyHistogram {
     const fn new(first_bound: Duration, bucket_count: usize) -> Self {
         Self {
-            least: first_bound,
-            bounds: bucket_count,
+            first_bound,
+            bucket_count,
             counts: [const { AtomicU64::new(0) }; MAX_BUCKETS],
-            all: AtomicU64::new(0),
-            nanoseconds: AtomicU64::new(0),
+            total_count: AtomicU64::new(0),
+            total_nanoseconds: AtomicU64::new(0),
         }
     }
 
@@ -66,14 +66,14 @@ impl LatencyHistogram {
             count.fetch_add(1, Relaxed);
         }
 
-        self.all.fetch_add(1, Relaxed);
+        self.total_count.fetch_add(1, Relaxed);
         let nanoseconds = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        self.nanoseconds.fetch_add(nanoseconds, Relaxed);
+        self.total_nanoseconds.fetch_add(nanoseconds, Relaxed);
     }
 
     fn buckets(&self) -> impl Iterator<Item = (Duration, &AtomicU64)> {
-        let bounds = (0..).map(|nth| self.least * (1 << nth));
-        bounds.zip(&self.counts).take(self.bounds)
+        let bounds = (0..).map(|nth| self.first_bound * (1 << nth));
+        bounds.zip(&self.counts).take(self.bucket_count)
     }
 
     /// Returns each bucket's upper bound in seconds with its count, the sum of all durations in
@@ -82,8 +82,12 @@ impl LatencyHistogram {
         let buckets = self
             .buckets()
             .map(|(bound, count)| (bound.as_secs_f64(), count.load(Relaxed)));
-        let sum = Duration::from_nanos(self.nanoseconds.load(Relaxed));
-        (buckets.collect(), sum.as_secs_f64(), self.all.load(Relaxed))
+        let sum = Duration::from_nanos(self.total_nanoseconds.load(Relaxed));
+        (
+            buckets.collect(),
+            sum.as_secs_f64(),
+            self.total_count.load(Relaxed),
+        )
     }
 }
 

@@ -238,6 +238,7 @@ pub fn find_nic_by_mac(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> 
 /// Returns whether `link` is stacked on `lower` in this namespace, as a VLAN is on its NIC. The
 /// ends of a veth pair refer to each other, and do not count.
 fn is_stacked_on(link: &Link, lower: &Link) -> bool {
-    let refers_to = |from: &Link, to: &Link| from.peer == Some(to.index) && !from.peer_elsewhere;
+    let refers_to =
+        |from: &Link, to: &Link| from.peer == Some(to.index) && !from.peer_in_other_netns;
     refers_to(link, lower) && !refers_to(lower, link)
 }

@@ -59,7 +59,7 @@ impl NetnsSnapshot {
             };
 
             snapshot.drop_entries_of_missing_links();
-            if snapshot.links.iter().any(|link| link.queues) {
+            if snapshot.links.iter().any(|link| link.has_qdisc) {
                 snapshot.qdiscs = qdisc::list(&mut netlink).or_fail_with(error_message)?;
             }
 

@@ -27,22 +27,22 @@ pub struct NicVlan {
     pub id: VlanId,
     pub protocol: VlanProtocol,
     /// The VLAN's link, or `None` if it has not been created yet.
-    pub found: Option<Link>,
+    pub existing_link: Option<Link>,
 }
 
 /// The observed state of a host shim: the host's own macvlan or ipvlan on a NIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostShimKernelState {
-    is_whole: bool,
+    is_fully_configured: bool,
     pub shim: HostShim,
     /// The shim's link, or `None` if it does not exist.
-    pub found: Option<Link>,
+    pub existing_link: Option<Link>,
     /// The host's addresses on the NIC.
-    pub own: Vec<IpNetwork>,
+    pub nic_addresses: Vec<IpNetwork>,
     /// The default `accept_ra` for a newly created link, or `None` if that link would have no IPv6.
     pub accept_ra: Option<String>,
     /// The addresses to which the host has a route through the shim.
-    pub reached: Vec<IpAddr>,
+    pub routed_ips: Vec<IpAddr>,
 }
 
 impl ParentNic {
@@ -57,13 +57,17 @@ impl ParentNic {
 
     /// Returns the innermost VLAN link that exists, or else the NIC.
     pub fn topmost_existing_link(&self) -> &Link {
-        let vlan_link = self.vlans.iter().rev().find_map(|vlan| vlan.found.as_ref());
+        let vlan_link = self
+            .vlans
+            .iter()
+            .rev()
+            .find_map(|vlan| vlan.existing_link.as_ref());
         vlan_link.unwrap_or(&self.link)
     }
 
     pub fn parent_link(&self) -> Option<&Link> {
         match self.vlans.last() {
-            Some(vlan) => vlan.found.as_ref(),
+            Some(vlan) => vlan.existing_link.as_ref(),
             None => Some(&self.link),
         }
     }
@@ -92,7 +96,7 @@ impl ParentNic {
             let parent_name = self.parent_name()?;
             let existing = lower.as_ref().and_then(|lower| {
                 let is_on_lower =
-                    |link: &Link| link.peer == Some(lower.index) && !link.peer_elsewhere;
+                    |link: &Link| link.peer == Some(lower.index) && !link.peer_in_other_netns;
                 let is_wanted_vlan =
                     |link: &&Link| is_on_lower(link) && link.vlan == Some((*id, *protocol));
                 links.iter().find(is_wanted_vlan).cloned()
@@ -116,7 +120,7 @@ impl ParentNic {
                 name,
                 id: *id,
                 protocol: *protocol,
-                found: existing,
+                existing_link: existing,
             });
         }
         Ok(())
@@ -191,25 +195,25 @@ impl HostShimKernelState {
 
         Ok(Self {
             shim,
-            found: existing,
-            own: nic_addresses,
+            existing_link: existing,
+            nic_addresses,
             accept_ra,
-            reached: routed_ips,
-            is_whole: is_fully_configured,
+            routed_ips,
+            is_fully_configured,
         })
     }
 
     /// Returns whether the shim exists and is fully set up. Its owner mark proves that, because the
     /// mark is set last.
     pub fn is_fully_configured(&self) -> bool {
-        self.is_whole
+        self.is_fully_configured
     }
 
     /// Returns the host's source address for reaching `ip`: an address in the same subnet, or else
     /// any address of the same family.
     pub fn source_address_for(&self, ip: IpAddr) -> Option<IpAddr> {
         let mut same_family = self
-            .own
+            .nic_addresses
             .iter()
             .filter(|address| address.is_ipv4() == ip.is_ipv4());
         let same_subnet = same_family.clone().find(|address| address.contains(ip));

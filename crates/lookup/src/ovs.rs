@@ -40,7 +40,7 @@ pub fn is_db_given_or_present(configured: Option<&OvsdbRemote>) -> bool {
 #[derive(Debug, Clone, Copy)]
 pub struct OvsdbAddressAndInterrupt<'a> {
     /// The database address from `--ovs-db`, if given.
-    pub given: Option<&'a OvsdbRemote>,
+    pub configured_address: Option<&'a OvsdbRemote>,
     pub interrupt: &'a Interrupt,
 }
 
@@ -50,7 +50,7 @@ pub struct OvsBridge {
     pub name: IfName,
     /// The bridge's row in the database, without its ports, or `None` if the bridge is yet to be
     /// created.
-    pub found: Option<OvsBridgeRow>,
+    pub row: Option<OvsBridgeRow>,
     pub link: Option<Link>,
     /// The bridge's datapath type, or `None` for Open vSwitch's default.
     pub datapath_type: Option<String>,
@@ -72,7 +72,9 @@ fn may_be_ovs_bridge(
     match (spec.kind, host_link) {
         (Some(LinkKind::Ovs), _) => true,
         (None, None) => has_ovs_prefix(&spec.name),
-        (None, Some(link)) => may_be_internal_port(link) && is_db_given_or_present(options.given),
+        (None, Some(link)) => {
+            may_be_internal_port(link) && is_db_given_or_present(options.configured_address)
+        }
         (Some(_), _) => false,
     }
 }
@@ -91,7 +93,7 @@ pub fn resolve_link_spec_as_bridge(
         return Ok(Err(host_link));
     }
 
-    let db = resolve_db_address(options.given);
+    let db = resolve_db_address(options.configured_address);
     let mut client = OvsdbClient::connect(&db, options.interrupt)?;
     let facts = ovsdb::query_bridge_and_datapaths(&mut client, name.as_str())?;
 
@@ -115,7 +117,7 @@ pub fn resolve_link_spec_as_bridge(
                 db,
                 name: name.clone(),
                 datapath_type: resolve_datapath_type(&facts)?,
-                found: facts.bridge,
+                row: facts.bridge,
                 link: host_link,
                 mtu: mtu.into_iter().chain(tunnel_mtu).min(),
             }))

@@ -24,7 +24,7 @@ use netpipe_sys::watch;
 #[derive(Debug, Clone, Default)]
 pub struct ContainerWaitOptions {
     /// How long to wait for a container to start, or `None` to not wait.
-    pub patience: Option<Duration>,
+    pub timeout: Option<Duration>,
     pub interrupt: Interrupt,
 }
 
@@ -74,7 +74,7 @@ pub struct ResolvedTarget {
     pub hostname: Option<String>,
     pub labels: EngineLabels,
     /// The status of the container's health check, or `None` if it has no check.
-    pub check: Option<BackendHealth>,
+    pub health: Option<BackendHealth>,
     process: Option<PinnedProcDir>,
 }
 
@@ -159,7 +159,7 @@ impl ResolvedTarget {
             compose: None,
             hostname: None,
             labels: EngineLabels::default(),
-            check: None,
+            health: None,
             netns,
             process: None,
         }
@@ -214,7 +214,7 @@ impl ResolvedTarget {
             Ok(container) => container.pid.is_none(),
             Err(error) => error.kind() == ErrorKind::NotFound,
         };
-        if let Some(timeout) = wait.patience
+        if let Some(timeout) = wait.timeout
             && may_start
         {
             lookup = engine.wait_until_container_runs(name, timeout, &wait.interrupt);
@@ -257,7 +257,7 @@ impl ResolvedTarget {
             has_networks: container.networks > 0,
             service: compose_dns_alias(&container.labels),
             labels: container.labels,
-            check: container.check,
+            health: container.health,
             process: Some(process),
             ..Self::from_netns(&Target::Container(container.name), netns)
         };

@@ -138,7 +138,7 @@ fn find_route_to_remote(
         .or_fail_with(|| format!("there is no route to {remote}{dev_suffix}"))
         .map_err(|error| error.with_hint(format!("see `ip route get {remote}{dev_suffix}`")))?;
 
-    if route.is_own {
+    if route.is_local {
         Err(Error::usage(format!(
             "the remote end {remote} is an address of this host"
         ))
@@ -292,7 +292,7 @@ pub fn detect_moved_or_lost_source_ip(
         .encap
         .remote
         .and_then(|remote| route_get::lookup_route_to_ip(netlink, remote, dev).ok());
-    let route = route.filter(|route| !route.is_own && Some(route.link) != tunnel_index);
+    let route = route.filter(|route| !route.is_local && Some(route.link) != tunnel_index);
     let route_source = route.and_then(|route| route.source);
 
     Ok(decide_source_address_change(

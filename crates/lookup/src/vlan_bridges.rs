@@ -119,7 +119,7 @@ fn is_nft_safe_name(name: &str) -> bool {
 fn list_upper_macs(lower: &Link, links: &[Link]) -> BTreeSet<Mac> {
     let uppers = links
         .iter()
-        .filter(|link| link.peer == Some(lower.index) && !link.peer_elsewhere);
+        .filter(|link| link.peer == Some(lower.index) && !link.peer_in_other_netns);
     uppers
         .flat_map(|upper| list_upper_macs(upper, links).into_iter().chain(upper.mac))
         .collect()

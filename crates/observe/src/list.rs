@@ -57,7 +57,7 @@ pub struct ListedAttachment {
     pub record: AttachmentRecord,
     pub kernel: KernelLinkState,
     /// For a veth pair between two targets, the peer end and its state.
-    pub far: Option<(AttachmentRecord, KernelLinkState)>,
+    pub peer: Option<(AttachmentRecord, KernelLinkState)>,
 }
 
 /// Lists the attachments of this host, or of one target. Warns about unreadable records.
@@ -75,7 +75,7 @@ pub fn local_attachments(ctx: &Context, target: Option<&Target>) -> Result<Vec<L
         None => registry.attachments()?,
     };
 
-    for broken in &listing.broken {
+    for broken in &listing.unreadable {
         ctx.warn(broken.to_string());
     }
 
@@ -107,7 +107,7 @@ pub fn remote_attachments(
     remote_attachments::warn_of_missing_agents(ctx, &hosts);
 
     let to_listed = |record: AttachmentRecord| ListedAttachment {
-        far: record
+        peer: record
             .peer_view()
             .map(|peer| (peer, KernelLinkState::Unknown)),
         kernel: KernelLinkState::Unknown,
@@ -148,7 +148,7 @@ pub fn read_attachment_link_states(
         ListedAttachment {
             record,
             kernel,
-            far: peer,
+            peer,
         }
     });
     Ok(listed.collect())

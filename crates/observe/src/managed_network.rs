@@ -14,7 +14,7 @@ pub(super) struct TenantOrNatNetwork {
     pub name: NetworkName,
     pub spec: NetworkSpec,
     /// The number of the network's tenant, or `None` for a network without a tenant.
-    pub router: Option<u16>,
+    pub tenant_number: Option<u16>,
 }
 
 #[derive(Default)]
@@ -26,7 +26,7 @@ impl TenantAndNatNetworkList {
             networks, tenants, ..
         } = lookup::read_managed_networks(ctx)?;
         let managed = networks.into_iter().map(|(name, spec)| TenantOrNatNetwork {
-            router: spec
+            tenant_number: spec
                 .tenant
                 .as_ref()
                 .and_then(|tenant| tenants.get(tenant))
@@ -82,6 +82,6 @@ impl TenantOrNatNetwork {
         if !self.spec.has_outbound_nat() {
             return None;
         }
-        self.router.map(names::host_uplink_ifname)
+        self.tenant_number.map(names::host_uplink_ifname)
     }
 }

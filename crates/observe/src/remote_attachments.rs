@@ -43,7 +43,7 @@ pub fn list_by_host(
     filter: impl Fn(&AttachmentRecord) -> bool,
 ) -> Result<Vec<RemoteHostAttachments>> {
     let listing = ctx.registry()?.remote_attachments()?;
-    for broken in &listing.broken {
+    for broken in &listing.unreadable {
         ctx.warn(broken.to_string());
     }
 

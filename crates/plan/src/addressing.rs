@@ -24,13 +24,13 @@ pub struct DesiredIpConfig<'a> {
     pub metric: DefaultRouteMetrics,
     /// Whether the default routes coexist with other default routes, and replace only those with an
     /// equal metric.
-    pub beside: bool,
+    pub keeps_other_defaults: bool,
     pub routes: &'a [RouteSpec],
     pub sysctls: &'a [Sysctl],
     pub announce: bool,
     /// Whether the link may accept router advertisements. If true, `accept_ra` keeps the
     /// namespace's default.
-    pub follows_routers: bool,
+    pub accepts_router_advertisements: bool,
 }
 
 /// The metric of the default route for each address family. `None` means the kernel's default
@@ -307,7 +307,7 @@ fn disable_accept_ra_step(
     let key = format!("net/ipv6/conf/{}/accept_ra", desired.dev);
     let has_ipv6 = link_exists || desired.mtu >= IPV6_MIN_MTU;
     if !has_ipv6
-        || desired.follows_routers
+        || desired.accepts_router_advertisements
         || desired.sysctls.iter().any(|setting| setting.key == key)
     {
         return None;
@@ -341,7 +341,7 @@ fn would_override_other_default(
 ) -> bool {
     let own_link = netns_state.link(desired.dev).map(|link| link.index);
     netns_state.routes.iter().any(|other| {
-        let other_takes_precedence = desired.beside && other.metric < route.metric;
+        let other_takes_precedence = desired.keeps_other_defaults && other.metric < route.metric;
         other.destination == route.destination
             && Some(other.link) != own_link
             && !other_takes_precedence
@@ -358,7 +358,7 @@ fn default_routes_to_replace(
     let competing_routes = netns_state.routes.iter().filter(|other| {
         other.is_default()
             && other.destination.is_ipv4() == route.destination.is_ipv4()
-            && if desired.beside {
+            && if desired.keeps_other_defaults {
                 other.metric == route.metric
             } else {
                 other.metric <= route.metric

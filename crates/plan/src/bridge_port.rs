@@ -24,10 +24,10 @@ pub struct BridgeAndNicSnapshot {
     /// The routes of all links, each with its link's index.
     pub routes: Vec<(u32, RawRoute)>,
     /// The current values of the bridge's IPv6 sysctls that may be copied from the NIC.
-    pub settings: Vec<Sysctl>,
+    pub bridge_sysctls: Vec<Sysctl>,
     /// The direct routes, which have their own records. They move to whichever of the two links has
     /// the addresses.
-    pub follow: Vec<RawRoute>,
+    pub separately_recorded: Vec<RawRoute>,
     /// Whether a network manager configures the bridge's addresses.
     pub is_bridge_managed: bool,
 }
@@ -62,7 +62,9 @@ impl BridgeAndNicSnapshot {
 
     /// Returns whether a route has its own record, and so moves with the addresses.
     pub fn is_separately_recorded_route(&self, route: &RawRoute) -> bool {
-        self.follow.iter().any(|recorded| recorded.is_same(route))
+        self.separately_recorded
+            .iter()
+            .any(|recorded| recorded.is_same(route))
     }
 
     /// Returns a link's routes that have their own record, and so move with the addresses.
@@ -162,7 +164,7 @@ fn move_config_to_bridge_steps(
         steps.push(Step::Lan(HostIpConfigStep::Confirm {
             dev: bridge.clone(),
             mac,
-            questions: queries,
+            queries,
             seconds,
         }));
     }
@@ -303,7 +305,7 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
 /// Plans setting a sysctl. Returns `None` if it already has that value or does not exist.
 fn set_sysctl_step(snapshot: &BridgeAndNicSnapshot, desired: &Sysctl) -> Option<Step> {
     let current = snapshot
-        .settings
+        .bridge_sysctls
         .iter()
         .find(|current| current.key == desired.key)?;
     (current != desired)

@@ -23,7 +23,7 @@ use netpipe_sys::route::Route;
 pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
     let owner = &record.owner;
     let digest = |purpose: &str| Md5::digest(format!("{purpose} {owner}").as_bytes());
-    let options = &record.leasing.told;
+    let options = &record.leasing.options;
     let id = options.client_id.clone();
     let [a, b, c, d, ..] = <[u8; 16]>::from(digest("iaid"));
 
@@ -111,16 +111,16 @@ pub fn build_dhcp_or_slaac_request(
     kind: LeaseKind,
     before: Option<AddressLease>,
 ) -> DhcpOrSlaacRequest {
-    let timeout = record.leasing.told.timeout;
+    let timeout = record.leasing.options.timeout;
     let port = record.host_ifname.clone();
     DhcpOrSlaacRequest {
         kind,
         client: dhcp_client_identity(record),
-        before,
-        keeps: false,
+        previous_lease: before,
+        keep_previous_on_timeout: false,
         optional: false,
-        seconds: timeout.unwrap_or_default().0,
-        limited: timeout.is_some(),
+        timeout_secs: timeout.unwrap_or_default().0,
+        is_user_timeout: timeout.is_some(),
         port: port.filter(|_| record.kind == LinkKind::Bridge),
     }
 }
@@ -142,7 +142,7 @@ pub fn is_leased_address_on_link(
 pub fn build_accept_ra_config(record: &AttachmentRecord) -> AcceptRaConfig {
     AcceptRaConfig {
         dev: record.owner.ifname.clone(),
-        autoconf: record.leasing.asks.contains(&LeaseKind::Slaac),
+        autoconf: record.leasing.requested_kinds.contains(&LeaseKind::Slaac),
         default_route: false,
         metric: record.metric,
     }
@@ -153,7 +153,7 @@ pub struct OldAndNewLeases<'a> {
     pub record: &'a AttachmentRecord,
     pub old: &'a [AddressLease],
     pub new: &'a [AddressLease],
-    pub inside: &'a NetnsSnapshot,
+    pub netns_state: &'a NetnsSnapshot,
 }
 
 impl OldAndNewLeases<'_> {
@@ -191,9 +191,9 @@ impl OldAndNewLeases<'_> {
     /// Plans extending the lifetimes of the new leases' addresses, on whichever link has them now.
     pub fn extend_lifetime_steps(&self, now_secs: u64) -> Vec<Step> {
         let extend_step = |lease: &AddressLease| {
-            let mut addresses = self.inside.addresses.iter();
+            let mut addresses = self.netns_state.addresses.iter();
             let address = addresses.find(|address| address.ip == lease.address)?;
-            let dev = self.inside.link_name(address.link)?.parse().ok()?;
+            let dev = self.netns_state.link_name(address.link)?.parse().ok()?;
             Some(Step::Dhcp(set_address_step(
                 &dev,
                 lease,
@@ -209,7 +209,7 @@ impl OldAndNewLeases<'_> {
     }
 
     fn link_has_route(&self, route: &Route) -> bool {
-        self.inside.has_route(&self.record.owner.ifname, route)
+        self.netns_state.has_route(&self.record.owner.ifname, route)
     }
 
     /// Plans setting the MTU of the new lease, or restoring the recorded MTU if only the old lease
@@ -219,7 +219,7 @@ impl OldAndNewLeases<'_> {
         let recorded = self.record.mtu;
         let offered_mtu = |leases: &[AddressLease]| leases.iter().find_map(|lease| lease.mtu);
         let desired_mtu = offered_mtu(self.new).or(offered_mtu(self.old).map(|_| recorded))?;
-        let current_mtu = self.inside.link(dev).map_or(recorded, |link| link.mtu);
+        let current_mtu = self.netns_state.link(dev).map_or(recorded, |link| link.mtu);
         (current_mtu != desired_mtu)
             .then(|| Step::new_set_mtu(NetnsSide::Target, dev, desired_mtu, current_mtu))
     }
@@ -237,7 +237,7 @@ impl OldAndNewLeases<'_> {
             steps.extend(remove_lease_from_link_steps(
                 self.record,
                 lease,
-                self.inside,
+                self.netns_state,
             )?);
         }
 
@@ -260,7 +260,7 @@ impl OldAndNewLeases<'_> {
     /// Plans adding the routes of the new leases, including routes that already exist.
     fn add_new_route_steps(&self) -> Result<Vec<Step>> {
         let record = self.record;
-        let netns_state = self.inside;
+        let netns_state = self.netns_state;
         let mut steps = add_or_replace_route_steps(
             record,
             &classless_routes_from_leases(self.new),
@@ -288,7 +288,8 @@ impl OldAndNewLeases<'_> {
     fn delete_old_route_steps(&self) -> Result<Vec<Step>> {
         let routes = classless_routes_from_leases(self.old);
         let defaults = ipv4_default_routes_from_leases(self.old);
-        let add_steps = add_or_replace_route_steps(self.record, &routes, &defaults, self.inside)?;
+        let add_steps =
+            add_or_replace_route_steps(self.record, &routes, &defaults, self.netns_state)?;
         let delete_steps = add_steps.into_iter().filter_map(|step| match step {
             Step::AddRoute(route) if self.link_has_route(&route.route) => {
                 Some(Step::DelRoute(route))
@@ -304,7 +305,7 @@ impl OldAndNewLeases<'_> {
     /// any metric match, because earlier releases used another metric.
     fn delete_old_default_route_steps(&self) -> Vec<Step> {
         let dev = &self.record.owner.ifname;
-        let own_link = self.inside.link(dev).map(|link| link.index);
+        let own_link = self.netns_state.link(dev).map(|link| link.index);
         let offers_gateway = |leases: &[AddressLease], gateway| {
             leases.iter().any(|lease| lease.default_via == gateway)
         };
@@ -317,7 +318,7 @@ impl OldAndNewLeases<'_> {
                 && !offers_gateway(self.new, gateway)
         };
 
-        let stale_routes = self.inside.routes.iter().filter(is_stale);
+        let stale_routes = self.netns_state.routes.iter().filter(is_stale);
         stale_routes
             .map(|route| delete_route_step(dev, route.clone()))
             .collect()
@@ -389,7 +390,7 @@ fn set_address_step(
         ip: lease.address,
         valid,
         preferred: preferred.map_or(valid, |preferred| preferred.min(valid)),
-        kept: action == LeaseAddressAction::Extend,
+        replace: action == LeaseAddressAction::Extend,
     })
 }
 
@@ -409,11 +410,11 @@ fn add_or_replace_route_steps(
         families: addressing::IpFamilySet::default(),
         defaults,
         metric: default_routes::metrics_for_attachment(record),
-        beside: record.metric.is_some(),
+        keeps_other_defaults: record.metric.is_some(),
         routes,
         sysctls: &[],
         announce: false,
-        follows_routers: false,
+        accepts_router_advertisements: false,
     };
     let mut steps = addressing::ip_config_steps(&desired, netns_state)?;
     steps.retain(|step| matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
@@ -493,7 +494,11 @@ pub fn undo_interrupted_request_steps(record: &AttachmentRecord) -> Vec<Step> {
     let mut steps = release_and_delete_address_steps(record, adding);
     let is_remaining_ipv6_kind = |kind: &LeaseKind| !kind.is_v4() && !adding.contains(kind);
     if adding.iter().any(|kind| !kind.is_v4())
-        && !record.leasing.asks.iter().any(is_remaining_ipv6_kind)
+        && !record
+            .leasing
+            .requested_kinds
+            .iter()
+            .any(is_remaining_ipv6_kind)
     {
         steps.push(Step::Dhcp(DhcpStep::Ignore(build_accept_ra_config(record))));
     }

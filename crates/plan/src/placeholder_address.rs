@@ -150,7 +150,7 @@ pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, netns_state: &NetnsSnapsho
 }
 
 fn is_short_lived_copy_of_address(address: &InterfaceAddress) -> bool {
-    let (valid, _) = address.left;
+    let (valid, _) = address.lifetimes;
     address.ip == address.ip.ip().into()
         && !address.prefix_route
         && valid <= PLACEHOLDER_LIFETIME_SECS

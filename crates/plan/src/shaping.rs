@@ -69,7 +69,7 @@ fn compute_netem_params(shape: &TrafficShape, mtu: u32) -> Netem {
         reorder: to_probability(shape.reorder),
         // A gap of 1 lets any packet be reordered, which is also tc's default.
         gap: u32::from(shape.reorder.is_some()),
-        odd: false,
+        has_foreign_options: false,
     }
 }
 
@@ -133,7 +133,7 @@ pub fn find_qdisc_mismatch(
 pub fn set_qdiscs_step(name: &IfName, desired: ShapingQdiscs, before: ShapingQdiscs) -> Step {
     Step::Shape(Box::new(ShapingStep {
         dev: name.clone(),
-        wanted: desired,
+        desired,
         before,
     }))
 }
@@ -165,7 +165,7 @@ pub fn new_link_qdisc_steps(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShapingStep {
     pub dev: IfName,
-    pub wanted: ShapingQdiscs,
+    pub desired: ShapingQdiscs,
     pub before: ShapingQdiscs,
 }
 
@@ -173,8 +173,8 @@ impl ShapingStep {
     pub fn inverse(&self) -> Self {
         Self {
             dev: self.dev.clone(),
-            wanted: self.before,
-            before: self.wanted,
+            desired: self.before,
+            before: self.desired,
         }
     }
 
@@ -183,7 +183,7 @@ impl ShapingStep {
     pub fn to_shell_command(&self, enter: &str) -> String {
         let Self {
             dev,
-            wanted: desired,
+            desired,
             before,
         } = self;
         let tc = |verb: &str, arguments: String| {
@@ -346,7 +346,7 @@ mod tests {
         ] {
             let step = ShapingStep {
                 dev: "eth1".parse().unwrap(),
-                wanted: json_to_qdiscs(desired),
+                desired: json_to_qdiscs(desired),
                 before: json_to_qdiscs(before),
             };
             let commands = commands.lines().map(|line| format!("in tc qdisc {line}"));

@@ -233,8 +233,8 @@ fn join_bridge_steps(
     if before != port.vlans {
         steps.push(Step::Vlan(VlanStep::SetPortVlans {
             port: record.name.clone(),
-            own: false,
-            wanted: port.vlans.clone(),
+            is_bridge_itself: false,
+            desired: port.vlans.clone(),
             before,
         }));
     }

@@ -189,10 +189,10 @@ pub fn promote_secondaries_sysctl_key(dev: &str) -> String {
 pub struct AddressUpdateSteps {
     /// The steps that add placeholder addresses and routes. They run before any change to the
     /// link's routes.
-    pub add_stand_ins: Vec<Step>,
+    pub add_placeholders: Vec<Step>,
     pub changes: Vec<Step>,
     /// The steps that delete the placeholders. They run after the last new route is added.
-    pub delete_stand_ins: Vec<Step>,
+    pub delete_placeholders: Vec<Step>,
 }
 
 /// Plans adding the `missing` addresses and then deleting the old ones. The order matters, because
@@ -281,9 +281,9 @@ pub fn address_update_steps(
         steps.insert(0, promote);
     }
     AddressUpdateSteps {
-        add_stand_ins: add_placeholders,
+        add_placeholders,
         changes: steps,
-        delete_stand_ins: delete_placeholders,
+        delete_placeholders,
     }
 }
 
@@ -432,7 +432,7 @@ mod tests {
             prefix_route: true,
             link_scope: false,
             temporary: false,
-            left: (u32::MAX, u32::MAX),
+            lifetimes: (u32::MAX, u32::MAX),
         });
         NetnsSnapshot {
             links: links.into(),
@@ -466,13 +466,13 @@ mod tests {
 
             let steps =
                 address_update_steps(&before, &after, &missing, &build_netns_snapshot(&before));
-            let added = Vec::from_iter(steps.add_stand_ins.iter().map(|step| match step {
+            let added = Vec::from_iter(steps.add_placeholders.iter().map(|step| match step {
                 Step::AddStandIn { dev, ip } => format!("{dev} {ip}"),
                 Step::AddRoute(route) => route.route.destination.to_string(),
                 other => panic!("{other:?}"),
             }));
             assert_eq!(added.join(", "), expected, "{old} to {new}");
-            assert_eq!(steps.delete_stand_ins.len(), added.len());
+            assert_eq!(steps.delete_placeholders.len(), added.len());
         }
     }
 

@@ -100,7 +100,7 @@ pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> 
     ));
 
     Some(NftTable {
-        layer: NftFamily::Bridge,
+        family: NftFamily::Bridge,
         sets,
         elements,
         ..NftTable::new(

@@ -39,7 +39,7 @@ fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -
     let listing = ContainerDiscoveryRecord {
         container: Arc::new(container),
         health: BackendHealth::Starting,
-        asks: true,
+        uses_discovery: true,
         sidecars: Vec::new(),
     };
     record_update::update_attachment_record_only(ctx, &record.owner, |stored| {

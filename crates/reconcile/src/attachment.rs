@@ -34,7 +34,7 @@ pub struct AttachmentObject(pub AttachmentRecord);
 pub(super) fn attachments_to_reconciled_objects(list: AttachmentList) -> ReconciledObjects {
     let mut objects =
         box_as_reconciled_objects(list.records.into_iter().map(AttachmentObject).map(Ok));
-    for UnreadableAttachment { key, owner, error } in list.broken {
+    for UnreadableAttachment { key, owner, error } in list.unreadable {
         let owner = owner.as_ref();
         let fields = json!({
             "host": owner.map(|owner| owner.host.as_str()),
@@ -64,7 +64,7 @@ fn is_drift_from_dhcp_release(record: &AttachmentRecord, drift: &[Drift]) -> boo
         _ => false,
     };
     let is_consequence = |item: &Drift| matches!(item, Drift::NoRoute(..) | Drift::NoPolicy(_));
-    !leasing.held
+    !leasing.keep_renewed
         && drift.iter().any(is_released_lease)
         && drift
             .iter()
@@ -73,13 +73,13 @@ fn is_drift_from_dhcp_release(record: &AttachmentRecord, drift: &[Drift]) -> boo
 
 fn drift_to_diff_with_remedy(record: &AttachmentRecord, drift: &[Drift]) -> ObjectDiff {
     let at_either_end = drift.iter().map(|item| match item {
-        Drift::Far(peer_drift) => &**peer_drift,
+        Drift::Peer(peer_drift) => &**peer_drift,
         local_drift => local_drift,
     });
     let remedy = match at_either_end.clone().next() {
         Some(Drift::Stopped(name)) => Some(DriftRemedy::Start(name.clone())),
         Some(Drift::TargetGone(_)) => Some(DriftRemedy::Prune),
-        Some(Drift::Unseen(_)) => Some(DriftRemedy::Unknown),
+        Some(Drift::TargetUnreadable(_)) => Some(DriftRemedy::Unknown),
         Some(_) => Some(DriftRemedy::Repair),
         None => record.is_unfinished().then_some(DriftRemedy::Repair),
     };
@@ -94,7 +94,7 @@ fn drift_to_diff_with_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Obje
         restarted: at_either_end
             .clone()
             .any(|item| *item == Drift::NewNamespace),
-        may_be_meant: !drift.is_empty()
+        may_be_intentional: !drift.is_empty()
             && (is_chained && drift.iter().all(is_route)
                 || is_drift_from_dhcp_release(record, drift)),
     }
@@ -215,7 +215,7 @@ impl ReconciledObject for AttachmentObject {
         {
             watch_keys.extend(crate::router::netns_file_watch_keys(ctx, tenant));
         }
-        if !record.leasing.asks.is_empty() {
+        if !record.leasing.requested_kinds.is_empty() {
             watch_keys.push(WatchKey::File(renewer_process::lock_file_path(
                 ctx,
                 &record.owner,

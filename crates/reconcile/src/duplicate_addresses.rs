@@ -25,7 +25,7 @@ pub(super) fn list_ip_conflict_objects(
         owners.any(|owner| address_record.owner.as_ref() == Some(owner))
     };
     conflicts
-        .retain(|duplicate| include_host_links || duplicate.holders.iter().any(is_among_records));
+        .retain(|duplicate| include_host_links || duplicate.owners.iter().any(is_among_records));
     Ok(box_as_reconciled_objects(conflicts.into_iter().map(Ok)))
 }
 
@@ -40,16 +40,16 @@ impl ReconciledObject for DuplicateAddress {
 
     fn json_id_fields(&self) -> Value {
         let owner_json = |record: &AddressRecord| json!({ "host": record.owner_host(), "holder": record.describe_owner() });
-        let owners = self.holders.each_ref().map(owner_json);
+        let owners = self.owners.each_ref().map(owner_json);
         json!({ "network": self.segment.default_address_space(), "address": self.ip, "holders": owners })
     }
 
     fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let [first, second] = self.holders.each_ref().map(AddressRecord::describe_owner);
+        let [first, second] = self.owners.each_ref().map(AddressRecord::describe_owner);
         let ip = self.ip;
         let segment = &self.segment;
         let line = format!("{ip} is twice on {segment}: {first} has it, and {second}");
-        Ok(ObjectDiff::from_lines(vec![line]).with_remedy(Some(DriftRemedy::Choose)))
+        Ok(ObjectDiff::from_lines(vec![line]).with_remedy(Some(DriftRemedy::ChooseAddressOwner)))
     }
 
     fn repair(&self, _ctx: &Context, _diff: &ObjectDiff) -> Result<()> {

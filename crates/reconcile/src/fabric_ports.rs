@@ -60,7 +60,7 @@ impl ReconciledObject for FabricPortsObject {
 pub(super) fn remove_ports_without_backends(ctx: &Context, report: &mut PruneReport) {
     match fabric_port::release_and_close_unused_ports(ctx) {
         Ok(unused) => report
-            .done
+            .actions
             .extend(unused.to_record().ports.iter().map(|range| {
                 let protocol = range.protocol;
                 let service = &range.service;

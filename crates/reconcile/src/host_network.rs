@@ -25,7 +25,7 @@ pub(super) fn list_bridge_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let mut records = ctx
         .registry()?
         .list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
-    records.retain(|record| !matches!(record, Ok(BridgeRecord { made: None, port_vlans, .. }) if port_vlans.is_empty()));
+    records.retain(|record| !matches!(record, Ok(BridgeRecord { config: None, port_vlans, .. }) if port_vlans.is_empty()));
     Ok(box_as_reconciled_objects(records))
 }
 
@@ -62,10 +62,10 @@ impl ReconciledObject for BridgeRecord {
 
     /// Returns the watch keys, with the bridge's own link first.
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
-        let ports = self.made.iter().flat_map(|config| &config.ports);
+        let ports = self.config.iter().flat_map(|config| &config.ports);
         let ports = ports.chain(self.port_vlans.iter().map(|vlans| &vlans.port));
         let mut watch_keys = link_and_routing_watch_keys([&self.name].into_iter().chain(ports));
-        if self.made.as_ref().is_some_and(|config| config.ovs) {
+        if self.config.as_ref().is_some_and(|config| config.ovs) {
             watch_keys.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
         }
         watch_keys
@@ -209,7 +209,7 @@ pub(super) fn list_unrecorded_ovs_tunnels(ctx: &Context) -> Result<ReconciledObj
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
         Err(error) => Ok(vec![Box::new(UnreachableOvsdb {
             database: ctx.ovsdb_address().to_string(),
-            why: error.to_string(),
+            error: error.to_string(),
         })]),
     }
 }
@@ -217,7 +217,7 @@ pub(super) fn list_unrecorded_ovs_tunnels(ctx: &Context) -> Result<ReconciledObj
 /// An Open vSwitch database that cannot be queried for its tunnels.
 struct UnreachableOvsdb {
     database: String,
-    why: String,
+    error: String,
 }
 
 impl ReconciledObject for UnreachableOvsdb {
@@ -230,12 +230,12 @@ impl ReconciledObject for UnreachableOvsdb {
     }
 
     fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let line = format!("cannot list its tunnels: {}", self.why);
+        let line = format!("cannot list its tunnels: {}", self.error);
         Ok(ObjectDiff::from_lines(vec![line]))
     }
 
     fn repair(&self, _ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        Err(Error::failed(&self.why)
+        Err(Error::failed(&self.error)
             .with_hint("start it, or pass its database with --ovs-db unix:/PATH"))
     }
 }

@@ -147,7 +147,7 @@ pub struct ObjectDiff {
     pub restarted: bool,
     /// Whether all differences may be intentional: made by a CNI plugin that runs after netpipe,
     /// such as `sbr`, or by `dhcp release`.
-    pub may_be_meant: bool,
+    pub may_be_intentional: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -158,7 +158,7 @@ pub enum DriftRemedy {
     Start(Option<String>),
     Prune,
     /// An address has two owners, and only an administrator can decide which one gives it up.
-    Choose,
+    ChooseAddressOwner,
     /// A port that every host opens is already in use on this host, and only an administrator can
     /// free it.
     FreePort,
@@ -180,7 +180,7 @@ impl DriftRemedy {
             Self::Prune => {
                 "`netpipe gc` removes the records of targets that no longer exist".into()
             }
-            Self::Choose => {
+            Self::ChooseAddressOwner => {
                 "detach one holder of each address in conflict; if its host is permanently lost, \
                              run: netpipe host del HOST"
                     .into()
@@ -229,7 +229,7 @@ impl std::fmt::Display for PruneOutcome {
 #[derive(Debug, Default)]
 pub struct PruneReport {
     /// A description of each thing that was done.
-    pub done: Vec<String>,
+    pub actions: Vec<String>,
     pub errors: Vec<Error>,
     /// The attachments that were released. After a dry run their records still exist.
     pub released: Vec<AttachmentId>,
@@ -238,7 +238,7 @@ pub struct PruneReport {
 impl PruneReport {
     pub(super) fn add_outcome(&mut self, description: String, outcome: Result<bool>) {
         match outcome {
-            Ok(true) => self.done.push(description),
+            Ok(true) => self.actions.push(description),
             Ok(false) => {}
             Err(error) => self.errors.push(error),
         }

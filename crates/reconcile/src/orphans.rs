@@ -60,7 +60,7 @@ impl RecordedLinks {
             .into_iter()
             .filter_map(|record| record.host_ifname);
         let owners = attachments
-            .broken
+            .unreadable
             .into_iter()
             .filter_map(|broken| broken.owner);
 
@@ -230,7 +230,7 @@ impl<'a> OrphanCandidate<'a> {
             name,
             ifname: self.name.clone(),
             mark: self.mark.to_owned(),
-            home: OriginalNicState {
+            original_state: OriginalNicState {
                 alias: String::new(),
                 kind: link.kind.clone(),
                 mac,
@@ -238,14 +238,14 @@ impl<'a> OrphanCandidate<'a> {
                 up: link.up,
                 addresses: Vec::new(),
                 routes: Vec::new(),
-                beside: Vec::new(),
+                tied_routes: Vec::new(),
                 settings: Vec::new(),
                 radio: None,
             },
         };
 
         for step in [
-            PhysicalNicStep::GoHome(nic.clone()),
+            PhysicalNicStep::ReturnToHost(nic.clone()),
             PhysicalNicStep::Unmark(nic),
         ] {
             run_step_without_rollback(self.ctx, netlink, Step::Phys(Box::new(step)))?;
@@ -293,7 +293,7 @@ impl<'a> OrphanCandidate<'a> {
                 .iter()
                 .filter_map(|record| record.host_shim().ok()?);
             // An attachment whose record cannot be read may need the shim too.
-            Ok(!attachments.broken.is_empty() || shims.any(|shim| shim.name == *name))
+            Ok(!attachments.unreadable.is_empty() || shims.any(|shim| shim.name == *name))
         };
         if is_needed()? || !stray_links::find_all(ctx)?.is_empty() {
             return Ok(false);
@@ -362,7 +362,7 @@ fn is_any_parent_link_missing(ctx: &Context, netlink: &mut NetlinkSocket) -> Res
         .filter(|record| record.nic.is_some())
         .map(AttachmentRecord::parent_link)
         .any(|name| !exists(name));
-    Ok(is_any_missing || !attachments.broken.is_empty())
+    Ok(is_any_missing || !attachments.unreadable.is_empty())
 }
 
 pub fn run_step_without_rollback(
@@ -423,7 +423,7 @@ pub fn remove_orphan_firewall_rules(ctx: &Context, report: &mut PruneReport) -> 
         ctx.interrupt.fail_if_interrupted()?;
         let removed = remove_accept_rules_of_unused_bridge(ctx, &mut netlink, bridge.as_str());
         for _ in 0..*removed.as_ref().unwrap_or(&0) {
-            report.done.push(format!("rule for {bridge}: removed"));
+            report.actions.push(format!("rule for {bridge}: removed"));
         }
         report.errors.extend(removed.err());
     }
@@ -464,7 +464,7 @@ fn bridge_has_attachments(
 /// whose record is unreadable, and of unrecorded links that are in use.
 pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<()> {
     let registry = ctx.registry()?;
-    let broken = registry.attachments()?.broken.into_iter();
+    let broken = registry.attachments()?.unreadable.into_iter();
     let mut kept: HashSet<AttachmentId> = broken.filter_map(|record| record.owner).collect();
     for stray in stray_links::find_all(ctx)? {
         warn_orphan_kept_while_in_use(ctx, &stray.display_name());
@@ -482,20 +482,14 @@ pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<
         };
 
         if let Some(link_id) = address_record
-            .holder
+            .host_link
             .clone()
             .filter(|link| link.host == ctx.host)
         {
             let description = format!("address {ip} of {}: freed, no record has it", link_id.name);
             report.add_outcome(
                 description,
-                registry.find_or_free_stale_address(
-                    &HostAddress {
-                        holder: link_id,
-                        ip,
-                    },
-                    true,
-                ),
+                registry.find_or_free_stale_address(&HostAddress { owner: link_id, ip }, true),
             );
         }
 

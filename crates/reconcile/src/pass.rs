@@ -277,7 +277,7 @@ pub fn prune_objects_and_remove_orphans(
         // Free the reserved addresses before pruning Compose claims, because an address keeps a
         // claim's network from being removed.
         if kind == ObjectKind::Claim {
-            let freed = free_kept(ctx, &mut pruned.done);
+            let freed = free_kept(ctx, &mut pruned.actions);
             ctx.interrupt.fail_if_interrupted()?;
             pruned.errors.extend(freed.err());
         }
@@ -323,7 +323,7 @@ fn prune_objects_of_kind(
                 let is_released = matches!(outcome, Some(PruneOutcome::Released(_)));
                 pruned.released.extend(owner.filter(|_| is_released));
                 pruned
-                    .done
+                    .actions
                     .extend(outcome.map(|outcome| format!("{label}: {outcome}")));
             }
             Err(error) => {

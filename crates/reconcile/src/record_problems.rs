@@ -54,12 +54,12 @@ fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
     {
         // Skip an address that a bridge took over while the attachment's target was down. The
         // bridge keeps that address.
-        let segment_owner = if dispute.holders.is_empty() {
+        let segment_owner = if dispute.owners.is_empty() {
             registry.find_owner_on_segment(&dispute.network, dispute.ip)?
         } else {
             None
         };
-        if segment_owner.is_none_or(|(_, address_record)| address_record.holder.is_none()) {
+        if segment_owner.is_none_or(|(_, address_record)| address_record.host_link.is_none()) {
             disputes.push(dispute);
         }
     }
@@ -174,7 +174,7 @@ fn is_local_engine_reservation(ctx: &Context, owner_record: &AddressRecord) -> b
 }
 
 fn has_unused_local_reservation(ctx: &Context, dispute: &DisputedAddress) -> Result<bool> {
-    let mut extra_owners = dispute.holders.iter().skip(1);
+    let mut extra_owners = dispute.owners.iter().skip(1);
     Ok(
         extra_owners.any(|owner_record| is_local_engine_reservation(ctx, owner_record))
             && !stray_links::is_address_in_use(ctx, &dispute.network, dispute.ip)?,
@@ -184,8 +184,11 @@ fn has_unused_local_reservation(ctx: &Context, dispute: &DisputedAddress) -> Res
 /// Describes the conflict for an address with several owners. Returns `None` if it has only one
 /// owner.
 fn describe_address_conflict(dispute: &DisputedAddress) -> Option<String> {
-    let unlisted = dispute.unlisted.iter().map(AddressRecord::new_owned_by);
-    let owners = dispute.holders.iter().cloned().chain(unlisted);
+    let unlisted = dispute
+        .unlisted_owner
+        .iter()
+        .map(AddressRecord::new_owned_by);
+    let owners = dispute.owners.iter().cloned().chain(unlisted);
     let owners: Vec<_> = owners.map(|owner| owner.describe_owner()).collect();
     (owners.len() > 1).then(|| format!("conflict: it belongs to {}", owners.join(" and to ")))
 }
@@ -196,11 +199,11 @@ fn find_local_losers_of_ip_conflict<'d>(
     ctx: &Context,
     dispute: &'d DisputedAddress,
 ) -> Result<Vec<(&'d AttachmentId, String)>> {
-    let extra_owners = dispute.holders.iter().skip(1);
+    let extra_owners = dispute.owners.iter().skip(1);
     let mut losers = Vec::new();
     for owner in extra_owners
         .filter_map(|owner_record| owner_record.owner.as_ref())
-        .chain(&dispute.unlisted)
+        .chain(&dispute.unlisted_owner)
     {
         losers.extend(
             evict::explain_lost_address_or_network(ctx, owner)?.map(|reason| (owner, reason)),
@@ -215,8 +218,8 @@ impl ReconciledObject for DisputedAddress {
     }
 
     fn json_id_fields(&self) -> Value {
-        let unlisted = self.unlisted.iter().map(AddressRecord::new_owned_by);
-        let owners = self.holders.iter().cloned().chain(unlisted);
+        let unlisted = self.unlisted_owner.iter().map(AddressRecord::new_owned_by);
+        let owners = self.owners.iter().cloned().chain(unlisted);
         let holders = owners
             .map(|owner| json!({ "host": owner.owner_host(), "holder": owner.describe_owner() }));
         let holders: Vec<_> = holders.collect();
@@ -225,7 +228,7 @@ impl ReconciledObject for DisputedAddress {
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         let ctx = checker.ctx;
-        if let Some(owner) = &self.unlisted {
+        if let Some(owner) = &self.unlisted_owner {
             // Check again: a command may have changed the attachment between reading its record and
             // reading the address.
             let record = ctx.registry()?.attachment(owner)?;
@@ -250,7 +253,7 @@ let target = &owner.target;
             return Ok(ObjectDiff::from_lines(evictions));
         }
 
-        let unlisted = self.unlisted.as_ref().map(|owner| {
+        let unlisted = self.unlisted_owner.as_ref().map(|owner| {
             let ifname = &owner.ifname;
             let target = &owner.target;
             format!("`{ifname}` on `{target}` has it, but it is not registered")
@@ -261,8 +264,8 @@ let target = &owner.target;
                 .into_iter()
                 .collect(),
         );
-        let is_settled = self.unlisted.is_none() && !has_unused_local_reservation(ctx, self)?;
-        Ok(diff.with_remedy(is_settled.then_some(DriftRemedy::Choose)))
+        let is_settled = self.unlisted_owner.is_none() && !has_unused_local_reservation(ctx, self)?;
+        Ok(diff.with_remedy(is_settled.then_some(DriftRemedy::ChooseAddressOwner)))
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
@@ -275,7 +278,7 @@ let target = &owner.target;
             return Ok(());
         }
 
-        if let Some(owner) = &self.unlisted {
+        if let Some(owner) = &self.unlisted_owner {
             let _lock = ctx.lock_target(&owner.target)?;
             if let Some(record) = registry.attachment(owner)? {
                 registry.add_as_address_owner(&record)?;
@@ -297,11 +300,11 @@ let target = &owner.target;
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
         let listed = self
-            .holders
+            .owners
             .iter()
             .filter_map(|owner_record| owner_record.owner.as_ref());
         let local_owners = listed
-            .chain(&self.unlisted)
+            .chain(&self.unlisted_owner)
             .filter(|owner| owner.host == ctx.host);
         local_owners
             .map(|owner| WatchKey::Target(owner.target.clone()))

@@ -85,7 +85,7 @@ impl ReconciledObject for ConvergeComponentId {
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        netpipe_tenants::converge(ctx, ConvergeScope::Part(self)).map(drop)
+        netpipe_tenants::converge(ctx, ConvergeScope::Component(self)).map(drop)
     }
 
     fn dry_run_repair(&self, ctx: &Context) -> Result<Vec<String>> {
@@ -176,7 +176,7 @@ fn router_watch_keys(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) ->
     keys.extend(WatchKey::for_links(
         router.uplink.iter().map(|pair| &pair.outside),
     ));
-    for leg in &router.legs {
+    for leg in &router.vlan_links {
         keys.extend(WatchKey::for_links([&leg.bridge, &leg.pair.outside]));
         keys.push(WatchKey::Firewall);
         if ctx.has_ovs() {
@@ -242,7 +242,7 @@ pub(super) fn remove_unused_nat(ctx: &Context, pruned: &mut PruneReport) {
         .is_ok_and(|attachments| attachments.is_empty())
     {
         let result =
-            netpipe_tenants::converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Member));
+            netpipe_tenants::converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Member));
         pruned.add_outcome(
             "table netpipe-host: removed, the host is no member".into(),
             result,

@@ -98,7 +98,7 @@ pub(super) fn remove_services_without_backends(
 
     match services::allocate::remove_unused_services(ctx, |_| true, &pruned.released) {
         Ok(removed) => pruned
-            .done
+            .actions
             .extend(removed.iter().map(|((tenant, name), record)| {
                 let freed = join_with_commas(&record.addresses);
                 format!("service {name} of {tenant}: removed, it has no backends; freed {freed}")
@@ -108,7 +108,7 @@ pub(super) fn remove_services_without_backends(
 
     for (network, ip) in registry.free_orphan_service_addresses()? {
         let line = format!("address {ip} of {network}: freed, no service has it");
-        pruned.done.push(line);
+        pruned.actions.push(line);
     }
     Ok(())
 }

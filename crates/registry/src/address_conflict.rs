@@ -41,7 +41,7 @@ impl AddressRecord {
             .as_ref()
             .map(|attachment_host| attachment_host.host.as_str());
         let link_host = self
-            .holder
+            .host_link
             .as_ref()
             .map(|link_host| link_host.host.as_str());
         attachment_host
@@ -64,7 +64,7 @@ impl AddressRecord {
     pub fn is_for_stopped_container(&self) -> bool {
         let note = self.note.as_deref().map(ReservationNote::from);
         self.owner.is_none()
-            && matches!(note, Some(ReservationNote::Docker(_, reservation)) if !reservation.uses)
+            && matches!(note, Some(ReservationNote::Docker(_, reservation)) if !reservation.in_use)
     }
 
     /// Returns whether the first owner or any rival is on `host`.
@@ -97,7 +97,7 @@ impl AddressRecord {
 
     /// Describes the address's first owner, for messages.
     pub fn describe_owner(&self) -> String {
-        if let Some(link) = &self.holder {
+        if let Some(link) = &self.host_link {
             return link.to_string();
         }
 
@@ -162,9 +162,9 @@ pub struct DisputedAddress {
     pub network: NetworkName,
     pub ip: IpAddr,
     /// The address's recorded owners, from all address spaces of its segment.
-    pub holders: Vec<AddressRecord>,
+    pub owners: Vec<AddressRecord>,
     /// The attachment that uses the address but is missing from `owners`, if any.
-    pub unlisted: Option<AttachmentId>,
+    pub unlisted_owner: Option<AttachmentId>,
 }
 
 impl Registry<'_> {
@@ -178,7 +178,7 @@ impl Registry<'_> {
             let stored = self.read_versioned_address(key)?;
             let revision = stored.as_ref().map_or(0, |stored| stored.revision);
             let before = stored
-                .map(|stored| stored.held.into_owners())
+                .map(|stored| stored.record.into_owners())
                 .unwrap_or_default();
 
             let mut after = before.clone();
@@ -306,8 +306,8 @@ impl Registry<'_> {
                 disputes.push(DisputedAddress {
                     network,
                     ip,
-                    holders: address_record.into_owners(),
-                    unlisted: None,
+                    owners: address_record.into_owners(),
+                    unlisted_owner: None,
                 });
             }
         }
@@ -339,7 +339,7 @@ fn detect_address_dispute(
     (!is_listed || owners_seen.len() > 1).then(|| DisputedAddress {
         network: network.clone(),
         ip,
-        holders: owners_seen,
-        unlisted: (!is_listed).then(|| record.owner.clone()),
+        owners: owners_seen,
+        unlisted_owner: (!is_listed).then(|| record.owner.clone()),
     })
 }

@@ -64,7 +64,9 @@ impl AppliedRevisionsByHost {
     /// revisions, and counts as up to date while it runs.
     pub fn revisions_of_host(&self, host: &str) -> AppliedRevisions {
         match self.agents.get(host) {
-            Some(agent) if !agent.confirms => AppliedRevisions::new(Revision::MAX, Revision::MAX),
+            Some(agent) if !agent.reports_applied => {
+                AppliedRevisions::new(Revision::MAX, Revision::MAX)
+            }
             _ => self.revisions_reported_by(host),
         }
     }

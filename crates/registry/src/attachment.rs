@@ -122,13 +122,16 @@ pub struct AttachmentRecord {
     /// The VLANs of the attachment's bridge port, or the VLAN on its parent NIC.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub vlan: Option<PortVlanMode>,
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    #[serde(rename = "card")]
+    #[serde(rename = "card", skip_serializing_if = "Option::is_none", default)]
     pub nic: Option<MacvlanOrIpvlanRecord>,
     /// Whether netpipe enabled VLAN filtering on a bridge that it did not create, only for the sake
     /// of its attachments.
-    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub filters: bool,
+    #[serde(
+        rename = "filters",
+        skip_serializing_if = "std::ops::Not::not",
+        default
+    )]
+    pub enabled_vlan_filtering: bool,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub bridge_flags: Vec<BridgeOrPortFlag>,
     /// Whether port security is on. `Some(false)` if the attachment opted out of its network's
@@ -140,8 +143,8 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub peer: Option<VethPeerRecord>,
     /// For a physical NIC, the NIC's state on the host before it moved into the target.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub home: Option<Box<OriginalNicState>>,
+    #[serde(rename = "home", skip_serializing_if = "Option::is_none", default)]
+    pub original_nic_state: Option<Box<OriginalNicState>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub host_ifname: Option<IfName>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -346,9 +349,9 @@ impl AttachmentRecord {
             store: None,
             ovs_db: None,
             nic: None,
-            filters: false,
+            enabled_vlan_filtering: false,
             peer: None,
-            home: None,
+            original_nic_state: None,
             host_ifname: None,
             host_mac: None,
             asked_mtu: None,
@@ -385,15 +388,15 @@ impl AttachmentRecord {
     pub fn to_link_config(&self) -> AttachLinkOptions {
         let nic = self.nic.as_ref();
         let peer = self.peer.as_ref();
-        let dhcp = &self.leasing.told;
+        let dhcp = &self.leasing.options;
         let peer_addresses = peer
             .iter()
             .flat_map(|peer| &peer.addresses)
             .map(|&ip| StaticAddress { ip, gateway: None });
         let mut original_routes = self
-            .home
+            .original_nic_state
             .iter()
-            .flat_map(|state| state.routes.iter().chain(&state.beside));
+            .flat_map(|state| state.routes.iter().chain(&state.tied_routes));
         let ipoib_mode = self.ipoib.mode.map(LinkMode::Ipoib);
 
         AttachLinkOptions {
@@ -409,7 +412,7 @@ impl AttachmentRecord {
             mode: self.nic_mode().map(LinkMode::Nic).or(ipoib_mode),
             source_macs: nic.map(|nic| nic.sources.clone()).unwrap_or_default(),
             host_shim: nic.is_some_and(|nic| nic.host_shim),
-            vlan_filtering: self.filters,
+            vlan_filtering: self.enabled_vlan_filtering,
             port_security: self.has_port_security(),
             no_port_security: self.port_security == Some(false),
             peer_ifname: peer.map(|peer| peer.ifname.clone()),

@@ -25,7 +25,7 @@ pub fn enable_decode_cache() {
 #[derive(Debug, Default)]
 pub struct AttachmentList {
     pub records: Vec<AttachmentRecord>,
-    pub broken: Vec<UnreadableAttachment>,
+    pub unreadable: Vec<UnreadableAttachment>,
 }
 
 /// An attachment key whose value is not a valid record for that key, or was written by a newer
@@ -53,7 +53,7 @@ impl AttachmentList {
         for pair in pairs {
             match decode_attachment(&pair.key, &pair.value) {
                 Ok(record) => list.records.push(record),
-                Err(error) => list.broken.push(UnreadableAttachment {
+                Err(error) => list.unreadable.push(UnreadableAttachment {
                     key: String::from_utf8_lossy(&pair.key).into_owned(),
                     owner: keys::parse_attachment_id(&pair.key),
                     error,
@@ -124,7 +124,7 @@ pub struct AllHostsAttachmentsTunnelsPorts {
     pub attachments: AttachmentList,
     pub tunnels: Vec<TunnelRecord>,
     pub ports: Vec<NicPortRecord>,
-    pub broken: Vec<String>,
+    pub unreadable: Vec<String>,
 }
 
 fn keep_readable_and_collect_errors<T>(
@@ -152,7 +152,7 @@ impl Registry<'_> {
                 self.list_records(&keys::all_nic_ports_prefix())?,
                 &mut unreadable,
             ),
-            broken: unreadable,
+            unreadable,
         })
     }
 }

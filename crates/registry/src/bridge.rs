@@ -21,8 +21,8 @@ pub struct BridgeRecord {
     pub sharing: SharedObjectOwnership,
     /// The settings with which a repair recreates the bridge. `None` for automatic and foreign
     /// bridges, and in records in which earlier releases stored only a topology.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub made: Option<RecordedBridgeConfig>,
+    #[serde(rename = "made", skip_serializing_if = "Option::is_none", default)]
+    pub config: Option<RecordedBridgeConfig>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub port_vlans: Vec<RecordedPortVlans>,
 }
@@ -94,14 +94,14 @@ impl BridgeRecord {
             name: name.clone(),
             topology: None,
             sharing: SharedObjectOwnership::default(),
-            made: None,
+            config: None,
             port_vlans: Vec::new(),
         }
     }
 
     /// Returns whether the record describes the bridge itself, and not only the VLANs of its ports.
     pub fn records_bridge_itself(&self) -> bool {
-        self.topology.is_some() || self.made.is_some()
+        self.topology.is_some() || self.config.is_some()
     }
 
     pub fn vlans_of_port(&self, port: &IfName) -> Option<&RecordedPortVlans> {
@@ -144,7 +144,7 @@ impl KeyedRecord for BridgeRecord {
     }
 
     fn host_addresses(&self) -> Vec<HostAddress> {
-        let addresses = self.made.iter().flat_map(|config| &config.addresses);
+        let addresses = self.config.iter().flat_map(|config| &config.addresses);
         HostLinkId::new(&self.host, HostLinkKind::Bridge, &self.name)
             .to_host_addresses(addresses.copied())
     }

@@ -21,7 +21,7 @@ use netpipe_store::{CacheContents, KeyRange, KvCache, KvCacheEvent, StoreLocatio
 pub struct RecordCache {
     cache: KvCache,
     addresses: Arc<Mutex<UsedIpsByNetwork>>,
-    is_silent: Arc<AtomicBool>,
+    is_unresponsive: Arc<AtomicBool>,
     subscribers: Arc<Mutex<Vec<Subscriber>>>,
 }
 
@@ -50,7 +50,7 @@ impl RecordCache {
         let cache = Self {
             cache,
             addresses: Arc::clone(&addresses),
-            is_silent: Arc::default(),
+            is_unresponsive: Arc::default(),
             subscribers,
         };
 
@@ -82,11 +82,11 @@ impl RecordCache {
     /// Records whether a request to the store has timed out, which happens long before the watch
     /// notices an outage. Returns the previous value.
     pub fn set_store_unresponsive(&self, is_unresponsive: bool) -> bool {
-        self.is_silent.swap(is_unresponsive, Ordering::SeqCst)
+        self.is_unresponsive.swap(is_unresponsive, Ordering::SeqCst)
     }
 
     pub fn is_store_unresponsive(&self) -> bool {
-        self.is_silent.load(Ordering::SeqCst)
+        self.is_unresponsive.load(Ordering::SeqCst)
     }
 
     /// Returns whether the store is unresponsive or the watch is disconnected.
@@ -103,7 +103,7 @@ impl RecordCache {
     ) -> Option<T> {
         let is_listed = self.has_initial_list();
         let index = lock_ignoring_poison(&self.addresses);
-        (is_listed && index.note_start == reservation_comment_prefix_for_host(host))
+        (is_listed && index.note_prefix == reservation_comment_prefix_for_host(host))
             .then(|| read(&index))
     }
 }
@@ -116,7 +116,11 @@ fn notify_subscribers(
 ) {
     let record;
     let event = match change {
-        KvCacheEvent::Key { key, before, now } => {
+        KvCacheEvent::Key {
+            key,
+            before,
+            after: now,
+        } => {
             record = RecordChange::new(own_host, key, before, now);
             RecordCacheEvent::Changed(key, &record)
         }
@@ -147,16 +151,16 @@ impl std::fmt::Debug for RecordCache {
 #[derive(Debug)]
 pub struct UsedIpsByNetwork {
     /// The prefix of the reservation notes that this host writes for Docker's containers.
-    note_start: String,
+    note_prefix: String,
     spaces: BTreeMap<NetworkName, AddressSpaceIndex>,
 }
 
 #[derive(Debug, Default)]
 struct AddressSpaceIndex {
-    taken: BTreeSet<IpAddr>,
+    used: BTreeSet<IpAddr>,
     /// The addresses that have no owner and whose reservation note names this host, each with its
     /// note.
-    noted: BTreeMap<IpAddr, String>,
+    own_reservations: BTreeMap<IpAddr, String>,
 }
 
 pub(super) fn reservation_comment_prefix_for_host(host: &str) -> String {
@@ -166,7 +170,7 @@ pub(super) fn reservation_comment_prefix_for_host(host: &str) -> String {
 impl UsedIpsByNetwork {
     fn new(host: &str) -> Self {
         Self {
-            note_start: reservation_comment_prefix_for_host(host),
+            note_prefix: reservation_comment_prefix_for_host(host),
             spaces: BTreeMap::new(),
         }
     }
@@ -190,22 +194,22 @@ impl UsedIpsByNetwork {
         };
 
         let space = self.spaces.entry(name.clone()).or_default();
-        space.noted.remove(ip);
+        space.own_reservations.remove(ip);
         if !now.exists() {
-            space.taken.remove(ip);
-            if space.taken.is_empty() {
+            space.used.remove(ip);
+            if space.used.is_empty() {
                 self.spaces.remove(name);
             }
             return;
         }
 
-        space.taken.insert(*ip);
+        space.used.insert(*ip);
         if let Some(record) = now.get()
             && record.owner.is_none()
             && let Some(note) = &record.note
-            && note.starts_with(&self.note_start)
+            && note.starts_with(&self.note_prefix)
         {
-            space.noted.insert(*ip, note.clone());
+            space.own_reservations.insert(*ip, note.clone());
         }
     }
 
@@ -213,13 +217,13 @@ impl UsedIpsByNetwork {
         self.spaces
             .get(network)
             .into_iter()
-            .flat_map(|space| space.taken.iter().copied())
+            .flat_map(|space| space.used.iter().copied())
     }
 
     /// Returns the address spaces in which at least one address of `subnet` is in use.
     pub fn networks_using_subnet(&self, subnet: IpNetwork) -> impl Iterator<Item = &NetworkName> {
         let uses_subnet = move |space: &AddressSpaceIndex| {
-            let mut from_subnet_start = space.taken.range(subnet.network()..);
+            let mut from_subnet_start = space.used.range(subnet.network()..);
             from_subnet_start
                 .next()
                 .is_some_and(|ip| subnet.contains(*ip))
@@ -234,7 +238,12 @@ impl UsedIpsByNetwork {
     pub fn own_reservation_keys(&self) -> Vec<Vec<u8>> {
         self.spaces
             .iter()
-            .flat_map(|(name, space)| space.noted.keys().map(|ip| keys::address_key(name, *ip)))
+            .flat_map(|(name, space)| {
+                space
+                    .own_reservations
+                    .keys()
+                    .map(|ip| keys::address_key(name, *ip))
+            })
             .collect()
     }
 
@@ -244,7 +253,7 @@ impl UsedIpsByNetwork {
         self.spaces
             .get(network)
             .into_iter()
-            .flat_map(|space| &space.noted)
+            .flat_map(|space| &space.own_reservations)
             .map(|(ip, note)| (*ip, note.as_str()))
     }
 }
@@ -279,7 +288,14 @@ mod tests {
 
         let state_dir = dir.path().to_owned();
         let mark = Vec::new();
-        let cache = RecordCache::start(StoreLocation::Host { state_dir, mark }, "h").unwrap();
+        let cache = RecordCache::start(
+            StoreLocation::Host {
+                state_dir,
+                marker_key: mark,
+            },
+            "h",
+        )
+        .unwrap();
 
         let state = || {
             cache.wait_until_current().unwrap();

@@ -24,8 +24,8 @@ pub struct BridgeClaim {
     #[serde(default)]
     pub ovs: bool,
     /// Whether the bridge was created for this service.
-    #[serde(default)]
-    pub made: bool,
+    #[serde(rename = "made", default)]
+    pub created: bool,
     /// The bridge's interface index, which identifies the bridge within one boot. Zero while
     /// unknown.
     #[serde(default)]
@@ -39,20 +39,19 @@ pub struct NetworkClaim {
     /// else.
     pub spec: NetworkSpec,
     /// Whether the network was created for this service.
-    #[serde(default)]
-    pub made: bool,
+    #[serde(rename = "made", default)]
+    pub created: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelClaim {
     pub name: IfName,
     /// Whether the tunnel was created for this service.
-    #[serde(default)]
-    pub made: bool,
+    #[serde(rename = "made", default)]
+    pub created: bool,
     /// The tunnel's encapsulation, or `None` while unknown. A tunnel with this name but another
     /// encapsulation belongs to somebody else.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    #[serde(rename = "wire")]
+    #[serde(rename = "wire", skip_serializing_if = "Option::is_none", default)]
     pub encap: Option<TunnelEncapParams>,
 }
 
@@ -73,8 +72,8 @@ pub struct ComposeServiceRecord {
     #[serde(default)]
     pub host_cookie: u64,
     /// The service's options as written, as sorted `option=value` strings.
-    #[serde(default)]
-    pub asked: Vec<String>,
+    #[serde(rename = "asked", default)]
+    pub raw_options: Vec<String>,
     /// The new options that an unfinished `docker compose up` is applying.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub edit: Option<Vec<String>>,
@@ -283,7 +282,7 @@ impl Registry<'_> {
         key: &[u8],
     ) -> Result<Option<VersionedAddressRecord>> {
         let existing = self.read_versioned_address(key)?;
-        Ok(existing.filter(|existing| record.reservation_label(&existing.held).is_some()))
+        Ok(existing.filter(|existing| record.reservation_label(&existing.record).is_some()))
     }
 
     pub fn address_record(
@@ -302,7 +301,7 @@ fn build_ip_reservation_record(
     existing: Option<&VersionedAddressRecord>,
 ) -> AddressRecord {
     let address_record = AddressRecord::new_reservation(Some(note.to_owned()));
-    match existing.and_then(|existing| existing.held.owner.as_ref()) {
+    match existing.and_then(|existing| existing.record.owner.as_ref()) {
         Some(owner) => address_record.with_borrower(owner),
         None => address_record,
     }

@@ -70,7 +70,8 @@ pub enum HookCommand {
     /// A command that adds objects to the host. The first of `objects` is the command's main
     /// object.
     Host {
-        words: Vec<String>,
+        #[serde(rename = "words")]
+        args: Vec<String>,
         objects: Vec<HookHostObjectId>,
     },
 }
@@ -79,7 +80,8 @@ pub enum HookCommand {
 pub struct AttachHook {
     pub target: HookTarget,
     /// The link, the addresses and their options, as on the command line.
-    pub words: Vec<String>,
+    #[serde(rename = "words")]
+    pub args: Vec<String>,
     pub exact: bool,
     pub no_service: bool,
 }

@@ -21,8 +21,8 @@ pub struct ContainerDiscoveryRecord {
     pub health: BackendHealth,
     /// Whether the container may query the discovery API, because it has the label
     /// `netpipe.discovery=true`.
-    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub asks: bool,
+    #[serde(rename = "asks", skip_serializing_if = "std::ops::Not::not", default)]
+    pub uses_discovery: bool,
     /// The running containers that share this container's network namespace, and so have no
     /// attachment.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]

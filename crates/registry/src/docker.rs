@@ -29,7 +29,8 @@ pub struct DockerNetworkRecord {
     /// Docker's ID of the network.
     pub id: String,
     /// The arguments for `netpipe attach`: the LINK, followed by the options.
-    pub words: Vec<String>,
+    #[serde(rename = "words")]
+    pub attach_args: Vec<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub internal: bool,
     #[serde(default)]
@@ -38,8 +39,8 @@ pub struct DockerNetworkRecord {
     pub gateways: Vec<IpAddr>,
     /// Whether Docker, rather than the user, may have chosen the gateways. This is settled when the
     /// first container connects.
-    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub unsure: bool,
+    #[serde(rename = "unsure", skip_serializing_if = "std::ops::Not::not", default)]
+    pub gateways_unconfirmed: bool,
     /// Whether unknown options are rejected when a container connects. Earlier releases ignored
     /// unknown options, so containers on networks that those releases created may have some.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
@@ -154,11 +155,12 @@ impl DockerNetworkRecord {
     }
 
     pub fn link_arg(&self) -> Result<LinkArg> {
-        self.words.first().map_or("", String::as_str).parse()
+        self.attach_args.first().map_or("", String::as_str).parse()
     }
 
     pub fn link_config(&self) -> Result<AttachLinkOptions> {
-        let mut driver_options = DriverOptions::from_args(self.words.get(1..).unwrap_or_default());
+        let mut driver_options =
+            DriverOptions::from_args(self.attach_args.get(1..).unwrap_or_default());
         let options = driver_options.take_options()?;
         driver_options.reject_unknown().map(|()| options)
     }

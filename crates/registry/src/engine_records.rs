@@ -21,7 +21,7 @@ pub struct ComposeAndDockerRecords {
     unreadable: Vec<String>,
     /// Transaction comparisons that hold if none of these records has been written since it was
     /// read.
-    unchanged: Vec<Compare>,
+    unchanged_guards: Vec<Compare>,
 }
 
 impl ComposeAndDockerRecords {
@@ -40,7 +40,7 @@ impl ComposeAndDockerRecords {
         let response = registry
             .kv
             .range(&RangeRequest::for_prefix(prefix.clone()))?;
-        self.unchanged
+        self.unchanged_guards
             .push(prefix_unchanged_since_guard(prefix, response.revision));
 
         let mut records = Vec::new();
@@ -87,7 +87,7 @@ impl Registry<'_> {
     ) -> Result<bool> {
         let mut txn = build_network_delete_txn(&[name]);
         txn.compares
-            .extend(engine_records.unchanged.iter().cloned());
+            .extend(engine_records.unchanged_guards.iter().cloned());
 
         if self.commit_if_unchanged(
             &[RecordGuard::new(keys::network_key(name), record)?],

@@ -107,8 +107,8 @@ pub struct VtepRecord {
     pub local: Option<IpAddr>,
     /// For a host behind NAT, the numbers of the relays and of the hosts in its LAN that answer its
     /// pings.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub hears: BTreeSet<u16>,
+    #[serde(rename = "hears", default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub reachable_hosts: BTreeSet<u16>,
 }
 
 impl VtepRecord {

@@ -61,7 +61,7 @@ impl Registry<'_> {
     #[must_use]
     pub fn with_freed_address_tracking(self, enabled: bool) -> Self {
         Self {
-            notes_freed: enabled,
+            records_freed_addresses: enabled,
             ..self
         }
     }
@@ -112,7 +112,11 @@ impl Registry<'_> {
         record: &AttachmentRecord,
         keys: impl IntoIterator<Item = &'k Vec<u8>>,
     ) -> Result<Vec<Op>> {
-        let Some(tenant) = record.tenant.as_ref().filter(|_| self.notes_freed) else {
+        let Some(tenant) = record
+            .tenant
+            .as_ref()
+            .filter(|_| self.records_freed_addresses)
+        else {
             return Ok(Vec::new());
         };
 
@@ -131,7 +135,7 @@ impl Registry<'_> {
 
     /// Records an address as freed, with an unknown previous owner.
     pub(super) fn record_freed_without_owner(&self, key: &[u8]) -> Result<()> {
-        if self.notes_freed
+        if self.records_freed_addresses
             && let Some((network, ip)) = keys::parse_network_and_ip(key)
             && let Ok(Some(spec)) = self.network(&network)
             && let Some(tenant) = &spec.tenant

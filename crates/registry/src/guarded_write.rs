@@ -14,7 +14,7 @@ pub(super) struct RecordGuard {
     /// The record's expected JSON, as this release encodes it.
     value: Vec<u8>,
     /// Decodes a stored value and encodes it again, as this release would write it.
-    rewritten: fn(&KeyValue) -> Result<Vec<u8>>,
+    reencode: fn(&KeyValue) -> Result<Vec<u8>>,
 }
 
 impl RecordGuard {
@@ -22,7 +22,7 @@ impl RecordGuard {
         Ok(Self {
             key,
             value: encode(record)?,
-            rewritten: |stored| encode(&decode::<T>(&stored.key, &stored.value)?),
+            reencode: |stored| encode(&decode::<T>(&stored.key, &stored.value)?),
         })
     }
 }
@@ -77,7 +77,7 @@ impl Registry<'_> {
                 return Ok(false);
             };
             if stored.value != guard.value {
-                if (guard.rewritten)(&stored)? != guard.value {
+                if (guard.reencode)(&stored)? != guard.value {
                     return Ok(false);
                 }
                 has_other_encoding = true;

@@ -34,11 +34,15 @@ pub struct AgentRecord {
     boot: Option<String>,
     /// Whether another boot of this host has sent a liveness probe, which the agent answers by
     /// rewriting this record.
-    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub asked: bool,
+    #[serde(rename = "asked", skip_serializing_if = "std::ops::Not::not", default)]
+    pub is_probed: bool,
     /// Whether the agent reports the revisions that it has [applied](crate::applied_revision).
-    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub(super) confirms: bool,
+    #[serde(
+        rename = "confirms",
+        skip_serializing_if = "std::ops::Not::not",
+        default
+    )]
+    pub(super) reports_applied: bool,
 }
 
 impl AgentRecord {
@@ -60,7 +64,7 @@ impl AgentRecord {
     #[must_use]
     pub(super) fn with_liveness_probe(self) -> Self {
         Self {
-            asked: true,
+            is_probed: true,
             ..self
         }
     }
@@ -70,7 +74,7 @@ impl AgentRecord {
 pub fn build_running_agent_key_value(host: &str, boot: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     let record = AgentRecord {
         boot: Some(boot.to_owned()),
-        confirms: true,
+        reports_applied: true,
         ..AgentRecord::new(unix_now_secs(), env!("CARGO_PKG_VERSION").into())
     };
     Ok((keys::running_agent_key(host), encode(&record)?))

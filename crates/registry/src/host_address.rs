@@ -84,7 +84,7 @@ impl HostLinkId {
         ips: impl IntoIterator<Item = IpNetwork>,
     ) -> Vec<HostAddress> {
         let to_host_address = |ip: IpNetwork| HostAddress {
-            holder: self.clone(),
+            owner: self.clone(),
             ip: ip.ip(),
         };
         let mut addresses: Vec<_> = ips.into_iter().map(to_host_address).collect();
@@ -124,21 +124,21 @@ impl fmt::Display for HostLinkId {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostAddress {
-    pub holder: HostLinkId,
+    pub owner: HostLinkId,
     pub ip: IpAddr,
 }
 
 impl HostAddress {
     pub fn key(&self) -> Vec<u8> {
-        let HostLinkId { host, name, .. } = &self.holder;
-        let space = NetworkName::for_host_addresses(&self.holder.link);
+        let HostLinkId { host, name, .. } = &self.owner;
+        let space = NetworkName::for_host_addresses(&self.owner.link);
         keys::host_own_interface_ip_key(&space, self.ip, host, name)
     }
 
     pub fn to_address_record(&self) -> AddressRecord {
         AddressRecord {
-            holder: Some(self.holder.clone()),
-            of: Some(self.holder.segment().default_address_space()),
+            host_link: Some(self.owner.clone()),
+            actual_network: Some(self.owner.segment().default_address_space()),
             ..AddressRecord::new_reservation(None)
         }
     }
@@ -246,7 +246,7 @@ impl Registry<'_> {
     /// Returns whether an address entry is stale, meaning that no record lists it. Earlier releases
     /// remove a bridge without its entries. With `free`, a stale entry is also deleted.
     pub fn find_or_free_stale_address(&self, entry: &HostAddress, free: bool) -> Result<bool> {
-        let key = entry.holder.record_key();
+        let key = entry.owner.record_key();
         let record_unchanged = match self.kv.get(&key)? {
             None => Compare::key_missing(key),
             Some(pair)

@@ -179,7 +179,7 @@ fn probe_or_evict_agent(
 
     if lease.ttl > 0 && lease.granted_ttl - lease.ttl < AGENT_LEASE_OVERDUE_SECS {
         deadline += AGENT_PROBE_TIMEOUT;
-        if !agent.asked {
+        if !agent.is_probed {
             let probe = encode(&agent.with_liveness_probe())?;
             let put = Op::put_leased(pair.key.clone(), probe, pair.lease);
             let response = kv.txn(&if_unchanged(probe_revision).then([put]))?;
@@ -196,7 +196,7 @@ fn probe_or_evict_agent(
         };
         // A new revision counts as an answer only if the probe flag is clear: another process may
         // have written its own probe first.
-        if current.mod_revision != probe_revision && !agent.asked {
+        if current.mod_revision != probe_revision && !agent.is_probed {
             return Ok(true);
         }
 

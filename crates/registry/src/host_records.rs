@@ -290,7 +290,8 @@ fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
 /// with its addresses and index entries, so those keys map to the owner's key.
 pub fn owning_attachment_or_link_key(key: &[u8], value: &[u8]) -> Vec<u8> {
     if let Ok(AddressRecord {
-        holder: Some(link), ..
+        host_link: Some(link),
+        ..
     }) = decode(key, value)
     {
         return link.record_key();

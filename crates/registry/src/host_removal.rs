@@ -16,7 +16,7 @@ pub struct HostRecordsToRemove {
     pub records: Vec<(String, String)>,
     pub addresses: BTreeSet<(NetworkName, IpAddr)>,
     /// The store keys of `addresses`.
-    keys: Vec<Vec<u8>>,
+    address_keys: Vec<Vec<u8>>,
     /// Whether a machine has claimed the host's name.
     pub has_name: bool,
 }
@@ -88,8 +88,8 @@ impl Registry<'_> {
             {
                 to_remove
                     .addresses
-                    .insert((address_record.of.unwrap_or(space), ip));
-                to_remove.keys.push(pair.key);
+                    .insert((address_record.actual_network.unwrap_or(space), ip));
+                to_remove.address_keys.push(pair.key);
             }
         }
 
@@ -117,7 +117,7 @@ impl Registry<'_> {
 
         let tracking_registry =
             self.with_freed_address_tracking(self.kv.get(&keys::fabric_settings_key())?.is_some());
-        for key in &to_remove.keys {
+        for key in &to_remove.address_keys {
             tracking_registry.record_freed_without_owner(key)?;
             self.update_address_owners(key, |owners| {
                 let remaining = owners

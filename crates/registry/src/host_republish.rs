@@ -17,7 +17,7 @@ pub struct LocalRecordSnapshot<'a> {
     pub pairs: &'a KeyValueMap,
     /// Whether the host has seen every record that the store has for it. If so, a stored record
     /// that is missing from `pairs` has been deleted.
-    pub is_whole: bool,
+    pub is_complete: bool,
     /// The revision of the host's last change that the store has, or the revision of the restore.
     pub position: Revision,
     /// The freshness of the backup, if `fabric restore` created the store.
@@ -145,7 +145,7 @@ impl LocalRecordSnapshot<'_> {
                         .map(|op| (key.clone(), op)),
                 );
             } else if own_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
-                let op = put().or_else(|| self.is_whole.then(|| Op::delete(key.clone())));
+                let op = put().or_else(|| self.is_complete.then(|| Op::delete(key.clone())));
                 record_changes.extend(op.map(|op| (key.clone(), op)));
             }
         }
@@ -194,7 +194,7 @@ impl LocalRecordSnapshot<'_> {
             }
 
             let without_removed_owner = |owner: AddressRecord| {
-                if self.is_whole {
+                if self.is_complete {
                     owner.without_owner_on_host(self.host)
                 } else {
                     Some(owner)
@@ -273,7 +273,7 @@ mod tests {
         let snapshot = LocalRecordSnapshot {
             host: "h",
             pairs: &KeyValueMap::new(),
-            is_whole: true,
+            is_complete: true,
             position: 0,
             restored: None,
         };
@@ -314,7 +314,7 @@ mod tests {
             let snapshot = LocalRecordSnapshot {
                 host: "h",
                 pairs: &KeyValueMap::new(),
-                is_whole: true,
+                is_complete: true,
                 position: 0,
                 restored: Some(BackupFreshness { is_outdated }),
             };

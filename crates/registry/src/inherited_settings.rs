@@ -89,7 +89,7 @@ impl InheritedAndOwnSettings {
             own_addresses,
             own_subnets: !request.subnets.is_empty(),
             own_gateways: request.all_gateways(),
-            own_routes: request.own_routes,
+            own_routes: request.engine_sets_routes,
             own_port_security: request.port_security,
         }
     }

@@ -117,13 +117,17 @@ impl AddressLease {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DhcpConfigAndLeases {
     /// The kinds of lease that the attachment requests.
-    #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub asks: Vec<LeaseKind>,
+    #[serde(rename = "asks", skip_serializing_if = "Vec::is_empty", default)]
+    pub requested_kinds: Vec<LeaseKind>,
     /// The kinds of lease that are still being added. Crash recovery removes them.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub adding: Vec<LeaseKind>,
-    #[serde(skip_serializing_if = "DhcpOptions::is_default", default)]
-    pub told: DhcpOptions,
+    #[serde(
+        rename = "told",
+        skip_serializing_if = "DhcpOptions::is_default",
+        default
+    )]
+    pub options: DhcpOptions,
     /// The container's host name, which is sent to servers unless `options` has a host name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub hostname: Option<netpipe_spec::DhcpHostname>,
@@ -131,12 +135,16 @@ pub struct DhcpConfigAndLeases {
     pub leases: Vec<AddressLease>,
     /// Whether the leases must be kept at all times, also across a restart. If no agent runs, a
     /// background process renews them.
-    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub held: bool,
+    #[serde(rename = "held", skip_serializing_if = "std::ops::Not::not", default)]
+    pub keep_renewed: bool,
     /// Whether to skip probing for other users of an address that a server assigns or that a repair
     /// restores.
-    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
-    pub unprobed: bool,
+    #[serde(
+        rename = "unprobed",
+        skip_serializing_if = "std::ops::Not::not",
+        default
+    )]
+    pub no_probe: bool,
 }
 
 impl DhcpConfigAndLeases {
@@ -147,7 +155,7 @@ impl DhcpConfigAndLeases {
     /// Returns whether `dhcp release` has released the DHCP leases. A lease that has merely expired
     /// stays in the record.
     pub fn is_released(&self) -> bool {
-        !self.held
+        !self.keep_renewed
             && self
                 .leases
                 .iter()
@@ -157,7 +165,10 @@ impl DhcpConfigAndLeases {
     /// Returns whether a DHCP server must be contacted periodically. SLAAC needs no renewal,
     /// because the kernel follows router advertisements itself.
     pub fn needs_renewal(&self) -> bool {
-        self.asks.iter().any(|kind| *kind != LeaseKind::Slaac) && !self.is_released()
+        self.requested_kinds
+            .iter()
+            .any(|kind| *kind != LeaseKind::Slaac)
+            && !self.is_released()
     }
 
     /// Returns whether any address would be lost if its lease were not renewed.
@@ -177,11 +188,11 @@ impl DhcpConfigAndLeases {
     }
 
     pub fn requests_ipv4(&self) -> bool {
-        self.asks.iter().any(|kind| kind.is_v4())
+        self.requested_kinds.iter().any(|kind| kind.is_v4())
     }
 
     pub fn requests_ipv6(&self) -> bool {
-        self.asks.iter().any(|kind| !kind.is_v4())
+        self.requested_kinds.iter().any(|kind| !kind.is_v4())
     }
 
     pub fn addresses(&self) -> impl Iterator<Item = &IpNetwork> {

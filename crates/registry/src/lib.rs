@@ -82,10 +82,10 @@ pub const MAX_CAS_ATTEMPTS: u32 = 64;
 pub struct Registry<'a> {
     kv: &'a dyn Kv,
     host: &'a str,
-    names: Option<&'a segment::LinkAltnameCache>,
-    copy: Option<&'a dyn host_records::LocalCopyReader>,
+    altname_cache: Option<&'a segment::LinkAltnameCache>,
+    local_copy: Option<&'a dyn host_records::LocalCopyReader>,
     /// Whether freeing a tenant's address writes a [`freed_address::FreedIpPreviousOwners`] record.
-    notes_freed: bool,
+    records_freed_addresses: bool,
 }
 
 /// An address that could not be reserved, because it already has an owner.
@@ -93,7 +93,7 @@ pub struct Registry<'a> {
 pub struct AddressConflict {
     pub network: NetworkName,
     pub ip: IpAddr,
-    pub held: AddressRecord,
+    pub existing: AddressRecord,
     /// The name of this host.
     pub host: String,
 }
@@ -101,9 +101,9 @@ pub struct AddressConflict {
 impl AddressConflict {
     /// Returns the conflicting address as a host's own address, if a host's link owns it.
     pub fn as_host_address(&self) -> Option<host_address::HostAddress> {
-        let holder = self.held.holder.clone()?;
+        let holder = self.existing.host_link.clone()?;
         let ip = self.ip;
-        Some(host_address::HostAddress { holder, ip })
+        Some(host_address::HostAddress { owner: holder, ip })
     }
 }
 
@@ -112,12 +112,12 @@ impl From<AddressConflict> for Error {
         let AddressConflict {
             network,
             ip,
-            held: existing,
+            existing,
             host,
         } = conflict;
 
         let note = ReservationNote::from(existing.note.as_deref().unwrap_or_default());
-        let network = existing.of.as_ref().unwrap_or(&network);
+        let network = existing.actual_network.as_ref().unwrap_or(&network);
         let free_hint = |owner_host: &str, command: String| {
             if owner_host == host {
                 format!("specify another address, or free it: {command}")
@@ -127,7 +127,7 @@ impl From<AddressConflict> for Error {
         };
         let belongs_to = format!("belongs to {}", existing.describe_owner());
 
-        let (ownership, hint) = match (&existing.holder, &existing.owner, note) {
+        let (ownership, hint) = match (&existing.host_link, &existing.owner, note) {
             (Some(link), ..) => (belongs_to, free_hint(&link.host, link.delete_command_hint())),
             (.., ReservationNote::Docker(owner_host, DockerContainerReservation { name, .. })) => (
                 format!("is of the container `{name}` of Docker on that network"),
@@ -215,7 +215,7 @@ fn build_attachment_update_txn(
 /// comparisons and writes.
 #[derive(Default)]
 struct ReservationTxn {
-    read: Vec<RecordGuard>,
+    guards: Vec<RecordGuard>,
     txn: Txn,
 }
 
@@ -230,9 +230,9 @@ impl<'a> Registry<'a> {
         Self {
             kv,
             host,
-            names: None,
-            copy: None,
-            notes_freed: false,
+            altname_cache: None,
+            local_copy: None,
+            records_freed_addresses: false,
         }
     }
 
@@ -240,7 +240,7 @@ impl<'a> Registry<'a> {
     /// store.
     #[must_use]
     pub fn with_local_copy(mut self, local_copy: &'a dyn host_records::LocalCopyReader) -> Self {
-        self.copy = Some(local_copy);
+        self.local_copy = Some(local_copy);
         self
     }
 
@@ -260,7 +260,7 @@ impl<'a> Registry<'a> {
         match previous {
             None => compares.push(Compare::key_missing(key.clone())),
             Some(previous) => reservation
-                .read
+                .guards
                 .push(RecordGuard::new(key.clone(), previous)?),
         }
 
@@ -287,7 +287,7 @@ impl<'a> Registry<'a> {
             let (guard, value) = match self.find_usable_reservation(record, *ip, &key)? {
                 Some(existing) => (
                     existing.unchanged_guard(),
-                    encode(&existing.held.with_borrower(&record.owner))?,
+                    encode(&existing.record.with_borrower(&record.owner))?,
                 ),
                 None => (Compare::key_missing(key.clone()), owned_value.clone()),
             };
@@ -324,7 +324,11 @@ impl<'a> Registry<'a> {
     ) -> Result<Vec<KeyValue>> {
         let requests: Vec<_> = requests.into_iter().collect();
         let mut responses = Vec::new();
-        for batch in requests.chunks(if self.copy.is_some() { MAX_TXN_OPS } else { 1 }) {
+        for batch in requests.chunks(if self.local_copy.is_some() {
+            MAX_TXN_OPS
+        } else {
+            1
+        }) {
             match batch {
                 [request] => responses.push(self.kv.range(request)?),
                 batched_requests => {
@@ -347,7 +351,7 @@ impl<'a> Registry<'a> {
     ) -> AddressConflict {
         // The owning attachment may have moved to another network since the address record was
         // written.
-        if let (Some(owner_network), Some(owner)) = (&mut existing.of, &existing.owner)
+        if let (Some(owner_network), Some(owner)) = (&mut existing.actual_network, &existing.owner)
             && let Ok(Some(record)) = self.attachment(owner)
         {
             *owner_network = record.network.unwrap_or_else(|| owner_network.clone());
@@ -356,7 +360,7 @@ impl<'a> Registry<'a> {
         AddressConflict {
             network: network.clone(),
             ip,
-            held: existing,
+            existing,
             host: self.host.to_owned(),
         }
     }
@@ -448,7 +452,7 @@ impl<'a> Registry<'a> {
         }
 
         if self.commit_if_unchanged(
-            &reservation.read,
+            &reservation.guards,
             reservation.txn,
             disk_sync_mode_for_attachments(&[record]),
         )? {
@@ -501,7 +505,7 @@ impl<'a> Registry<'a> {
         }
 
         self.commit_if_unchanged(
-            &reservation.read,
+            &reservation.guards,
             reservation.txn,
             disk_sync_mode_for_attachments(records),
         )

@@ -77,8 +77,13 @@ pub struct OriginalNicState {
     pub routes: Vec<RawRoute>,
     /// The NIC's routes that shared their destination and metric with other routes, in their
     /// original order.
-    #[serde(skip_serializing_if = "Vec::is_empty", default, with = "stored_format")]
-    pub beside: Vec<RawRoute>,
+    #[serde(
+        rename = "beside",
+        skip_serializing_if = "Vec::is_empty",
+        default,
+        with = "stored_format"
+    )]
+    pub tied_routes: Vec<RawRoute>,
     #[serde(
         skip_serializing_if = "Vec::is_empty",
         default,

@@ -21,14 +21,14 @@ pub struct LinkAltnameCache {
 #[derive(Debug, Default)]
 struct LinkNameMaps {
     /// Each link's alternative names and default VLAN, by the link's primary name.
-    known: HashMap<IfName, AltnamesAndPvid>,
+    by_primary_name: HashMap<IfName, AltnamesAndPvid>,
     /// The primary name of each alternative name.
-    others: HashMap<IfName, IfName>,
+    primary_by_altname: HashMap<IfName, IfName>,
 }
 
 #[derive(Debug)]
 struct AltnamesAndPvid {
-    others: Vec<IfName>,
+    altnames: Vec<IfName>,
     /// For a bridge, the VLAN that its ports are in by default.
     pvid: Option<VlanId>,
 }
@@ -39,21 +39,21 @@ impl LinkAltnameCache {
             return;
         };
         let altnames: Vec<IfName> = link
-            .other_names
+            .altnames
             .iter()
             .filter_map(|name| name.parse().ok())
             .collect();
 
         let links = &mut *self.links.borrow_mut();
-        links.others.extend(
+        links.primary_by_altname.extend(
             altnames
                 .iter()
                 .map(|altname| (altname.clone(), name.clone())),
         );
-        links.known.insert(
+        links.by_primary_name.insert(
             name,
             AltnamesAndPvid {
-                others: altnames,
+                altnames,
                 pvid: link.default_pvid,
             },
         );
@@ -61,19 +61,19 @@ impl LinkAltnameCache {
 
     /// Returns whether `name` is the primary name of a link that has been looked up.
     pub fn is_primary_name(&self, name: &IfName) -> bool {
-        self.links.borrow().known.contains_key(name)
+        self.links.borrow().by_primary_name.contains_key(name)
     }
 
     /// Returns whether `name` is an alternative name of a link that has been looked up.
     pub fn is_altname(&self, name: &IfName) -> bool {
-        self.links.borrow().others.contains_key(name)
+        self.links.borrow().primary_by_altname.contains_key(name)
     }
 
     /// Returns all names of a link, with the primary name first.
     pub fn name_and_altnames(&self, name: &IfName) -> Vec<IfName> {
         let links = self.links.borrow();
-        let entry = links.known.get(name);
-        let altnames = entry.into_iter().flat_map(|entry| &entry.others);
+        let entry = links.by_primary_name.get(name);
+        let altnames = entry.into_iter().flat_map(|entry| &entry.altnames);
         std::iter::once(name).chain(altnames).cloned().collect()
     }
 
@@ -81,7 +81,7 @@ impl LinkAltnameCache {
     /// bridge, with VLAN 1.
     fn default_pvid(&self, name: &IfName) -> Option<VlanId> {
         let links = self.links.borrow();
-        let entry = links.known.get(name);
+        let entry = links.by_primary_name.get(name);
         entry.map_or(VlanId::new(1), |entry| entry.pvid)
     }
 
@@ -89,7 +89,10 @@ impl LinkAltnameCache {
     /// default VLAN.
     pub(super) fn canonical_segment(&self, segment: &Segment) -> Segment {
         let links = self.links.borrow();
-        let link = links.others.get(&segment.link).unwrap_or(&segment.link);
+        let link = links
+            .primary_by_altname
+            .get(&segment.link)
+            .unwrap_or(&segment.link);
         Segment::new(
             link,
             segment

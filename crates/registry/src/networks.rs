@@ -149,7 +149,7 @@ impl Registry<'_> {
             change(note).filter(|after| after != note)
         };
         let set_note = |stored: VersionedAddressRecord| {
-            let note = new_note(&stored.held);
+            let note = new_note(&stored.record);
             stored.into_set_note_op(note)
         };
 
@@ -267,7 +267,7 @@ impl Registry<'_> {
     /// again.
     fn decode_network(&self, pair: &KeyValue) -> Result<NetworkRecord> {
         let decode_record = || decode(&pair.key, &pair.value);
-        match self.names {
+        match self.altname_cache {
             Some(cache) => cache.networks.get_or_decode(pair, decode_record),
             None => decode_record(),
         }

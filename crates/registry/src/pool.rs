@@ -37,12 +37,12 @@ const MAX_LOOKUP_ROUNDS: usize = 4;
 pub struct AddressPool<'a> {
     pub name: &'a NetworkName,
     /// The other address spaces on the same segment, whose addresses are unavailable too.
-    pub beside: &'a [NetworkName],
+    pub sibling_spaces: &'a [NetworkName],
     pub network: &'a NetworkSpec,
     /// Addresses known to be in use outside the registry, such as the bridge's addresses.
     pub used: &'a [IpAddr],
     /// The attachment whose current addresses may be chosen again, if any.
-    pub own: Option<&'a AttachmentId>,
+    pub reusing_owner: Option<&'a AttachmentId>,
     /// Whether to choose the highest free address: for a service, or because the store may have
     /// lost records of the lowest addresses.
     pub from_top: bool,
@@ -51,9 +51,9 @@ pub struct AddressPool<'a> {
 /// The used addresses that have been read so far.
 #[derive(Clone, Default)]
 struct KnownUsedAddresses<'a> {
-    taken: HashSet<IpAddr>,
+    used: HashSet<IpAddr>,
     /// The address spaces that were too large to read in full, each with its number of addresses.
-    large: Vec<(&'a NetworkName, i64)>,
+    unread_spaces: Vec<(&'a NetworkName, i64)>,
 }
 
 impl<'a> AddressPool<'a> {
@@ -61,10 +61,10 @@ impl<'a> AddressPool<'a> {
     pub fn new(name: &'a NetworkName, network: &'a NetworkSpec, used: &'a [IpAddr]) -> Self {
         Self {
             name,
-            beside: &[],
+            sibling_spaces: &[],
             network,
             used,
-            own: None,
+            reusing_owner: None,
             from_top: false,
         }
     }
@@ -94,9 +94,9 @@ impl<'a> AddressPool<'a> {
 
         let mut known_used = KnownUsedAddresses::default();
         known_used
-            .taken
+            .used
             .extend(self.used.iter().chain(&network.gateways));
-        for space in self.beside.iter().chain([self.name]) {
+        for space in self.sibling_spaces.iter().chain([self.name]) {
             self.read_used_addresses(
                 registry,
                 space,
@@ -127,12 +127,12 @@ impl<'a> AddressPool<'a> {
         mut known_used: KnownUsedAddresses<'a>,
         lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
-        for (space, _) in std::mem::take(&mut known_used.large) {
+        for (space, _) in std::mem::take(&mut known_used.unread_spaces) {
             let prefix = keys::subnet_addresses_prefix(space, subnet);
             self.read_used_addresses(registry, space, &prefix, &mut known_used)?;
         }
 
-        if !known_used.large.is_empty()
+        if !known_used.unread_spaces.is_empty()
             && !self.from_top
             && let Some(free) =
                 self.find_free_by_sampling(registry, subnet, &known_used, lost_races)?
@@ -142,12 +142,12 @@ impl<'a> AddressPool<'a> {
 
         // Sampling was skipped, or failed because the subnet is nearly full. Read all of the
         // subnet's addresses.
-        for (space, _) in &known_used.large {
+        for (space, _) in &known_used.unread_spaces {
             let response = registry
                 .kv
                 .range(&self.build_range_request(&keys::subnet_addresses_prefix(space, subnet)))?;
             known_used
-                .taken
+                .used
                 .extend(self.addresses_used_by_others(&response.kvs));
         }
 
@@ -178,7 +178,7 @@ impl<'a> AddressPool<'a> {
             .range(&request.clone().with_limit(FIRST_READ_LIMIT))?;
 
         if response.count > MAX_FULL_READ_ADDRESSES {
-            known_used.large.push((space, response.count));
+            known_used.unread_spaces.push((space, response.count));
             return Ok(());
         }
         if response.more {
@@ -186,14 +186,14 @@ impl<'a> AddressPool<'a> {
         }
 
         known_used
-            .taken
+            .used
             .extend(self.addresses_used_by_others(&response.kvs));
         Ok(())
     }
 
     fn build_range_request(&self, prefix: &[u8]) -> RangeRequest {
         RangeRequest {
-            keys_only: self.own.is_none(),
+            keys_only: self.reusing_owner.is_none(),
             ..RangeRequest::for_prefix(prefix)
         }
     }
@@ -203,12 +203,14 @@ impl<'a> AddressPool<'a> {
     fn addresses_used_by_others(&self, pairs: &[KeyValue]) -> Vec<IpAddr> {
         let is_own = |pair: &KeyValue| {
             let record = decode::<AddressRecord>(&pair.key, &pair.value);
-            record.is_ok_and(|record| record.owner.as_ref() == self.own && !record.is_reservation())
+            record.is_ok_and(|record| {
+                record.owner.as_ref() == self.reusing_owner && !record.is_reservation()
+            })
         };
 
         pairs
             .iter()
-            .filter(|pair| self.own.is_none() || !is_own(pair))
+            .filter(|pair| self.reusing_owner.is_none() || !is_own(pair))
             .filter_map(|pair| keys::parse_network_and_ip(&pair.key))
             .map(|(_, ip)| ip)
             .collect()
@@ -226,7 +228,7 @@ impl<'a> AddressPool<'a> {
         lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
         let used_count: i64 = known_used
-            .large
+            .unread_spaces
             .iter()
             .map(|(_, used_count)| used_count)
             .sum();
@@ -237,7 +239,7 @@ impl<'a> AddressPool<'a> {
             .collect();
 
         let record = self
-            .own
+            .reusing_owner
             .map(|owner| registry.attachment(owner))
             .transpose()?;
         let mut first_batch = record
@@ -253,7 +255,7 @@ impl<'a> AddressPool<'a> {
         };
         for batch in std::iter::once(first_batch).chain((0..MAX_LOOKUP_ROUNDS).map(random_batch)) {
             let lookups = batch.iter().flat_map(|address| {
-                let spaces = known_used.large.iter();
+                let spaces = known_used.unread_spaces.iter();
                 spaces.map(|(space, _)| (*space, address.ip()))
             });
             let used = self.addresses_used_by_others(&registry.read_address_entries(lookups)?);
@@ -273,7 +275,7 @@ impl<'a> AddressPool<'a> {
         let exclude = &self.network.exclude;
         allocatable_addresses(subnet, &self.network.ranges)
             .filter(|ip| {
-                !known_used.taken.contains(ip)
+                !known_used.used.contains(ip)
                     && !exclude.iter().any(|excluded| excluded.contains(*ip))
             })
             .filter_map(move |ip| IpNetwork::new(ip, subnet.prefix()).ok())
@@ -360,10 +362,10 @@ mod tests {
         };
         let pool = AddressPool {
             name: &lab,
-            beside: &[br0],
+            sibling_spaces: &[br0],
             network: &network,
             used: &[],
-            own: None,
+            reusing_owner: None,
             from_top: false,
         };
         Ok(pool.find_free_addresses(&Registry::new(&kv, "h"), 0)?[0].ip())

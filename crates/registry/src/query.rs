@@ -265,7 +265,7 @@ impl Registry<'_> {
         link: &IfName,
         predicate: impl Fn(&AttachmentRecord) -> bool,
     ) -> Result<Vec<AttachmentRecord>> {
-        if self.copy.is_none() {
+        if self.local_copy.is_none() {
             return Ok(self
                 .attachments_on_link(link)?
                 .into_iter()
@@ -302,7 +302,7 @@ impl Registry<'_> {
         };
 
         let request = RangeRequest::for_prefix(keys::one_host_attachments_prefix(self.host));
-        let Some((since, copied)) = self.copy.and_then(|copy| copy.attachments()) else {
+        let Some((since, copied)) = self.local_copy.and_then(|copy| copy.attachments()) else {
             return Ok(decode_matches(&self.kv.range(&request)?.kvs));
         };
 
@@ -362,7 +362,7 @@ impl Registry<'_> {
             let (_, ip) = keys::parse_network_and_ip(&pair.key)?;
             let note = decode::<AddressRecord>(&pair.key, &pair.value).ok()?.note?;
             let is_kept = matches!(ReservationNote::from(note.as_str()), ReservationNote::Docker(host, container)
-                if host != self.host && !container.uses && (requested_ip.is_some() || container.name == name));
+                if host != self.host && !container.in_use && (requested_ip.is_some() || container.name == name));
             is_kept.then_some((ip, note))
         }))
     }

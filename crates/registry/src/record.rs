@@ -126,14 +126,14 @@ pub struct AddressRecord {
     pub note: Option<String>,
     /// The network that the address really belongs to, if this entry only blocks the address in its
     /// link's address space.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub of: Option<NetworkName>,
+    #[serde(rename = "of", skip_serializing_if = "Option::is_none", default)]
+    pub actual_network: Option<NetworkName>,
     /// The address's next owner, if a store that had lost records allocated the address twice.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rival: Option<Box<AddressRecord>>,
     /// The host's bridge, port or tunnel that has the address, if the address belongs to a host.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub holder: Option<HostLinkId>,
+    #[serde(rename = "holder", skip_serializing_if = "Option::is_none", default)]
+    pub host_link: Option<HostLinkId>,
 }
 
 pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
@@ -221,8 +221,8 @@ pub struct NetworkRecord {
     pub users: Vec<String>,
     /// The gateways and excluded addresses that the network has only because an engine's network
     /// needs them.
-    #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub kept_off: Vec<IpExcludedForEngineNetwork>,
+    #[serde(rename = "kept_off", skip_serializing_if = "Vec::is_empty", default)]
+    pub engine_exclusions: Vec<IpExcludedForEngineNetwork>,
     /// The flag that earlier releases read and write instead of
     /// [`SharedObjectOwnership::inherited`].
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
@@ -314,9 +314,9 @@ mod tests {
             owner: None,
             reserved: false,
             note: Some("printer".into()),
-            of: None,
+            actual_network: None,
             rival: None,
-            holder: None,
+            host_link: None,
         };
 
         let value = encode(&record).unwrap();

@@ -50,7 +50,7 @@ pub struct RecordBeforeAndAfter<'a, T> {
 pub struct LazyRecord<'a, T> {
     key: &'a [u8],
     pub bytes: Option<&'a [u8]>,
-    read: fn(&[u8], &[u8]) -> Result<T>,
+    decode: fn(&[u8], &[u8]) -> Result<T>,
     decoded: OnceCell<Option<Box<T>>>,
 }
 
@@ -98,7 +98,7 @@ impl<'a, T> RecordBeforeAndAfter<'a, T> {
         let [before, now] = [before, now].map(|bytes| LazyRecord {
             key,
             bytes,
-            read: decode_record,
+            decode: decode_record,
             decoded: OnceCell::new(),
         });
         Self { before, now }
@@ -134,7 +134,7 @@ impl<T> LazyRecord<'_, T> {
 
     /// Returns the decoded record, or `None` if it is absent or unreadable.
     pub fn get(&self) -> Option<&T> {
-        let decode_record = || (self.read)(self.key, self.bytes?).ok().map(Box::new);
+        let decode_record = || (self.decode)(self.key, self.bytes?).ok().map(Box::new);
         self.decoded.get_or_init(decode_record).as_deref()
     }
 }

@@ -139,7 +139,7 @@ impl Registry<'_> {
         let mut owned = Vec::with_capacity(keys.len());
         for key in keys {
             let entry = self.read_versioned_address(key)?;
-            owned.extend(entry.filter(|entry| entry.held.has_owner(owner)));
+            owned.extend(entry.filter(|entry| entry.record.has_owner(owner)));
         }
         Ok(owned)
     }
@@ -189,7 +189,7 @@ impl Registry<'_> {
             self.read_owned_addresses(&attachment_address_keys(record), &record.owner)?;
         // An address counts as lost if the attachment is only a rival. A rival keeps its existing
         // link, but gets no new link alongside the first owner.
-        owned.retain(|entry| entry.held.owner.as_ref() == Some(&record.owner));
+        owned.retain(|entry| entry.record.owner.as_ref() == Some(&record.owner));
 
         let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
         Ok(ips
@@ -227,12 +227,12 @@ impl Registry<'_> {
     /// take the address.
     pub fn free_abandoned_address(&self, conflict: &crate::AddressConflict) -> Result<()> {
         let key = keys::address_key(&conflict.network, conflict.ip);
-        let Some(owner) = &conflict.held.owner else {
+        let Some(owner) = &conflict.existing.owner else {
             return Ok(());
         };
 
         self.remove_address_owner(&key, owner)?;
-        if let Some(network) = &conflict.held.of {
+        if let Some(network) = &conflict.existing.actual_network {
             self.remove_address_owner(&keys::address_key(network, conflict.ip), owner)?;
         }
         Ok(())
@@ -241,10 +241,10 @@ impl Registry<'_> {
     /// Removes `owner` from an address's owners. Returns whether it was among them.
     pub(super) fn remove_address_owner(&self, key: &[u8], owner: &AttachmentId) -> Result<bool> {
         let is_owned = |record: &AddressRecord| record.has_owner(owner);
-        if self.notes_freed
+        if self.records_freed_addresses
             && self
                 .read_versioned_address(key)?
-                .is_some_and(|entry| is_owned(&entry.held))
+                .is_some_and(|entry| is_owned(&entry.record))
         {
             self.record_freed_without_owner(key)?;
         }

@@ -29,7 +29,7 @@ impl Registry<'_> {
 
         for entry in self.read_owned_addresses(&attachment_address_keys(before), old_id)? {
             txn.compares.push(entry.unchanged_guard());
-            let mut owners = entry.held.into_owners();
+            let mut owners = entry.record.into_owners();
             for address_owner in &mut owners {
                 if address_owner.owner.as_ref() == Some(old_id) {
                     address_owner.owner = Some(new_id.clone());

@@ -24,9 +24,9 @@ impl AddressRecord {
             owner: None,
             reserved: false,
             note,
-            of: None,
+            actual_network: None,
             rival: None,
-            holder: None,
+            host_link: None,
         }
     }
 
@@ -38,7 +38,7 @@ impl AddressRecord {
     }
 
     pub fn is_reservation(&self) -> bool {
-        self.owner.is_none() && self.holder.is_none() || self.reserved
+        self.owner.is_none() && self.host_link.is_none() || self.reserved
     }
 
     /// Returns whether this is an unused reservation made by `ip reserve`, which only keeps
@@ -48,7 +48,7 @@ impl AddressRecord {
             .note
             .as_deref()
             .is_some_and(|note| note.starts_with(OWNER_MARK_PREFIX));
-        self.owner.is_none() && self.holder.is_none() && !has_netpipe_note
+        self.owner.is_none() && self.host_link.is_none() && !has_netpipe_note
     }
 
     /// Returns whether a container engine has reserved the address for a container.
@@ -78,7 +78,7 @@ impl AddressRecord {
         let remaining = Self {
             owner: None,
             reserved: false,
-            of: None,
+            actual_network: None,
             ..self
         };
         self.reserved.then_some(remaining)
@@ -99,7 +99,7 @@ impl AddressRecord {
 pub(super) struct VersionedAddressRecord {
     pub key: Vec<u8>,
     pub revision: Revision,
-    pub held: AddressRecord,
+    pub record: AddressRecord,
 }
 
 impl VersionedAddressRecord {
@@ -108,7 +108,10 @@ impl VersionedAddressRecord {
     }
 
     pub fn into_set_note_op(self, note: Option<String>) -> Result<Op> {
-        let after = AddressRecord { note, ..self.held };
+        let after = AddressRecord {
+            note,
+            ..self.record
+        };
         Ok(Op::put(self.key, encode(&after)?))
     }
 
@@ -122,7 +125,7 @@ impl VersionedAddressRecord {
             }
         };
         let owners = self
-            .held
+            .record
             .into_owners()
             .into_iter()
             .filter_map(without_owner);
@@ -132,7 +135,7 @@ impl VersionedAddressRecord {
     /// Builds the operation that ends the first owner's reservation. If that reservation was
     /// unused, the address passes to the rival, if any.
     pub fn into_end_reservation_op(self) -> Result<Op> {
-        let mut owners = self.held.into_owners().into_iter();
+        let mut owners = self.record.into_owners().into_iter();
         let first = owners.next().and_then(AddressRecord::without_reservation);
         address_conflict::build_set_owners_op(&self.key, first.into_iter().chain(owners).collect())
     }
@@ -148,7 +151,7 @@ impl Registry<'_> {
         };
 
         Ok(Some(VersionedAddressRecord {
-            held: decode(&pair.key, &pair.value)?,
+            record: decode(&pair.key, &pair.value)?,
             revision: pair.mod_revision,
             key: pair.key,
         }))
@@ -175,7 +178,7 @@ impl Registry<'_> {
         };
         Ok(self
             .read_versioned_address(key)?
-            .filter(|stored| may_borrow(&stored.held)))
+            .filter(|stored| may_borrow(&stored.record)))
     }
 
     /// Applies `change` to an address record by compare-and-swap, if the record satisfies
@@ -190,12 +193,12 @@ impl Registry<'_> {
         for _ in 0..MAX_CAS_ATTEMPTS {
             let Some(stored) = self
                 .read_versioned_address(key)?
-                .filter(|stored| predicate(&stored.held))
+                .filter(|stored| predicate(&stored.record))
             else {
                 return Ok(None);
             };
 
-            let previous = stored.held.clone();
+            let previous = stored.record.clone();
             let txn = Txn::when([stored.unchanged_guard()]).then([change(stored)?]);
             if self.commit_txn(&txn, sync_mode)? {
                 return Ok(Some(previous));

@@ -58,7 +58,7 @@ impl<'a> ReservationNote<'a> {
         };
 
         let reservation = DockerContainerReservation {
-            uses: in_use,
+            in_use,
             fixed,
             id: id.to_owned(),
             name: name.to_owned(),
@@ -75,7 +75,7 @@ impl<'a> ReservationNote<'a> {
 pub struct DockerContainerReservation {
     /// Whether the container uses the address now. Otherwise the address is kept for the
     /// container's next start.
-    pub uses: bool,
+    pub in_use: bool,
     /// Whether the container requested this address with `--ip`.
     pub fixed: bool,
     /// The container's short ID.
@@ -89,7 +89,7 @@ pub struct DockerContainerReservation {
 
 impl DockerContainerReservation {
     pub fn to_note(&self, host: &str) -> String {
-        let kind = match (self.fixed, self.uses) {
+        let kind = match (self.fixed, self.in_use) {
             (false, true) => "docker",
             (false, false) => "docker-stopped",
             (true, true) => "docker-ip",
@@ -116,7 +116,7 @@ impl DockerContainerReservation {
     /// Returns a copy with `in_use` set to the given value.
     pub fn with_in_use(&self, in_use: bool) -> Self {
         Self {
-            uses: in_use,
+            in_use,
             ..self.clone()
         }
     }
@@ -148,7 +148,7 @@ mod tests {
             ("netpipe:h1/docker-ip-stopped/web/4f/7f", true, false),
         ] {
             let reservation = DockerContainerReservation::from_note("h1", text).unwrap();
-            assert_eq!((reservation.fixed, reservation.uses), (fixed, in_use));
+            assert_eq!((reservation.fixed, reservation.in_use), (fixed, in_use));
             assert_eq!(reservation.to_note("h1"), text);
             assert_eq!(DockerContainerReservation::from_note("h", text), None);
         }

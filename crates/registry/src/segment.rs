@@ -138,13 +138,13 @@ impl<'a> Registry<'a> {
     /// segment are recognised.
     #[must_use]
     pub fn with_link_names(mut self, names: &'a LinkAltnameCache) -> Self {
-        self.names = Some(names);
+        self.altname_cache = Some(names);
         self
     }
 
     /// Returns the normalised form of a segment, in which segments can be compared.
     pub fn canonical_segment(&self, segment: &Segment) -> Segment {
-        match self.names {
+        match self.altname_cache {
             Some(names) => names.canonical_segment(segment),
             None => LinkAltnameCache::default().canonical_segment(segment),
         }
@@ -167,7 +167,7 @@ impl<'a> Registry<'a> {
         networks: &NamedNetworkSpecs,
     ) -> Vec<NetworkName> {
         let segment = self.canonical_segment(segment);
-        let mut spaces = match self.names {
+        let mut spaces = match self.altname_cache {
             Some(names) => names.link_address_spaces(&segment, self.host),
             None => LinkAltnameCache::default().link_address_spaces(&segment, self.host),
         };
@@ -235,7 +235,7 @@ impl<'a> Registry<'a> {
         lookups: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
     ) -> Result<Vec<KeyValue>> {
         let lookups: BTreeSet<_> = lookups.collect();
-        if self.copy.is_some() || lookups.len() <= MAX_SINGLE_LOOKUPS {
+        if self.local_copy.is_some() || lookups.len() <= MAX_SINGLE_LOOKUPS {
             let ranges = lookups
                 .iter()
                 .map(|(space, ip)| keys::owners_of_one_ip_range(space, *ip));
@@ -291,7 +291,7 @@ impl<'a> Registry<'a> {
             .into_iter();
         Ok(conflicts
             .next()
-            .map(|conflict| (conflict.network, conflict.held)))
+            .map(|conflict| (conflict.network, conflict.existing)))
     }
 
     /// Returns the address spaces of a network's segment, except the network itself.
@@ -420,7 +420,7 @@ impl<'a> Registry<'a> {
             let key = check.key();
             let existing = if check.may_accept_existing_record() {
                 self.read_versioned_address(&key)?
-                    .filter(|existing| check.is_compatible_with(&existing.held))
+                    .filter(|existing| check.is_compatible_with(&existing.record))
             } else {
                 None
             };
@@ -432,7 +432,7 @@ impl<'a> Registry<'a> {
                 && let Some(record) = check.record
             {
                 let entry = AddressRecord {
-                    of: record.network.clone(),
+                    actual_network: record.network.clone(),
                     ..AddressRecord::new_owned_by(&record.owner)
                 };
                 guards.ops.push(Op::put(key.clone(), encode(&entry)?));
@@ -472,7 +472,7 @@ impl<'a> Registry<'a> {
                 if used_ips.contains(&check.ip)
                     && !self
                         .read_versioned_address(&key)?
-                        .is_some_and(|existing| check.is_compatible_with(&existing.held))
+                        .is_some_and(|existing| check.is_compatible_with(&existing.record))
                 {
                     // The address is in use. Return a comparison that fails, so that the caller
                     // looks up the owner.
@@ -499,7 +499,7 @@ impl<'a> Registry<'a> {
                 .find_address_owners([(&check.space, check.ip)].into_iter())?
                 .into_iter();
             if let Some(conflict) =
-                conflicts.find(|conflict| !check.is_compatible_with(&conflict.held))
+                conflicts.find(|conflict| !check.is_compatible_with(&conflict.existing))
             {
                 return Ok(Some(conflict));
             }
@@ -535,5 +535,5 @@ pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<N
 /// spare for the shared store's client, which uses it to fence off a change whose response was
 /// lost.
 pub(super) fn remaining_txn_compares(reservation: &ReservationTxn) -> usize {
-    (MAX_TXN_OPS - 1).saturating_sub(reservation.txn.compares.len() + reservation.read.len())
+    (MAX_TXN_OPS - 1).saturating_sub(reservation.txn.compares.len() + reservation.guards.len())
 }

@@ -33,7 +33,7 @@ struct StoredAddress {
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     kept: RawNetlinkAttributes,
     #[serde(skip)]
-    passing: bool,
+    is_privacy_address: bool,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -40,7 +40,7 @@ pub struct AttachRequest {
     pub peer: Option<VethPeerSpec>,
     /// Whether the container engine specifies all routes, so that a managed network must not add a
     /// default route.
-    pub own_routes: bool,
+    pub engine_sets_routes: bool,
     /// The ranges from which `auto` allocates addresses. If empty, the network's ranges apply.
     pub ranges: Vec<AddressRange>,
     /// The addresses that `auto` must not allocate.
@@ -99,7 +99,7 @@ impl AttachRequest {
             is_from_pipework: false,
             bridge_flags: Vec::new(),
             peer: None,
-            own_routes: false,
+            engine_sets_routes: false,
             ranges: Vec::new(),
             exclude: Vec::new(),
             shape: None,

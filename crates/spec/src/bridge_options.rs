@@ -97,7 +97,7 @@ impl BridgeOptions {
     pub fn into_bridge_item(self, link: &LinkSpec) -> Result<BridgeItem> {
         self.validate_for_bridge(link)?;
         Ok(BridgeItem {
-            spot: FilePosition::default(),
+            position: FilePosition::default(),
             name: link.name.clone(),
             ovs: self.selects_ovs(link),
             datapath: self.datapath,
@@ -105,7 +105,7 @@ impl BridgeOptions {
             mtu: self.mtu,
             mac: self.mac,
             stp: self.stp,
-            vlans: self.vlan_filtering.then_some(self.vlan_protocol),
+            vlan_protocol: self.vlan_filtering.then_some(self.vlan_protocol),
             ports: self.ports.into_iter().map(BridgePortItem::from).collect(),
         })
     }

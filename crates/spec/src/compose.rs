@@ -121,7 +121,7 @@ pub struct DeclaredNetworkResources {
     pub addresses: Vec<IpReservationSpec>,
     /// The service's options as written, as sorted `option=value` strings. Comparing these strings
     /// shows whether the declaration changed.
-    pub asked: Vec<String>,
+    pub raw_options: Vec<String>,
 }
 
 impl DeclaredNetworkResources {
@@ -154,7 +154,7 @@ impl DeclaredNetworkResources {
 
         self.tunnel = self.tunnel.take().map(TunnelSpec::validated).transpose()?;
         self.check_addresses()?;
-        self.asked.sort();
+        self.raw_options.sort();
         Ok(self)
     }
 

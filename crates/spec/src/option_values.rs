@@ -15,7 +15,7 @@ pub struct OptionWithGivenValues {
     /// value `true`.
     pub values: Vec<String>,
     /// Whether the option is a flag, which takes no value.
-    pub is_switch: bool,
+    pub is_flag: bool,
 }
 
 /// Lists every option of `options` with its non-default values, in declaration order.
@@ -32,7 +32,7 @@ pub fn collect_given_option_values<T: Args + Serialize>(options: &T) -> Vec<Opti
             OptionWithGivenValues {
                 key: arg.get_long().unwrap_or_default().to_owned(),
                 values,
-                is_switch: !arg.get_action().takes_values(),
+                is_flag: !arg.get_action().takes_values(),
             }
         })
         .collect()
@@ -55,7 +55,7 @@ pub fn format_as_shell_options(options: &(impl Args + Serialize)) -> String {
     for option in collect_given_option_values(options) {
         let key = &option.key;
         for value in &option.values {
-            line += &if option.is_switch {
+            line += &if option.is_flag {
                 format!(" --{key}")
             } else if value.chars().all(is_shell_safe) {
                 format!(" --{key} {value}")
@@ -73,7 +73,7 @@ impl OptionWithGivenValues {
     /// unset option.
     pub fn describe_values(&self) -> String {
         match self.values[..] {
-            [] if self.is_switch => "false".into(),
+            [] if self.is_flag => "false".into(),
             [] => "none".into(),
             _ => join_with_commas(&self.values),
         }

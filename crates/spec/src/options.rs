@@ -207,14 +207,14 @@ impl OptionValueReader for JsonOptionValue<'_> {
 pub struct DriverOptions {
     values: BTreeMap<String, Value>,
     /// The option names that callers have tried to take, used for "did you mean" hints.
-    known: Vec<String>,
+    known_keys: Vec<String>,
 }
 
 impl DriverOptions {
     pub fn new(values: BTreeMap<String, Value>) -> Self {
         Self {
             values,
-            known: Vec::new(),
+            known_keys: Vec::new(),
         }
     }
 
@@ -327,7 +327,7 @@ impl DriverOptions {
     }
 
     fn remove(&mut self, key: &str) -> Option<Value> {
-        self.known.push(key.to_owned());
+        self.known_keys.push(key.to_owned());
         self.values.remove(key)
     }
 
@@ -339,7 +339,7 @@ impl DriverOptions {
 
         let error = Error::usage(format!("there is no option `{}`", escape_and_truncate(key)));
         Err(
-            match find_similar_name(key, self.known.iter().map(String::as_str)) {
+            match find_similar_name(key, self.known_keys.iter().map(String::as_str)) {
                 Some(similar_key) => error.with_hint(format!("did you mean `{similar_key}`?")),
                 None => {
                     error.with_hint("the options are those of `netpipe attach`, without the dashes")

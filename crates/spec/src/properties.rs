@@ -171,9 +171,9 @@ fn addresses_are_valid_and_round_trip() {
 
         assert_json_round_trip::<PortMapping>(text, |ports| {
             let fits = |first: u16| first > 0 && first.checked_add(ports.count - 1).is_some();
-            fits(ports.host)
-                && fits(ports.port)
-                && ports.conflicting_host_port(ports) == Some(ports.host)
+            fits(ports.host_port)
+                && fits(ports.container_port)
+                && ports.conflicting_host_port(ports) == Some(ports.host_port)
         });
         assert_json_round_trip::<Mac>(text, |mac| mac.0[0] & 1 == 0 && mac.0 != [0; 6]);
         if let Some(LiteralOrHashedMac(mac)) =
@@ -282,7 +282,7 @@ fn pipework_lines_give_valid_requests() {
         for warning in &parsed.warnings {
             assert_printable(warning);
         }
-        let PipeworkAction::Plug(plug) = parsed.line else {
+        let PipeworkAction::Attach(plug) = parsed.action else {
             return;
         };
 

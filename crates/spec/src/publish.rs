@@ -33,9 +33,9 @@ pub struct PortMapping {
     /// `None` all addresses of both families.
     pub address: Option<IpAddr>,
     /// The first host port of the range.
-    pub host: u16,
+    pub host_port: u16,
     /// The first container port of the range.
-    pub port: u16,
+    pub container_port: u16,
     /// The number of consecutive ports.
     pub count: u16,
     pub protocol: PortProtocol,
@@ -46,16 +46,16 @@ pub struct PortMapping {
 
 impl PortMapping {
     pub fn host_ports(&self) -> RangeInclusive<u16> {
-        self.host..=self.host.saturating_add(self.count.saturating_sub(1))
+        self.host_port..=self.host_port.saturating_add(self.count.saturating_sub(1))
     }
 
     /// Returns the host port that is forwarded to the container's `port`, if this mapping covers
     /// that port.
     pub fn host_port_for(&self, port: u16) -> Option<u16> {
         let offset = port
-            .checked_sub(self.port)
+            .checked_sub(self.container_port)
             .filter(|offset| *offset < self.count)?;
-        self.host.checked_add(offset)
+        self.host_port.checked_add(offset)
     }
 
     /// Merges consecutive ports into ranges, because container engines pass a range as single
@@ -65,7 +65,7 @@ impl PortMapping {
             (
                 mapping.protocol == PortProtocol::Udp,
                 mapping.address,
-                mapping.host,
+                mapping.host_port,
             )
         });
         mappings.dedup();
@@ -73,8 +73,8 @@ impl PortMapping {
         mappings.dedup_by(|next, range| {
             let extends_range = (next.protocol, next.address, next.fabric)
                 == (range.protocol, range.address, range.fabric)
-                && range.host.checked_add(range.count) == Some(next.host)
-                && range.port.checked_add(range.count) == Some(next.port);
+                && range.host_port.checked_add(range.count) == Some(next.host_port)
+                && range.container_port.checked_add(range.count) == Some(next.container_port);
             if extends_range {
                 range.count = range.count.saturating_add(next.count);
             }
@@ -101,10 +101,10 @@ impl PortMapping {
         }
 
         let single_ports = mappings.into_iter().flat_map(|range| {
-            let ports = range.host_ports().zip(range.port..=u16::MAX);
+            let ports = range.host_ports().zip(range.container_port..=u16::MAX);
             ports.map(move |(host, port)| Self {
-                host,
-                port,
+                host_port: host,
+                container_port: port,
                 count: 1,
                 ..range
             })
@@ -132,7 +132,7 @@ impl PortMapping {
             _ => true,
         };
 
-        let first = self.host.max(other.host);
+        let first = self.host_port.max(other.host_port);
         let ports_overlap =
             self.host_ports().contains(&first) && other.host_ports().contains(&first);
         (addresses_overlap && ports_overlap && self.protocol == other.protocol).then_some(first)
@@ -169,7 +169,10 @@ impl PortMapping {
     fn validate(&self) -> Result<()> {
         let is_valid_range =
             |first: u16| first > 0 && u32::from(first) + u32::from(self.count) <= 1 << 16;
-        if self.count == 0 || !is_valid_range(self.host) || !is_valid_range(self.port) {
+        if self.count == 0
+            || !is_valid_range(self.host_port)
+            || !is_valid_range(self.container_port)
+        {
             return Err(Error::usage("ports are numbers from 1 to 65535"));
         }
 
@@ -243,8 +246,8 @@ impl FromStr for PortMapping {
 
         let mapping = Self {
             address,
-            host,
-            port,
+            host_port: host,
+            container_port: port,
             count,
             protocol: protocol.parse()?,
             fabric,
@@ -269,8 +272,8 @@ impl fmt::Display for PortMapping {
         write!(
             f,
             "{}:{}/{}",
-            format_range(self.host),
-            format_range(self.port),
+            format_range(self.host_port),
+            format_range(self.container_port),
             self.protocol
         )
     }

@@ -77,7 +77,7 @@ pub struct KvClientConfig {
     pub endpoints: Vec<MemberEndpointUrl>,
     /// Queried for further members at each connection attempt, so that an open store follows its
     /// members when they move.
-    pub directory: Option<Arc<dyn CurrentMemberUrlProvider>>,
+    pub member_provider: Option<Arc<dyn CurrentMemberUrlProvider>>,
     pub tls: ClientTlsFiles,
     /// The user and password; `None` without authentication, or if the client certificate names the
     /// user.
@@ -86,19 +86,19 @@ pub struct KvClientConfig {
     pub request_timeout: Duration,
     /// If set, opening the store probes it and fails unless it responds within this time; for
     /// callers that can work without the store. With `None`, nothing is sent before the first call.
-    pub answer_within: Option<Duration>,
+    pub probe_timeout: Option<Duration>,
 }
 
 impl KvClientConfig {
     pub fn new(endpoints: impl IntoIterator<Item = MemberEndpointUrl>) -> Self {
         Self {
             endpoints: endpoints.into_iter().collect(),
-            directory: None,
+            member_provider: None,
             tls: ClientTlsFiles::default(),
             user: None,
             dial_timeout: DIAL_TIMEOUT,
             request_timeout: REQUEST_TIMEOUT,
-            answer_within: None,
+            probe_timeout: None,
         }
     }
 

@@ -13,12 +13,15 @@ use netpipe_base::{Error, lock_ignoring_poison};
 #[derive(Debug, Clone)]
 pub enum StoreLocation {
     /// The embedded store in a state directory, or the local member that has imported it.
-    Host { state_dir: PathBuf, mark: Vec<u8> },
+    Host {
+        state_dir: PathBuf,
+        marker_key: Vec<u8>,
+    },
     /// The keys under `prefix` in a netpipe cluster or any etcd.
     Shared {
-        access: Box<KvClientConfig>,
+        client_config: Box<KvClientConfig>,
         prefix: String,
-        mark: Vec<u8>,
+        marker_key: Vec<u8>,
     },
 }
 
@@ -26,7 +29,7 @@ pub enum StoreLocation {
 /// embedded store, or the member list changes.
 pub(crate) struct LazyStoreHandle {
     location: StoreLocation,
-    open: Mutex<Option<(Arc<dyn WatchableKv>, TakeoverMemberUrls)>>,
+    cached: Mutex<Option<(Arc<dyn WatchableKv>, TakeoverMemberUrls)>>,
 }
 
 /// The endpoints that replace the embedded store; `None` unless a member has imported it.
@@ -35,10 +38,7 @@ type TakeoverMemberUrls = Option<Vec<MemberEndpointUrl>>;
 impl LazyStoreHandle {
     pub(crate) fn new(location: StoreLocation) -> Self {
         let cached = Mutex::default();
-        Self {
-            location,
-            open: cached,
-        }
+        Self { location, cached }
     }
 
     /// Returns the store, and opens it if needed. A missing embedded store reads as empty, and is
@@ -59,7 +59,7 @@ impl LazyStoreHandle {
         let members = member_config
             .as_ref()
             .map(|client_config| client_config.endpoints.clone());
-        let lock_cache = || lock_ignoring_poison(&self.open);
+        let lock_cache = || lock_ignoring_poison(&self.cached);
         if let Some((store, _)) = lock_cache()
             .as_ref()
             .filter(|(_, cached_members)| *cached_members == members)
@@ -94,15 +94,15 @@ impl LazyStoreHandle {
     ) -> KvResult<Arc<dyn WatchableKv>, Error> {
         Ok(match &self.location {
             StoreLocation::Shared {
-                access: client_config,
+                client_config,
                 prefix,
-                mark: marker_key,
+                marker_key,
             } => client_config
                 .open_watchable(prefix, marker_key.clone())?
                 .into(),
             StoreLocation::Host {
                 state_dir,
-                mark: marker_key,
+                marker_key,
             } => match member_config {
                 Some(client_config) => client_config.open_watchable("", marker_key.clone())?.into(),
                 None => Arc::new(LocalKv::open_read_only(state_dir)),

@@ -13,7 +13,7 @@ pub enum FlagValueKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EtcdFlagSupport {
     /// The flag works as it does in etcd.
-    Meant,
+    Supported,
     /// The flag has no effect, because netpipe lacks the feature. A non-default value causes a
     /// warning.
     Ignored,
@@ -24,10 +24,10 @@ pub struct ServerFlagDefinition {
     /// The flag's name in etcd.
     pub name: &'static str,
     /// netpipe's shorter name for the flag, which the help shows; `None` if it has no alias.
-    pub own: Option<&'static str>,
+    pub alias: Option<&'static str>,
     pub kind: FlagValueKind,
     pub default: &'static str,
-    pub meaning: EtcdFlagSupport,
+    pub support: EtcdFlagSupport,
     /// The help text; empty for flags that the help does not list.
     pub help: &'static str,
 }
@@ -35,13 +35,13 @@ pub struct ServerFlagDefinition {
 impl ServerFlagDefinition {
     /// Gives the flag a shorter netpipe name.
     const fn with_alias(mut self, alias: &'static str) -> Self {
-        self.own = Some(alias);
+        self.alias = Some(alias);
         self
     }
 
     /// Returns the name that netpipe's help shows: the alias, or else etcd's name.
     pub fn display_name(&self) -> &'static str {
-        self.own.unwrap_or(self.name)
+        self.alias.unwrap_or(self.name)
     }
 
     /// Returns the name of the flag's environment variable (etcd: `flags.FlagToEnv`).
@@ -57,7 +57,7 @@ pub fn find_flag_definition(name: &str) -> Option<&'static ServerFlagDefinition>
     let find = |candidate: &str| {
         FLAGS
             .iter()
-            .find(|flag| flag.name == candidate || flag.own == Some(candidate))
+            .find(|flag| flag.name == candidate || flag.alias == Some(candidate))
     };
     find(name).or_else(|| find(unprefixed))
 }
@@ -70,10 +70,10 @@ const fn define_value_flag(
 ) -> ServerFlagDefinition {
     ServerFlagDefinition {
         name,
-        own: None,
+        alias: None,
         kind: FlagValueKind::Value(placeholder),
         default,
-        meaning: EtcdFlagSupport::Meant,
+        support: EtcdFlagSupport::Supported,
         help,
     }
 }
@@ -85,10 +85,10 @@ const fn define_bool_flag(
 ) -> ServerFlagDefinition {
     ServerFlagDefinition {
         name,
-        own: None,
+        alias: None,
         kind: FlagValueKind::Switch,
         default,
-        meaning: EtcdFlagSupport::Meant,
+        support: EtcdFlagSupport::Supported,
         help,
     }
 }
@@ -99,7 +99,7 @@ const fn define_hidden_flag(name: &'static str, default: &'static str) -> Server
 
 const fn define_ignored_flag(name: &'static str, default: &'static str) -> ServerFlagDefinition {
     ServerFlagDefinition {
-        meaning: EtcdFlagSupport::Ignored,
+        support: EtcdFlagSupport::Ignored,
         ..define_hidden_flag(name, default)
     }
 }
@@ -109,7 +109,7 @@ const fn define_ignored_bool_flag(
     default: &'static str,
 ) -> ServerFlagDefinition {
     ServerFlagDefinition {
-        meaning: EtcdFlagSupport::Ignored,
+        support: EtcdFlagSupport::Ignored,
         ..define_bool_flag(name, default, "")
     }
 }

@@ -28,7 +28,7 @@ pub struct InterfaceAddress {
     /// addresses do.
     pub temporary: bool,
     /// The address's remaining valid and preferred lifetimes, in seconds. `u32::MAX` means forever.
-    pub left: (u32, u32),
+    pub lifetimes: (u32, u32),
 }
 
 impl InterfaceAddress {
@@ -117,7 +117,7 @@ fn parse_address_message(reply: RouteNetlinkMessage) -> Option<InterfaceAddress>
         prefix_route: !flags.contains(AddressFlags::Noprefixroute),
         link_scope: message.header.scope == AddressScope::Link,
         temporary: !flags.contains(AddressFlags::Permanent),
-        left: lifetimes,
+        lifetimes,
     })
 }
 

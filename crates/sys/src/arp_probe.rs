@@ -53,12 +53,12 @@ impl NeighbourQuery {
 #[derive(Debug, Default)]
 pub struct NeighbourReplies {
     /// The addresses of the neighbours that replied.
-    pub from: Vec<IpAddr>,
+    pub responders: Vec<IpAddr>,
     /// The MAC of each neighbour in `responders`, in the same order.
     pub macs: Vec<Mac>,
     /// The packet sockets used for the probe. Closing each takes about 15 ms, an RCU grace period
     /// (`packet_release` in net/packet/af_packet.c), so the caller chooses when to drop them.
-    pub spent: Vec<OwnedFd>,
+    pub used_sockets: Vec<OwnedFd>,
 }
 
 /// The interface from which queries are sent, and their source MAC.
@@ -171,12 +171,12 @@ fn query_with_retransmits(
 ) -> Result<NeighbourReplies> {
     let error_context = || "cannot ask the neighbours".to_owned();
     let mut replies = NeighbourReplies {
-        spent: open_reply_sockets(interface.index, queries).or_fail_with(error_context)?,
+        used_sockets: open_reply_sockets(interface.index, queries).or_fail_with(error_context)?,
         ..NeighbourReplies::default()
     };
 
     let mut next_send = Instant::now();
-    while let Some(unanswered) = unanswered_queries(queries, &replies.from) {
+    while let Some(unanswered) = unanswered_queries(queries, &replies.responders) {
         interrupt.fail_if_interrupted()?;
         let now = Instant::now();
         if now >= deadline {
@@ -187,20 +187,24 @@ fn query_with_retransmits(
             for query in unanswered {
                 let frame = query.build_frame(interface.mac);
                 // Any of the sockets can send any frame.
-                send_frame_ignoring_transient_errors(&replies.spent[0], interface.index, &frame)
-                    .or_fail_with(error_context)?;
+                send_frame_ignoring_transient_errors(
+                    &replies.used_sockets[0],
+                    interface.index,
+                    &frame,
+                )
+                .or_fail_with(error_context)?;
             }
             next_send = now + retransmit_interval;
         }
 
-        let sockets: Vec<_> = replies.spent.iter().map(AsFd::as_fd).collect();
+        let sockets: Vec<_> = replies.used_sockets.iter().map(AsFd::as_fd).collect();
         interrupt
             .wait_any_readable(&sockets, Some(next_send.min(deadline)))
             .or_fail_with(error_context)?;
         interrupt.fail_if_interrupted()?;
 
-        for socket in &replies.spent {
-            collect_pending_replies(socket, queries, &mut replies.from, &mut replies.macs)
+        for socket in &replies.used_sockets {
+            collect_pending_replies(socket, queries, &mut replies.responders, &mut replies.macs)
                 .or_fail_with(error_context)?;
         }
     }

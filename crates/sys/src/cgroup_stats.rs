@@ -348,7 +348,7 @@ pub struct CgroupDetailedStats {
     pub throttling: Option<CpuThrottling>,
     /// How often the cgroup reached its memory limit.
     pub limit_hits: u64,
-    pub most_memory: u64,
+    pub peak_memory: u64,
     pub reservation: u64,
     pub swap_limit: u64,
     pub processes: usize,
@@ -414,7 +414,7 @@ fn read_detailed_stats_v1(
             .map(|_| CpuThrottling::parse_cpu_stat(&files.read(limits, "cpu.stat"))),
         cpu_shares: read_limit("cpu.shares"),
         limit_hits: read_u64_file(files, memory, "memory.failcnt").unwrap_or(0),
-        most_memory: read_u64_file(files, memory, "memory.max_usage_in_bytes").unwrap_or(0),
+        peak_memory: read_u64_file(files, memory, "memory.max_usage_in_bytes").unwrap_or(0),
         reservation: read_memory_limit_if_set(files, memory, "memory.soft_limit_in_bytes")
             .unwrap_or(0),
         swap_limit: read_memory_limit_if_set(files, memory, "memory.memsw.limit_in_bytes")
@@ -444,7 +444,7 @@ fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailed
         cpu_period: cpu_max_fields.next().flatten(),
         cpu_shares: read_cached_u64_setting(files, group, "cpu.weight").map(weight_to_shares),
         limit_hits: find_stat_value(&files.read(group, "memory.events"), "max"),
-        most_memory: read_u64_file(files, group, "memory.peak").unwrap_or(0),
+        peak_memory: read_u64_file(files, group, "memory.peak").unwrap_or(0),
         reservation: read_cached_u64_setting(files, group, "memory.low").unwrap_or(0),
         swap_limit: read_cached_u64_setting(files, group, "memory.swap.max").unwrap_or(0),
         processes: files.read(group, "cgroup.procs").lines().count(),

@@ -108,10 +108,10 @@ pub struct ConntrackFlow {
     pub source: SocketAddr,
     pub destination: SocketAddr,
     /// The source address of reply packets, which is the real server after DNAT.
-    pub answerer: SocketAddr,
+    pub reply_source: SocketAddr,
     pub is_source_translated: bool,
     /// The request body that identifies this entry for deletion.
-    name: Vec<u8>,
+    key: Vec<u8>,
 }
 
 impl ConntrackFlow {
@@ -126,9 +126,9 @@ impl ConntrackFlow {
             transport,
             source: tuple_socket_addr(original, 0)?,
             destination: tuple_socket_addr(original, 1)?,
-            answerer: tuple_socket_addr(reply, 0)?,
+            reply_source: tuple_socket_addr(reply, 0)?,
             is_source_translated: attributes.find_be32(CTA_STATUS)? & IPS_SRC_NAT != 0,
-            name: build_flow_key(body)?,
+            key: build_flow_key(body)?,
         })
     }
 }
@@ -175,7 +175,7 @@ pub fn delete_matching_tcp_udp_flows(
     mut is_stale: impl FnMut(&ConntrackFlow) -> bool,
 ) -> KernelResult<usize> {
     delete_matching_flows(&DUMP_ALL_FILTER, ConntrackFlow::parse, |flow| {
-        is_stale(&flow).then_some(flow.name)
+        is_stale(&flow).then_some(flow.key)
     })
 }
 
@@ -208,7 +208,7 @@ pub fn delete_matching_udp_flows(
     });
 
     delete_matching_flows(&filter.0, ConntrackFlow::parse, |flow| {
-        (flow.transport == L4Protocol::Udp && is_stale(&flow)).then_some(flow.name)
+        (flow.transport == L4Protocol::Udp && is_stale(&flow)).then_some(flow.key)
     })
 }
 
@@ -235,14 +235,14 @@ pub fn delete_unreplied_tcp_flows(
             && full_timeout.saturating_sub(attributes.find_be32(CTA_TIMEOUT)?)
                 >= SYN_REPLY_TIMEOUT_SECS
         {
-            silent_servers.borrow_mut().insert(flow.answerer.ip());
+            silent_servers.borrow_mut().insert(flow.reply_source.ip());
         }
         is_candidate.then_some(flow)
     };
 
     delete_matching_flows(&filter.0, parse_entry, |flow| {
-        let is_silent = silent_servers.borrow().contains(&flow.answerer.ip());
-        is_silent.then_some(flow.name)
+        let is_silent = silent_servers.borrow().contains(&flow.reply_source.ip());
+        is_silent.then_some(flow.key)
     })
 }
 
@@ -348,7 +348,7 @@ pub fn count_open_flows_by_server() -> KernelResult<BTreeMap<IpAddr, usize>> {
                     <= UDP_OPEN_MAX_IDLE_SECS
             }
         };
-        is_open.then(|| flow.answerer.ip())
+        is_open.then(|| flow.reply_source.ip())
     };
 
     let dump_result = NetlinkSocket::open_protocol(NETLINK_NETFILTER).and_then(|mut socket| {

@@ -61,7 +61,7 @@ pub struct Dhcp4Binding {
     pub address: Ipv4Addr,
     pub server: Ipv4Addr,
     /// The seconds remaining until renewal (T1), rebinding (T2) and expiry.
-    pub left: (u32, u32, u32),
+    pub remaining_secs: (u32, u32, u32),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,7 +114,7 @@ impl From<&Dhcp4Lease> for Dhcp4Binding {
         Self {
             address: lease.address,
             server: lease.server,
-            left: (lease.renew, lease.rebind, lease.seconds),
+            remaining_secs: (lease.renew, lease.rebind, lease.seconds),
         }
     }
 }
@@ -132,7 +132,7 @@ fn build_init_reboot_lease(address: Ipv4Addr) -> DhcpV4Lease {
 pub enum DhcpOrSlaacResult {
     V4(Dhcp4Lease),
     V6(Dhcp6Lease),
-    Routers(Vec<crate::slaac::SlaacAddress>),
+    Slaac(Vec<crate::slaac::SlaacAddress>),
 }
 
 fn build_mozim_config(client_config: &Dhcp4ClientConfig) -> Result<DhcpV4Config> {
@@ -223,7 +223,7 @@ pub(super) async fn request_lease_async(
         let mut active_client = client.map_err(dhcp_client_error)?;
         let state = tokio::select! {
             biased;
-            () = sleep_until(silence_deadline), if stop_on_silence && sniffer.flaw.is_none() => match sniffer.flaw {
+            () = sleep_until(silence_deadline), if stop_on_silence && sniffer.last_reply_problem.is_none() => match sniffer.last_reply_problem {
                 None => return Ok(None),
                 Some(_) => None,
             },
@@ -260,7 +260,7 @@ fn no_lease_error(
 ) -> Error {
     let dev = &client_config.dev;
     let seconds = timeout.as_secs_f64().round();
-    match &sniffer.flaw {
+    match &sniffer.last_reply_problem {
         Some(flaw) => Error::failed(format!(
             "no DHCP server gave `{dev}` a usable address in {seconds} s: {flaw}"
         ))
@@ -296,7 +296,7 @@ pub fn send_release(
         deadline,
         &uninterrupted,
     )?;
-    close_sockets_in_background(replies.spent);
+    close_sockets_in_background(replies.used_sockets);
     let next_hop_mac = replies.macs.first().copied().unwrap_or(BROADCAST_MAC);
 
     let options = [(OPTION_SERVER_ID, binding.server)];

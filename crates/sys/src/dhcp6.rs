@@ -33,7 +33,7 @@ pub struct Dhcp6Binding {
     pub address: Ipv6Addr,
     pub server: Vec<u8>,
     /// The seconds remaining until renewal (T1), rebinding (T2) and expiry.
-    pub left: (u32, u32, u32),
+    pub remaining_secs: (u32, u32, u32),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,7 +83,7 @@ fn configured_uuid_to_duid(client_config: &Dhcp6ClientConfig<'_>) -> DhcpV6Duid 
 }
 
 fn build_mozim_lease(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Binding) -> DhcpV6Lease {
-    let (renew, rebind, expiry) = binding.left;
+    let (renew, rebind, expiry) = binding.remaining_secs;
     let renew = renew.max(1);
     let rebind = rebind.max(renew);
 
@@ -145,7 +145,7 @@ pub fn send_release(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Bindin
 
 pub(super) struct Dhcp6RenewalClient {
     client: DhcpV6Client,
-    holds: bool,
+    has_lease: bool,
     not_before: Instant,
 }
 
@@ -163,7 +163,7 @@ impl Dhcp6RenewalClient {
 
         Ok(Self {
             client,
-            holds: binding.is_some(),
+            has_lease: binding.is_some(),
             not_before: Instant::now(),
         })
     }
@@ -173,10 +173,10 @@ impl Dhcp6RenewalClient {
             sleep_until(self.not_before).await;
             match self.client.run().await {
                 Ok(DhcpV6State::Done(lease)) => {
-                    self.holds = true;
-                    return DhcpClientEvent::Given6(Dhcp6Lease::from(&*lease));
+                    self.has_lease = true;
+                    return DhcpClientEvent::Leased6(Dhcp6Lease::from(&*lease));
                 }
-                Ok(DhcpV6State::Solicit) if std::mem::take(&mut self.holds) => {
+                Ok(DhcpV6State::Solicit) if std::mem::take(&mut self.has_lease) => {
                     return DhcpClientEvent::Lost6;
                 }
                 Ok(_) => {}
@@ -184,7 +184,7 @@ impl Dhcp6RenewalClient {
                 Err(_) => {
                     self.client.clean_up();
                     self.not_before = Instant::now() + RETRY_DELAY;
-                    if std::mem::take(&mut self.holds) {
+                    if std::mem::take(&mut self.has_lease) {
                         return DhcpClientEvent::Lost6;
                     }
                 }

@@ -38,8 +38,8 @@ const REACQUIRE_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
 
 #[derive(Debug)]
 pub enum DhcpClientEvent {
-    Given4(Dhcp4Lease),
-    Given6(Dhcp6Lease),
+    Leased4(Dhcp4Lease),
+    Leased6(Dhcp6Lease),
     /// The DHCPv4 lease was refused or has expired, so the address must no longer be used. The
     /// client goes on to request a new lease.
     Lost4,
@@ -81,7 +81,7 @@ impl DhcpRenewalClient {
     pub fn set_v4_binding(&mut self, binding: Option<Dhcp4Binding>) -> Result<()> {
         if let Some(client) = &mut self.v4 {
             client.state = match binding {
-                Some(binding) => Dhcp4ClientState::Held(RenewalSchedule::from_binding(&binding)?),
+                Some(binding) => Dhcp4ClientState::Bound(RenewalSchedule::from_binding(&binding)?),
                 None => Dhcp4ClientState::Lost(Instant::now() + RETRY_DELAY),
             };
         }
@@ -130,14 +130,14 @@ async fn await_any_fd_readable(watched: &[BorrowedFd<'_>]) {
 /// Renews one DHCPv4 lease. A pending request is kept in `state`, so that it continues after
 /// another event has woken the caller.
 struct Dhcp4RenewalClient {
-    asking: Dhcp4ClientConfig,
-    tap: OwnDhcpReplySniffer,
+    client_config: Dhcp4ClientConfig,
+    sniffer: OwnDhcpReplySniffer,
     state: Dhcp4ClientState,
 }
 
 enum Dhcp4ClientState {
-    Held(RenewalSchedule),
-    Asked(Pin<Box<dyn Future<Output = Result<Option<Dhcp4Lease>>> + Send>>),
+    Bound(RenewalSchedule),
+    Requesting(Pin<Box<dyn Future<Output = Result<Option<Dhcp4Lease>>> + Send>>),
     /// The client has no lease, and requests a new one at this instant.
     Lost(Instant),
 }
@@ -155,10 +155,10 @@ impl Dhcp4RenewalClient {
         }
 
         Ok(Self {
-            tap: OwnDhcpReplySniffer::open(client_config.link).or_fail_with(error_context)?,
-            asking: client_config,
+            sniffer: OwnDhcpReplySniffer::open(client_config.link).or_fail_with(error_context)?,
+            client_config,
             state: match binding {
-                Some(binding) => Dhcp4ClientState::Held(RenewalSchedule::from_binding(&binding)?),
+                Some(binding) => Dhcp4ClientState::Bound(RenewalSchedule::from_binding(&binding)?),
                 None => Dhcp4ClientState::Lost(Instant::now()),
             },
         })
@@ -167,15 +167,17 @@ impl Dhcp4RenewalClient {
     async fn run_until_event(&mut self) -> Result<DhcpClientEvent> {
         loop {
             match &mut self.state {
-                Dhcp4ClientState::Held(renewal) => {
-                    let Some(lease) = renewal.renew_when_due(&self.asking, &mut self.tap).await?
+                Dhcp4ClientState::Bound(renewal) => {
+                    let Some(lease) = renewal
+                        .renew_when_due(&self.client_config, &mut self.sniffer)
+                        .await?
                     else {
                         self.state = Dhcp4ClientState::Lost(Instant::now());
                         return Ok(DhcpClientEvent::Lost4);
                     };
                     return self.accept_lease(lease);
                 }
-                Dhcp4ClientState::Asked(request) => match request.await {
+                Dhcp4ClientState::Requesting(request) => match request.await {
                     Ok(Some(lease)) => return self.accept_lease(lease),
                     Ok(None) | Err(_) => {
                         self.state = Dhcp4ClientState::Lost(Instant::now() + RETRY_DELAY);
@@ -183,11 +185,11 @@ impl Dhcp4RenewalClient {
                 },
                 Dhcp4ClientState::Lost(until) => {
                     sleep_until(*until).await;
-                    let client_config = self.asking.clone();
+                    let client_config = self.client_config.clone();
                     let request = async move {
                         request_lease_async(&client_config, None, REACQUIRE_TIMEOUT, false, 1).await
                     };
-                    self.state = Dhcp4ClientState::Asked(Box::pin(request));
+                    self.state = Dhcp4ClientState::Requesting(Box::pin(request));
                 }
             }
         }
@@ -195,8 +197,8 @@ impl Dhcp4RenewalClient {
 
     fn accept_lease(&mut self, lease: Dhcp4Lease) -> Result<DhcpClientEvent> {
         self.state =
-            Dhcp4ClientState::Held(RenewalSchedule::from_binding(&Dhcp4Binding::from(&lease))?);
-        Ok(DhcpClientEvent::Given4(lease))
+            Dhcp4ClientState::Bound(RenewalSchedule::from_binding(&Dhcp4Binding::from(&lease))?);
+        Ok(DhcpClientEvent::Leased4(lease))
     }
 }
 
@@ -209,7 +211,7 @@ pub fn renew_lease_now(
 ) -> Result<Option<Dhcp4Lease>> {
     interrupt.fail_if_interrupted()?;
     let binding = Dhcp4Binding {
-        left: (0, 2, 4),
+        remaining_secs: (0, 2, 4),
         ..*binding
     };
 
@@ -229,16 +231,16 @@ pub fn renew_lease_now(
 /// The renewal timers of a DHCPv4 lease. Times are on `CLOCK_BOOTTIME`, which keeps running during
 /// suspend, as the server's clock does.
 struct RenewalSchedule {
-    held: Dhcp4Binding,
+    binding: Dhcp4Binding,
     /// When to renew (unicast to the server), when to rebind (broadcast), and when the lease
     /// expires.
     times: (Duration, Duration, Duration),
     /// The transaction id of the unanswered renewal request, and when to retransmit it.
-    open: Option<(u32, Duration)>,
+    pending_request: Option<(u32, Duration)>,
     /// The next retransmit delay for a lease that was already due for rebinding at the start;
     /// otherwise `None`. The delay starts short and doubles up to [`MIN_RETRANSMIT_INTERVAL`], so
     /// that a server that has lost its leases learns of this lease soon after it is back.
-    overdue: Option<Duration>,
+    overdue_delay: Option<Duration>,
     /// The UDP socket on port 68. It stays open until the reply arrives; otherwise the kernel would
     /// answer the server with ICMP port unreachable.
     socket: Option<UdpSocket>,
@@ -248,12 +250,12 @@ impl RenewalSchedule {
     fn from_binding(binding: &Dhcp4Binding) -> Result<Self> {
         let now = read_boottime_clock()?;
         let after = |seconds: u32| now + Duration::from_secs(seconds.into());
-        let (renew, rebind, expiry) = binding.left;
+        let (renew, rebind, expiry) = binding.remaining_secs;
         Ok(Self {
-            held: *binding,
+            binding: *binding,
             times: (after(renew), after(rebind), after(expiry)),
-            open: None,
-            overdue: (rebind == 0).then_some(RETRY_DELAY),
+            pending_request: None,
+            overdue_delay: (rebind == 0).then_some(RETRY_DELAY),
             socket: None,
         })
     }
@@ -273,11 +275,11 @@ impl RenewalSchedule {
             }
 
             let is_due = self
-                .open
+                .pending_request
                 .is_none_or(|(_, retransmit_at)| now >= retransmit_at);
             if now >= renew && is_due {
                 let (server, phase_end) = if now < rebind {
-                    (Some(self.held.server), rebind)
+                    (Some(self.binding.server), rebind)
                 } else {
                     (None, expiry)
                 };
@@ -293,15 +295,15 @@ impl RenewalSchedule {
 
                 let retransmit_at = now
                     + self
-                        .overdue
+                        .overdue_delay
                         .unwrap_or(((phase_end - now) / 2).max(MIN_RETRANSMIT_INTERVAL));
-                self.overdue = self
-                    .overdue
+                self.overdue_delay = self
+                    .overdue_delay
                     .map(|pause| MIN_RETRANSMIT_INTERVAL.min(pause * 2));
-                self.open = Some((xid, retransmit_at.min(phase_end)));
+                self.pending_request = Some((xid, retransmit_at.min(phase_end)));
             }
 
-            let (xid, until) = self.open.unzip();
+            let (xid, until) = self.pending_request.unzip();
             tokio::select! {
                 biased;
                 result = sniffer.wait_for_reply(xid) => return Ok(result),
@@ -320,10 +322,11 @@ impl RenewalSchedule {
     ) -> std::io::Result<()> {
         let socket = match self.socket.take() {
             Some(socket) => socket,
-            None => open_client_socket(client_config, self.held.address)?,
+            None => open_client_socket(client_config, self.binding.address)?,
         };
 
-        let message = build_client_message(client_config, DHCPREQUEST, xid, self.held.address, &[]);
+        let message =
+            build_client_message(client_config, DHCPREQUEST, xid, self.binding.address, &[]);
         let destination = server.unwrap_or(Ipv4Addr::BROADCAST);
         let result = socket.send_to(&message, (destination, 67));
         self.socket = Some(socket);

@@ -33,9 +33,9 @@ const DHCPOFFER: u8 = 2;
 pub struct OwnDhcpReplySniffer {
     socket: AsyncFd<OwnedFd>,
     /// The transaction ids of the most recent requests seen on the link.
-    own: Vec<u32>,
+    request_xids: Vec<u32>,
     /// Why the most recent server reply was unusable; `None` if no reply has arrived.
-    pub flaw: Option<String>,
+    pub last_reply_problem: Option<String>,
 }
 
 impl OwnDhcpReplySniffer {
@@ -43,8 +43,8 @@ impl OwnDhcpReplySniffer {
         let socket = open_packet_socket(link, libc::ETH_P_ALL, Some(&mut build_bpf_filter()))?;
         Ok(Self {
             socket: crate::watch::register_async_fd(socket)?,
-            own: Vec::new(),
-            flaw: None,
+            request_xids: Vec::new(),
+            last_reply_problem: None,
         })
     }
 
@@ -116,23 +116,23 @@ impl OwnDhcpReplySniffer {
         const MAX_TRACKED_XIDS: usize = 16;
 
         if !message.is_reply {
-            if !self.own.contains(&message.xid) {
-                self.own.push(message.xid);
-                let surplus = self.own.len().saturating_sub(MAX_TRACKED_XIDS);
-                self.own.drain(..surplus);
+            if !self.request_xids.contains(&message.xid) {
+                self.request_xids.push(message.xid);
+                let surplus = self.request_xids.len().saturating_sub(MAX_TRACKED_XIDS);
+                self.request_xids.drain(..surplus);
             }
             return false;
         }
 
-        if !self.own.contains(&message.xid) {
+        if !self.request_xids.contains(&message.xid) {
             return false;
         }
 
         if message.kind == DHCPNAK {
-            self.flaw = Some("it refused the address".into());
+            self.last_reply_problem = Some("it refused the address".into());
             return true;
         }
-        self.flaw = Some(message.describe_why_unusable());
+        self.last_reply_problem = Some(message.describe_why_unusable());
         false
     }
 }

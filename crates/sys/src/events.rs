@@ -50,18 +50,18 @@ pub(super) const IGNORED_NETLINK_PORT_IDS: Range<u32> =
 pub enum RtnetlinkEvent {
     /// A link on the host was created, or may have changed.
     Link(Box<Link>),
-    LinkGone(Box<Link>),
+    LinkDeleted(Box<Link>),
     /// The state or VLANs of a bridge port have changed.
     Port(Box<Link>),
     /// An address, route, rule or tunnel peer of the host has changed.
     Routing,
     Forwarding,
     /// An address was deleted from the host's link with this index. This also changes the routes.
-    AddressGone(u32),
+    AddressDeleted(u32),
     /// Something changed in another namespace, identified by its nsid on the host. If the interface
     /// index is present, only that link changed.
-    Inside(i32, Option<u32>),
-    NamespaceGone(i32),
+    OtherNamespace(i32, Option<u32>),
+    NamespaceDeleted(i32),
     /// The socket's buffer overflowed, and the kernel dropped notifications.
     Overflow,
 }
@@ -81,7 +81,7 @@ pub struct RtnetlinkSubscription {
     /// The nsid that the host's namespace has for itself, if some program has assigned one. Kernels
     /// before 2026 tag the host's own notifications with this nsid (`do_one_broadcast` in
     /// net/netlink/af_netlink.c).
-    own: Option<i32>,
+    host_nsid: Option<i32>,
 }
 
 fn get_own_nsid() -> io::Result<Option<i32>> {
@@ -119,7 +119,7 @@ impl RtnetlinkSubscription {
         Ok(Self {
             socket,
             datagram,
-            own: host_nsid,
+            host_nsid,
         })
     }
 
@@ -151,7 +151,7 @@ impl RtnetlinkSubscription {
             if self.datagram[4..6] == libc::RTM_NEWNSID.to_ne_bytes() {
                 // The new nsid may be the host's own. If the lookup fails, it is retried on the
                 // next RTM_NEWNSID.
-                self.own = self.own.or_else(|| get_own_nsid().ok()?);
+                self.host_nsid = self.host_nsid.or_else(|| get_own_nsid().ok()?);
                 continue;
             }
 
@@ -164,7 +164,7 @@ impl RtnetlinkSubscription {
                 {
                     None
                 }
-                Some(nsid) => Some(RtnetlinkEvent::Inside(
+                Some(nsid) => Some(RtnetlinkEvent::OtherNamespace(
                     nsid,
                     parse_changed_ifindex(&self.datagram[..length]),
                 )),
@@ -177,7 +177,7 @@ impl RtnetlinkSubscription {
 
     /// Returns whether `nsid` refers to the host's own namespace.
     pub fn is_host_nsid(&self, nsid: i32) -> bool {
-        Some(nsid) == self.own
+        Some(nsid) == self.host_nsid
     }
 }
 
@@ -234,15 +234,15 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
             link().map(RtnetlinkEvent::Port)
         }
         libc::RTM_NEWLINK => link().map(RtnetlinkEvent::Link),
-        libc::RTM_DELLINK => link().map(RtnetlinkEvent::LinkGone),
+        libc::RTM_DELLINK => link().map(RtnetlinkEvent::LinkDeleted),
         // NETNSA_NSID follows `struct rtgenmsg` (linux/net_namespace.h).
         libc::RTM_DELNSID => {
             let id = parse_u32(find_attribute(body.get(4..)?, 1)?)?;
-            Some(RtnetlinkEvent::NamespaceGone(id.cast_signed()))
+            Some(RtnetlinkEvent::NamespaceDeleted(id.cast_signed()))
         }
         libc::RTM_NEWNETCONF | libc::RTM_DELNETCONF => Some(RtnetlinkEvent::Forwarding),
         // Bytes 4 to 7 of the body are `ifa_index`.
-        libc::RTM_DELADDR => Some(RtnetlinkEvent::AddressGone(parse_u32(body.get(4..8)?)?)),
+        libc::RTM_DELADDR => Some(RtnetlinkEvent::AddressDeleted(parse_u32(body.get(4..8)?)?)),
         // Ignore the routes of routing daemons, which are numerous and change constantly. Byte 5 is
         // `rtm_protocol`.
         libc::RTM_NEWROUTE | libc::RTM_DELROUTE

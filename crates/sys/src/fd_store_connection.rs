@@ -26,8 +26,8 @@ pub struct ConnectionKeptAcrossRestart {
     /// The connection's socket. It may actually be a TCP socket, which is read and written with the
     /// same system calls.
     pub socket: UnixStream,
-    kept: Option<StoredFdGuard>,
-    seen: usize,
+    store_guard: Option<StoredFdGuard>,
+    peeked_bytes: usize,
 }
 
 impl ConnectionKeptAcrossRestart {
@@ -66,14 +66,14 @@ impl ConnectionKeptAcrossRestart {
         let peeked_bytes = 0;
         Ok(Self {
             socket,
-            kept: guard,
-            seen: peeked_bytes,
+            store_guard: guard,
+            peeked_bytes,
         })
     }
 
     fn consume_peeked_request(&mut self) -> Option<StoredFdGuard> {
-        let guard = self.kept.take()?;
-        let mut request = vec![0; self.seen];
+        let guard = self.store_guard.take()?;
+        let mut request = vec![0; self.peeked_bytes];
         let _ = recv(self.socket.as_raw_fd(), &mut request, MsgFlags::empty());
         Some(guard)
     }
@@ -87,19 +87,19 @@ impl AsyncRead for ConnectionKeptAcrossRestart {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> IoPoll {
-        while self.kept.is_some() && self.seen < MAX_PRESERVED_REQUEST_BYTES {
+        while self.store_guard.is_some() && self.peeked_bytes < MAX_PRESERVED_REQUEST_BYTES {
             ready!(self.socket.poll_read_ready(cx))?;
             let state = self.socket.ready(Interest::READABLE).now_or_never();
             let is_closed = state.transpose()?.is_some_and(Ready::is_read_closed);
 
-            let mut peeked = vec![0; self.seen + buffer.remaining()];
+            let mut peeked = vec![0; self.peeked_bytes + buffer.remaining()];
             let peek = || match recv(self.socket.as_raw_fd(), &mut peeked, MsgFlags::MSG_PEEK) {
-                Ok(count) if count > self.seen => Ok(count),
-                _ if is_closed => Ok(self.seen),
+                Ok(count) if count > self.peeked_bytes => Ok(count),
+                _ if is_closed => Ok(self.peeked_bytes),
                 _ => Err(io::ErrorKind::WouldBlock.into()),
             };
             if let Ok(count) = self.socket.try_io(Interest::READABLE, peek) {
-                buffer.put_slice(&peeked[std::mem::replace(&mut self.seen, count)..count]);
+                buffer.put_slice(&peeked[std::mem::replace(&mut self.peeked_bytes, count)..count]);
                 return Poll::Ready(Ok(()));
             }
         }

@@ -183,7 +183,7 @@ pub struct BridgeFdbEntry {
     /// The entry's VLAN; `None` if the bridge does not filter VLANs.
     pub vlan: Option<VlanId>,
     /// Seconds since a frame from this MAC was received; `None` for a static entry.
-    pub ago: Option<u32>,
+    pub age_secs: Option<u32>,
 }
 
 /// Lists the learned and static entries in a bridge's forwarding table.
@@ -207,7 +207,7 @@ pub fn list_bridge_entries(
             mac: Mac(find_attribute(attributes, NDA_LLADDR)?.try_into().ok()?),
             port,
             vlan: vlan.map(u16::from_ne_bytes).and_then(VlanId::new),
-            ago: updated
+            age_secs: updated
                 .map(|ticks| ticks / TICKS_PER_SECOND)
                 .filter(|_| state & STATIC_NUD_STATES == 0),
         };

@@ -23,7 +23,7 @@ pub const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub struct FileLock {
-    _held: Flock<File>,
+    _lock: Flock<File>,
 }
 
 /// Takes the exclusive lock of the host object `name`. `class` is one of `fabric`, `switch`,
@@ -73,7 +73,7 @@ fn acquire_shared_or_exclusive(
         }
         Err((_, errno)) => return Err(lock_failed_error(&path, errno)),
     };
-    Ok(FileLock { _held: lock })
+    Ok(FileLock { _lock: lock })
 }
 
 pub fn try_acquire_exclusive(
@@ -83,7 +83,7 @@ pub fn try_acquire_exclusive(
 ) -> Result<Option<FileLock>> {
     let (file, path) = open_or_create_bucket_lock_file(state_dir, class, name)?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-        Ok(lock) => Ok(Some(FileLock { _held: lock })),
+        Ok(lock) => Ok(Some(FileLock { _lock: lock })),
         Err((_, Errno::EWOULDBLOCK)) => Ok(None),
         Err((_, errno)) => Err(lock_failed_error(&path, errno)),
     }
@@ -93,7 +93,7 @@ pub fn try_acquire_exclusive(
 /// and contains the owner's PID.
 #[derive(Debug)]
 pub struct PidFileLock {
-    _held: Flock<File>,
+    _lock: Flock<File>,
     path: PathBuf,
 }
 
@@ -134,7 +134,7 @@ pub fn try_acquire_pid_lock(
 
                 lock.set_len(0).or_file_error("write", &path)?;
                 write!(&*lock, "{}", std::process::id()).or_file_error("write", &path)?;
-                return Ok(Some(PidFileLock { _held: lock, path }));
+                return Ok(Some(PidFileLock { _lock: lock, path }));
             }
             // A process that only reads the owner's PID holds a shared lock briefly. Retry in that
             // case.

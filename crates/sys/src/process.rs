@@ -40,7 +40,7 @@ pub enum ParentDeathPolicy {
     None,
     /// The child gets SIGKILL when the thread that spawned it ends. A stopped child would not react
     /// to any other signal.
-    Parent,
+    KillWithParent,
 }
 
 /// Builds a command that runs this executable in a new session, without this process's working
@@ -66,7 +66,7 @@ pub fn set_cloexec_and_build_self_command(
 
     let detach = move || {
         nix::unistd::setsid()?;
-        let signal = (death_policy == ParentDeathPolicy::Parent)
+        let signal = (death_policy == ParentDeathPolicy::KillWithParent)
             .then_some(nix::sys::signal::Signal::SIGKILL);
         Ok(nix::sys::prctl::set_pdeathsig(signal)?)
     };

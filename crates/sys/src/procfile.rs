@@ -61,9 +61,9 @@ pub fn escape_invalid_utf8(bytes: &[u8]) -> String {
 /// longer than reading it.
 #[derive(Debug, Default)]
 pub struct OpenFileCache {
-    kept: RwLock<FileCacheEntries>,
+    entries: RwLock<FileCacheEntries>,
     /// The maximum number of files kept open. With 0, every read opens its file again.
-    most: usize,
+    max_open_files: usize,
     /// Open handles to the parents of the first few directories read, used to open files with a
     /// short relative path.
     parents: [OnceLock<(OsString, io::Result<File>)>; 16],
@@ -77,7 +77,7 @@ type FilesByDirectory<T> = HashMap<OsString, Vec<(&'static str, T)>>;
 struct FileCacheEntries {
     open: FilesByDirectory<File>,
     count: usize,
-    told: FilesByDirectory<(Instant, String)>,
+    settings: FilesByDirectory<(Instant, String)>,
 }
 
 fn find_cached_file<'d, T>(
@@ -104,17 +104,17 @@ impl OpenFileCache {
     pub fn new_with_raised_fd_limit() -> Self {
         let max_open_files = raise_fd_limit() / 4;
         Self {
-            most: usize::try_from(max_open_files).unwrap_or(usize::MAX),
+            max_open_files: usize::try_from(max_open_files).unwrap_or(usize::MAX),
             ..Self::default()
         }
     }
 
     fn lock_for_read(&self) -> RwLockReadGuard<'_, FileCacheEntries> {
-        self.kept.read().unwrap_or_else(PoisonError::into_inner)
+        self.entries.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock_for_write(&self) -> RwLockWriteGuard<'_, FileCacheEntries> {
-        self.kept.write().unwrap_or_else(PoisonError::into_inner)
+        self.entries.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Opens `directory/name` relative to a cached handle of the directory's parent. Resolving the
@@ -145,7 +145,7 @@ impl OpenFileCache {
 
     /// Reads the file `name` in `directory`. Returns an empty string if the file no longer exists.
     pub fn read(&self, directory: &Path, name: &'static str) -> String {
-        if self.most == 0 {
+        if self.max_open_files == 0 {
             return self
                 .open_via_parent_dir(directory, name)
                 .and_then(read_opened_file)
@@ -160,7 +160,7 @@ impl OpenFileCache {
             return text;
         }
 
-        let has_room = entries.count < self.most;
+        let has_room = entries.count < self.max_open_files;
         drop(entries);
         let Ok(file) = File::open(directory.join(name)) else {
             return String::new();
@@ -182,11 +182,12 @@ impl OpenFileCache {
 
     /// Reads a rarely changing settings file. The returned contents may be up to a minute old.
     pub fn read_cached_setting(&self, directory: &Path, name: &'static str) -> String {
-        if self.most == 0 {
+        if self.max_open_files == 0 {
             return self.read(directory, name);
         }
 
-        if let Some((read_at, text)) = find_cached_file(&self.lock_for_read().told, directory, name)
+        if let Some((read_at, text)) =
+            find_cached_file(&self.lock_for_read().settings, directory, name)
             && read_at.elapsed() < SETTING_CACHE_TTL
         {
             return text.clone();
@@ -194,7 +195,7 @@ impl OpenFileCache {
 
         let text = read(directory.join(name)).unwrap_or_default();
         let mut entries = self.lock_for_write();
-        let files = entries.told.entry(directory.into()).or_default();
+        let files = entries.settings.entry(directory.into()).or_default();
         files.retain(|(file_name, _)| *file_name != name);
         files.push((name, (Instant::now(), text.clone())));
         text
@@ -206,7 +207,9 @@ impl OpenFileCache {
         let mut entries = self.lock_for_write();
         let should_keep = |directory: &OsString| should_keep(Path::new(directory));
         entries.open.retain(|directory, _| should_keep(directory));
-        entries.told.retain(|directory, _| should_keep(directory));
+        entries
+            .settings
+            .retain(|directory, _| should_keep(directory));
         entries.count = entries.open.values().map(Vec::len).sum();
     }
 }

@@ -57,7 +57,7 @@ pub struct Netem {
     /// The reordering gap: every `gap`-th packet may be reordered. 0 disables reordering.
     pub gap: u32,
     /// Whether the qdisc has options or a child that netpipe never configures.
-    pub odd: bool,
+    pub has_foreign_options: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,16 +105,16 @@ impl ShapingQdiscs {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RootQdiscOwnership {
-    Plain,
-    Ours(ShapingQdiscs),
+    KernelDefault,
+    Netpipe(ShapingQdiscs),
     Foreign(String, u32),
 }
 
 impl RootQdiscOwnership {
     pub fn netpipe_shaping(&self) -> ShapingQdiscs {
         match self {
-            Self::Ours(shaping) => *shaping,
-            Self::Plain | Self::Foreign(..) => ShapingQdiscs::default(),
+            Self::Netpipe(shaping) => *shaping,
+            Self::KernelDefault | Self::Foreign(..) => ShapingQdiscs::default(),
         }
     }
 }
@@ -122,8 +122,8 @@ impl RootQdiscOwnership {
 impl fmt::Display for RootQdiscOwnership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Plain => f.write_str("none"),
-            Self::Ours(_) => f.write_str("another one"),
+            Self::KernelDefault => f.write_str("none"),
+            Self::Netpipe(_) => f.write_str("another one"),
             Self::Foreign(kind, handle) => {
                 write!(
                     f,
@@ -157,11 +157,11 @@ pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOw
     // default.
     let Some(root) = link_qdiscs().find(|qdisc| qdisc.parent == TC_H_ROOT && qdisc.handle != 0)
     else {
-        return RootQdiscOwnership::Plain;
+        return RootQdiscOwnership::KernelDefault;
     };
 
     if let (TBF_HANDLE, Some(tbf)) = (root.handle, root.tbf) {
-        return RootQdiscOwnership::Ours(ShapingQdiscs {
+        return RootQdiscOwnership::Netpipe(ShapingQdiscs {
             netem: None,
             tbf: Some(tbf),
         });
@@ -175,9 +175,9 @@ pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOw
         .filter(|qdisc| qdisc.handle == TBF_HANDLE)
         .and_then(|qdisc| qdisc.tbf);
     // Another program has attached a different child qdisc to the netem.
-    netem.odd |= child.is_some() && tbf.is_none();
+    netem.has_foreign_options |= child.is_some() && tbf.is_none();
 
-    RootQdiscOwnership::Ours(ShapingQdiscs {
+    RootQdiscOwnership::Netpipe(ShapingQdiscs {
         netem: Some(netem),
         tbf,
     })
@@ -224,19 +224,20 @@ fn parse_netem_options(options: &[u8]) -> Option<Netem> {
             TCA_NETEM_JITTER64 => netem.jitter = parse_u64(value)?,
             TCA_NETEM_CORRUPT => netem.corrupt = parse_u32_at(value, 0)?,
             TCA_NETEM_REORDER => netem.reorder = parse_u32_at(value, 0)?,
-            TCA_NETEM_CORR => netem.odd |= value.iter().any(|byte| *byte != 0),
-            TCA_NETEM_RATE => netem.odd |= parse_u32_at(value, 0) != Some(0),
+            TCA_NETEM_CORR => netem.has_foreign_options |= value.iter().any(|byte| *byte != 0),
+            TCA_NETEM_RATE => netem.has_foreign_options |= parse_u32_at(value, 0) != Some(0),
             // The kernel reports a loss model only if it is not plain random loss
             // (`dump_loss_model` in net/sched/sch_netem.c). An empty attribute also means random
             // loss.
-            TCA_NETEM_LOSS => netem.odd |= !value.is_empty(),
-            TCA_NETEM_SLOT => netem.odd = true,
+            TCA_NETEM_LOSS => netem.has_foreign_options |= !value.is_empty(),
+            TCA_NETEM_SLOT => netem.has_foreign_options = true,
             _ => {}
         }
 
         // In the corrupt and reorder attributes, a correlation follows the probability.
         let correlated = matches!(kind, TCA_NETEM_CORRUPT | TCA_NETEM_REORDER);
-        netem.odd |= correlated && parse_u32_at(value, 4).is_some_and(|number| number != 0);
+        netem.has_foreign_options |=
+            correlated && parse_u32_at(value, 4).is_some_and(|number| number != 0);
     }
 
     Some(netem)
@@ -409,7 +410,7 @@ mod tests {
             corrupt: 3,
             reorder: 4,
             gap: 1,
-            odd: false,
+            has_foreign_options: false,
         };
         assert_eq!(
             parse_netem_options(&encode_netem_options(&netem)),

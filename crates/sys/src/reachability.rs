@@ -203,11 +203,11 @@ pub fn own_echo_id() -> u16 {
 #[derive(Clone, Copy)]
 struct EchoIdAndSeq {
     id: u16,
-    nth: u16,
+    sequence: u16,
 }
 
 fn wrap_echo_id_and_seq(id: u16, sequence: u16) -> EchoIdAndSeq {
-    EchoIdAndSeq { id, nth: sequence }
+    EchoIdAndSeq { id, sequence }
 }
 
 fn ping_once(
@@ -293,7 +293,7 @@ fn set_dont_fragment(socket: &OwnedFd, destination: IpAddr) -> nix::Result<()> {
 fn build_echo_request(
     destination: IpAddr,
     size: usize,
-    EchoIdAndSeq { id, nth: sequence }: EchoIdAndSeq,
+    EchoIdAndSeq { id, sequence }: EchoIdAndSeq,
 ) -> Vec<u8> {
     let kind: u8 = if destination.is_ipv4() { 8 } else { 128 };
     let sum = u32::from(u16::from_be_bytes([kind, 0])) + u32::from(id) + u32::from(sequence);
@@ -311,7 +311,7 @@ fn build_echo_request(
 fn is_matching_echo_reply(
     source: IpAddr,
     packet: &[u8],
-    EchoIdAndSeq { id, nth: sequence }: EchoIdAndSeq,
+    EchoIdAndSeq { id, sequence }: EchoIdAndSeq,
 ) -> bool {
     let (start, kind) = match source {
         IpAddr::V4(_) => (
@@ -430,7 +430,7 @@ fn icmp_family_and_protocol(ip: IpAddr) -> (AddressFamily, SockProtocol) {
 pub enum TcpProbeResult {
     Accepted,
     Refused,
-    Silence,
+    NoReply,
 }
 
 /// How many SYN packets [`probe_tcp_port`] sends if there is no reply: the kernel retransmits the
@@ -441,7 +441,7 @@ pub fn probe_tcp_port(destination: SocketAddr) -> TcpProbeResult {
     match TcpStream::connect_timeout(&destination, REPLY_TIMEOUT * 3) {
         Ok(_) => TcpProbeResult::Accepted,
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => TcpProbeResult::Refused,
-        Err(_) => TcpProbeResult::Silence,
+        Err(_) => TcpProbeResult::NoReply,
     }
 }
 

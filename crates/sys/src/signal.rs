@@ -37,7 +37,7 @@ pub struct Interrupt {
 #[derive(Debug)]
 pub struct InterruptibleRetryTimer {
     interrupt: Interrupt,
-    end: Instant,
+    deadline: Instant,
     interval: Duration,
 }
 
@@ -45,7 +45,7 @@ impl InterruptibleRetryTimer {
     /// Sleeps until the next attempt is due, and returns true. Returns false immediately if the
     /// deadline has passed. Fails if a signal has arrived.
     pub fn sleep_before_retry(&self) -> Result<bool> {
-        match self.end.checked_duration_since(Instant::now()) {
+        match self.deadline.checked_duration_since(Instant::now()) {
             Some(remaining) => self
                 .interrupt
                 .sleep_for(self.interval.min(remaining))
@@ -164,7 +164,7 @@ impl Interrupt {
     pub fn retry_timer(&self, timeout: Duration, interval: Duration) -> InterruptibleRetryTimer {
         InterruptibleRetryTimer {
             interrupt: self.clone(),
-            end: Instant::now() + timeout,
+            deadline: Instant::now() + timeout,
             interval,
         }
     }

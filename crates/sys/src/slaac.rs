@@ -25,7 +25,7 @@ const RTR_SOLICITATION_INTERVAL: Duration = Duration::from_secs(4);
 pub struct SlaacAddress {
     pub ip: IpNetwork,
     /// The address's remaining valid and preferred lifetimes, in seconds.
-    pub left: (u32, u32),
+    pub lifetimes: (u32, u32),
     pub router: Option<Ipv6Addr>,
 }
 
@@ -67,7 +67,7 @@ pub fn solicit_and_await_addresses(
         let is_dynamic_ipv6 = address.temporary && address.ip.is_ipv6() && !address.link_scope;
         // Exclude DHCPv6 addresses, which netpipe adds with prefix length 128.
         let is_slaac = is_dynamic_ipv6 && address.ip.prefix() < 128 && !address.duplicate;
-        is_slaac.then_some((address.ip, address.left))
+        is_slaac.then_some((address.ip, address.lifetimes))
     };
     let addresses =
         wait_for_usable_addresses(link, deadline, interrupt, Some(source), &select_slaac)?;
@@ -86,7 +86,7 @@ pub fn solicit_and_await_addresses(
         .into_iter()
         .map(|(ip, lifetimes)| SlaacAddress {
             ip,
-            left: lifetimes,
+            lifetimes,
             router,
         })
         .collect())

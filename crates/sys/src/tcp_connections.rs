@@ -36,7 +36,7 @@ pub struct AcceptedConnection {
     pub server: IpAddr,
     pub client: IpAddr,
     /// The time since the connection last carried data, in either direction.
-    pub quiet: Duration,
+    pub idle_time: Duration,
     /// Whether the client is waiting for a response: it sent the most recent data, or has not yet
     /// received all of the server's. `None` if the kernel's statistics are ambiguous.
     pub awaits_answer: Option<bool>,
@@ -77,7 +77,7 @@ impl AcceptedConnection {
         Some(Self {
             server: parse_inet_diag_address(header, 8)?,
             client: parse_inet_diag_address(header, 24)?,
-            quiet: Duration::from_millis(last_sent_ms.min(last_received_ms).into()),
+            idle_time: Duration::from_millis(last_sent_ms.min(last_received_ms).into()),
             awaits_answer,
             port: u16::from_be_bytes([header[4], header[5]]),
             family: header[0],

@@ -239,7 +239,7 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
 
         match find_previous_owner_of_ip(ctx, record, tenant, ip)? {
             Some((previous_owner, _)) if previous_owner.is_previous_owner(record) => {
-                regained_addresses.push((tenant, ip))
+                regained_addresses.push((tenant, ip));
             }
             Some((_, revision)) => {
                 let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;

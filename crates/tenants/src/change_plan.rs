@@ -23,7 +23,7 @@ pub(crate) type NetworksWithFatalErrors<'a> = Option<&'a [NetworkName]>;
 pub(crate) struct PlannedChange {
     /// A description of the difference for the user. `None` if the description of an earlier change
     /// already covers this change.
-    pub(crate) line: Option<String>,
+    pub(crate) description: Option<String>,
     /// The network whose bridge this change configures. `None` if the change is not to a network's
     /// bridge.
     pub(crate) network: Option<NetworkName>,
@@ -33,7 +33,7 @@ pub(crate) struct PlannedChange {
 impl PlannedChange {
     pub(crate) fn new(line: String, steps: Vec<Step>) -> Self {
         Self {
-            line: Some(line),
+            description: Some(line),
             network: None,
             steps: Ok(steps),
         }
@@ -70,7 +70,7 @@ impl PlannedChange {
             Err(error) => format!("network `{name}`: {error}"),
         };
         Some(Self {
-            line: Some(line),
+            description: Some(line),
             network: Some(name.clone()),
             steps,
         })
@@ -83,7 +83,7 @@ impl PlannedChange {
     /// Returns whether this change creates the nftables table that holds the access lists.
     pub(crate) fn creates_access_table(&self) -> bool {
         self.has_step(
-            |step| matches!(step, RouterStep::PatchTable(patch, StaleFlowsAndSetElements::Holders(_)) if patch.is_anew),
+            |step| matches!(step, RouterStep::PatchTable(patch, StaleFlowsAndSetElements::AddressOwners(_)) if patch.recreates_table),
         )
     }
 
@@ -93,7 +93,10 @@ impl PlannedChange {
     }
 
     pub(crate) fn without_description(self) -> Self {
-        Self { line: None, ..self }
+        Self {
+            description: None,
+            ..self
+        }
     }
 }
 
@@ -118,7 +121,7 @@ pub struct ConvergePlan {
     pub(crate) changes: Vec<PlannedChange>,
     /// The record of what NAT has changed on the host's other links: `[before, after]` this plan is
     /// applied. `None` means that there is no state file.
-    pub(crate) lent: [Option<NatUndoState>; 2],
+    pub(crate) nat_undo_states: [Option<NatUndoState>; 2],
 }
 
 impl From<Vec<PlannedChange>> for ConvergePlan {
@@ -126,7 +129,7 @@ impl From<Vec<PlannedChange>> for ConvergePlan {
         let nat_undo_states = [None, None];
         Self {
             changes,
-            lent: nat_undo_states,
+            nat_undo_states,
         }
     }
 }
@@ -138,12 +141,16 @@ impl ConvergePlan {
     }
 
     pub(crate) fn has_nothing_to_apply(&self) -> bool {
-        self.is_empty() && self.lent[0] == self.lent[1]
+        self.is_empty() && self.nat_undo_states[0] == self.nat_undo_states[1]
     }
 
     /// Returns a description of each difference, for the user.
     pub fn into_descriptions(self) -> Vec<String> {
-        Vec::from_iter(self.changes.into_iter().filter_map(|change| change.line))
+        Vec::from_iter(
+            self.changes
+                .into_iter()
+                .filter_map(|change| change.description),
+        )
     }
 
     /// Returns the shell commands that are equivalent to the plan's steps.
@@ -167,7 +174,7 @@ impl ConvergePlan {
             return Ok(false);
         }
 
-        let [before, after] = self.lent;
+        let [before, after] = self.nat_undo_states;
         let merged = match (&before, &after) {
             (Some(before), Some(after)) => Some(before.merged_with(after)),
             _ => before.clone().or_else(|| after.clone()),

@@ -36,7 +36,7 @@ pub struct ConntrackSizeAndTenantShares {
     pub size: u32,
     /// The connection limits of the tenants whose limit exceeds the default share, by the tenant's
     /// uplink.
-    pub larger: BTreeMap<IfName, u32>,
+    pub larger_limits: BTreeMap<IfName, u32>,
 }
 
 impl ConntrackSizeAndTenantShares {
@@ -53,17 +53,17 @@ impl ConntrackSizeAndTenantShares {
         let mut rate_rules = vec![
             rule!("only TCP" => NftExpr::NotProtocol(L4Protocol::Tcp as u8), return_verdict()),
         ];
-        for (uplink, &burst) in &self.larger {
+        for (uplink, &burst) in &self.larger_limits {
             let from_uplink = || match_ifname(Source, uplink.as_str());
             let per_minute = burst.div_ceil(2);
-            rate_rules.push(rule!("above the tenant's rate" => from_uplink(), NftExpr::TooFast { per_minute, burst }, goto_shared_quota()));
+            rate_rules.push(rule!("above the tenant's rate" => from_uplink(), NftExpr::OverRateLimit { per_minute, burst }, goto_shared_quota()));
             rate_rules.push(rule!("within the tenant's rate" => from_uplink(), return_verdict()));
         }
 
         let default_rate_set = NftSet::new_with_timeouts("rates", &[NftDataType::Link], None);
         let burst = Self::default_tenant_burst(self.size);
         let uplink = || vec![SetKeyField::Link(Source)];
-        let too_often = NftExpr::TooOften {
+        let too_often = NftExpr::OverKeyRateLimit {
             set: default_rate_set.name.clone(),
             key: uplink(),
             seconds: CONNTRACK_TIME_WAIT_SECS,
@@ -85,10 +85,10 @@ impl ConntrackSizeAndTenantShares {
                 Some(shares * burst),
             );
             let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
-            shared_rules.push(rule!("the table has room" => NftExpr::IsFamily(family), tcp, NftExpr::Renew(set.name.clone(), endpoints, CONNTRACK_TIME_WAIT_SECS), return_verdict()));
+            shared_rules.push(rule!("the table has room" => NftExpr::IsFamily(family), tcp, NftExpr::Track(set.name.clone(), endpoints, CONNTRACK_TIME_WAIT_SECS), return_verdict()));
             sets.push(set);
         }
-        shared_rules.push(rule!("for doctor" => NftExpr::Note(drops_by_tenant_uplink_set().name, uplink(), DROP_HISTORY_TIMEOUT.as_secs() as u32)));
+        shared_rules.push(rule!("for doctor" => NftExpr::TrackAndCount(drops_by_tenant_uplink_set().name, uplink(), DROP_HISTORY_TIMEOUT.as_secs() as u32)));
         shared_rules.push(rule!("too many new connections" => NftExpr::Drop));
 
         (

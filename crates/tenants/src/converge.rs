@@ -53,7 +53,7 @@ pub enum ConvergeComponentId {
 pub enum ConvergeScope<'a> {
     /// Every component on the host. A failure in one tenant or network is only a warning.
     Host,
-    Part(&'a ConvergeComponentId),
+    Component(&'a ConvergeComponentId),
     /// The existing routers and NAT, where a killed command that was removing networks may have
     /// left objects behind.
     Leftovers,
@@ -105,8 +105,8 @@ pub enum ConvergeScope<'a> {
 pub enum ComparisonDepth {
     /// Compares only the chains and sets that belong to no attachment, and the rest only if those
     /// differ.
-    Frame,
-    Whole,
+    Skeleton,
+    Full,
 }
 
 /// Compares a component's kernel state with the records, and returns the differences. Changes
@@ -115,7 +115,7 @@ pub fn plan_component_convergence(
     ctx: &Context,
     component: &ConvergeComponentId,
 ) -> Result<ConvergePlan> {
-    plan_convergence_to_depth(ctx, component, ComparisonDepth::Whole)
+    plan_convergence_to_depth(ctx, component, ComparisonDepth::Full)
 }
 
 /// Compares a component's kernel state with the records, reading a router's access lists and
@@ -126,8 +126,8 @@ pub fn plan_convergence_to_depth(
     depth: ComparisonDepth,
 ) -> Result<ConvergePlan> {
     let policy = match depth {
-        ComparisonDepth::Frame => RouterCreateOrRemovePolicy::Frame,
-        ComparisonDepth::Whole => RouterCreateOrRemovePolicy::None,
+        ComparisonDepth::Skeleton => RouterCreateOrRemovePolicy::SkeletonOnly,
+        ComparisonDepth::Full => RouterCreateOrRemovePolicy::None,
     };
     let read_networks = || lookup::read_managed_networks(ctx);
 
@@ -167,14 +167,14 @@ pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
 fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     match scope {
         ConvergeScope::Host => converge_whole_host(ctx),
-        ConvergeScope::Part(ConvergeComponentId::Hub) => ctx
+        ConvergeScope::Component(ConvergeComponentId::Hub) => ctx
             .lock_routes()
             .and_then(|_lock| hub::compare::converge_fabric_hub_netns(ctx)),
-        ConvergeScope::Part(ConvergeComponentId::Nat) => converge_host_nat(ctx, None),
-        ConvergeScope::Part(ConvergeComponentId::Member) => {
+        ConvergeScope::Component(ConvergeComponentId::Nat) => converge_host_nat(ctx, None),
+        ConvergeScope::Component(ConvergeComponentId::Member) => {
             host_member::compare::converge_host_member(ctx)
         }
-        ConvergeScope::Part(ConvergeComponentId::Router(name)) => {
+        ConvergeScope::Component(ConvergeComponentId::Router(name)) => {
             converge_nat_and_router(ctx, Some(name), None, &[], RouterCreateOrRemovePolicy::None)
         }
         ConvergeScope::Leftovers => Ok(converge_tenant_routers_or_warn(
@@ -197,7 +197,7 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
             Ok(converge_host_nat(ctx, Some(&[]))? | access::converge_host_address_sets(ctx)?)
         }
         ConvergeScope::HostRouting => Ok(ctx.fabric_overlay().is_some()
-            && converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?),
+            && converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?),
         ConvergeScope::HostGateway => converge_docker_host_gateway_dnat(ctx, &[]),
         ConvergeScope::Networks(before, after) => converge_changed_networks(ctx, before, after),
         ConvergeScope::NewAttachments(records) => {
@@ -294,7 +294,7 @@ fn converge_whole_host(ctx: &Context) -> Result<bool> {
     let changed = converge_host_nat(ctx, Some(&[]))?
         | converge_tenant_routers_or_warn(ctx, lookup::tenant_names_with_network_or_router(ctx)?)?;
     Ok(changed
-        | converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?
+        | converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?
         | host_member::compare::converge_host_member(ctx)?)
 }
 
@@ -416,7 +416,7 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
                 tenant,
                 Some(&[name]),
                 &[],
-                RouterCreateOrRemovePolicy::Make,
+                RouterCreateOrRemovePolicy::Create,
             )?;
         }
     }
@@ -528,7 +528,7 @@ fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
                 &lookup::read_managed_networks(ctx)?,
                 tenant,
                 &[],
-                RouterCreateOrRemovePolicy::Make,
+                RouterCreateOrRemovePolicy::Create,
             )?;
             changed |= apply_tenant_router_changes(ctx, tenant, changes, Some(&[]))?;
         }

@@ -44,7 +44,7 @@ pub fn read_managed_network(ctx: &Context, name: &NetworkName) -> Result<Managed
     let record = ctx.registry()?.network_record(name)?;
     let named_record = record.map(|record| (name.clone(), record));
     Ok(ManagedNetworks {
-        uplinks: tenant_snat_range::read_or_default(ctx),
+        snat_range: tenant_snat_range::read_or_default(ctx),
         ..ManagedNetworks::from_records(named_record)
     })
 }
@@ -77,13 +77,13 @@ fn build_outbound_test_flows(
                     (
                         names::host_uplink_ifname(number),
                         managed_networks
-                            .uplinks
+                            .snat_range
                             .tenant_address(number, IpFamily::from_is_ipv6(ipv6)),
                     ),
                     (
                         names::UPLINK_IFNAME_PATTERN,
                         managed_networks
-                            .uplinks
+                            .snat_range
                             .subnet(IpFamily::from_is_ipv6(ipv6)),
                     ),
                 ),
@@ -96,14 +96,16 @@ fn build_outbound_test_flows(
             };
 
         let family = usize::from(ipv6);
-        if collector.exits[family].is_none() {
-            collector.exits[family] =
+        if collector.default_route_links[family].is_none() {
+            collector.default_route_links[family] =
                 Some(collector.look_up_route(sample_external_address(ipv6))?.0);
         }
-        let exit = collector.exits[family].as_deref().unwrap_or_default();
+        let exit = collector.default_route_links[family]
+            .as_deref()
+            .unwrap_or_default();
 
         flows.push(SimulatedFlow {
-            what: format!(
+            description: format!(
                 "{} from {source_description} to an external network",
                 IpFamily::from_ip(sample)
             ),
@@ -190,7 +192,7 @@ pub fn check_ports_published_on_all_hosts(
         let leads_to_tenant = |port: &PortForward| {
             number.is_some_and(|number| {
                 managed_networks
-                    .uplinks
+                    .snat_range
                     .tenant_address(number, IpFamily::from_ip(port.to.ip()))
                     == port.to.ip()
             })
@@ -245,7 +247,7 @@ fn collect_port_forward_blockers(
             ) == (forward.transport, port, destination_ip.is_ipv6())
         };
         let fabric_forwards = forwards
-            .shared
+            .backends
             .values()
             .flatten()
             .map(|(_, forward)| forward);
@@ -257,7 +259,7 @@ fn collect_port_forward_blockers(
             .find(is_router_forward);
         if let Some(router_forward) = router_forward.filter(|_| findings.is_empty()) {
             let chain = firewall_bypass::find_chain_with_bypassed_rule(
-                &mut collector.probe,
+                &mut collector.simulator,
                 &flow,
                 router_forward,
             )?;

@@ -100,7 +100,7 @@ fn wait_for_hosts_to_apply(ctx: &Context, tenant: &TenantName) -> Result<BTreeSe
 
     let locations = mesh::read_hosts_and_container_locations(ctx, &names)?
         .mesh
-        .places
+        .locations
         .into_values();
     let hosts = locations
         .flat_map(|hosts_by_ip| hosts_by_ip.into_values())

@@ -33,8 +33,8 @@ pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {
     };
 
     if !managed_networks.tenants.is_empty() {
-        managed_networks.table_size = conntrack::load_module_and_read_max_entries();
-        managed_networks.uplinks = tenant_snat_range::read_or_default(ctx);
+        managed_networks.conntrack_size = conntrack::load_module_and_read_max_entries();
+        managed_networks.snat_range = tenant_snat_range::read_or_default(ctx);
         managed_networks.helpers = ConntrackHelper::list_loaded();
     }
 

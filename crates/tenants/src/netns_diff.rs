@@ -130,12 +130,12 @@ fn blocks_adding_desired_address(
 }
 
 pub(crate) struct NetnsDiff {
-    within: HostOrRouterNetns,
-    pub wanted: BTreeSet<NetnsConfigObject>,
-    has: BTreeSet<NetnsConfigObject>,
+    netns: HostOrRouterNetns,
+    pub desired: BTreeSet<NetnsConfigObject>,
+    actual: BTreeSet<NetnsConfigObject>,
     /// The links that this plan creates or recreates, and that therefore have no addresses or
     /// routes yet.
-    pub new: BTreeSet<IfName>,
+    pub recreated_links: BTreeSet<IfName>,
 }
 
 impl NetnsDiff {
@@ -150,20 +150,20 @@ impl NetnsDiff {
             actual.extend(netns.run_inside(|| change_plan::find_sysctls_already_set(&desired))?);
         }
         Ok(Self {
-            within: HostOrRouterNetns::Router(name.into()),
-            wanted: desired,
-            has: actual,
-            new: BTreeSet::new(),
+            netns: HostOrRouterNetns::Router(name.into()),
+            desired,
+            actual,
+            recreated_links: BTreeSet::new(),
         })
     }
 
     /// Plans the namespace-wide sysctls. They must be set first, because new links copy their
     /// values.
     pub fn plan_global_sysctls(&self) -> Vec<PlannedChange> {
-        self.wanted
-            .difference(&self.has)
+        self.desired
+            .difference(&self.actual)
             .filter(|object| object.is_global_sysctl())
-            .map(|object| PlannedChange::for_missing_object(&self.within, object))
+            .map(|object| PlannedChange::for_missing_object(&self.netns, object))
             .collect()
     }
 
@@ -192,12 +192,12 @@ impl NetnsDiff {
                 .into_iter()
                 .chain([RouterStep::AddTunnel(tunnel.clone())]);
             let problem = existing.map_or("is missing", |_| "has other settings");
-            let steps = steps.map(|step| self.within.wrap_step(step)).collect();
+            let steps = steps.map(|step| self.netns.wrap_step(step)).collect();
             changes.push(PlannedChange::new(
                 format!("its tunnel `{name}` {problem}"),
                 steps,
             ));
-            self.new.insert(name.clone());
+            self.recreated_links.insert(name.clone());
         }
         changes
     }
@@ -205,8 +205,8 @@ impl NetnsDiff {
     /// Plans to delete the addresses and routes that conflict with the desired addresses.
     fn plan_address_conflict_removal(&mut self) -> Vec<PlannedChange> {
         let is_obstacle =
-            |object: &NetnsConfigObject| blocks_adding_desired_address(object, &self.wanted);
-        let obstacles = Vec::from_iter(self.has.extract_if(.., is_obstacle));
+            |object: &NetnsConfigObject| blocks_adding_desired_address(object, &self.desired);
+        let obstacles = Vec::from_iter(self.actual.extract_if(.., is_obstacle));
 
         // The kernel deletes a link's IPv4 routes together with the link's last IPv4 address.
         let is_ipv4 = |object: &&NetnsConfigObject| matches!(object, NetnsConfigObject::Address(_, ip) if ip.is_ipv4());
@@ -216,12 +216,12 @@ impl NetnsDiff {
             .map(NetnsConfigObject::link_name)
         {
             if !self
-                .has
+                .actual
                 .iter()
                 .filter(is_ipv4)
                 .any(|remaining| remaining.link_name() == link)
             {
-                self.has.retain(|remaining| {
+                self.actual.retain(|remaining| {
                     remaining.link_name() != link
                         || !matches!(remaining, NetnsConfigObject::Route(route) if route.to.is_ipv4())
                 });
@@ -230,7 +230,7 @@ impl NetnsDiff {
 
         obstacles
             .iter()
-            .map(|object| PlannedChange::for_extra_object(&self.within, object))
+            .map(|object| PlannedChange::for_extra_object(&self.netns, object))
             .collect()
     }
 
@@ -238,13 +238,13 @@ impl NetnsDiff {
     /// that the records of the other hosts are up to date, existing routes and entries on tunnels
     /// are kept.
     pub fn plan_remaining_changes(mut self, is_current: bool) -> Vec<PlannedChange> {
-        let recreated_links = std::mem::take(&mut self.new);
+        let recreated_links = std::mem::take(&mut self.recreated_links);
         let is_on_recreated_link = |object: &NetnsConfigObject| {
             object
                 .link_name()
                 .is_some_and(|link| recreated_links.contains(link))
         };
-        self.has.retain(|object| !is_on_recreated_link(object));
+        self.actual.retain(|object| !is_on_recreated_link(object));
 
         let is_on_tunnel = |object: &NetnsConfigObject| {
             object
@@ -262,9 +262,9 @@ impl NetnsDiff {
         let occupied_keys = if is_current {
             BTreeSet::new()
         } else {
-            replacement_keys(&self.has)
+            replacement_keys(&self.actual)
         };
-        for object in self.wanted.difference(&self.has) {
+        for object in self.desired.difference(&self.actual) {
             if object.is_global_sysctl()
                 || is_on_tunnel(object)
                     && object
@@ -273,7 +273,7 @@ impl NetnsDiff {
             {
                 continue;
             }
-            let change = PlannedChange::for_missing_object(&self.within, object);
+            let change = PlannedChange::for_missing_object(&self.netns, object);
             changes.push(if is_on_recreated_link(object) {
                 change.without_description()
             } else {
@@ -284,11 +284,11 @@ impl NetnsDiff {
         // Keep the addresses and routes of a port that has no record, because the port itself is
         // kept too.
         let desired_links: BTreeSet<_> = self
-            .wanted
+            .desired
             .iter()
             .filter_map(NetnsConfigObject::link_name)
             .collect();
-        let replaced_keys = replacement_keys(&self.wanted);
+        let replaced_keys = replacement_keys(&self.desired);
         let is_surplus = |object: &&NetnsConfigObject| {
             object
                 .link_name()
@@ -299,8 +299,8 @@ impl NetnsDiff {
                 && (is_current || !is_on_tunnel(object))
         };
 
-        let surplus = self.has.difference(&self.wanted).filter(is_surplus);
-        changes.extend(surplus.map(|object| PlannedChange::for_extra_object(&self.within, object)));
+        let surplus = self.actual.difference(&self.desired).filter(is_surplus);
+        changes.extend(surplus.map(|object| PlannedChange::for_extra_object(&self.netns, object)));
         changes
     }
 }

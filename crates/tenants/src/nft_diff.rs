@@ -29,7 +29,7 @@ pub(crate) fn plan_rules_only_table_change(
     netns: Option<&Netns>,
     table: NftTable,
 ) -> Result<Option<PlannedChange>> {
-    let family = table.layer;
+    let family = table.family;
     let name = table.name;
     let read_result =
         netns.map(|netns| netns.run_inside(|| NftTableSnapshot::read(family, name, false)));
@@ -104,9 +104,9 @@ pub(crate) fn table_owned_by_other_store_error(name: &str, verb: &str) -> Error 
 }
 
 fn describe_element_edit(table: &str, edit: &SetElementChanges) -> Option<String> {
-    let first = edit.new.first().or(edit.gone.first())?;
+    let first = edit.added.first().or(edit.removed.first())?;
     let description = match PortForward::from_element(first) {
-        Some(port) if edit.new.is_empty() => format!("{port} is published without a record"),
+        Some(port) if edit.added.is_empty() => format!("{port} is published without a record"),
         Some(port) => format!("{port} is not published"),
         None => format!(
             "an entry of `{}` in the nftables table `{table}` differs",
@@ -114,7 +114,7 @@ fn describe_element_edit(table: &str, edit: &SetElementChanges) -> Option<String
         ),
     };
 
-    Some(match edit.gone.len() + edit.new.len() {
+    Some(match edit.removed.len() + edit.added.len() {
         1 => description,
         count => format!("{description}, and {} more entries differ", count - 1),
     })

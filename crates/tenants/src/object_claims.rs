@@ -138,7 +138,7 @@ pub fn release_and_delete_if_last_user(
             continue;
         }
 
-        match (object, record, usage_reader.of_all_hosts) {
+        match (object, record, usage_reader.all_hosts_records) {
             (
                 _,
                 Some(NetworkBridgeOrTunnelRecord::Network(name, record)),

@@ -10,14 +10,14 @@ use netpipe_spec::TenantName;
 use netpipe_sys::netns::Netns;
 
 pub(crate) struct RouterSnapshot<'s> {
-    pub served: &'s ManagedNetworks,
+    pub managed_networks: &'s ManagedNetworks,
     pub tenant: &'s TenantName,
     /// The router's network namespace. `None` if the router does not exist yet.
     pub netns: Option<&'s Netns>,
     /// The router's current links, addresses and routes.
-    pub there: &'s RouterNetlinkDump,
+    pub router_state: &'s RouterNetlinkDump,
     /// The tenant's routed attachments on this host.
-    pub routed: &'s [AttachmentRecord],
+    pub routed_attachments: &'s [AttachmentRecord],
 }
 
 /// Reads a tenant's router and passes it to `compare`. Returns the default value if the router does
@@ -28,7 +28,8 @@ pub(crate) fn with_freshly_read_snapshot<T: Default>(
     compare: impl FnOnce(&RouterSnapshot<'_>) -> Result<T>,
 ) -> Result<T> {
     let router = RouterNetnsHandle::open(&names::router_netns_name(tenant.name, ctx.store_id()?))?;
-    let Some(mut router) = router.filter(|_| tenant.served.tenants.contains_key(tenant.name))
+    let Some(mut router) =
+        router.filter(|_| tenant.managed_networks.tenants.contains_key(tenant.name))
     else {
         return Ok(T::default());
     };
@@ -37,11 +38,11 @@ pub(crate) fn with_freshly_read_snapshot<T: Default>(
     // its record.
     let router_state = router.read_snapshot()?;
     compare(&RouterSnapshot {
-        served: tenant.served,
+        managed_networks: tenant.managed_networks,
         tenant: tenant.name,
         netns: Some(&router.netns),
-        there: &router_state,
-        routed: &list_routed_attachments(ctx, tenant, true)?,
+        router_state: &router_state,
+        routed_attachments: &list_routed_attachments(ctx, tenant, true)?,
     })
 }
 
@@ -53,7 +54,7 @@ pub(crate) fn list_routed_attachments(
     has_router: bool,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
-    let number = tenant.served.tenants.get(tenant.name);
+    let number = tenant.managed_networks.tenants.get(tenant.name);
     match number.copied().map(names::host_uplink_ifname) {
         Some(uplink) if has_router || registry.link_is_used(&uplink)? => {
             registry.find_attachments_on_link(&uplink, |_| true)

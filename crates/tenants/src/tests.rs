@@ -82,7 +82,7 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
 
     let mesh = Mesh {
         hosts: FabricHosts((1..=5000).map(host_entry).collect()),
-        places: [(
+        locations: [(
             "shop".parse().unwrap(),
             (0..50_000).map(container_location).collect(),
         )]

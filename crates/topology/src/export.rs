@@ -36,9 +36,9 @@ const DEFAULT_MTU: u32 = 1500;
 struct Exporter<'a> {
     ctx: &'a Context,
     /// The only topology to export. `None` exports all objects.
-    only: Option<&'a TopologyName>,
+    topology_filter: Option<&'a TopologyName>,
     /// The topology of each object exported so far, or `None` for an object without a topology.
-    of: Vec<Option<TopologyName>>,
+    exported_topologies: Vec<Option<TopologyName>>,
 }
 
 /// Exports all objects, or only the objects of the topology `topology_filter`.
@@ -48,8 +48,8 @@ pub fn host_state_to_topology_yaml(
 ) -> Result<YamlOutputNode> {
     let mut exporter = Exporter {
         ctx,
-        only: topology_filter,
-        of: Vec::new(),
+        topology_filter,
+        exported_topologies: Vec::new(),
     };
 
     let networks = exporter.networks_section()?;
@@ -71,7 +71,7 @@ pub fn host_state_to_topology_yaml(
     let mut file = MappingBuilder::new();
     file.add_value("version", 1);
 
-    let mut topologies = exporter.of.iter();
+    let mut topologies = exporter.exported_topologies.iter();
     let first = topologies.next().cloned().flatten();
     // Name the file only if all of its objects belong to the same topology.
     let common_topology = first.filter(|name| topologies.all(|other| other.as_ref() == Some(name)));
@@ -89,9 +89,9 @@ impl Exporter<'_> {
     /// Returns whether an object that belongs to `topology` is exported. If so, also records that
     /// topology.
     fn select_if_in_topology(&mut self, topology: Option<&TopologyName>) -> bool {
-        let is_selected = self.only.is_none() || self.only == topology;
+        let is_selected = self.topology_filter.is_none() || self.topology_filter == topology;
         if is_selected {
-            self.of.push(topology.cloned());
+            self.exported_topologies.push(topology.cloned());
         }
         is_selected
     }
@@ -235,7 +235,7 @@ impl Exporter<'_> {
         let ctx = self.ctx;
         let registry = ctx.registry()?;
         let attachments = registry.attachments()?;
-        for unreadable in &attachments.broken {
+        for unreadable in &attachments.unreadable {
             ctx.warn(format!("left out: {unreadable}"));
         }
 
@@ -310,7 +310,7 @@ fn linux_bridge_to_yaml(
     let registry = ctx.registry()?;
     let record: Option<BridgeRecord> = registry.get_record(&keys::bridge_key(&ctx.host, name))?;
     let recorded_addresses = record
-        .and_then(|config| config.made)
+        .and_then(|config| config.config)
         .map(|config| config.addresses)
         .unwrap_or_default();
     let networks = registry.networks()?;
@@ -397,7 +397,7 @@ fn ovs_bridge_to_yaml(
     state: &ovs_bridge::OvsBridgeState,
 ) -> Result<MappingBuilder> {
     // Take the MTU from the record, because the link's current MTU may come from its ports.
-    let config = bridge::bridge_record::find(ctx, name)?.and_then(|record| record.made);
+    let config = bridge::bridge_record::find(ctx, name)?.and_then(|record| record.config);
     let mac = state.link.as_ref().and_then(|link| link.mac);
     let own_ports = state
         .bridge
@@ -524,7 +524,11 @@ fn attachment_to_yaml(
     );
     out.add_value("link", link);
 
-    let leases = record.leasing.asks.iter().map(ToString::to_string);
+    let leases = record
+        .leasing
+        .requested_kinds
+        .iter()
+        .map(ToString::to_string);
     let addresses = record.addresses.iter().map(ToString::to_string);
     let mut addresses: Vec<String> = addresses.chain(leases).collect();
     if addresses.is_empty() {
@@ -577,7 +581,7 @@ fn clear_default_link_options(
     config.mac.take_if(|mac| match record.kind {
         LinkKind::Ipoib => true,
         LinkKind::Phys => record
-            .home
+            .original_nic_state
             .as_ref()
             .is_none_or(|original| original.mac == mac.0),
         _ => record.shares_parent_mac() || mac.0 == names::derive_target_mac(&record.owner),
@@ -587,7 +591,7 @@ fn clear_default_link_options(
         config.peer_mac.take_if(|mac| mac.0 == derived);
     }
 
-    let default_mtu = match &record.home {
+    let default_mtu = match &record.original_nic_state {
         Some(original) => original.mtu,
         None if record.kind == LinkKind::Routed => DEFAULT_MTU,
         None => *mtus

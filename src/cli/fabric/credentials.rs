@@ -122,7 +122,10 @@ pub fn rotate_ca(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
 /// Prints the outcome of a CA rotation as text, and returns it as JSON.
 pub fn print_ca_rotation(
     out: &ConsolePrinter,
-    CaRotationOutcome { ca, behind }: &CaRotationOutcome,
+    CaRotationOutcome {
+        ca,
+        outdated_hosts: behind,
+    }: &CaRotationOutcome,
 ) -> Value {
     out.print_line("replaced: the fabric's CA; all tokens are revoked");
     if !behind.is_empty() {

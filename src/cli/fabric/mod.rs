@@ -425,7 +425,7 @@ fn restore_from_backup(
     let EnrolmentOutcome { ctx, has_units, .. } = enrol_and_install_man_pages(out, |interrupt| {
         let restored = netpipe_fabric::backup::restore(global, file, underlay, interrupt)?;
         (backup_at, missing_hosts) = (restored.backup_at, restored.missing);
-        Ok(restored.entered)
+        Ok(restored.enrolment)
     })?;
 
     let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
@@ -484,7 +484,7 @@ fn probe_and_print_join_result(
     let EnrolmentOutcome {
         ctx,
         is_new,
-        brought: imported,
+        imported_count: imported,
         has_units,
     } = enrolment;
     let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;

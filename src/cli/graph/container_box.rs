@@ -21,9 +21,9 @@ pub(super) struct ContainerBox<'g> {
     rows: Vec<InterfaceTextRow>,
     /// For each edge: the index of its first text row, the edge, and whether this container is the
     /// edge's peer end.
-    pub(super) starts: Vec<(usize, &'g GraphEdge, bool)>,
+    pub(super) edge_rows: Vec<(usize, &'g GraphEdge, bool)>,
     /// The ID of the node (such as a bridge) to which the container's first attachment leads.
-    pub(super) on: Option<&'g str>,
+    pub(super) parent_id: Option<&'g str>,
 }
 
 pub(super) fn build_container_boxes<'g>(
@@ -35,8 +35,8 @@ pub(super) fn build_container_boxes<'g>(
         .map(|node| ContainerBox {
             node,
             rows: Vec::new(),
-            starts: Vec::new(),
-            on: None,
+            edge_rows: Vec::new(),
+            parent_id: None,
         })
         .collect();
 
@@ -45,13 +45,13 @@ pub(super) fn build_container_boxes<'g>(
         .map(|container_box| container_box.node.id.as_str());
     let index_by_id: HashMap<&str, usize> = ids.zip(0..).collect();
     for edge in &graph.edges {
-        if !matches!(edge.kind, EdgeKind::Attachment | EdgeKind::Wire) {
+        if !matches!(edge.kind, EdgeKind::Attachment | EdgeKind::VethPair) {
             continue;
         }
         if let Some(index) = index_by_id.get(edge.from.as_str()) {
             boxes[*index].add_interface_rows(edge, false);
         }
-        if edge.kind == EdgeKind::Wire
+        if edge.kind == EdgeKind::VethPair
             && let Some(peer_id) = edge.to.as_deref()
             && let Some(index) = index_by_id.get(peer_id)
         {
@@ -66,9 +66,9 @@ pub(super) fn build_container_boxes<'g>(
 impl<'g> ContainerBox<'g> {
     fn add_interface_rows(&mut self, edge: &'g GraphEdge, is_peer_end: bool) {
         let (ifname, addresses) = edge_ifname_and_addresses(edge, is_peer_end);
-        self.starts.push((self.rows.len(), edge, is_peer_end));
-        if edge.kind == EdgeKind::Attachment && self.on.is_none() {
-            self.on = edge.to.as_deref();
+        self.edge_rows.push((self.rows.len(), edge, is_peer_end));
+        if edge.kind == EdgeKind::Attachment && self.parent_id.is_none() {
+            self.parent_id = edge.to.as_deref();
         }
 
         let mut texts: Vec<(String, bool)> = addresses

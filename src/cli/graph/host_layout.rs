@@ -27,21 +27,21 @@ const COLUMN_GAP_PX: i32 = 72;
 const MIN_SEGMENT_HEIGHT_PX: i32 = 46;
 
 pub struct HostDrawing {
-    pub picture: Diagram,
+    pub diagram: Diagram,
     /// The point at which a tunnel line meets the host, by the ID of the port's node.
-    pub doors: HashMap<String, (i32, i32)>,
+    pub tunnel_anchors: HashMap<String, (i32, i32)>,
 }
 
 struct HostDrawingBuilder<'g> {
     graph: &'g NetworkGraph,
     palette: &'g NetworkPalette<'g>,
-    picture: Diagram,
+    diagram: Diagram,
     /// The point on a container box's left edge beside each interface's row, by container ID and
     /// interface name.
-    sockets: HashMap<(&'g str, String), (i32, i32)>,
+    interface_anchors: HashMap<(&'g str, String), (i32, i32)>,
     /// The rectangle of each box that lines can lead to, by node ID.
-    plugs: HashMap<&'g str, Rect>,
-    doors: HashMap<String, (i32, i32)>,
+    node_areas: HashMap<&'g str, Rect>,
+    tunnel_anchors: HashMap<String, (i32, i32)>,
 }
 
 pub fn draw_host<'g>(
@@ -52,15 +52,15 @@ pub fn draw_host<'g>(
     let mut builder = HostDrawingBuilder {
         graph,
         palette,
-        picture: Diagram::default(),
-        sockets: HashMap::new(),
-        plugs: HashMap::new(),
-        doors: HashMap::new(),
+        diagram: Diagram::default(),
+        interface_anchors: HashMap::new(),
+        node_areas: HashMap::new(),
+        tunnel_anchors: HashMap::new(),
     };
 
     let containers = build_container_boxes(graph, name);
     let parents = collect_bridges_routers_and_nics(graph, name);
-    let veth_count = edges_of_kind(graph, EdgeKind::Wire)
+    let veth_count = edges_of_kind(graph, EdgeKind::VethPair)
         .filter(|edge| {
             containers
                 .iter()
@@ -104,33 +104,33 @@ pub fn draw_host<'g>(
 
     // Move each tunnel anchor to the host's inner edge, so that no tunnel line crosses the host's
     // boxes.
-    for anchor in builder.doors.values_mut() {
+    for anchor in builder.tunnel_anchors.values_mut() {
         anchor.0 = anchor.0.max(ports_end);
     }
     HostDrawing {
-        picture: builder.picture,
-        doors: builder.doors,
+        diagram: builder.diagram,
+        tunnel_anchors: builder.tunnel_anchors,
     }
 }
 
 /// Mirrors a host's drawing left to right. Labels keep their offset from the left edge of their
 /// box.
 pub fn mirror_horizontally(host: &mut HostDrawing) {
-    let width = host.picture.width;
-    for block in &mut host.picture.blocks {
-        let old_x = block.place.x;
-        block.place.x = width - block.place.right();
+    let width = host.diagram.width;
+    for block in &mut host.diagram.boxes {
+        let old_x = block.area.x;
+        block.area.x = width - block.area.right();
         for label in &mut block.labels {
-            label.x += block.place.x - old_x;
+            label.x += block.area.x - old_x;
         }
     }
 
-    for line in &mut host.picture.lines {
+    for line in &mut host.diagram.lines {
         line.from.0 = width - line.from.0;
         line.to.0 = width - line.to.0;
-        line.swing = (-line.swing.0, -line.swing.1);
+        line.curve = (-line.curve.0, -line.curve.1);
     }
-    for anchor in host.doors.values_mut() {
+    for anchor in host.tunnel_anchors.values_mut() {
         anchor.0 = width - anchor.0;
     }
 }
@@ -179,12 +179,12 @@ impl<'g> HostDrawingBuilder<'g> {
         let mut y = HEADER_HEIGHT_PX;
         for parent in parents {
             let top = y;
-            let block_index = self.picture.blocks.len();
+            let block_index = self.diagram.boxes.len();
             y += 38;
-            for segment in &parent.parts {
+            for segment in &parent.segments {
                 let attached = containers
                     .iter()
-                    .filter(|container| container.on == Some(segment.id.as_str()));
+                    .filter(|container| container.parent_id == Some(segment.id.as_str()));
                 let end = self.draw_container_column(attached, (left, container_width), y);
                 let area = Rect::new(
                     parent_x + 7,
@@ -200,19 +200,19 @@ impl<'g> HostDrawingBuilder<'g> {
                 x: parent_x,
                 y: top,
                 w: parent_width,
-                h: (y - top - if parent.parts.is_empty() { 0 } else { 2 }).max(44),
+                h: (y - top - if parent.segments.is_empty() { 0 } else { 2 }).max(44),
             };
             let block = self.lay_out_parent_box(parent.node, area);
             // Insert the parent before its segments, so that it is drawn behind them.
-            self.picture.blocks.insert(block_index, block);
+            self.diagram.boxes.insert(block_index, block);
             y = area.bottom() + PARENT_GAP_PX;
         }
 
-        let segments = || parents.iter().flat_map(|parent| &parent.parts);
+        let segments = || parents.iter().flat_map(|parent| &parent.segments);
         let is_drawn = |id: &str| segments().any(|segment| segment.id == id);
         let unattached = containers
             .iter()
-            .filter(|container| !container.on.is_some_and(is_drawn));
+            .filter(|container| !container.parent_id.is_some_and(is_drawn));
         let end = self.draw_container_column(unattached, (left, container_width), y);
         if end > y { end } else { y - PARENT_GAP_PX }
     }
@@ -238,7 +238,7 @@ impl<'g> HostDrawingBuilder<'g> {
 
     fn draw_attachment_lines(&mut self, containers: &[ContainerBox<'g>], left: i32) {
         let mut veth_count = 0;
-        for (_, edge, is_peer_end) in containers.iter().flat_map(|container| &container.starts) {
+        for (_, edge, is_peer_end) in containers.iter().flat_map(|container| &container.edge_rows) {
             let Some(to) = edge.to.as_deref() else {
                 continue;
             };
@@ -248,21 +248,22 @@ impl<'g> HostDrawingBuilder<'g> {
 
             let find_anchor = |id: &'g str, name: &Option<String>| {
                 let key = (id, name.clone().unwrap_or_default());
-                self.sockets.get(&key).copied()
+                self.interface_anchors.get(&key).copied()
             };
-            let (Some(from), Some(target_area)) =
-                (find_anchor(&edge.from, &edge.ifname), self.plugs.get(to))
-            else {
+            let (Some(from), Some(target_area)) = (
+                find_anchor(&edge.from, &edge.ifname),
+                self.node_areas.get(to),
+            ) else {
                 continue;
             };
 
             let container_area = self
-                .plugs
+                .node_areas
                 .get(edge.from.as_str())
                 .copied()
                 .unwrap_or_default();
             let (from, to, swing) = match edge.kind {
-                EdgeKind::Wire => {
+                EdgeKind::VethPair => {
                     let Some(to) = find_anchor(to, &edge.peer_ifname) else {
                         continue;
                     };
@@ -287,23 +288,23 @@ impl<'g> HostDrawingBuilder<'g> {
         to: (i32, i32),
         swing: (i32, i32),
     ) {
-        self.picture.lines.push(ConnectorLine {
+        self.diagram.lines.push(ConnectorLine {
             from,
             to,
-            swing,
+            curve: swing,
             thick: false,
             colour: self.palette.colour_for(edge.network.as_deref()),
             state: edge.state,
-            title: format_edge_tooltip(edge, false),
+            tooltip: format_edge_tooltip(edge, false),
         });
     }
 
     /// Draws an arc from each of a router's networks to its VLAN, on the side away from the
     /// containers.
     fn draw_router_vlan_links(&mut self) {
-        for edge in edges_of_kind(self.graph, EdgeKind::Leg) {
+        for edge in edges_of_kind(self.graph, EdgeKind::RouterVlanLink) {
             let right_anchor = |id: &str| {
-                self.plugs
+                self.node_areas
                     .get(id)
                     .map(|area| (area.right(), area.center_y()))
             };
@@ -331,19 +332,19 @@ impl<'g> HostDrawingBuilder<'g> {
 
         let x = PADDING_PX + FontStyle::Name.text_width(&text) + 8;
         let block = DiagramBox {
-            look: DiagramBoxKind::Host,
-            place: Rect::new(0, 0, width, height),
+            kind: DiagramBoxKind::Host,
+            area: Rect::new(0, 0, width, height),
             colour: self.palette.colour_for(None),
             state,
-            title: format!("host {name}"),
+            tooltip: format!("host {name}"),
             labels: vec![
                 new_text_label(PADDING_PX, 23, FontStyle::Name, text, false),
                 new_text_label(x, 23, FontStyle::Small, caption.into(), true),
             ],
         };
 
-        (self.picture.width, self.picture.height) = (width, height);
-        self.picture.blocks.insert(0, block);
+        (self.diagram.width, self.diagram.height) = (width, height);
+        self.diagram.boxes.insert(0, block);
     }
 
     fn draw_segment_box(
@@ -369,7 +370,7 @@ impl<'g> HostDrawingBuilder<'g> {
             ));
         }
 
-        self.plugs.insert(&segment.id, area);
+        self.node_areas.insert(&segment.id, area);
         let title = match segment.kind {
             NodeKind::Vlan => format!(
                 "VLAN {} of {}\n{network_label}",
@@ -380,25 +381,25 @@ impl<'g> HostDrawingBuilder<'g> {
             }
             _ => format!("{} of {}", label, parent.node.name),
         };
-        self.picture.blocks.push(DiagramBox {
-            look: DiagramBoxKind::Segment,
-            place: area,
+        self.diagram.boxes.push(DiagramBox {
+            kind: DiagramBoxKind::Segment,
+            area,
             colour: self.palette.colour_for(segment.network.as_deref()),
             state: segment.state,
-            title,
+            tooltip: title,
             labels,
         });
     }
 
     fn lay_out_parent_box(&mut self, node: &'g GraphNode, area: Rect) -> DiagramBox {
-        self.plugs.entry(&node.id).or_insert(area);
+        self.node_areas.entry(&node.id).or_insert(area);
         let addresses: String = node.addresses.iter().map(|ip| ip.clone() + "\n").collect();
         DiagramBox {
-            look: DiagramBoxKind::Parent,
-            place: area,
+            kind: DiagramBoxKind::Parent,
+            area,
             colour: self.palette.colour_for(None),
             state: node.state,
-            title: format!(
+            tooltip: format!(
                 "{} {}\n{}{}",
                 node_kind_label(node),
                 node.name,
@@ -419,7 +420,7 @@ impl<'g> HostDrawingBuilder<'g> {
     /// with the box it belongs to. Returns the column's right and bottom coordinates.
     fn draw_port_column(&mut self, host: &'g str, parents_right: i32) -> (i32, i32) {
         let is_port = |node: &&GraphNode| {
-            node.kind == NodeKind::Tunnel || !self.plugs.contains_key(node.id.as_str())
+            node.kind == NodeKind::Tunnel || !self.node_areas.contains_key(node.id.as_str())
         };
         let nodes = self
             .graph
@@ -435,7 +436,7 @@ impl<'g> HostDrawingBuilder<'g> {
         let mut ports: Vec<(i32, &'g GraphNode)> = nodes
             .map(|node| {
                 let edge = port_edge_of(node);
-                let target_area = edge.and_then(|edge| self.plugs.get(edge.to.as_deref()?));
+                let target_area = edge.and_then(|edge| self.node_areas.get(edge.to.as_deref()?));
                 let y = target_area.map_or(i32::MAX / 2, |target_area| {
                     self.port_line_start_y(target_area, edge)
                 });
@@ -489,21 +490,22 @@ impl<'g> HostDrawingBuilder<'g> {
     fn draw_port_box(&mut self, node: &'g GraphNode, area: Rect) {
         let colour = self.palette.colour_for(node.network.as_deref());
         for edge in edges_of_kind(self.graph, EdgeKind::Port).filter(|edge| edge.from == node.id) {
-            let Some(&target_area) = edge.to.as_deref().and_then(|to| self.plugs.get(to)) else {
+            let Some(&target_area) = edge.to.as_deref().and_then(|to| self.node_areas.get(to))
+            else {
                 continue;
             };
             let from = (
                 target_area.right(),
                 self.port_line_start_y(&target_area, Some(edge)),
             );
-            self.picture.lines.push(ConnectorLine {
+            self.diagram.lines.push(ConnectorLine {
                 from,
                 to: (area.x, area.center_y()),
-                swing: (18, -18),
+                curve: (18, -18),
                 thick: false,
                 colour: colour.clone(),
                 state: edge.state,
-                title: match node.kind {
+                tooltip: match node.kind {
                     NodeKind::Service => {
                         format!("{} has its address here", format_node_title(node))
                     }
@@ -512,16 +514,16 @@ impl<'g> HostDrawingBuilder<'g> {
             });
         }
 
-        self.doors
+        self.tunnel_anchors
             .insert(node.id.clone(), (area.right(), area.center_y()));
         let kind = node.kind.label();
         let about = node.about.as_deref().unwrap_or(kind);
-        self.picture.blocks.push(DiagramBox {
-            look: DiagramBoxKind::Port,
-            place: area,
+        self.diagram.boxes.push(DiagramBox {
+            kind: DiagramBoxKind::Port,
+            area,
             colour,
             state: node.state,
-            title: format!("{kind} {}\n{about}\n{}", node.name, node.state.as_str()),
+            tooltip: format!("{kind} {}\n{about}\n{}", node.name, node.state.as_str()),
             labels: build_box_name_and_subtitle_labels(
                 area,
                 9,
@@ -535,14 +537,14 @@ impl<'g> HostDrawingBuilder<'g> {
     fn draw_container_box(&mut self, container: &ContainerBox<'g>, area: Rect) {
         let mut title = vec![container.node.name.clone()];
         let mut networks = Vec::new();
-        for (row, edge, is_peer_end) in &container.starts {
+        for (row, edge, is_peer_end) in &container.edge_rows {
             let y = area.y + 29 + ROW_HEIGHT_PX * i32::try_from(*row).unwrap_or(0);
             let (name, _) = edge_ifname_and_addresses(edge, *is_peer_end);
             let key = (
                 container.node.id.as_str(),
                 name.unwrap_or_default().to_owned(),
             );
-            self.sockets.insert(key, (area.x, y));
+            self.interface_anchors.insert(key, (area.x, y));
             title.push(format_edge_tooltip(edge, *is_peer_end));
             networks.push(edge.network.as_deref());
         }
@@ -552,13 +554,13 @@ impl<'g> HostDrawingBuilder<'g> {
             [network] => network,
             _ => None,
         };
-        self.plugs.insert(&container.node.id, area);
-        self.picture.blocks.push(DiagramBox {
-            look: DiagramBoxKind::Container,
-            place: area,
+        self.node_areas.insert(&container.node.id, area);
+        self.diagram.boxes.push(DiagramBox {
+            kind: DiagramBoxKind::Container,
+            area,
             colour: self.palette.colour_for(network),
             state: container.node.state,
-            title: title.join("\n"),
+            tooltip: title.join("\n"),
             labels: build_container_box_text_labels(container, area),
         });
     }
@@ -569,7 +571,7 @@ struct ParentDeviceBox<'g> {
     node: &'g GraphNode,
     /// A router's networks. For a bridge or NIC: the device itself if it has untagged attachments,
     /// and then its VLANs.
-    parts: Vec<&'g GraphNode>,
+    segments: Vec<&'g GraphNode>,
 }
 
 fn collect_bridges_routers_and_nics<'g>(
@@ -598,10 +600,7 @@ fn collect_bridges_routers_and_nics<'g>(
             segments.extend(vlans);
             // A NIC without segments is only a bridge port, and is drawn in the port column.
             if kind == NodeKind::Bridge || !segments.is_empty() {
-                parents.push(ParentDeviceBox {
-                    node,
-                    parts: segments,
-                });
+                parents.push(ParentDeviceBox { node, segments });
             }
         }
     }
@@ -622,7 +621,7 @@ fn format_vlan_or_network_labels(
     }
 
     let has_vlans = parent
-        .parts
+        .segments
         .iter()
         .any(|segment| segment.kind == NodeKind::Vlan);
     let label = match segment.kind {
@@ -643,7 +642,7 @@ fn parent_device_box_width(parent: &ParentDeviceBox<'_>) -> i32 {
         .text_width(&parent.node.name)
         .max(subtitle_width)
         + 24;
-    let segment_widths = parent.parts.iter().map(|segment| {
+    let segment_widths = parent.segments.iter().map(|segment| {
         let (first, second) = format_vlan_or_network_labels(parent, segment);
         FontStyle::Plain
             .text_width(&first)

@@ -40,7 +40,7 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
             .iter()
             .skip(side)
             .step_by(2)
-            .map(|host| host.picture.width)
+            .map(|host| host.diagram.width)
             .max()
             .unwrap_or(0)
     };
@@ -54,20 +54,20 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
     let mut row_height = 0;
     for (index, mut host) in hosts.into_iter().enumerate() {
         let x = match index % 2 {
-            0 => MARGIN_PX + left_width - host.picture.width,
+            0 => MARGIN_PX + left_width - host.diagram.width,
             _ => {
                 host_layout::mirror_horizontally(&mut host);
                 MARGIN_PX + left_width + lane_width
             }
         };
 
-        host.picture.shift_by(x, y);
+        host.diagram.shift_by(x, y);
         let shift_anchor =
             |(id, point): (_, (i32, i32))| (id, (point.0 + x, point.1 + y, index % 2 == 0));
-        anchors.extend(host.doors.into_iter().map(shift_anchor));
-        row_height = row_height.max(host.picture.height);
-        diagram.blocks.extend(host.picture.blocks);
-        diagram.lines.extend(host.picture.lines);
+        anchors.extend(host.tunnel_anchors.into_iter().map(shift_anchor));
+        row_height = row_height.max(host.diagram.height);
+        diagram.boxes.extend(host.diagram.boxes);
+        diagram.lines.extend(host.diagram.lines);
 
         if index % 2 == 1 {
             y += row_height + HOST_ROW_GAP_PX;
@@ -159,7 +159,7 @@ fn draw_tunnels_and_peers<'g>(
     }
     for peer in peers {
         if let Some(area) = peer_areas.get(peer.id.as_str()) {
-            diagram.blocks.push(build_peer_box(peer, *area, palette));
+            diagram.boxes.push(build_peer_box(peer, *area, palette));
         }
     }
     y
@@ -185,11 +185,11 @@ fn build_peer_box(peer: &GraphNode, area: Rect, palette: &NetworkPalette<'_>) ->
         new_text_label(area.x + 12, area.y + y, font, label.to_owned(), faint)
     };
     DiagramBox {
-        look: DiagramBoxKind::Peer,
-        place: area,
+        kind: DiagramBoxKind::Peer,
+        area,
         colour: palette.colour_for(None),
         state: GraphElementState::Recorded,
-        title: format!("{} {}", remote_tunnel_endpoint_caption(peer), peer.name),
+        tooltip: format!("{} {}", remote_tunnel_endpoint_caption(peer), peer.name),
         labels: vec![
             label(FontStyle::Code, 16, &peer.name, false),
             label(
@@ -226,11 +226,11 @@ fn build_tunnel_line(
     Some(ConnectorLine {
         from: (x, y),
         to,
-        swing: (swing_for(opens_right), swing),
+        curve: (swing_for(opens_right), swing),
         thick: true,
         colour: palette.colour_for(node.network.as_deref()),
         state: edge.state,
-        title: format!("{about}\n{} to {remote}", node.name),
+        tooltip: format!("{about}\n{} to {remote}", node.name),
     })
 }
 
@@ -259,12 +259,12 @@ fn draw_title_and_legend(
     let mut diagram = Diagram::default();
     let mut add_box =
         |area: Rect, labels: Vec<TextLabel>, colour: String, state: GraphElementState| {
-            diagram.blocks.push(DiagramBox {
-                look: DiagramBoxKind::Key,
-                place: area,
+            diagram.boxes.push(DiagramBox {
+                kind: DiagramBoxKind::Key,
+                area,
                 colour,
                 state,
-                title: String::new(),
+                tooltip: String::new(),
                 labels,
             });
         };

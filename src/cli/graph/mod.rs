@@ -179,7 +179,7 @@ fn format_node_label(node: &GraphNode) -> String {
 fn format_edge_label(edge: &GraphEdge) -> String {
     let mut lines: Vec<&str> = edge.ifname.as_deref().into_iter().collect();
     lines.extend(edge.addresses.iter().map(String::as_str));
-    if edge.kind == EdgeKind::Wire {
+    if edge.kind == EdgeKind::VethPair {
         lines.push("to");
         lines.extend(edge.peer_ifname.as_deref());
         lines.extend(edge.peer_addresses.iter().map(String::as_str));

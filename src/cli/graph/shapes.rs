@@ -46,7 +46,7 @@ pub struct TextLabel {
     pub x: i32,
     /// The y coordinate of the text's baseline.
     pub y: i32,
-    pub face: FontStyle,
+    pub font: FontStyle,
     pub text: String,
     /// Whether the text is drawn in grey.
     pub faint: bool,
@@ -54,11 +54,11 @@ pub struct TextLabel {
 
 #[derive(Debug, Clone)]
 pub struct DiagramBox {
-    pub look: DiagramBoxKind,
-    pub place: Rect,
+    pub kind: DiagramBoxKind,
+    pub area: Rect,
     pub colour: String,
     pub state: GraphElementState,
-    pub title: String,
+    pub tooltip: String,
     pub labels: Vec<TextLabel>,
 }
 
@@ -68,18 +68,18 @@ pub struct ConnectorLine {
     pub to: (i32, i32),
     /// How far the line curves to the right at each end, in pixels. Negative values curve to the
     /// left.
-    pub swing: (i32, i32),
+    pub curve: (i32, i32),
     /// Whether the line is drawn thick, as tunnels are.
     pub thick: bool,
     pub colour: String,
     pub state: GraphElementState,
-    pub title: String,
+    pub tooltip: String,
 }
 
 #[derive(Debug, Clone, Default)]
 pub struct Diagram {
     /// The boxes in drawing order: an enclosing box comes before the boxes inside it.
-    pub blocks: Vec<DiagramBox>,
+    pub boxes: Vec<DiagramBox>,
     pub lines: Vec<ConnectorLine>,
     pub width: i32,
     pub height: i32,
@@ -87,9 +87,9 @@ pub struct Diagram {
 
 impl Diagram {
     pub fn shift_by(&mut self, x: i32, y: i32) {
-        for block in &mut self.blocks {
-            block.place.x += x;
-            block.place.y += y;
+        for block in &mut self.boxes {
+            block.area.x += x;
+            block.area.y += y;
             for label in &mut block.labels {
                 label.x += x;
                 label.y += y;
@@ -106,7 +106,7 @@ pub fn new_text_label(x: i32, y: i32, font: FontStyle, text: String, faint: bool
     TextLabel {
         x,
         y,
-        face: font,
+        font,
         text,
         faint,
     }

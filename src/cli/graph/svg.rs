@@ -35,9 +35,9 @@ fn diagram_to_svg(diagram: &Diagram) -> String {
     // Draw back to front: hosts and parent devices, then lines, then the other boxes, and last the
     // dots at the ends of the lines.
     let is_behind =
-        |block: &&DiagramBox| matches!(block.look, DiagramBoxKind::Host | DiagramBoxKind::Parent);
+        |block: &&DiagramBox| matches!(block.kind, DiagramBoxKind::Host | DiagramBoxKind::Parent);
     let (behind, in_front): (Vec<&DiagramBox>, Vec<&DiagramBox>) =
-        diagram.blocks.iter().partition(is_behind);
+        diagram.boxes.iter().partition(is_behind);
 
     for block in behind {
         draw_box(&mut out, block);
@@ -64,8 +64,8 @@ fn format_stroke_for_link_state(colour: &str, state: GraphElementState) -> Strin
 }
 
 fn draw_box(out: &mut String, block: &DiagramBox) {
-    let kind = block.look;
-    let area = block.place;
+    let kind = block.kind;
+    let area = block.area;
     let colour = &block.colour;
     let (radius, fill, opacity, width) = match kind {
         DiagramBoxKind::Host => (10, "#f6f8fa", "1", "1"),
@@ -76,8 +76,8 @@ fn draw_box(out: &mut String, block: &DiagramBox) {
     };
 
     out.push_str("<g>");
-    if !block.title.is_empty() {
-        let _ = write!(out, "<title>{}</title>", escape_xml(&block.title));
+    if !block.tooltip.is_empty() {
+        let _ = write!(out, "<title>{}</title>", escape_xml(&block.tooltip));
     }
     let stroke = match kind {
         DiagramBoxKind::Host => "stroke=\"#d1d9e0\"".to_owned(),
@@ -98,7 +98,7 @@ fn draw_box(out: &mut String, block: &DiagramBox) {
 }
 
 fn draw_label(out: &mut String, label: &TextLabel) {
-    let class = match label.face {
+    let class = match label.font {
         FontStyle::Name => "n",
         FontStyle::Plain => "p",
         FontStyle::Small => "s",
@@ -118,8 +118,8 @@ fn draw_label(out: &mut String, label: &TextLabel) {
 fn draw_line(out: &mut String, line: &ConnectorLine) {
     let (x1, y1) = line.from;
     let (x2, y2) = line.to;
-    let control_x1 = x1 + line.swing.0;
-    let control_x2 = x2 + line.swing.1;
+    let control_x1 = x1 + line.curve.0;
+    let control_x2 = x2 + line.curve.1;
     let width = if line.thick { "2.5" } else { "1.5" };
     let stroke = format_stroke_for_link_state(&line.colour, line.state);
 
@@ -127,7 +127,7 @@ fn draw_line(out: &mut String, line: &ConnectorLine) {
         out,
         "<path d=\"M{x1} {y1}C{control_x1} {y1} {control_x2} {y2} {x2} {y2}\" fill=\"none\" {stroke} \
          stroke-width=\"{width}\"><title>{}</title></path>",
-        escape_xml(&line.title),
+        escape_xml(&line.tooltip),
     );
 }
 

@@ -30,41 +30,37 @@ fn assert_no_overlaps(graph: &NetworkGraph) {
     let diagram = lay_out_graph(graph);
     let canvas = Rect::new(0, 0, diagram.width, diagram.height);
     let (legend, blocks): (Vec<&DiagramBox>, Vec<&DiagramBox>) = diagram
-        .blocks
+        .boxes
         .iter()
-        .partition(|block| block.look == DiagramBoxKind::Key);
+        .partition(|block| block.kind == DiagramBoxKind::Key);
 
     for (index, block) in blocks.iter().enumerate() {
-        assert!(is_inside(block.place, canvas), "{block:?}");
+        assert!(is_inside(block.area, canvas), "{block:?}");
         for other in &blocks[index + 1..] {
             let may_contain =
-                |outer: &DiagramBox, inner: &DiagramBox| match (outer.look, inner.look) {
+                |outer: &DiagramBox, inner: &DiagramBox| match (outer.kind, inner.kind) {
                     (DiagramBoxKind::Host, look) => {
                         !matches!(look, DiagramBoxKind::Host | DiagramBoxKind::Peer)
                     }
                     (DiagramBoxKind::Parent, DiagramBoxKind::Segment) => true,
                     _ => false,
                 };
-            let nested = may_contain(block, other) && is_inside(other.place, block.place)
-                || may_contain(other, block) && is_inside(block.place, other.place);
-            let is_tidy = nested || are_disjoint(block.place, other.place);
+            let nested = may_contain(block, other) && is_inside(other.area, block.area)
+                || may_contain(other, block) && is_inside(block.area, other.area);
+            let is_tidy = nested || are_disjoint(block.area, other.area);
             assert!(is_tidy, "{block:?}\n{other:?}");
         }
 
         for label in &block.labels {
-            let w = label.face.text_width(&label.text);
-            let h = label.face.size_px();
+            let w = label.font.text_width(&label.text);
+            let h = label.font.size_px();
             let text = Rect::new(label.x, label.y - h, w, h);
-            assert!(
-                is_inside(text, block.place),
-                "{label:?} in {:?}",
-                block.place
-            );
+            assert!(is_inside(text, block.area), "{label:?} in {:?}", block.area);
         }
     }
 
     for label in legend.iter().flat_map(|block| &block.labels) {
-        let end = label.x + label.face.text_width(&label.text);
+        let end = label.x + label.font.text_width(&label.text);
         assert!(end <= diagram.width, "{label:?}");
     }
 
@@ -352,7 +348,7 @@ fn a_router_has_its_networks_leg_and_way_out() {
             GraphElementState::Up,
         ),
         GraphEdge::new(
-            EdgeKind::Leg,
+            EdgeKind::RouterVlanLink,
             &old.id,
             "vlan:osaka/br0/10",
             GraphElementState::Down,

@@ -53,7 +53,7 @@ pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
     }
     draw_container_table(screen, frame, body);
     frame.render_widget(Paragraph::new(format_shortcut_footer(screen)), footer);
-    if let Some(popup) = &screen.note {
+    if let Some(popup) = &screen.popup {
         draw_trace_popup(popup, frame, body);
     }
 }
@@ -105,12 +105,12 @@ fn format_healthy_backend_counts(screen: &ScreenState) -> Option<Text<'static>> 
 }
 
 fn format_shortcut_footer(screen: &ScreenState) -> String {
-    if screen.types {
+    if screen.is_editing_filter {
         return format!("show names with: {}_", screen.filter);
     }
 
     let sort = match screen.sort {
-        ContainerSortKey::Processor => "cpu",
+        ContainerSortKey::Cpu => "cpu",
         ContainerSortKey::Memory => "memory",
         ContainerSortKey::Traffic => "traffic",
         ContainerSortKey::Name => "name",
@@ -343,8 +343,8 @@ mod tests {
                 received: traffic,
                 sent: traffic,
             }],
-            used: None,
-            group: None,
+            cgroup_usage: None,
+            cgroup: None,
         }
     }
 
@@ -453,7 +453,7 @@ mod tests {
         );
         assert_eq!(
             screen.handle_key(KeyEvent::from(KeyCode::Char('q'))),
-            KeyPressAction::Leave
+            KeyPressAction::Quit
         );
     }
 

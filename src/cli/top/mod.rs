@@ -170,9 +170,9 @@ impl TopCommand {
                     continue;
                 }
                 match screen.handle_key(key) {
-                    KeyPressAction::Leave => return Ok(()),
+                    KeyPressAction::Quit => return Ok(()),
                     KeyPressAction::Trace(target) => {
-                        screen.note = Some(trace_from_host_to_container(ctx, &screen, &target));
+                        screen.popup = Some(trace_from_host_to_container(ctx, &screen, &target));
                     }
                     KeyPressAction::Nothing => {}
                 }
@@ -218,7 +218,7 @@ fn trace_from_host_to_container(ctx: &Context, screen: &ScreenState, target: &st
         Ok(trace_result) => {
             lines.extend(
                 trace_result
-                    .way
+                    .hops
                     .iter()
                     .map(|hop| format!("{} {} {}", hop.at, hop.link, hop.detail)),
             );
@@ -230,7 +230,7 @@ fn trace_from_host_to_container(ctx: &Context, screen: &ScreenState, target: &st
 }
 
 fn format_trace_result(result: &TraceResult) -> Vec<String> {
-    let Some(stop) = &result.stop else {
+    let Some(stop) = &result.blockage else {
         return vec![format!("reaches {}", result.address)];
     };
     let reason = format!("ends at {}: {}", stop.at, stop.why);

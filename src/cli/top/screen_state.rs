@@ -13,7 +13,7 @@ pub(super) const CPU_HISTORY_SAMPLES: usize = 60;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum ContainerSortKey {
     #[default]
-    Processor,
+    Cpu,
     Memory,
     Traffic,
     Name,
@@ -26,7 +26,7 @@ const HEADER_AND_FOOTER_LINES: usize = 4;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum KeyPressAction {
     Nothing,
-    Leave,
+    Quit,
     /// Trace the path from this host to the named container.
     Trace(String),
 }
@@ -45,14 +45,14 @@ pub(super) struct ScreenState {
     pub grouped: bool,
     pub filter: String,
     /// Whether the user is typing the filter text.
-    pub types: bool,
+    pub is_editing_filter: bool,
     /// The index of the selected row, counting only container rows.
-    pub chosen: usize,
+    pub selected: usize,
     /// The first warning of the latest sample, such as an unresponsive engine.
     pub warning: Option<String>,
     /// The lines of the trace popup, which is shown until the next key press.
-    pub note: Option<Vec<String>>,
-    history: HashMap<String, VecDeque<f64>>,
+    pub popup: Option<Vec<String>>,
+    cpu_samples: HashMap<String, VecDeque<f64>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,14 +86,17 @@ impl ScreenState {
             .iter()
             .map(|container| &container.target)
             .collect();
-        self.history
+        self.cpu_samples
             .retain(|target, _| current_targets.contains(target));
 
         for container in &stats.containers {
             let Some(usage) = &container.usage else {
                 continue;
             };
-            let history = self.history.entry(container.target.clone()).or_default();
+            let history = self
+                .cpu_samples
+                .entry(container.target.clone())
+                .or_default();
             history.push_back(usage.cpu_percent);
             if history.len() > CPU_HISTORY_SAMPLES {
                 history.pop_front();
@@ -140,12 +143,12 @@ impl ScreenState {
             .listed_container_indices()
             .enumerate()
             .filter(|(_, index)| target_of(*index) == selected_target.as_ref())
-            .min_by_key(|(row, _)| row.abs_diff(self.chosen));
-        self.chosen = nearest.map_or(self.chosen, |(row, _)| row);
+            .min_by_key(|(row, _)| row.abs_diff(self.selected));
+        self.selected = nearest.map_or(self.selected, |(row, _)| row);
     }
 
     pub fn cpu_history(&self, target: &str) -> impl Iterator<Item = f64> {
-        self.history.get(target).into_iter().flatten().copied()
+        self.cpu_samples.get(target).into_iter().flatten().copied()
     }
 
     pub fn containers(&self) -> &[ContainerStats] {
@@ -168,7 +171,7 @@ impl ScreenState {
         let mut shown: Vec<usize> = (0..containers.len()).filter(is_shown).collect();
 
         let sort_value = |container: &ContainerStats| match self.sort {
-            ContainerSortKey::Processor => container.usage.map_or(-1.0, |usage| usage.cpu_percent),
+            ContainerSortKey::Cpu => container.usage.map_or(-1.0, |usage| usage.cpu_percent),
             ContainerSortKey::Memory => container
                 .usage
                 .map_or(-1.0, |usage| usage.memory_bytes as f64),
@@ -212,7 +215,7 @@ impl ScreenState {
         let rows = self.table_rows();
         let mut container_rows = (0..rows.len())
             .filter(|index| matches!(rows[*index], NetworkHeadingOrContainerRow::Container(_)));
-        let selected = container_rows.nth(self.chosen);
+        let selected = container_rows.nth(self.selected);
         let first = selected
             .unwrap_or(0)
             .saturating_sub(max_rows.saturating_sub(1));
@@ -237,8 +240,8 @@ impl ScreenState {
         let rows = height.saturating_sub(HEADER_AND_FOOTER_LINES);
         let names = self
             .listed_container_indices()
-            .skip(self.chosen.saturating_sub(rows))
-            .take(self.chosen.min(rows) + rows)
+            .skip(self.selected.saturating_sub(rows))
+            .take(self.selected.min(rows) + rows)
             .map(|index| self.containers()[index].target.clone())
             .collect();
         Some(names)
@@ -254,23 +257,23 @@ impl ScreenState {
 
     fn selected_container(&self) -> Option<&ContainerStats> {
         self.containers()
-            .get(self.listed_container_indices().nth(self.chosen)?)
+            .get(self.listed_container_indices().nth(self.selected)?)
     }
 
     pub fn handle_key(&mut self, key: KeyEvent) -> KeyPressAction {
         if key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c') {
-            return KeyPressAction::Leave;
+            return KeyPressAction::Quit;
         }
-        if self.note.take().is_some() {
+        if self.popup.take().is_some() {
             return KeyPressAction::Nothing;
         }
-        if self.types {
+        if self.is_editing_filter {
             self.handle_filter_key(key.code);
             return KeyPressAction::Nothing;
         }
 
         match key.code {
-            KeyCode::Char('q') => return KeyPressAction::Leave,
+            KeyCode::Char('q') => return KeyPressAction::Quit,
             KeyCode::Char('p') | KeyCode::Enter => {
                 return self
                     .selected_container()
@@ -279,7 +282,7 @@ impl ScreenState {
                     });
             }
             KeyCode::Char('c') => {
-                self.update_keeping_selection(|screen| screen.sort = ContainerSortKey::Processor);
+                self.update_keeping_selection(|screen| screen.sort = ContainerSortKey::Cpu);
             }
             KeyCode::Char('m') => {
                 self.update_keeping_selection(|screen| screen.sort = ContainerSortKey::Memory);
@@ -293,15 +296,15 @@ impl ScreenState {
             KeyCode::Char('t') => {
                 self.update_keeping_selection(|screen| screen.grouped = !screen.grouped);
             }
-            KeyCode::Char('/') => self.types = true,
+            KeyCode::Char('/') => self.is_editing_filter = true,
             KeyCode::Esc => self.filter.clear(),
-            KeyCode::Up => self.chosen = self.chosen.saturating_sub(1),
-            KeyCode::Down => self.chosen += 1,
+            KeyCode::Up => self.selected = self.selected.saturating_sub(1),
+            KeyCode::Down => self.selected += 1,
             _ => {}
         }
 
-        self.chosen = self
-            .chosen
+        self.selected = self
+            .selected
             .min(self.listed_container_indices().count().saturating_sub(1));
         KeyPressAction::Nothing
     }
@@ -312,12 +315,12 @@ impl ScreenState {
             KeyCode::Backspace => drop(self.filter.pop()),
             KeyCode::Esc => {
                 self.filter.clear();
-                self.types = false;
+                self.is_editing_filter = false;
             }
-            KeyCode::Enter => self.types = false,
+            KeyCode::Enter => self.is_editing_filter = false,
             _ => {}
         }
-        self.chosen = 0;
+        self.selected = 0;
     }
 }
 

@@ -13,9 +13,9 @@ const ALL: [ServerProgram; 3] = [Etcd34, Etcd35, NetpipeAsEtcd];
 
 pub fn shared_store_location(access: KvClientConfig, prefix: &str) -> StoreLocation {
     StoreLocation::Shared {
-        access: Box::new(access),
+        client_config: Box::new(access),
         prefix: prefix.to_owned(),
-        mark: b"mark".to_vec(),
+        marker_key: b"mark".to_vec(),
     }
 }
 

@@ -78,11 +78,11 @@ impl RankedWorkKey for HealthJob {
 }
 
 pub struct HealthTracker {
-    work: Arc<AgentSharedResources>,
+    shared: Arc<AgentSharedResources>,
     containers: Mutex<BTreeMap<String, ContainerHealthState>>,
-    links: attachment_index::AttachmentsByContainerId,
+    attachments: attachment_index::AttachmentsByContainerId,
     /// Maps each sidecar's short ID to that of its main container.
-    mains: Mutex<BTreeMap<String, String>>,
+    main_by_sidecar: Mutex<BTreeMap<String, String>>,
     /// The sockets of the engines whose event streams are connected.
     connected: Mutex<BTreeSet<PathBuf>>,
     /// The tracked containers of each Podman socket, which are polled.
@@ -91,22 +91,22 @@ pub struct HealthTracker {
     /// one update per record would make the last of many stopping replicas wait for all others.
     unrouted: Mutex<Vec<AttachmentRecord>>,
     writes: UnboundedSender<WorkQueueMessage<HealthJob>>,
-    questions: UnboundedSender<WorkQueueMessage<HealthJob>>,
+    queries: UnboundedSender<WorkQueueMessage<HealthJob>>,
 }
 
 pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTracker>> {
     let (writes, write_rx) = unbounded_channel();
     let (queries, query_rx) = unbounded_channel();
     let tracker = Arc::new(HealthTracker {
-        work: shared,
+        shared,
         containers: Mutex::default(),
-        links: Default::default(),
-        mains: Mutex::default(),
+        attachments: Default::default(),
+        main_by_sidecar: Mutex::default(),
         connected: Mutex::default(),
         polled: Mutex::default(),
         unrouted: Mutex::default(),
         writes,
-        questions: queries,
+        queries,
     });
 
     let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
@@ -120,7 +120,7 @@ pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTrac
         });
     });
 
-    let queries = tracker.questions.clone();
+    let queries = tracker.queries.clone();
     let review = move || {
         drop(queries.send(WorkQueueMessage::Add(
             HealthJob::Review,
@@ -128,18 +128,24 @@ pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTrac
             WorkPriority::Engine,
         )));
     };
-    let _ = tracker.work.discovery.review.set(Box::new(review));
+    let _ = tracker
+        .shared
+        .discovery
+        .request_review
+        .set(Box::new(review));
 
-    let host = tracker.work.open_read_context(None)?.host;
+    let host = tracker.shared.open_read_context(None)?.host;
     let weak = Arc::downgrade(&tracker);
-    tracker.work.cache.subscribe(move |event, contents| {
+    tracker.shared.cache.subscribe(move |event, contents| {
         let Some(tracker) = weak.upgrade() else {
             return;
         };
-        tracker.links.apply_cache_event(event, contents, &host);
+        tracker
+            .attachments
+            .apply_cache_event(event, contents, &host);
         match event {
             RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
-                let discovery = &tracker.work.discovery;
+                let discovery = &tracker.shared.discovery;
                 let may_be_listed = || {
                     record
                         .now
@@ -178,7 +184,10 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
                 HealthJob::Write(id) | HealthJob::Ask(id),
                 WorkHealthChange::Failed(reason) | WorkHealthChange::Still(reason),
             ) => {
-                let name = self.links.container_name(id).unwrap_or_else(|| id.clone());
+                let name = self
+                    .attachments
+                    .container_name(id)
+                    .unwrap_or_else(|| id.clone());
                 let detail = format!("cannot update the health of container `{name}`: {reason}");
                 Some(UnrepairedProblemReport::new(
                     "agent",
@@ -203,7 +212,7 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
         };
 
         agent::replace_active_warnings(&format!("{job:?}"), problem)
-            .inspect(|warning| self.work.reporter.warn(warning));
+            .inspect(|warning| self.shared.reporter.warn(warning));
     }
 }
 
@@ -212,11 +221,11 @@ impl HealthTracker {
     pub fn handle_engine_event(&self, socket: &Path, event: &EngineEvent) {
         match event {
             EngineEvent::Removed { id, .. } => {
-                self.work.discovery.remove_client(id);
+                self.shared.discovery.remove_client(id);
                 self.remove_sidecar(short_container_id(id));
             }
             EngineEvent::Started { id, .. } => {
-                self.work
+                self.shared
                     .memory
                     .services
                     .add_candidate_container(socket, id);
@@ -234,7 +243,7 @@ impl HealthTracker {
                 self.enqueue(HealthJob::Review, Duration::ZERO);
             }
             // Keep the recorded health: the engine's containers may still be running.
-            EngineEvent::Gone => _ = lock_ignoring_poison(&self.connected).remove(socket),
+            EngineEvent::Disconnected => _ = lock_ignoring_poison(&self.connected).remove(socket),
             EngineEvent::Started { id, was_paused, .. } => {
                 self.update_container_state(id, |state| {
                     if !was_paused {
@@ -252,7 +261,7 @@ impl HealthTracker {
                 }),
             EngineEvent::Health {
                 id,
-                sign: health_event,
+                event: health_event,
             } => {
                 self.update_container_state(id, |state| state.apply_event(*health_event));
             }
@@ -307,7 +316,7 @@ impl HealthTracker {
         record: &AttachmentRecord,
         boot_id: &str,
     ) -> Option<AttachmentRecord> {
-        let discovery = &self.work.discovery;
+        let discovery = &self.shared.discovery;
         let mut updated = record.clone();
         let is_listed = discovery.needs_listing(record);
         let is_client = discovery.is_client_attachment(record);
@@ -338,7 +347,7 @@ impl HealthTracker {
             .map(|container| ContainerDiscoveryRecord {
                 container,
                 health,
-                asks: is_client,
+                uses_discovery: is_client,
                 sidecars: sidecars::current_descriptions_and_health(
                     &sidecar_ids,
                     &containers,
@@ -354,7 +363,7 @@ impl HealthTracker {
     fn enqueue(&self, job: HealthJob, delay: Duration) {
         let queue = match job {
             HealthJob::Write(_) | HealthJob::Route => &self.writes,
-            _ => &self.questions,
+            _ => &self.queries,
         };
         // A send fails only after the event loop has ended.
         let _ = queue.send(WorkQueueMessage::Add(job, delay, WorkPriority::Engine));
@@ -379,7 +388,7 @@ impl HealthTracker {
     }
 
     fn queue_sidecar_search(&self, socket: &Path, id: &str) {
-        if self.work.discovery.is_used() {
+        if self.shared.discovery.is_used() {
             self.enqueue(
                 HealthJob::Sidecars(socket.into(), id.into()),
                 Duration::ZERO,
@@ -388,10 +397,10 @@ impl HealthTracker {
     }
 
     fn discover_and_add_sidecars(&self, socket: &Path, id: &str) -> Result<WorkOutcome> {
-        let ctx = self.work.open_read_context(Some(socket))?;
+        let ctx = self.shared.open_read_context(Some(socket))?;
         let has_links = !id.is_empty()
             && !self
-                .links
+                .attachments
                 .find_records(&ctx, short_container_id(id))?
                 .is_empty();
         if has_links || !engine_status::is_engine_running(socket) {
@@ -408,18 +417,18 @@ impl HealthTracker {
     }
 
     fn add_sidecar(&self, id: &str, main: &str) {
-        lock_ignoring_poison(&self.mains).insert(id.into(), main.into());
+        lock_ignoring_poison(&self.main_by_sidecar).insert(id.into(), main.into());
         self.enqueue(HealthJob::Ask(id.into()), Duration::ZERO);
     }
 
     fn remove_sidecar(&self, id: &str) {
-        if let Some(main) = lock_ignoring_poison(&self.mains).remove(id) {
+        if let Some(main) = lock_ignoring_poison(&self.main_by_sidecar).remove(id) {
             self.enqueue(HealthJob::Write(main), Duration::ZERO);
         }
     }
 
     fn sidecars_of(&self, main: &str) -> BTreeSet<String> {
-        let main_by_sidecar = lock_ignoring_poison(&self.mains);
+        let main_by_sidecar = lock_ignoring_poison(&self.main_by_sidecar);
         main_by_sidecar
             .iter()
             .filter(|(_, main_id)| *main_id == main)
@@ -428,7 +437,7 @@ impl HealthTracker {
     }
 
     fn is_tracked(&self, record: &AttachmentRecord) -> bool {
-        record.tracked_health().is_some() || self.work.discovery.needs_listing(record)
+        record.tracked_health().is_some() || self.shared.discovery.needs_listing(record)
     }
 
     /// Returns the tracked attachments of a container, or of its main container if it is a sidecar.
@@ -438,9 +447,9 @@ impl HealthTracker {
         ctx: &Context,
         id: &str,
     ) -> Result<Vec<AttachmentRecord>> {
-        let main = lock_ignoring_poison(&self.mains).get(id).cloned();
+        let main = lock_ignoring_poison(&self.main_by_sidecar).get(id).cloned();
         let mut attachments = self
-            .links
+            .attachments
             .find_records(ctx, main.as_deref().unwrap_or(id))?;
         attachments.retain(|record| self.is_tracked(record));
 
@@ -454,7 +463,7 @@ impl HealthTracker {
     }
 
     fn write_health_to_records(&self, id: &str) -> Result<WorkOutcome> {
-        let reader = self.work.open_read_context(None)?;
+        let reader = self.shared.open_read_context(None)?;
         let mut outcome = WorkOutcome::Done;
         for record in self.find_attachments_or_untrack(&reader, id)? {
             let updated = self.record_with_current_health(&record, reader.boot_id()?);
@@ -464,7 +473,7 @@ impl HealthTracker {
                 continue;
             }
 
-            let ctx = self.work.open_write_context(None)?;
+            let ctx = self.shared.open_write_context(None)?;
             let boot_id = reader.boot_id()?;
             let written =
                 record_update::update_attachment_record_only(&ctx, &record.owner, |stored| {
@@ -480,15 +489,15 @@ impl HealthTracker {
                 lock_ignoring_poison(&self.unrouted).push(stored.clone());
                 self.enqueue(HealthJob::Route, Duration::ZERO);
             }
-            if self.work.flush_context(&ctx, written)?.is_none() {
+            if self.shared.flush_context(&ctx, written)?.is_none() {
                 // The record has just been renamed or removed.
                 outcome = WorkOutcome::Again(EVENT_COALESCE_DELAY);
             }
         }
 
         // Notify discovery directly, because the cache reports no changes during a store outage.
-        if reader.records.is_offline() && self.work.discovery.is_used() {
-            self.work.inbox.add(WorkKey::Discovery, Duration::ZERO);
+        if reader.records.is_offline() && self.shared.discovery.is_used() {
+            self.shared.inbox.add(WorkKey::Discovery, Duration::ZERO);
         }
         Ok(outcome)
     }
@@ -496,17 +505,17 @@ impl HealthTracker {
     /// Applies the written backend records to the routers. A failure is not retried here, because
     /// the agent rechecks each changed backend a second later.
     fn apply_backends_to_routers(&self) -> Result<WorkOutcome> {
-        let ctx = self.work.open_write_context(None)?;
+        let ctx = self.shared.open_write_context(None)?;
         let records = std::mem::take(&mut *lock_ignoring_poison(&self.unrouted));
         let result = converge(&ctx, ConvergeScope::Backends(&Vec::from_iter(&records)));
-        self.work
+        self.shared
             .flush_context(&ctx, result)
             .map(|_| WorkOutcome::Done)
     }
 
     fn refresh_from_engine(&self, id: &str) -> Result<WorkOutcome> {
         let attachments =
-            self.find_attachments_or_untrack(&self.work.open_read_context(None)?, id)?;
+            self.find_attachments_or_untrack(&self.shared.open_read_context(None)?, id)?;
         let Some(record) = attachments.first() else {
             return Ok(WorkOutcome::Done);
         };
@@ -536,11 +545,11 @@ impl HealthTracker {
             .into_iter()
             .filter(|socket| engine_status::is_engine_running(socket))
         {
-            let ctx = self.work.open_read_context(Some(&socket))?;
+            let ctx = self.shared.open_read_context(Some(&socket))?;
             let event_count = lock_ignoring_poison(&self.containers)
                 .entry(id.into())
                 .or_default()
-                .events;
+                .event_count;
             let status = match ctx
                 .connect_engine()?
                 .query_health_and_signals(id, &ctx.interrupt)
@@ -552,12 +561,12 @@ impl HealthTracker {
                 status => status?,
             };
 
-            if status.is_podmans {
+            if status.is_podman {
                 self.set_podman_polling(socket, id, status.health != BackendHealth::Stopped);
             }
             let client_pid = status
-                .process
-                .filter(|_| is_main && self.work.discovery.is_client_attachment(record));
+                .pid
+                .filter(|_| is_main && self.shared.discovery.is_client_attachment(record));
             let cookie = status.cookie;
 
             let mut containers = lock_ignoring_poison(&self.containers);
@@ -570,7 +579,7 @@ impl HealthTracker {
             self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
             if let Some(pid) = client_pid {
                 let path = format!("/proc/{pid}/ns/net");
-                self.work.discovery.listen_in_client_netns(
+                self.shared.discovery.listen_in_client_netns(
                     id,
                     path.as_ref(),
                     client_pid,
@@ -587,13 +596,13 @@ impl HealthTracker {
     }
 
     fn queue_periodic_resync(&self) -> Result<WorkOutcome> {
-        let reader = self.work.open_read_context(None)?;
+        let reader = self.shared.open_read_context(None)?;
         let next_resync = self
-            .work
+            .shared
             .discovery
             .time_until_listing_expiry()
             .unwrap_or(RESYNC_INTERVAL);
-        let records = if self.work.discovery.is_used() {
+        let records = if self.shared.discovery.is_used() {
             reader.registry()?.attachments()?.records
         } else {
             reader.registry()?.health_tracked_attachments()?
@@ -609,7 +618,7 @@ impl HealthTracker {
             tracked.filter_map(|record| record.short_container_id().zip(Some(record)))
         {
             let query = HealthJob::Ask(id.into());
-            let discovery = &self.work.discovery;
+            let discovery = &self.shared.discovery;
             let priority = match (discovery.needs_listing(record), record.listing.is_some()) {
                 // Prioritize these: a discovery client waits for missing listings, and for its
                 // port.
@@ -626,7 +635,7 @@ impl HealthTracker {
                 }
                 _ => WorkPriority::Background,
             };
-            let _ = (self.questions).send(WorkQueueMessage::Add(query, Duration::ZERO, priority));
+            let _ = (self.queries).send(WorkQueueMessage::Add(query, Duration::ZERO, priority));
         }
         Ok(WorkOutcome::Again(next_resync))
     }
@@ -663,7 +672,7 @@ impl HealthTracker {
             return WorkOutcome::Done;
         }
 
-        let ctx = self.work.open_read_context(Some(socket));
+        let ctx = self.shared.open_read_context(Some(socket));
         let ids = Vec::from_iter(ids.iter().map(String::as_str));
         let stopping = ctx.and_then(|ctx| {
             ctx.connect_engine()?

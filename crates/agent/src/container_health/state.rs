@@ -19,7 +19,7 @@ pub(super) struct ContainerHealthState {
     pub description: Option<Arc<ContainerDescription>>,
     /// The number of events seen, used to detect a query response that is older than the latest
     /// event.
-    pub events: u64,
+    pub event_count: u64,
 }
 
 impl ContainerHealthState {
@@ -29,7 +29,7 @@ impl ContainerHealthState {
     }
 
     pub fn mark_stopped(&mut self) {
-        self.events += 1;
+        self.event_count += 1;
         self.reported = Some(BackendHealth::Stopped);
     }
 
@@ -37,7 +37,7 @@ impl ContainerHealthState {
     pub fn reset(&mut self) {
         *self = Self {
             stop_signals: self.stop_signals.take(),
-            events: self.events + 1,
+            event_count: self.event_count + 1,
             ..Self::default()
         };
     }
@@ -57,7 +57,7 @@ impl ContainerHealthState {
             (ContainerHealthEvent::Checked(_), _) => {}
         }
 
-        self.events += 1;
+        self.event_count += 1;
         self.reported.is_none() || self.stop_signals.is_none()
     }
 
@@ -69,7 +69,7 @@ impl ContainerHealthState {
         event_count: u64,
     ) -> bool {
         self.stop_signals = Some(status.stop_signals);
-        if event_count != self.events {
+        if event_count != self.event_count {
             return false;
         }
 
@@ -137,8 +137,8 @@ mod tests {
             stop_signals: vec![libc::SIGQUIT],
             signals,
             cookie: Some(7),
-            process: None,
-            is_podmans: false,
+            pid: None,
+            is_podman: false,
             description: Default::default(),
         }
     }
@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(effective_health(&state, Starting), None);
         assert!(state.apply_engine_status(
             container_status(Starting, SentSignals::default()),
-            state.events
+            state.event_count
         ));
 
         for (event, expected) in [
@@ -184,7 +184,7 @@ mod tests {
         state.mark_started();
         state.apply_engine_status(
             container_status(Healthy, SentSignals::default()),
-            state.events,
+            state.event_count,
         );
         assert_eq!(effective_health(&state, Stopping), Some(Healthy));
         assert_eq!(state.effective_health(Stopped, |_| false), Some(Stopped));
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn an_answer_does_not_undo_a_later_event() {
         let mut state = ContainerHealthState::default();
-        let count_at_query = state.events;
+        let count_at_query = state.event_count;
         state.apply_event(ContainerHealthEvent::Paused);
         assert!(!state.apply_engine_status(
             container_status(Healthy, SentSignals::default()),

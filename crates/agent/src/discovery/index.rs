@@ -29,7 +29,7 @@ struct ListingEntry {
     is_ready: bool,
     is_reachable: bool,
     /// Whether the container is a discovery client on this host, in the current boot.
-    asks_here: bool,
+    is_local_client: bool,
 }
 
 impl ListingEntry {
@@ -54,7 +54,7 @@ impl ListingEntry {
 #[derive(Debug, Default)]
 pub struct ContainerDiscoveryIndex {
     pub host: String,
-    boot: String,
+    boot_id: String,
     pub in_fabric: bool,
     /// Whether the records of the other hosts have been read, from the store or from the disk.
     pub is_loaded: bool,
@@ -64,9 +64,9 @@ pub struct ContainerDiscoveryIndex {
     /// The ids of the sidecars that the views may show with each container.
     sidecars: BTreeMap<HostContainerKey, BTreeSet<String>>,
     /// The hosts that are drained or dead.
-    out: BTreeSet<String>,
+    excluded_hosts: BTreeSet<String>,
     /// The networks that have a client (`None`), or that lost their last client at the given time.
-    asked: BTreeMap<TenantNetworkKey, Option<Instant>>,
+    client_networks: BTreeMap<TenantNetworkKey, Option<Instant>>,
     /// Whether `client_networks` has changed, so that this host's listings must be rechecked.
     pub needs_review: bool,
     /// The view of each client on this host, keyed by the client's short ID.
@@ -84,7 +84,7 @@ impl ContainerDiscoveryIndex {
     pub fn new(host: &str, boot_id: &str, in_fabric: bool) -> Self {
         Self {
             host: host.into(),
-            boot: boot_id.into(),
+            boot_id: boot_id.into(),
             in_fabric,
             ..Self::default()
         }
@@ -101,8 +101,8 @@ impl ContainerDiscoveryIndex {
     /// Returns whether an attachment's network has a discovery client. A client that left within
     /// the grace period still counts, because it may be a proxy that is being replaced.
     pub fn network_has_client(&self, record: &AttachmentRecord, now: Instant) -> bool {
-        let entry =
-            attachment_tenant_network_key(record).and_then(|network| self.asked.get(&network));
+        let entry = attachment_tenant_network_key(record)
+            .and_then(|network| self.client_networks.get(&network));
         entry.is_some_and(|left_at| {
             left_at.is_none_or(|left_at| now < left_at + REMOVED_CONTAINER_GRACE)
         })
@@ -110,7 +110,7 @@ impl ContainerDiscoveryIndex {
 
     /// Returns the time until the next network without clients stops counting as having one.
     pub fn time_until_network_expiry(&self, now: Instant) -> Option<Duration> {
-        self.asked
+        self.client_networks
             .values()
             .flatten()
             .filter_map(|left_at| (*left_at + REMOVED_CONTAINER_GRACE).checked_duration_since(now))
@@ -131,7 +131,7 @@ impl ContainerDiscoveryIndex {
     ) {
         for view in self.views.values_mut() {
             if (listed.is_some() || !exists) && view.awaited.remove(key).is_some() {
-                view.progress = Some(Instant::now());
+                view.last_progress = Some(Instant::now());
             }
         }
 
@@ -182,7 +182,7 @@ impl ContainerDiscoveryIndex {
             };
 
             view.awaited = pairs().filter_map(missing_listing).collect();
-            view.progress = Some(Instant::now());
+            view.last_progress = Some(Instant::now());
             // After an agent restart, do not wait for starting containers: the previous agent
             // already served this client.
             view.is_settled = !self.is_loaded && view.has_other_containers(id);
@@ -191,7 +191,7 @@ impl ContainerDiscoveryIndex {
     }
 
     pub fn set_excluded_hosts(&mut self, hosts: BTreeSet<String>) {
-        if std::mem::replace(&mut self.out, hosts) != self.out {
+        if std::mem::replace(&mut self.excluded_hosts, hosts) != self.excluded_hosts {
             self.refresh_all_views();
         }
     }
@@ -209,10 +209,13 @@ impl ContainerDiscoveryIndex {
 
         let no_view = "this container is in no network of netpipe's, or has not started yet";
         let view = self.views.get_mut(short_id).ok_or(no_view)?;
-        let awaited_host = view.awaited.values().find(|host| !self.out.contains(*host));
+        let awaited_host = view
+            .awaited
+            .values()
+            .find(|host| !self.excluded_hosts.contains(*host));
         let has_others = || view.has_other_containers(short_id);
         let is_stalled = view
-            .progress
+            .last_progress
             .is_none_or(|last| last + MISSING_LISTING_TIMEOUT <= now);
         if let Some(host) =
             awaited_host.filter(|_| !(view.is_settled || is_stalled && has_others()))
@@ -237,7 +240,7 @@ impl ContainerDiscoveryIndex {
         if entries.is_empty() {
             self.containers.remove(&id);
         }
-        Some((id, entry.listing.asks))
+        Some((id, entry.listing.uses_discovery))
     }
 
     fn insert(
@@ -262,17 +265,17 @@ impl ContainerDiscoveryIndex {
         let is_own = record.owner.host == self.host;
         // Only a fabric connects the routers of different hosts.
         let is_reachable = if is_own {
-            record.boot_id == self.boot
+            record.boot_id == self.boot_id
         } else {
             self.in_fabric || record.router_port.is_none()
         };
 
         let id = (record.owner.host.clone(), listing.container.id.clone());
-        let is_client = listing.asks;
+        let is_client = listing.uses_discovery;
         let entry = ListingEntry {
             is_ready: is_reachable && record.is_discoverable() && !link.addresses.is_empty(),
             is_reachable,
-            asks_here: is_client && is_own && is_reachable,
+            is_local_client: is_client && is_own && is_reachable,
             link: Arc::new(link),
             listing,
         };
@@ -288,10 +291,10 @@ impl ContainerDiscoveryIndex {
         let mut client_networks = BTreeSet::new();
         let mut local_clients = BTreeMap::<_, Vec<_>>::new();
         let entries = self.containers.values().flat_map(BTreeMap::values);
-        for entry in entries.filter(|entry| entry.listing.asks) {
+        for entry in entries.filter(|entry| entry.listing.uses_discovery) {
             client_networks.insert(entry.link.network.clone());
             let id = entry.listing.container.id.get(..SHORT_ID_LEN);
-            if entry.asks_here
+            if entry.is_local_client
                 && let Some(id) = id
             {
                 local_clients.entry(id.to_owned()).or_default().push(entry);
@@ -305,11 +308,11 @@ impl ContainerDiscoveryIndex {
             let networks = BTreeMap::from_iter(links.map(|link| (link.network.clone(), link)));
             self.needs_load |= !view.is_settled && networks != view.networks;
             view.networks = networks;
-            view.own = build_visible_container(view, &id, entries.into_iter()).map(Arc::new);
+            view.client = build_visible_container(view, &id, entries.into_iter()).map(Arc::new);
         }
 
         let now = Instant::now();
-        self.asked.retain(|network, left_at| {
+        self.client_networks.retain(|network, left_at| {
             if left_at.is_none() && !client_networks.contains(network) {
                 *left_at = Some(now);
                 self.needs_review = true;
@@ -317,7 +320,7 @@ impl ContainerDiscoveryIndex {
             left_at.is_none_or(|left_at| now < left_at + REMOVED_CONTAINER_GRACE)
         });
         for network in client_networks {
-            self.needs_review |= self.asked.insert(network, None).is_none();
+            self.needs_review |= self.client_networks.insert(network, None).is_none();
         }
 
         self.refresh_all_views();
@@ -351,7 +354,7 @@ impl ContainerDiscoveryIndex {
             // Always show a client to itself: a drained proxy still serves, and its own labels
             // often define what the routes of other hosts need.
             let is_itself = id.0 == self.host && id.1.starts_with(client_id);
-            let is_excluded = self.out.contains(&id.0) && !is_itself;
+            let is_excluded = self.excluded_hosts.contains(&id.0) && !is_itself;
             for container_id in sidecars.iter().chain([&id.1]) {
                 let visible_entries = |ready| {
                     entries().filter(move |entry| {
@@ -384,7 +387,7 @@ fn build_visible_container<'e>(
             .container_and_sidecars()
             .find(|(description, _)| description.id.starts_with(id))?;
         let container = container.get_or_insert_with(|| DiscoveredContainer {
-            about: Arc::clone(description),
+            description: Arc::clone(description),
             health,
             main: Some(listing.container.id.clone()).filter(|main_id| *main_id != description.id),
             links: BTreeMap::new(),

@@ -44,14 +44,14 @@ pub struct DiscoveryServer {
     /// Wakes the requests that wait for a change.
     changed: watch::Sender<()>,
     /// The short IDs of this host's discovery clients.
-    askers: Mutex<BTreeSet<String>>,
-    ports: DiscoveryListeners,
+    clients: Mutex<BTreeSet<String>>,
+    listeners: DiscoveryListeners,
     state_dir: PathBuf,
     cache: RecordCache,
     inbox: Arc<WorkInbox>,
     /// Asks the health tracker to recheck this host's listings against the networks that have a
     /// discovery client.
-    pub review: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    pub request_review: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 #[derive(Default)]
@@ -64,9 +64,9 @@ struct DiscoveryState {
     liveness: HostLiveness,
     /// Whether this host's records are read from the local copy, which receives its changes during
     /// a store outage.
-    is_on_copy: bool,
+    uses_local_copy: bool,
     /// Whether the index has records that a wiped or restored store lacks.
-    is_ahead: bool,
+    is_ahead_of_store: bool,
 }
 
 impl DiscoveryState {
@@ -83,8 +83,8 @@ impl DiscoveryState {
         let hosts = self.index.hosts().into_iter().cloned();
         let mut kept_hosts =
             BTreeSet::from_iter(hosts.filter(|host| self.store_may_lack_host(host, contents)));
-        self.is_ahead = !kept_hosts.is_empty();
-        kept_hosts.extend(self.is_on_copy.then(|| self.index.host.clone()));
+        self.is_ahead_of_store = !kept_hosts.is_empty();
+        kept_hosts.extend(self.uses_local_copy.then(|| self.index.host.clone()));
 
         let index = &mut self.index;
         let attachments = keys::all_attachments_prefix();
@@ -133,7 +133,7 @@ impl DiscoveryState {
             .flatten()
             .is_some_and(|id| self.store_may_lack_host(&id.host, contents))
         {
-            self.is_ahead |= !self.index.is_empty()
+            self.is_ahead_of_store |= !self.index.is_empty();
         } else {
             self.index
                 .apply_record_change(key, record.get_if_has_listing(), record.exists());
@@ -161,12 +161,12 @@ impl DiscoveryServer {
         let discovery = Arc::new(Self {
             state: Mutex::new(state),
             changed: watch::Sender::new(()),
-            askers: Mutex::default(),
-            ports: DiscoveryListeners::default(),
+            clients: Mutex::default(),
+            listeners: DiscoveryListeners::default(),
             state_dir: ctx.state_dir.clone(),
             cache: cache.clone(),
             inbox: Arc::clone(inbox),
-            review: OnceLock::new(),
+            request_review: OnceLock::new(),
         });
 
         // Load from the local copy first: a store that was wiped or restored meanwhile lacks
@@ -180,7 +180,7 @@ impl DiscoveryServer {
                     .ok()
             });
             discovery.load_from_local_copy(&ctx.host, &own_records.unwrap_or_default());
-            lock_ignoring_poison(&discovery.state).is_on_copy = false;
+            lock_ignoring_poison(&discovery.state).uses_local_copy = false;
         }
 
         let weak = Arc::downgrade(&discovery);
@@ -191,7 +191,7 @@ impl DiscoveryServer {
                 });
             }
         });
-        discovery.ports.serve_inherited_sockets(&discovery);
+        discovery.listeners.serve_inherited_sockets(&discovery);
         Ok(discovery)
     }
 
@@ -199,7 +199,7 @@ impl DiscoveryServer {
         let mut state = lock_ignoring_poison(&self.state);
         change(&mut state);
         let is_due = std::mem::take(&mut state.index.needs_review);
-        if is_due && let Some(review) = self.review.get() {
+        if is_due && let Some(review) = self.request_review.get() {
             review();
         }
         self.changed.send_replace(());
@@ -218,7 +218,7 @@ impl DiscoveryServer {
         };
 
         match change {
-            RecordChange::OwnAttachment(_) if state.is_on_copy => {
+            RecordChange::OwnAttachment(_) if state.uses_local_copy => {
                 self.inbox.add(WorkKey::Discovery, Duration::ZERO);
             }
             RecordChange::OwnAttachment(record) => {
@@ -233,12 +233,14 @@ impl DiscoveryServer {
             RecordChange::Drain(host, drain) => {
                 match drain.now.exists() {
                     true => _ = state.drained.insert(host.clone()),
-                    false if state.store_may_lack_host(host, contents) => state.is_ahead = true,
+                    false if state.store_may_lack_host(host, contents) => {
+                        state.is_ahead_of_store = true;
+                    }
                     false => _ = state.drained.remove(host),
                 }
                 state.update_excluded_hosts();
             }
-            RecordChange::Agent(..) | RecordChange::Fabric if state.is_ahead => {
+            RecordChange::Agent(..) | RecordChange::Fabric if state.is_ahead_of_store => {
                 state.reload_from_store(contents);
             }
             RecordChange::Agent(host, agent) if !state.index.in_fabric => {
@@ -263,7 +265,9 @@ impl DiscoveryServer {
     ) -> Result<Option<Duration>> {
         let is_store_unavailable =
             self.cache.is_store_unavailable() || !self.cache.has_initial_list();
-        if is_store_unavailable && self.is_used() || lock_ignoring_poison(&self.state).is_on_copy {
+        if is_store_unavailable && self.is_used()
+            || lock_ignoring_poison(&self.state).uses_local_copy
+        {
             // Opening a context also replays the outage's changes to a store that is reachable
             // again.
             let ctx = open_context()?;
@@ -275,7 +279,7 @@ impl DiscoveryServer {
                 self.load_from_local_copy(&ctx.host, &own_records);
             } else {
                 self.cache.wait_until_current()?;
-                lock_ignoring_poison(&self.state).is_on_copy = false;
+                lock_ignoring_poison(&self.state).uses_local_copy = false;
                 self.cache.read_contents(|contents| {
                     self.update_state_and_notify(|state| state.reload_from_store(contents));
                 });
@@ -311,7 +315,7 @@ impl DiscoveryServer {
                 || records.clone(),
                 |record_host| has_others && record_host != host,
             );
-            state.is_on_copy = true;
+            state.uses_local_copy = true;
             if let Some(saved) = saved.filter(|_| !has_others) {
                 (state.drained, state.index.is_loaded) = (saved.services.drained, true);
             }
@@ -327,19 +331,19 @@ impl DiscoveryServer {
 
     /// Registers the container with this ID as a discovery client.
     pub fn add_client(&self, id: &str) {
-        let is_new = lock_ignoring_poison(&self.askers).insert(short_container_id(id).into());
-        if is_new && let Some(review) = self.review.get() {
+        let is_new = lock_ignoring_poison(&self.clients).insert(short_container_id(id).into());
+        if is_new && let Some(review) = self.request_review.get() {
             review();
         }
     }
 
     pub fn remove_client(&self, id: &str) {
-        lock_ignoring_poison(&self.askers).remove(short_container_id(id));
+        lock_ignoring_poison(&self.clients).remove(short_container_id(id));
     }
 
     pub fn is_client(&self, id: &str) -> bool {
         let id = short_container_id(id);
-        lock_ignoring_poison(&self.askers).contains(id)
+        lock_ignoring_poison(&self.clients).contains(id)
             || lock_ignoring_poison(&self.state)
                 .index
                 .client_view_mut(id)
@@ -349,8 +353,11 @@ impl DiscoveryServer {
     /// Returns whether an attachment on this host belongs to a discovery client. The record may
     /// show that before the engine does, and stays valid because labels never change.
     pub fn is_client_attachment(&self, record: &AttachmentRecord) -> bool {
-        let is_known = |id| lock_ignoring_poison(&self.askers).contains(id);
-        record.listing.as_ref().is_some_and(|listing| listing.asks)
+        let is_known = |id| lock_ignoring_poison(&self.clients).contains(id);
+        record
+            .listing
+            .as_ref()
+            .is_some_and(|listing| listing.uses_discovery)
             || record.short_container_id().is_some_and(is_known)
     }
 
@@ -375,7 +382,7 @@ impl DiscoveryServer {
 
     /// Returns whether discovery is in use: this host has a client, or any host has a listing.
     pub fn is_used(&self) -> bool {
-        !lock_ignoring_poison(&self.askers).is_empty()
+        !lock_ignoring_poison(&self.clients).is_empty()
             || !lock_ignoring_poison(&self.state).index.is_empty()
     }
 
@@ -383,19 +390,22 @@ impl DiscoveryServer {
     /// program starts.
     pub fn register_with_docker_driver(self: &Arc<Self>, driver: &DockerDriver) {
         let discovery = Arc::clone(self);
-        let _ = driver.serve_asker.set(Box::new(move |container, path| {
-            discovery.add_client(&container.id);
-            // Ignore a failure: the health tracker opens the port again once the container runs,
-            // and reports errors.
-            let _ = discovery.listen_in_client_netns(&container.id, path, container.pid, None);
-        }));
+        let _ = driver
+            .serve_discovery_client
+            .set(Box::new(move |container, path| {
+                discovery.add_client(&container.id);
+                // Ignore a failure: the health tracker opens the port again once the container runs,
+                // and reports errors.
+                let _ = discovery.listen_in_client_netns(&container.id, path, container.pid, None);
+            }));
     }
 
     /// Opens the API port in a client that a hook or plugin has announced, but that its engine has
     /// not described yet.
     fn listen_for_starting_client(self: &Arc<Self>, record: &AttachmentRecord) -> Option<()> {
-        let is_announced =
-            |listing: &&ContainerDiscoveryRecord| listing.asks && listing.container.name.is_empty();
+        let is_announced = |listing: &&ContainerDiscoveryRecord| {
+            listing.uses_discovery && listing.container.name.is_empty()
+        };
         let id = &record.listing.as_ref().filter(is_announced)?.container.id;
 
         let discovery = Arc::clone(self);
@@ -424,7 +434,8 @@ impl DiscoveryServer {
         cookie: Option<u64>,
     ) -> Result<()> {
         let handler = DiscoveryClientHandler(Arc::clone(self), short_container_id(id).into());
-        self.ports.listen_in_netns(path, process, cookie, handler)
+        self.listeners
+            .listen_in_netns(path, process, cookie, handler)
     }
 }
 

@@ -66,7 +66,7 @@ fn try_list_containers_after(
         .values();
     let descriptions = containers.map(|container| {
         let networks = Vec::from_iter(container.links.keys().map(String::as_str));
-        format!("{}:{}", container.about.name, networks.join(","))
+        format!("{}:{}", container.description.name, networks.join(","))
     });
     Ok(Vec::from_iter(descriptions).join(" "))
 }
@@ -108,8 +108,9 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
 
     let view = index.client_view_mut(CLIENT_ID).unwrap();
     let changes = (0..).map_while(|number| view.get_change(number).unwrap());
-    let steps =
-        Vec::from_iter(changes.map(|change| (change.container.about.name.as_str(), change.step)));
+    let steps = Vec::from_iter(
+        changes.map(|change| (change.container.description.name.as_str(), change.kind)),
+    );
     let left = ContainerChangeKind::Left;
     let failed = ContainerChangeKind::Failed;
     let joined = ContainerChangeKind::Joined;

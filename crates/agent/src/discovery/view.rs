@@ -41,7 +41,7 @@ pub struct DiscoveredLink {
 /// A container as one discovery client sees it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DiscoveredContainer {
-    pub about: Arc<ContainerDescription>,
+    pub description: Arc<ContainerDescription>,
     pub health: BackendHealth,
     /// For a sidecar, the id of the container whose links it shares.
     pub main: Option<String>,
@@ -62,7 +62,7 @@ pub enum ContainerChangeKind {
 pub struct ContainerChange {
     /// The time of the change, since the Unix epoch.
     pub time: Duration,
-    pub step: ContainerChangeKind,
+    pub kind: ContainerChangeKind,
     pub container: Arc<DiscoveredContainer>,
 }
 
@@ -71,7 +71,7 @@ pub struct DiscoveryClientView {
     /// The client's own links, keyed by network.
     pub networks: BTreeMap<TenantNetworkKey, Arc<DiscoveredLink>>,
     /// The client's own container, whether ready or not.
-    pub own: Option<Arc<DiscoveredContainer>>,
+    pub client: Option<Arc<DiscoveredContainer>>,
     pub listed: BTreeMap<HostContainerKey, Arc<DiscoveredContainer>>,
     /// The containers whose health check has not passed yet, or is failing. They are shown only on
     /// request.
@@ -82,10 +82,10 @@ pub struct DiscoveryClientView {
     /// store key.
     pub awaited: BTreeMap<Vec<u8>, String>,
     /// When the latest awaited listing arrived.
-    pub progress: Option<Instant>,
+    pub last_progress: Option<Instant>,
     history: VecDeque<ContainerChange>,
     /// The sequence number of the first change in `history`.
-    first: usize,
+    history_start: usize,
     /// When the client last listed its containers, and the next change's sequence number at that
     /// time.
     last_list: Option<(Instant, usize)>,
@@ -136,11 +136,11 @@ impl DiscoveryClientView {
 
         if self.history.len() == MAX_CHANGE_HISTORY {
             self.history.pop_front();
-            self.first += 1;
+            self.history_start += 1;
         }
         self.history.push_back(ContainerChange {
             time: netpipe_base::since_epoch(),
-            step: kind,
+            kind,
             container,
         });
     }
@@ -152,7 +152,7 @@ impl DiscoveryClientView {
             !container
                 .main
                 .as_ref()
-                .unwrap_or(&container.about.id)
+                .unwrap_or(&container.description.id)
                 .starts_with(client_id)
         })
     }
@@ -164,11 +164,11 @@ impl DiscoveryClientView {
     /// Returns the containers, newest first, and remembers the position in the history for a
     /// following subscription.
     pub fn list_and_save_cursor(&mut self, with_unready: bool) -> Vec<Arc<DiscoveredContainer>> {
-        self.last_list = Some((Instant::now(), self.first + self.history.len()));
+        self.last_list = Some((Instant::now(), self.history_start + self.history.len()));
 
         let mut containers = Vec::from_iter(self.all_containers().cloned());
         containers.retain(|container| with_unready || container.health == BackendHealth::Healthy);
-        containers.sort_by_key(|container| std::cmp::Reverse(container.about.created));
+        containers.sort_by_key(|container| std::cmp::Reverse(container.description.created));
         containers
     }
 
@@ -180,14 +180,14 @@ impl DiscoveryClientView {
             .take_while(|change| since.is_none_or(|since| change.time < since));
         match self.last_list {
             Some((at, next)) if since.is_none() && at.elapsed() < REPLAY_WINDOW_AFTER_LIST => next,
-            _ => self.first + earlier.count(),
+            _ => self.history_start + earlier.count(),
         }
     }
 
     /// Returns the change with sequence number `number`. The inner `None` means that it has not
     /// happened yet; the outer `None` means that it has dropped out of the history.
     pub fn get_change(&self, number: usize) -> Option<Option<&ContainerChange>> {
-        let index = number.checked_sub(self.first)?;
+        let index = number.checked_sub(self.history_start)?;
         (index <= self.history.len()).then(|| self.history.get(index))
     }
 }

@@ -31,20 +31,20 @@ type FakeWorkFn = fn(TestKey, u128) -> (u64, WorkOutcome);
 
 struct QueueSimulation {
     work: FakeWorkFn,
-    begin: Instant,
+    started: Instant,
     sender: UnboundedSender<WorkQueueMessage<TestKey>>,
     /// If set, each run that is not `Done` causes an event for its own key this many ms after it
     /// ends.
     echo: Option<u64>,
     starts: RefCell<Vec<(TestKey, u128)>>,
-    notices: RefCell<Vec<WorkHealthChange>>,
+    health_changes: RefCell<Vec<WorkHealthChange>>,
 }
 
 impl WorkRunner<TestKey> for QueueSimulation {
     type Subject = ();
 
     async fn run(&self, key: TestKey) -> ((), WorkOutcome) {
-        let now = self.begin.elapsed().as_millis();
+        let now = self.started.elapsed().as_millis();
         self.starts.borrow_mut().push((key, now));
         let (duration_ms, outcome) = (self.work)(key, now);
         sleep(ms(duration_ms)).await;
@@ -60,7 +60,7 @@ impl WorkRunner<TestKey> for QueueSimulation {
     }
 
     fn report_health_change(&self, _key: TestKey, (): (), change: WorkHealthChange) {
-        self.notices.borrow_mut().push(change);
+        self.health_changes.borrow_mut().push(change);
     }
 }
 
@@ -75,21 +75,21 @@ impl QueueSimulation {
         let (sender, messages) = unbounded_channel();
         let simulation = Self {
             work,
-            begin: Instant::now(),
+            started: Instant::now(),
             sender,
             echo,
             starts: RefCell::default(),
-            notices: RefCell::default(),
+            health_changes: RefCell::default(),
         };
 
         let source = async {
             for (at, key, priority) in events {
-                tokio::time::sleep_until(simulation.begin + ms(*at)).await;
+                tokio::time::sleep_until(simulation.started + ms(*at)).await;
                 let _ = simulation
                     .sender
                     .send(WorkQueueMessage::Add(*key, ms(50), *priority));
             }
-            tokio::time::sleep_until(simulation.begin + ms(end)).await;
+            tokio::time::sleep_until(simulation.started + ms(end)).await;
             let _ = simulation.sender.send(WorkQueueMessage::Stop(Ok(())));
         };
 
@@ -123,7 +123,7 @@ async fn events_merge_and_one_during_a_run_is_not_lost() {
     let simulation =
         QueueSimulation::play_events(|_, _| (500, WorkOutcome::Done), None, &events, 60_000).await;
     assert_eq!(simulation.start_times(WEB_KEY), [50, 550]);
-    assert_eq!(*simulation.notices.borrow(), []);
+    assert_eq!(*simulation.health_changes.borrow(), []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,7 +201,7 @@ async fn a_failure_backs_off_despite_its_own_events_and_is_told_once() {
         WorkHealthChange::Failed("no answer".into()),
         WorkHealthChange::Healthy,
     ];
-    assert_eq!(*simulation.notices.borrow(), expected);
+    assert_eq!(*simulation.health_changes.borrow(), expected);
 }
 
 #[tokio::test(start_paused = true)]
@@ -227,7 +227,7 @@ async fn an_event_ends_a_long_backoff() {
     let simulation = QueueSimulation::play_events(work, None, &events, 600_000).await;
     assert_eq!(simulation.start_times(WEB_KEY)[7..], [100_450, 101_450]);
     assert_eq!(
-        simulation.notices.borrow().last(),
+        simulation.health_changes.borrow().last(),
         Some(&WorkHealthChange::Healthy)
     );
 }
@@ -251,7 +251,7 @@ async fn a_fight_slows_down_and_ends_with_a_calm() {
         WorkHealthChange::Contested("it is down".into()),
         WorkHealthChange::Healthy,
     ];
-    assert_eq!(*simulation.notices.borrow(), expected);
+    assert_eq!(*simulation.health_changes.borrow(), expected);
 }
 
 #[tokio::test(start_paused = true)]
@@ -271,7 +271,7 @@ async fn repairs_that_are_rare_or_differ_are_no_fight() {
     for (events, key) in [(rare, WEB_KEY), (varied, DB_KEY)] {
         let simulation = QueueSimulation::play_events(work, None, &events, 6_000_000).await;
         assert_eq!(simulation.start_times(key).len(), 60);
-        assert_eq!(*simulation.notices.borrow(), []);
+        assert_eq!(*simulation.health_changes.borrow(), []);
     }
 }
 
@@ -281,7 +281,7 @@ async fn a_timer_repeats_and_a_stop_waits_for_what_runs() {
     let simulation =
         QueueSimulation::play_events(work, None, &[event_at(0, WEB_KEY)], 602_100).await;
     assert_eq!(simulation.start_times(WEB_KEY), [50, 301_050, 602_050]);
-    assert_eq!(simulation.begin.elapsed(), ms(603_050));
+    assert_eq!(simulation.started.elapsed(), ms(603_050));
 }
 
 #[tokio::test(start_paused = true)]
@@ -305,7 +305,7 @@ async fn a_new_reason_updates_a_problem() {
         WorkHealthChange::Failed("0".into()),
         WorkHealthChange::Still("1".into()),
     ];
-    assert_eq!(*simulation.notices.borrow(), expected);
+    assert_eq!(*simulation.health_changes.borrow(), expected);
 }
 
 #[tokio::test(start_paused = true)]
@@ -350,7 +350,7 @@ async fn repairs_after_failures_are_no_fight() {
     let simulation = QueueSimulation::play_events(work, None, &events, 200_000).await;
 
     assert_eq!(simulation.start_times(WEB_KEY).len(), 90);
-    let changes = simulation.notices.borrow();
+    let changes = simulation.health_changes.borrow();
     assert!(
         !changes
             .iter()

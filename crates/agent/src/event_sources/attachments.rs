@@ -15,7 +15,7 @@ pub struct AttachEventTracker {
     /// The key and MAC of the previous change, if that change created an active record. A rename
     /// creates the new record before it deletes the old one. Recovering a lost record also creates
     /// one, but its later removal has the same key.
-    created: Option<(Vec<u8>, Mac)>,
+    last_created: Option<(Vec<u8>, Mac)>,
 }
 
 impl AttachEventTracker {
@@ -33,7 +33,7 @@ impl AttachEventTracker {
 
         let created_active = now.filter(|record| before.is_none() && !record.is_unfinished());
         let previously_created = std::mem::replace(
-            &mut self.created,
+            &mut self.last_created,
             created_active.map(|record| (key.to_vec(), record.mac)),
         );
         let renamed_mac =

@@ -71,7 +71,7 @@ fn queue_work_for_event(
     }
 
     if !engine_socket::is_default_podman_socket_path(socket) {
-        let responds = event != EngineEvent::Gone;
+        let responds = event != EngineEvent::Disconnected;
         docker.api_responds.store(responds, Ordering::Relaxed);
         agent::replace_active_warnings(API_UNREACHABLE_WARNING, None);
     }
@@ -126,7 +126,10 @@ fn queue_work_for_event(
             inbox.enqueue_subscribers(&topics);
             inbox.add(WorkKey::Removed(socket.into(), id), REMOVED_CONTAINER_GRACE);
         }
-        EngineEvent::Created { asks: true, .. } => {
+        EngineEvent::Created {
+            wants_discovery: true,
+            ..
+        } => {
             inbox.add(WorkKey::Askers(socket.into()), Duration::ZERO);
         }
         EngineEvent::NetworkCreated => inbox.add(WorkKey::DeclaredNetworks, Duration::ZERO),
@@ -143,6 +146,6 @@ fn queue_work_for_event(
         | EngineEvent::Left { .. }
         | EngineEvent::Stopped { .. }
         | EngineEvent::Health { .. }
-        | EngineEvent::Gone => {}
+        | EngineEvent::Disconnected => {}
     }
 }

@@ -209,7 +209,7 @@ impl KernelEventSource {
                     before => [before, Some(link)],
                 }
             }
-            RtnetlinkEvent::LinkGone(link) => [self.links.remove(&link.index), Some(*link)],
+            RtnetlinkEvent::LinkDeleted(link) => [self.links.remove(&link.index), Some(*link)],
             RtnetlinkEvent::Port(link) => {
                 self.changed.insert(WatchKey::BridgePorts);
                 [
@@ -221,7 +221,7 @@ impl KernelEventSource {
             RtnetlinkEvent::Routing => {
                 return self.changed.extend([WatchKey::Routing, WatchKey::Routes]);
             }
-            RtnetlinkEvent::AddressGone(index) => {
+            RtnetlinkEvent::AddressDeleted(index) => {
                 self.changed.extend([WatchKey::Routing, WatchKey::Routes]);
                 // Also report an uplink as changed: routers subscribe to their own uplinks, not to
                 // all routing changes.
@@ -229,20 +229,22 @@ impl KernelEventSource {
                 let prefix = names::UPLINK_IFNAME_PATTERN.trim_end_matches('*');
                 [None, link.filter(|link| link.name.starts_with(prefix))]
             }
-            RtnetlinkEvent::Inside(nsid, link) => match (namespaces.get(&nsid).cloned(), link) {
-                (Some((cookie, Some(tenant))), Some(link)) => {
-                    return self.inbox.add(
-                        WorkKey::RouterPort(tenant, cookie, link),
-                        EVENT_COALESCE_DELAY,
-                    );
+            RtnetlinkEvent::OtherNamespace(nsid, link) => {
+                match (namespaces.get(&nsid).cloned(), link) {
+                    (Some((cookie, Some(tenant))), Some(link)) => {
+                        return self.inbox.add(
+                            WorkKey::RouterPort(tenant, cookie, link),
+                            EVENT_COALESCE_DELAY,
+                        );
+                    }
+                    (watched, _) => {
+                        return self
+                            .changed
+                            .extend(watched.map(|(cookie, _)| WatchKey::Namespace(cookie)));
+                    }
                 }
-                (watched, _) => {
-                    return self
-                        .changed
-                        .extend(watched.map(|(cookie, _)| WatchKey::Namespace(cookie)));
-                }
-            },
-            RtnetlinkEvent::NamespaceGone(nsid) => {
+            }
+            RtnetlinkEvent::NamespaceDeleted(nsid) => {
                 let cookie = namespaces.remove(&nsid).map(|(cookie, _)| cookie);
                 return self.changed.extend(cookie.map(WatchKey::Namespace));
             }
@@ -250,7 +252,7 @@ impl KernelEventSource {
         };
 
         for link in links.into_iter().flatten() {
-            let names = link.other_names.into_iter().chain([link.name]);
+            let names = link.altnames.into_iter().chain([link.name]);
             self.changed.extend(names.map(WatchKey::Link));
         }
     }

@@ -78,7 +78,7 @@ impl StoreEventSource {
             RecordChange::Agent(host, RecordBeforeAndAfter { now, .. }) => {
                 self.report_joined_and_left_hosts(contents);
                 if *host == self.host
-                    && (!now.exists() || now.get().is_some_and(|agent| agent.asked))
+                    && (!now.exists() || now.get().is_some_and(|agent| agent.is_probed))
                 {
                     self.inbox.add(WorkKey::Presence, Duration::ZERO);
                     // A wipe of the store deletes this key together with all records.

@@ -20,35 +20,35 @@ pub enum HostProbeReply {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProbedHostLiveness {
-    pub is_out: bool,
+    pub is_down: bool,
     /// The number of consecutive rounds whose result contradicts `is_down`.
-    contrary: u8,
+    contrary_rounds: u8,
 }
 
 impl ProbedHostLiveness {
     pub fn new(is_down: bool) -> Self {
         Self {
-            is_out: is_down,
-            contrary: 0,
+            is_down,
+            contrary_rounds: 0,
         }
     }
 
     /// Records the reply of one round. Returns whether the host went down or came back up.
     pub fn record_probe_round(&mut self, reply: HostProbeReply) -> bool {
-        let rounds_needed = match (self.is_out, reply) {
+        let rounds_needed = match (self.is_down, reply) {
             (false, HostProbeReply::None) => MISSED_ROUNDS_UNTIL_DOWN,
             (false, HostProbeReply::NotReady) => 1,
             (true, HostProbeReply::Ready) => ANSWERED_ROUNDS_UNTIL_UP,
             _ => {
-                self.contrary = 0;
+                self.contrary_rounds = 0;
                 return false;
             }
         };
 
-        self.contrary += 1;
-        let has_flipped = self.contrary >= rounds_needed;
+        self.contrary_rounds += 1;
+        let has_flipped = self.contrary_rounds >= rounds_needed;
         if has_flipped {
-            *self = Self::new(!self.is_out);
+            *self = Self::new(!self.is_down);
         }
         has_flipped
     }
@@ -72,7 +72,7 @@ mod tests {
                     'b' => HostProbeReply::NotReady,
                     _ => HostProbeReply::None,
                 });
-                if host.is_out { 'o' } else { 'i' }
+                if host.is_down { 'o' } else { 'i' }
             });
             assert_eq!(String::from_iter(states), expected, "{replies}");
         }

@@ -74,7 +74,7 @@ struct HostProber {
     reporter: Arc<AgentReporter>,
     probed: BTreeMap<String, ProbedHost>,
     /// The unreachable hosts as last written to the state file.
-    written: BTreeSet<String>,
+    saved_unreachable: BTreeSet<String>,
 }
 
 pub fn spawn_prober_thread(
@@ -120,7 +120,7 @@ pub fn spawn_prober_thread(
         backends,
         discovery: Arc::clone(discovery),
         reporter,
-        written: saved_unreachable,
+        saved_unreachable,
     };
     std::thread::spawn(move || prober.run(&wake_rx, &routers));
     Ok(())
@@ -254,14 +254,14 @@ impl HostProber {
         let unreachable: BTreeSet<_> = self
             .probed
             .iter()
-            .filter(|(_, probed)| probed.liveness.is_out)
+            .filter(|(_, probed)| probed.liveness.is_down)
             .map(|(host, _)| host.clone())
             .collect();
 
-        if unreachable != self.written {
+        if unreachable != self.saved_unreachable {
             self.discovery.set_unreachable_hosts(&unreachable);
             unreachable_hosts::write_to_state_file(&self.state_dir, &unreachable)?;
-            self.written = unreachable;
+            self.saved_unreachable = unreachable;
             let _ = routers.send(RouterWorkerMessage::CompareServices);
         }
         Ok(())

@@ -51,7 +51,7 @@ pub(super) struct PendingSaveAndResyncFlags {
     pub is_unsaved: AtomicBool,
     /// Whether a change of names or backends was left to the reconciler, so that the routers must
     /// be verified.
-    pub is_in_doubt: AtomicBool,
+    pub needs_verification: AtomicBool,
 }
 
 /// Returns whether the store has all records of `host`. It does not if it lacks `local_host`, as
@@ -102,7 +102,7 @@ impl MeshChangePlanner {
             }
             // After a fresh list of all records, the reconciler compares every router.
             RecordCacheEvent::Listed => {
-                self.shared.is_in_doubt.store(true, SeqCst);
+                self.shared.needs_verification.store(true, SeqCst);
                 update_restore_flag();
                 actions.push(MeshSyncAction::Save);
             }

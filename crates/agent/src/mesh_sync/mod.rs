@@ -74,7 +74,9 @@ pub(crate) fn start_router_sync_threads(
                 if let Err(error) = open_context_without_store_wait(&settings, &cache)
                     .and_then(|ctx| apply_queued_router_changes(&ctx, batch))
                 {
-                    shared.is_in_doubt.fetch_or(affects_confirmation, SeqCst);
+                    shared
+                        .needs_verification
+                        .fetch_or(affects_confirmation, SeqCst);
                     on_failure(&error, &inbox);
                 }
             }
@@ -104,7 +106,7 @@ pub(crate) fn start_router_sync_threads(
         };
         let (publisher_wake, wake_rx) = mpsc::sync_channel(1);
         std::thread::spawn(move || publisher.run(&wake_rx));
-        FabricWorkerChannels { routes, names, confirmer: publisher_wake }
+        FabricWorkerChannels { routes, names, publisher_wake }
     });
 
     let probes = ctx.fabric_overlay().map(|_| {
@@ -125,17 +127,19 @@ pub(crate) fn start_router_sync_threads(
                     // Wake the publisher only once: it rechecks by itself while the mesh is
                     // unsaved.
                     if !planner.shared.is_unsaved.swap(true, SeqCst) {
-                        let _ = channels.confirmer.try_send(());
+                        let _ = channels.publisher_wake.try_send(());
                     }
                 }
-                (MeshSyncAction::Confirm, Some(channels)) => drop(channels.confirmer.try_send(())),
+                (MeshSyncAction::Confirm, Some(channels)) => {
+                    let _ = channels.publisher_wake.try_send(());
+                }
                 (MeshSyncAction::Reconcile, Some(_)) => {
                     for kind in [ObjectKind::Hub, ObjectKind::Router] {
                         inbox.add(WorkKey::Kind(kind), Duration::ZERO);
                     }
                 }
                 (MeshSyncAction::ReconcileLater, _) => {
-                    planner.shared.is_in_doubt.store(true, SeqCst);
+                    planner.shared.needs_verification.store(true, SeqCst);
                     inbox.add(ROUTERS_WORK_KEY, RECONCILE_DELAY);
                 }
                 (_, None) => {}
@@ -149,7 +153,7 @@ pub(crate) fn start_router_sync_threads(
 struct FabricWorkerChannels {
     routes: Sender<RouterWorkerMessage>,
     names: Sender<RouterWorkerMessage>,
-    confirmer: SyncSender<()>,
+    publisher_wake: SyncSender<()>,
 }
 
 /// Opens a context that never waits for the store. During an outage it uses the local copy, which

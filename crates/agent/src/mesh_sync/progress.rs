@@ -157,12 +157,12 @@ impl AppliedRevisionPublisher {
         drop(done_tx);
         let _ = done_rx.recv();
 
-        if !self.shared.is_in_doubt.swap(false, SeqCst) {
+        if !self.shared.needs_verification.swap(false, SeqCst) {
             return Ok(true);
         }
         let is_complete = lagging_hosts::routers_have_names_and_backends(ctx);
         self.shared
-            .is_in_doubt
+            .needs_verification
             .fetch_or(!matches!(is_complete, Ok(true)), SeqCst);
         is_complete
     }

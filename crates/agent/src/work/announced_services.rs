@@ -26,12 +26,12 @@ pub struct AnnouncedEndpointsByEngine {
     /// For each engine, the IDs of the containers that announce an address or have just started. An
     /// engine without an entry is scanned in full.
     pub(super) candidates: Mutex<BTreeMap<PathBuf, Vec<String>>>,
-    of_engines: Mutex<BTreeMap<PathBuf, AnnouncedServiceAddresses>>,
+    services_by_engine: Mutex<BTreeMap<PathBuf, AnnouncedServiceAddresses>>,
 }
 
 impl AnnouncedEndpointsByEngine {
     pub(super) fn all_services(&self) -> AnnouncedServiceAddresses {
-        let services_by_engine = lock_ignoring_poison(&self.of_engines);
+        let services_by_engine = lock_ignoring_poison(&self.services_by_engine);
         services_by_engine.values().flatten().cloned().collect()
     }
 
@@ -100,7 +100,7 @@ pub(super) fn rescan_engine_and_queue_publish(
     }
 
     let memory = &shared.memory.services;
-    let before = lock_ignoring_poison(&memory.of_engines)
+    let before = lock_ignoring_poison(&memory.services_by_engine)
         .get(socket)
         .cloned();
     let before = before.unwrap_or_default();
@@ -118,7 +118,7 @@ pub(super) fn rescan_engine_and_queue_publish(
     };
 
     if now != before {
-        lock_ignoring_poison(&memory.of_engines).insert(socket.into(), now);
+        lock_ignoring_poison(&memory.services_by_engine).insert(socket.into(), now);
         shared.inbox.add(WorkKey::Presence, Duration::ZERO);
     }
     Ok(outcome)

@@ -17,16 +17,16 @@ const HUNG_BOOT_TIMEOUT: Duration = Duration::from_mins(15);
 #[derive(Default)]
 pub(super) struct BootAddressGraceTimer {
     /// When the boot's state was first queried.
-    began: OnceLock<Instant>,
+    first_query: OnceLock<Instant>,
     /// When the boot was first seen to have finished.
-    over: OnceLock<Instant>,
+    boot_finished: OnceLock<Instant>,
 }
 
 impl BootAddressGraceTimer {
     /// Returns the time after which to check again, or `None` if the addresses may be freed now.
     pub(super) fn remaining_grace(&self, is_from_earlier_boot: bool) -> Option<Duration> {
-        let since_boot_finished = || self.over.get_or_init(Instant::now).elapsed();
-        let is_hung = self.began.get_or_init(Instant::now).elapsed() > HUNG_BOOT_TIMEOUT;
+        let since_boot_finished = || self.boot_finished.get_or_init(Instant::now).elapsed();
+        let is_hung = self.first_query.get_or_init(Instant::now).elapsed() > HUNG_BOOT_TIMEOUT;
         let phase = boot::query_systemd_phase().map(|phase| match phase {
             BootPhase::Starting if is_hung => BootPhase::Running,
             phase => phase,

@@ -53,7 +53,8 @@ impl RenewerThread {
 
         matches!(self.alive.try_recv(), Err(mpsc::TryRecvError::Empty))
             && (old.netns_cookie, old.mac) == (new.netns_cookie, new.mac)
-            && (&old.leasing.asks, &old.leasing.told) == (&new.leasing.asks, &new.leasing.told)
+            && (&old.leasing.requested_kinds, &old.leasing.options)
+                == (&new.leasing.requested_kinds, &new.leasing.options)
             && !new.leasing.leases.iter().any(is_newly_due)
     }
 }
@@ -64,7 +65,7 @@ pub(super) fn queue_if_using_dhcp(
     id: &ObjectId,
     record: Option<&AttachmentRecord>,
 ) {
-    let uses_dhcp = record.is_some_and(|record| !record.leasing.asks.is_empty());
+    let uses_dhcp = record.is_some_and(|record| !record.leasing.requested_kinds.is_empty());
     if uses_dhcp || lock_ignoring_poison(&shared.memory.leases.0).contains_key(id) {
         shared
             .inbox

@@ -46,7 +46,7 @@ struct LeaseSession {
     published: Option<AnnouncedServiceAddresses>,
     /// On a fabric host, the time of the last store restore after which this host has republished
     /// its records.
-    given_back: Option<u64>,
+    handled_restore_time: Option<u64>,
 }
 
 impl AgentLivenessLease {
@@ -82,7 +82,7 @@ impl AgentLivenessLease {
 
         std::thread::spawn(move || {
             let mut session = lock_ignoring_poison(&session);
-            session.given_back = handled_restore_time;
+            session.handled_restore_time = handled_restore_time;
             let result = session.renew_and_publish(
                 &host,
                 &boot_id,
@@ -172,14 +172,14 @@ impl LeaseSession {
         let needs_rewrite = |contents: &CacheContents| {
             contents
                 .get(key)
-                .is_none_or(|current| decode_agent(&current).asked)
+                .is_none_or(|current| decode_agent(&current).is_probed)
         };
         let cache = cache.filter(|cache| cache.is_current());
         if self.published.is_none() || cache.is_some_and(|cache| cache.read_contents(needs_rewrite))
         {
             // After a restore, do not write the key before this host has republished its records:
             // other hosts take the key to mean that it has.
-            if let Some(handled_restore_time) = self.given_back
+            if let Some(handled_restore_time) = self.handled_restore_time
                 && let Some(restore) = kv.get(&with_prefix(&keys::last_restore_key()))?
                 && restore_record::decode_restore_time(Some(restore.value)) != handled_restore_time
             {

@@ -49,7 +49,7 @@ const FULL_PASS_INTERVAL: Duration = Duration::from_mins(5);
 
 pub struct AgentSharedResources {
     pub settings: ResolvedHostOptions,
-    pub origin: SettingsFingerprint,
+    pub initial_fingerprint: SettingsFingerprint,
     pub started: Instant,
     pub cache: RecordCache,
     pub interrupt: Interrupt,
@@ -60,7 +60,7 @@ pub struct AgentSharedResources {
     pub watches: Arc<WatchedNamespacesAndFiles>,
     pub docker: Arc<DockerDriver>,
     pub discovery: Arc<DiscoveryServer>,
-    pub switches: OvsdbWatchers,
+    pub ovsdb_watchers: OvsdbWatchers,
     pub memory: CrossRunWorkMemory,
 }
 
@@ -68,18 +68,18 @@ pub struct AgentSharedResources {
 #[derive(Default)]
 pub struct CrossRunWorkMemory {
     /// Held while the shared store is unreachable, to signal the outage to other processes.
-    silence: Mutex<Option<PidFileLock>>,
+    store_outage_marker: Mutex<Option<PidFileLock>>,
     /// Since when the cache's watch has been failing although the store responds.
-    unwatched: Mutex<Option<Instant>>,
+    watch_failing_since: Mutex<Option<Instant>>,
     /// The canonical socket paths of the engines that accept connections but do not respond.
     silent_engines: Mutex<BTreeSet<PathBuf>>,
     /// For each attachment whose container has disappeared, the time when that was first seen.
-    gone: Mutex<BTreeMap<ObjectId, Instant>>,
+    gone_since: Mutex<BTreeMap<ObjectId, Instant>>,
     boot: boot_grace::BootAddressGraceTimer,
     docker: docker::WorkAwaitingEngineReturn,
     leases: dhcp_renewal::DhcpRenewerThreads,
     pub services: announced_services::AnnouncedEndpointsByEngine,
-    presence: heartbeat::AgentLivenessLease,
+    heartbeat: heartbeat::AgentLivenessLease,
 }
 
 impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
@@ -342,7 +342,8 @@ impl AgentSharedResources {
             WatchKey::File(path) => self.watches.add_file(&path),
             WatchKey::Directory(path) => self.watches.add_directory(&path),
             WatchKey::Switch(database) => {
-                self.switches.ensure_watching(database.clone(), &self.inbox);
+                self.ovsdb_watchers
+                    .ensure_watching(database.clone(), &self.inbox);
                 Some(WatchKey::Switch(database))
             }
             topic => Some(topic),

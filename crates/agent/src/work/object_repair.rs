@@ -44,12 +44,12 @@ fn choose_reconcile_action_for_diff(
     boot_id: &str,
 ) -> Option<ReconcileAction> {
     Some(match (diff.remedy.as_ref()?, record) {
-        (DriftRemedy::Repair, _) if diff.may_be_meant => return None,
+        (DriftRemedy::Repair, _) if diff.may_be_intentional => return None,
         (DriftRemedy::Repair, _) => ReconcileAction::Repair,
         (
             DriftRemedy::Unknown
             | DriftRemedy::Unreadable
-            | DriftRemedy::Choose
+            | DriftRemedy::ChooseAddressOwner
             | DriftRemedy::FreePort,
             _,
         ) => ReconcileAction::Report,
@@ -178,10 +178,10 @@ pub(super) fn reconcile_one_object(
     subject: &mut WorkSubject,
 ) -> Result<WorkOutcome> {
     if !shared.inbox.take_full_check_request(id) {
-        return compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Frame);
+        return compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Skeleton);
     }
 
-    let outcome = compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Whole);
+    let outcome = compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Full);
     if !matches!(outcome, Ok(WorkOutcome::Done)) {
         shared
             .inbox
@@ -197,7 +197,7 @@ fn compare_to_depth_and_repair_one(
     depth: ComparisonDepth,
 ) -> Result<WorkOutcome> {
     let key = WorkKey::Object(id.clone());
-    let gone_since = lock_ignoring_poison(&shared.memory.gone).remove(id);
+    let gone_since = lock_ignoring_poison(&shared.memory.gone_since).remove(id);
     let reader = shared.open_read_context(None)?;
     let Some(object) = id.load_object(&reader)? else {
         shared.inbox.unsubscribe(&key);
@@ -258,7 +258,7 @@ fn compare_to_depth_and_repair_one(
 
     if action == ReconcileAction::PruneAfterGrace {
         let since = gone_since.unwrap_or_else(Instant::now);
-        lock_ignoring_poison(&shared.memory.gone).insert(id.clone(), since);
+        lock_ignoring_poison(&shared.memory.gone_since).insert(id.clone(), since);
         let boot_id = reader.boot_id()?;
         let is_from_earlier_boot = object
             .attachment_record()
@@ -380,7 +380,7 @@ fn recheck_then_repair_or_prune(
     let report = |kind, detail: &str| {
         shared
             .reporter
-            .emit_event(&subject.build_event(kind, detail))
+            .emit_event(&subject.build_event(kind, detail));
     };
 
     match planned_action {

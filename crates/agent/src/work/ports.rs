@@ -31,7 +31,7 @@ pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Re
         WorkKey::Ports,
         Vec::from_iter(needs_firewall_watch.then_some(WatchKey::Firewall)),
     );
-    if local_ports.is_due {
+    if local_ports.needs_nat_update {
         shared
             .inbox
             .add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);

@@ -61,7 +61,7 @@ fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
         return Ok(WorkOutcome::Again(READINESS_POLL_INTERVAL));
     }
     if does_hub_tell_peers_not_ready(ctx)? {
-        netpipe_tenants::converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?;
+        netpipe_tenants::converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?;
     }
 
     // During an outage, leave the drain: the full pass after the store's return runs this again.

@@ -61,7 +61,7 @@ fn hash_settings_and_tls_files(settings: &ResolvedHostOptions) -> Vec<u8> {
 /// Restarts the agent if its settings have changed. Unusable new settings are reported as a
 /// problem, and the agent keeps running with the old ones.
 pub(super) fn restart_agent_if_changed(shared: &AgentSharedResources) -> Result<WorkOutcome> {
-    let options = &shared.origin.options;
+    let options = &shared.initial_fingerprint.options;
     let root = settings_file::resolve_setup_root(options.custom_state_dir());
 
     // Subscribe to the fabric directory first, so that it cannot appear unnoticed while its files
@@ -92,7 +92,7 @@ pub(super) fn restart_agent_if_changed(shared: &AgentSharedResources) -> Result<
 
     let settings = options.load_settings()?;
     let ctx = settings.build_context(StoreAccessMode::Read, Interrupt::default())?;
-    if hash_settings_and_tls_files(&settings) == shared.origin.digest {
+    if hash_settings_and_tls_files(&settings) == shared.initial_fingerprint.digest {
         return setup::ensure_settings_file_and_cdi_symlink(&ctx, options)
             .map(|()| WorkOutcome::Done);
     }

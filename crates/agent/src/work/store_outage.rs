@@ -43,11 +43,11 @@ impl AgentSharedResources {
 
         self.flush_context(&ctx, read)?;
         if let Some(outage) = ctx.records.outage_error() {
-            *lock_ignoring_poison(&self.memory.unwatched) = None;
+            *lock_ignoring_poison(&self.memory.watch_failing_since) = None;
             return Err(outage);
         }
 
-        *lock_ignoring_poison(&self.memory.silence) = None;
+        *lock_ignoring_poison(&self.memory.store_outage_marker) = None;
         if self.cache.set_store_unresponsive(false) {
             self.inbox.add(WorkKey::All, Duration::ZERO);
         }
@@ -63,7 +63,7 @@ impl AgentSharedResources {
 
     /// Fails if the store responds, but the cache's watch has been failing for a while.
     fn track_store_watch_failure(&self) -> Result<WorkOutcome> {
-        let mut since = lock_ignoring_poison(&self.memory.unwatched);
+        let mut since = lock_ignoring_poison(&self.memory.watch_failing_since);
         let Some(reason) = self.cache.disconnect_reason() else {
             *since = None;
             return Ok(WorkOutcome::Done);
@@ -94,7 +94,7 @@ impl AgentSharedResources {
         // finds the next one.
         let mut is_known = self.cache.is_store_unresponsive();
         if !ctx.records.purpose().skips_shared_store() {
-            let mut outage_lock = lock_ignoring_poison(&self.memory.silence);
+            let mut outage_lock = lock_ignoring_poison(&self.memory.store_outage_marker);
             *outage_lock = outage_lock
                 .take()
                 .or_else(|| ctx.records.try_take_outage_lock());
@@ -111,7 +111,7 @@ impl AgentSharedResources {
     pub(super) fn renew_heartbeat(&self) -> Result<WorkOutcome> {
         let ctx = self.open_write_context(None)?;
         let services = self.memory.services.all_services();
-        let outcome = self.memory.presence.renew(&ctx, services);
+        let outcome = self.memory.heartbeat.renew(&ctx, services);
 
         if outcome.is_some() == self.cache.is_store_unresponsive() && ctx.records.is_shared() {
             self.inbox.add(WorkKey::Store, Duration::ZERO);
@@ -121,13 +121,13 @@ impl AgentSharedResources {
 
     /// Returns whether running work is probably waiting for an unresponsive store.
     pub fn is_blocked_on_store(&self) -> bool {
-        self.cache.is_store_unavailable() || self.memory.presence.is_renewal_in_flight()
+        self.cache.is_store_unavailable() || self.memory.heartbeat.is_renewal_in_flight()
     }
 
     /// Revokes the agent's lease, which tells the other hosts that the agent is stopping.
     pub fn revoke_heartbeat(&self) {
         if !self.cache.is_store_unavailable() {
-            self.memory.presence.revoke_lease();
+            self.memory.heartbeat.revoke_lease();
         }
     }
 }

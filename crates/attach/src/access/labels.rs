@@ -198,7 +198,7 @@ fn find_label_mistakes(
         let definition = LabelDefinition::find(name);
         let is_service_or_port = definition.is_some_and(|definition| {
             matches!(
-                definition.grammar,
+                definition.value_kind,
                 LabelValueKind::Services | LabelValueKind::Ports
             )
         });
@@ -285,7 +285,7 @@ fn labels_not_in_force_warnings(
         Err(error) => mistakes.push(format_error_with_hints(&error)),
     }
 
-    match labels.offer {
+    match labels.services_and_ports {
         Ok(services_and_ports) => mistakes.extend(unapplied_service_or_port_warning(
             networks,
             container,

@@ -185,7 +185,7 @@ pub fn unknown_client_warnings(
             .iter()
             .filter_map(|(_, _, address)| address.note.as_deref())
             .map(ReservationNote::from);
-        notes.any(|note| matches!(note, ReservationNote::Docker(_, reservation) if !reservation.uses && (reservation.name == name || reservation.name.contains(&service))))
+        notes.any(|note| matches!(note, ReservationNote::Docker(_, reservation) if !reservation.in_use && (reservation.name == name || reservation.name.contains(&service))))
     };
 
     let mut warnings = Vec::new();

@@ -35,7 +35,7 @@ pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
             .collect();
         let is_leased = record
             .leasing
-            .asks
+            .requested_kinds
             .iter()
             .any(|kind| kind.is_v4() == gateway.is_ipv4());
         if is_leased
@@ -89,7 +89,7 @@ pub fn choose_and_validate_ips(
     };
 
     let mut addresses = missing.addresses.clone();
-    if let Some(name) = network.filter(|_| missing.auto) {
+    if let Some(name) = network.filter(|_| missing.needs_auto_address) {
         let is_unprobed = record.kind == LinkKind::Ovs
             || record.vlan.is_some()
                 && ip_and_mac_in_use::find_host_link_on_segment(request, attach_point).is_none();
@@ -122,7 +122,7 @@ pub fn choose_and_validate_ips(
         let vlan = request.port_vlan();
         neighbour_probe::find_probe_link(
             ctx,
-            &mut open_target.host,
+            &mut open_target.host_netlink,
             request.nic_mode(),
             vlan.as_ref(),
             attach_point,
@@ -130,12 +130,12 @@ pub fn choose_and_validate_ips(
     };
     let query = AddressConflictQuery {
         ips: &ips,
-        near: ip_and_mac_in_use::find_host_link_on_segment(request, attach_point)
+        segment_link: ip_and_mac_in_use::find_host_link_on_segment(request, attach_point)
             .filter(|_| !request.no_probe),
-        asked_by: probe_link.map_or(&[], |(link, _)| std::slice::from_ref(link)),
+        probe_links: probe_link.map_or(&[], |(link, _)| std::slice::from_ref(link)),
         ..query
     };
-    address::reclaim_check_and_queue_probes(ctx, &mut open_target.host, &query)?;
+    address::reclaim_check_and_queue_probes(ctx, &mut open_target.host_netlink, &query)?;
 
     // When the host itself first joins a network, a stricter check runs elsewhere, with a hint that
     // suits the host.
@@ -149,7 +149,7 @@ pub fn choose_and_validate_ips(
         .unwrap_or_else(|| IfName::eth_numbered(u32::MAX));
     for address in &addresses {
         open_target
-            .inside
+            .netns_state
             .check_address_free(*address, &dev, request.same_subnet)?;
     }
     Ok(addresses)
@@ -178,7 +178,7 @@ fn choose_auto_ips_from_pool(
 
     // The replaced attachment's addresses may be reused.
     let replaced_owner = record.replaces.as_ref().map(|_| &record.owner);
-    let mut other_spaces = query.spaces.to_vec();
+    let mut other_spaces = query.address_spaces.to_vec();
     other_spaces.retain(|space| space != name);
     let mut used = list_unregistered_ips_in_use(ctx, open_target, request, replaced_owner)?;
     used.extend(query.segment_gateways().map(|(_, ip)| ip));
@@ -186,13 +186,13 @@ fn choose_auto_ips_from_pool(
     let pool = pool::AddressPool {
         from_top: ctx.records.is_awaiting_hosts_after_restore()?,
         name,
-        beside: &other_spaces,
+        sibling_spaces: &other_spaces,
         network: &network,
         used: &used,
-        own: replaced_owner,
+        reusing_owner: replaced_owner,
     };
     let chosen = pool
-        .find_free_addresses(&registry, open_target.lost)
+        .find_free_addresses(&registry, open_target.auto_address_retries)
         .map(|allocated| {
             let mut addresses = [kept, allocated].concat();
             addresses.sort_by_key(|address| {
@@ -208,9 +208,12 @@ fn choose_auto_ips_from_pool(
     }
     chosen.map_err(|error| match error.kind() {
         ErrorKind::Conflict => {
-            open_target.full = other_spaces;
-            open_target.full.push(name.clone());
-            registry.add_offline_host_hints(name, add_full_pool_hint(ctx, &open_target.full, error))
+            open_target.exhausted_networks = other_spaces;
+            open_target.exhausted_networks.push(name.clone());
+            registry.add_offline_host_hints(
+                name,
+                add_full_pool_hint(ctx, &open_target.exhausted_networks, error),
+            )
         }
         ErrorKind::Usage if network.subnets.is_empty() => {
             add_missing_subnet_hint(open_target, request, name, error)
@@ -326,11 +329,11 @@ fn add_missing_subnet_hint(
     name: &NetworkName,
     error: Error,
 ) -> Error {
-    let Ok(Some(link)) = links::find(&mut open_target.host, &request.link.name) else {
+    let Ok(Some(link)) = links::find(&mut open_target.host_netlink, &request.link.name) else {
         return error;
     };
 
-    let host_addresses = links::list_addresses(&mut open_target.host).unwrap_or_default();
+    let host_addresses = links::list_addresses(&mut open_target.host_netlink).unwrap_or_default();
     let link_address = host_addresses
         .into_iter()
         .filter(|address| address.link == link.index)
@@ -375,15 +378,15 @@ fn list_unregistered_ips_in_use(
         // An attachment that gains addresses keeps its gateways.
         let existing = ctx
             .registry()?
-            .attachment(&ctx.attachment_id(&open_target.place.target, ifname))?;
+            .attachment(&ctx.attachment_id(&open_target.resolved_target.target, ifname))?;
         used.extend(existing.into_iter().flat_map(|record| record.gateways));
     }
 
     let replaced_link = replaced_owner
-        .and_then(|owner| open_target.inside.link(&owner.ifname))
+        .and_then(|owner| open_target.netns_state.link(&owner.ifname))
         .map(|link| link.index);
     let elsewhere = open_target
-        .inside
+        .netns_state
         .addresses
         .iter()
         .filter(|address| Some(address.link) != replaced_link);
@@ -393,7 +396,7 @@ fn list_unregistered_ips_in_use(
     if request.link.kind != Some(LinkKind::Routed) {
         used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
-            &mut open_target.host,
+            &mut open_target.host_netlink,
         )?);
     }
     used.extend(ctx.probes.addresses_in_use());

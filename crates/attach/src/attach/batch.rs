@@ -145,7 +145,7 @@ fn dequeue_jobs_for_one_transaction<'r>(
         batch.push((
             indices,
             TargetAttachJob {
-                place: resolved_target,
+                resolved_target,
                 requests,
             },
         ));

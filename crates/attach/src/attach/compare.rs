@@ -21,13 +21,13 @@ pub struct AttachRequestDiff {
     /// from satisfying the request.
     pub extras: Vec<String>,
     /// The number of conflicts that are only a different prefix length.
-    pub resized: usize,
+    pub prefix_conflict_count: usize,
     /// The requested static addresses that the attachment lacks.
     pub addresses: Vec<IpNetwork>,
     /// Whether the attachment still needs an address allocated by `auto`.
-    pub auto: bool,
+    pub needs_auto_address: bool,
     /// The kinds of leases that the request wants and the attachment lacks.
-    pub asks: Vec<LeaseKind>,
+    pub missing_leases: Vec<LeaseKind>,
     /// The new access lists, or `None` if they do not change. Access lists are changed in place.
     pub lists: Option<AccessLists>,
     /// The new services, or `None` if they do not change. Services are changed in place.
@@ -48,17 +48,17 @@ impl AttachRequestDiff {
     /// Returns whether the request differs from the record in nothing but access lists and
     /// services.
     pub fn leaves_link_unchanged(&self) -> bool {
-        self.conflicts.is_empty() && !self.adds_addresses() && self.asks.is_empty()
+        self.conflicts.is_empty() && !self.adds_addresses() && self.missing_leases.is_empty()
     }
 
     /// Whether the request adds static or `auto` addresses.
     pub fn adds_addresses(&self) -> bool {
-        self.auto || !self.addresses.is_empty()
+        self.needs_auto_address || !self.addresses.is_empty()
     }
 
     /// Whether prefix lengths are the only conflicts.
     pub fn only_prefix_lengths_conflict(&self) -> bool {
-        self.resized > 0 && self.resized == self.conflicts.len()
+        self.prefix_conflict_count > 0 && self.prefix_conflict_count == self.conflicts.len()
     }
 
     /// Adds a requested address to the diff if the record lacks it or has it with another prefix
@@ -79,7 +79,7 @@ impl AttachRequestDiff {
                     ip.ip()
                 );
                 self.conflicts.push(conflict);
-                self.resized += 1;
+                self.prefix_conflict_count += 1;
             }
         }
     }
@@ -100,7 +100,7 @@ pub fn diff_request_against_record(
         recorded_config.mtu = request.mtu;
     }
     // An attachment without a lease adopts the request's DHCP options, so they cannot conflict.
-    if record.leasing.asks.is_empty() {
+    if record.leasing.requested_kinds.is_empty() {
         recorded_config
             .dhcp_client_id
             .clone_from(&request.dhcp_client_id);
@@ -126,10 +126,14 @@ pub fn diff_request_against_record(
     if !request.wants_auto_address() {
         diff.add_unrequested_as_extras(&static_ips, &record.addresses, "it has the address {}");
     }
-    diff.add_unrequested_as_extras(&lease_kinds, &record.leasing.asks, "it requests {}");
+    diff.add_unrequested_as_extras(
+        &lease_kinds,
+        &record.leasing.requested_kinds,
+        "it requests {}",
+    );
     diff.add_option_differences(request, &recorded_config);
 
-    lease_kinds.retain(|kind| !record.leasing.asks.contains(kind));
+    lease_kinds.retain(|kind| !record.leasing.requested_kinds.contains(kind));
     let lists = request
         .access_lists()
         .with_defaults(record.own_access_lists());
@@ -139,11 +143,11 @@ pub fn diff_request_against_record(
     let mut request_diff = AttachRequestDiff {
         conflicts: diff.conflicts,
         extras: diff.extras,
-        auto: request.wants_auto_address() && !has_address,
+        needs_auto_address: request.wants_auto_address() && !has_address,
         lists: Some(lists).filter(|lists| *lists != record.own_access_lists()),
         services: Some(compute_desired_services(request, record))
             .filter(|services| *services != record.service_names()),
-        asks: lease_kinds,
+        missing_leases: lease_kinds,
         ..AttachRequestDiff::default()
     };
 

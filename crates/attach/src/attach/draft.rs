@@ -69,9 +69,9 @@ pub struct AttachmentDraft {
     networks: Rc<NamedNetworkSpecs>,
     /// Whether the network's default routes get a higher metric, so that another interface's
     /// default route takes precedence.
-    yields: bool,
+    needs_backup_metric: bool,
     /// The target's other attachments if this attachment is a service backend; empty otherwise.
-    others: Vec<AttachmentRecord>,
+    other_attachments: Vec<AttachmentRecord>,
 }
 
 /// Chooses the interface name, checks that it is free, and returns the new attachment's id.
@@ -83,12 +83,12 @@ fn choose_free_container_ifname_as_id(
 ) -> Result<AttachmentId> {
     let ifname = choose_ifname(
         request,
-        open_target.place,
-        &open_target.inside,
+        open_target.resolved_target,
+        &open_target.netns_state,
         records,
-        &open_target.veths,
+        &open_target.peer_veth_ends,
     );
-    let owner = ctx.attachment_id(&open_target.place.target, &ifname);
+    let owner = ctx.attachment_id(&open_target.resolved_target.target, &ifname);
     reject_ifname_taken_by_veth_peer(open_target, &owner)?;
     check_ifname_free(open_target, &ifname)?;
     Ok(owner)
@@ -106,7 +106,7 @@ fn find_mtu_floor_for_bridge_ipv6(
         && let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) = attach_point
     {
         let addresses = linux_bridge::global_addresses_of_link(
-            &links::list_addresses(&mut open_target.host)?,
+            &links::list_addresses(&mut open_target.host_netlink)?,
             bridge.index,
         );
         return Ok(addresses
@@ -170,7 +170,7 @@ impl AttachmentDraft {
             )?),
             None => None,
         };
-        let cookie = open_target.inside.cookie;
+        let cookie = open_target.netns_state.cookie;
 
         let mut record = build_initial_attachment_record(
             request,
@@ -185,31 +185,40 @@ impl AttachmentDraft {
 
         let mut record = AttachmentRecord {
             boot_id: ctx.boot_id()?.to_owned(),
-            container: open_target.place.container.clone(),
-            engine: open_target.place.engine.clone(),
-            sandbox: open_target.place.sandbox.clone(),
+            container: open_target.resolved_target.container.clone(),
+            engine: open_target.resolved_target.engine.clone(),
+            sandbox: open_target.resolved_target.sandbox.clone(),
             engine_network: ctx.origin.engine_network().cloned(),
-            described_in: open_target.place.described_in.clone(),
-            service: open_target.place.service.clone(),
-            compose: open_target.place.compose.clone(),
+            described_in: open_target.resolved_target.described_in.clone(),
+            service: open_target.resolved_target.service.clone(),
+            compose: open_target.resolved_target.compose.clone(),
             host_cookie: ctx.host_cookie,
             store: Some(ctx.store_id()?),
             host_ifname: choose_host_ifname(open_target, request, &record)?,
             least_port_mtu: find_mtu_floor_for_bridge_ipv6(open_target, &attach_point, record.mtu)?,
-            filters: vlan_filtering::is_enabled_only_for_attachments(ctx, request, &attach_point)?,
-            home: original_nic.map(Box::new),
+            enabled_vlan_filtering: vlan_filtering::is_enabled_only_for_attachments(
+                ctx,
+                request,
+                &attach_point,
+            )?,
+            original_nic_state: original_nic.map(Box::new),
             rules: rules.clone(),
             topology: ctx.origin.topology_name().cloned(),
-            pipework_for: (request.is_from_pipework)
-                .then(|| open_target.place.container.clone().unwrap_or_default()),
+            pipework_for: (request.is_from_pipework).then(|| {
+                open_target
+                    .resolved_target
+                    .container
+                    .clone()
+                    .unwrap_or_default()
+            }),
             ..record
         };
 
         // In pipework mode, keep the container's name as the DHCP hostname: pipework always sends
         // that name, and the LAN's DNS uses it.
-        if !record.leasing.asks.is_empty() && !request.is_from_pipework {
+        if !record.leasing.requested_kinds.is_empty() && !request.is_from_pipework {
             let hostname = open_target
-                .place
+                .resolved_target
                 .hostname
                 .as_deref()
                 .filter(|name| *name != ctx.host);
@@ -220,11 +229,17 @@ impl AttachmentDraft {
             });
         }
         if request.mac.is_none() && !record.shares_parent_mac() {
-            record.mac = choose_default_mac(ctx, record.home.as_deref(), &record.owner)?;
+            record.mac =
+                choose_default_mac(ctx, record.original_nic_state.as_deref(), &record.owner)?;
         }
 
-        nic::validate_parent_and_load_shim(ctx, &mut open_target.host, &mut attach_point, &record)?;
-        health::set_initial_status(ctx, open_target.place, &mut record);
+        nic::validate_parent_and_load_shim(
+            ctx,
+            &mut open_target.host_netlink,
+            &mut attach_point,
+            &record,
+        )?;
+        health::set_initial_status(ctx, open_target.resolved_target, &mut record);
         let draft = Self::with_network_settings(
             ctx,
             open_target,
@@ -264,7 +279,7 @@ impl AttachmentDraft {
             }
         }
         if previous.backend.is_none() {
-            health::set_initial_status(ctx, open_target.place, &mut record);
+            health::set_initial_status(ctx, open_target.resolved_target, &mut record);
         }
 
         record.replaces = Some(Box::new(previous.clone()));
@@ -280,7 +295,7 @@ impl AttachmentDraft {
 
         // The link keeps its router port, and its priority among the target's default routes.
         draft.record.router_port.clone_from(&previous.router_port);
-        draft.yields &= previous.metric.is_some() || previous.gateways.is_empty();
+        draft.needs_backup_metric &= previous.metric.is_some() || previous.gateways.is_empty();
         draft.choose_addresses(ctx, open_target, request)?;
         draft.record.replaces = None;
 
@@ -332,7 +347,7 @@ impl AttachmentDraft {
             .map(|spec| InheritedAndOwnSettings::new(request, spec).into());
         let lists = labels::merge_option_and_label_lists(
             ctx,
-            open_target.place,
+            open_target.resolved_target,
             record.own_access_lists(),
         )?
         .applicable_to_network(network.as_ref());
@@ -353,8 +368,10 @@ impl AttachmentDraft {
         )?;
 
         Ok(Self {
-            yields: needs_backup_route_metric(ctx, request, records, network.as_ref()),
-            others: Vec::from_iter(records.iter().filter(|_| record.backend.is_some()).cloned()),
+            needs_backup_metric: needs_backup_route_metric(ctx, request, records, network.as_ref()),
+            other_attachments: Vec::from_iter(
+                records.iter().filter(|_| record.backend.is_some()).cloned(),
+            ),
             network,
             networks: Rc::clone(&host_snapshot.networks),
             record,
@@ -402,8 +419,8 @@ impl AttachmentDraft {
                 ]
             }
             AttachPoint::OnNic(nic) => {
-                let vlans = nic.vlans.iter().filter(|vlan| vlan.found.is_none());
-                let shim = nic.shim.iter().filter(|shim| shim.found.is_none());
+                let vlans = nic.vlans.iter().filter(|vlan| vlan.existing_link.is_none());
+                let shim = nic.shim.iter().filter(|shim| shim.existing_link.is_none());
                 let vlans = vlans.map(|vlan| (vlan.name.as_str(), "vlan"));
                 vlans
                     .chain(shim.map(|_| network_manager::SHIM_LINK_PATTERN))
@@ -449,7 +466,7 @@ impl AttachmentDraft {
         let static_ips = request.static_addresses().map(|address| address.ip);
         let requested = AttachRequestDiff {
             addresses: static_ips.collect(),
-            auto: request.wants_auto_address(),
+            needs_auto_address: request.wants_auto_address(),
             ..AttachRequestDiff::default()
         };
         self.record.addresses = choose_and_validate_ips(
@@ -462,7 +479,7 @@ impl AttachmentDraft {
             networks,
         )?;
 
-        let default_route = if request.own_routes {
+        let default_route = if request.engine_sets_routes {
             NetworkDefaultRouteMode::Omit
         } else {
             NetworkDefaultRouteMode::Add
@@ -482,17 +499,17 @@ impl AttachmentDraft {
                 &mut self.record,
                 network,
                 &addresses,
-                &self.others,
+                &self.other_attachments,
             );
         }
 
         let gateways = gateway::find_for_default_route(
-            &mut open_target.host,
+            &mut open_target.host_netlink,
             &self.record,
             &self.attach_point,
         )?;
         self.record.gateways.extend(gateways);
-        if self.yields && !self.record.gateways.is_empty() {
+        if self.needs_backup_metric && !self.record.gateways.is_empty() {
             self.record
                 .metric
                 .get_or_insert(multihomed::BACKUP_DEFAULT_ROUTE_METRIC);
@@ -503,11 +520,14 @@ impl AttachmentDraft {
     /// Plans the steps, and saves the routes and sysctls that the steps displace in the record.
     fn plan_steps(&mut self, open_target: &OpenTarget<'_>) -> Result<Vec<Step>> {
         check_gateways_and_mtu(&self.record)?;
-        policy_routing_step::reject_route_held_by_other_link(&self.record, &open_target.inside)?;
+        policy_routing_step::reject_route_held_by_other_link(
+            &self.record,
+            &open_target.netns_state,
+        )?;
 
         let defaults = default_routes::list_in_attachment_record(&self.record);
         let peer_end = open_target
-            .far
+            .peer
             .as_ref()
             .map(OpenVethPeerTarget::as_peer_end);
         let steps = steps::plan_attachment(
@@ -515,7 +535,7 @@ impl AttachmentDraft {
             &defaults,
             &self.attach_point,
             &self.rules,
-            &open_target.inside,
+            &open_target.netns_state,
             peer_end,
         )?;
 
@@ -570,8 +590,8 @@ fn copy_record_with_new_settings(
         ..previous.clone()
     };
     record.set_services(&request.services);
-    record.leasing.told = request.dhcp_options();
-    record.leasing.unprobed = request.no_probe;
+    record.leasing.options = request.dhcp_options();
+    record.leasing.no_probe = request.no_probe;
     record
 }
 
@@ -686,12 +706,12 @@ fn build_initial_lease_state(
             Err(Error::usage(message).with_hint("give it a fixed address, or --mode l2"))
         }
         _ => Ok(DhcpConfigAndLeases {
-            told: request.dhcp_options(),
-            unprobed: request.no_probe,
+            options: request.dhcp_options(),
+            no_probe: request.no_probe,
             // At container start there is no foreground process, so a background renewer must renew
             // the leases.
-            held: request.at_start.is_some() && !lease_kinds.is_empty(),
-            asks: lease_kinds,
+            keep_renewed: request.at_start.is_some() && !lease_kinds.is_empty(),
+            requested_kinds: lease_kinds,
             ..DhcpConfigAndLeases::default()
         }),
     }
@@ -706,7 +726,7 @@ fn choose_host_ifname(
     record: &AttachmentRecord,
 ) -> Result<Option<IfName>> {
     let mut is_free =
-        |name: &IfName| links::find(&mut open_target.host, name).map(|link| link.is_none());
+        |name: &IfName| links::find(&mut open_target.host_netlink, name).map(|link| link.is_none());
 
     if let Some(name) = &request.host_ifname {
         if !is_free(name)? {
@@ -714,7 +734,10 @@ fn choose_host_ifname(
                 .with_hint("specify another name with --host-ifname, or leave it out"));
         }
     } else if record.kind.has_host_end()
-        && let Some(pid) = open_target.place.pid().filter(|_| request.pid_names)
+        && let Some(pid) = open_target
+            .resolved_target
+            .pid()
+            .filter(|_| request.pid_names)
         && let Ok(name) = format!("v{}pl{pid}", record.owner.ifname).parse()
         && is_free(&name).unwrap_or(false)
     {
@@ -739,8 +762,14 @@ fn snapshot_nic_if_moved_to_target(
     } else {
         HostDefaultRoutePolicy::Protect
     };
-    physical_nic::validate_and_snapshot_nic(ctx, &mut open_target.host, link, owner, default_route)
-        .map(Some)
+    physical_nic::validate_and_snapshot_nic(
+        ctx,
+        &mut open_target.host_netlink,
+        link,
+        owner,
+        default_route,
+    )
+    .map(Some)
 }
 
 /// Returns the MAC to use if none is requested: a moved NIC's original MAC, or else a MAC derived

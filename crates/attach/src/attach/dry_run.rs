@@ -103,7 +103,8 @@ pub fn dry_run_with_given_networks(
             )?
         }
         None => {
-            let segment = host_snapshot.resolve_link_cached(ctx, &mut open_target.host, request)?;
+            let segment =
+                host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, request)?;
             let draft = AttachmentDraft::new(
                 ctx,
                 &mut open_target,
@@ -127,7 +128,7 @@ pub fn dry_run_with_given_networks(
             )?;
 
             let lease_route_steps =
-                lease::dry_run_user_route_steps(&planned.record, &open_target.inside)?;
+                lease::dry_run_user_route_steps(&planned.record, &open_target.netns_state)?;
             planned.steps.extend(lease_route_steps);
             planned.steps
         }
@@ -147,9 +148,9 @@ fn plan_teardown_for_replacement(
     record: &AttachmentRecord,
     request: &AttachRequest,
 ) -> Result<Vec<Step>> {
-    let mut steps = detach::plan_teardown(ctx, record, &open_target.inside)?;
+    let mut steps = detach::plan_teardown(ctx, record, &open_target.netns_state)?;
     let leases_to_release = dhcp::find_leases_to_release(record, request);
-    let mut kept_leases = record.leasing.asks.clone();
+    let mut kept_leases = record.leasing.requested_kinds.clone();
     kept_leases.retain(|kind| !leases_to_release.contains(kind));
     let skipped_steps = lease::release_and_delete_address_steps(record, &kept_leases);
     steps.retain(|step| !skipped_steps.contains(step));
@@ -166,12 +167,12 @@ fn plan_replacement(
     records: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
     let mut steps = plan_teardown_for_replacement(ctx, open_target, record, request)?;
-    open_target.inside.remove_link(&record.owner.ifname);
-    steps::simulate_steps_on_snapshot(&mut open_target.inside, &steps);
-    if let (Some(peer_target), Some(peer)) = (&mut open_target.far, &record.peer)
-        && peer_target.place.target == peer.target
+    open_target.netns_state.remove_link(&record.owner.ifname);
+    steps::simulate_steps_on_snapshot(&mut open_target.netns_state, &steps);
+    if let (Some(peer_target), Some(peer)) = (&mut open_target.peer, &record.peer)
+        && peer_target.resolved_target.target == peer.target
     {
-        peer_target.inside.remove_link(&peer.ifname);
+        peer_target.netns_state.remove_link(&peer.ifname);
     }
 
     let others: Vec<_> = records
@@ -189,13 +190,15 @@ fn plan_replacement(
     // host.
     let is_same_nic =
         new_request.link.kind == Some(LinkKind::Phys) && new_request.link.name == record.link;
-    let original_nic = record.home.as_ref().filter(|_| is_same_nic);
+    let original_nic = record.original_nic_state.as_ref().filter(|_| is_same_nic);
     let segment = match original_nic {
         Some(original_nic) => AttachPointAndMissingRules::without_firewall_rules(AttachPoint::Nic(
             record.kind,
             original_nic.to_link(&record.link),
         )),
-        None => host_snapshot.resolve_link_cached(ctx, &mut open_target.host, &new_request)?,
+        None => {
+            host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, &new_request)?
+        }
     };
 
     let mut draft = AttachmentDraft::new(
@@ -207,7 +210,7 @@ fn plan_replacement(
         host_snapshot,
     )?;
     draft.record.host_ifname = kept_host_ifname.or(draft.record.host_ifname);
-    draft.record.home = original_nic.cloned().or(draft.record.home);
+    draft.record.original_nic_state = original_nic.cloned().or(draft.record.original_nic_state);
     draft.record.replaces = Some(Box::new(record.clone()));
     let planned = draft.choose_addresses_and_plan(ctx, open_target, &new_request)?;
     services::allocate::check_record_services_allocatable(
@@ -219,7 +222,7 @@ fn plan_replacement(
     steps.extend(planned.steps);
     steps.extend(lease::dry_run_user_route_steps(
         &planned.record,
-        &open_target.inside,
+        &open_target.netns_state,
     )?);
     Ok(steps)
 }

@@ -170,8 +170,12 @@ fn change_in_place(
         };
         ctx.probes.fail_and_schedule_if_pending()?;
 
-        let updated =
-            update::update_attachment(ctx, Some(open_target.place), before, planned.record)?;
+        let updated = update::update_attachment(
+            ctx,
+            Some(open_target.resolved_target),
+            before,
+            planned.record,
+        )?;
         Ok(updated.map(|record| {
             Some(AttachOutcome {
                 change: if record == *before {
@@ -219,11 +223,11 @@ fn plan_in_place_change(
         before,
         records,
     } = input;
-    let attach_point = match &before.home {
+    let attach_point = match &before.original_nic_state {
         Some(original_nic) => AttachPoint::Nic(before.kind, original_nic.to_link(&before.link)),
         None => {
             host_snapshot
-                .resolve_link_cached(ctx, &mut open_target.host, request)?
+                .resolve_link_cached(ctx, &mut open_target.host_netlink, request)?
                 .attach_point
         }
     };
@@ -233,7 +237,7 @@ fn plan_in_place_change(
 
     let mut others = records.to_vec();
     others.retain(|other| other.owner != before.owner);
-    open_target.inside.is_self_managed = is_target_self_managed(ctx, open_target, before)?;
+    open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, before)?;
     let draft = AttachmentDraft::for_in_place_change(
         ctx,
         open_target,
@@ -243,10 +247,10 @@ fn plan_in_place_change(
         attach_point,
         host_snapshot,
     );
-    open_target.inside.is_self_managed = false;
+    open_target.netns_state.is_self_managed = false;
     let draft = draft?;
 
-    let is_renamed = open_target.inside.link(&before.owner.ifname).is_none();
+    let is_renamed = open_target.netns_state.link(&before.owner.ifname).is_none();
     if needs_new_link(before, &draft.record)
         || is_renamed && update_steps::netns_config_differs(before, &draft.record)
         || must_reclaim_default_route(before, &draft.record, &others)
@@ -257,7 +261,7 @@ fn plan_in_place_change(
     let mut warnings = draft.in_place_change_warnings(before);
     let mut record = draft.record;
     record.saved = routes_and_sysctls_still_displaced(before, &record);
-    let mut reopened_target = OpenTarget::open(ctx, open_target.place, |netns_state| {
+    let mut reopened_target = OpenTarget::open(ctx, open_target.resolved_target, |netns_state| {
         update_steps::list_needed_sysctl_keys(before, &record, netns_state)
     })?;
     let plan = update_steps::plan_in_place_link_update(
@@ -284,7 +288,7 @@ pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord
     // default route needs a new lease.
     let [old_default, new_default] =
         [before, after].map(|record| (&record.gateways, record.default_route, record.metric));
-    let needs_new_lease = !before.leasing.asks.is_empty() && old_default != new_default;
+    let needs_new_lease = !before.leasing.requested_kinds.is_empty() && old_default != new_default;
     // Below this MTU, the kernel discards the link's IPv6 settings (`addrconf_notify` in net/ipv6/addrconf.c).
     let gains_ipv6 = before.mtu < IPV6_MIN_MTU && after.mtu >= IPV6_MIN_MTU;
     let loses_ipv6 = before.mtu >= IPV6_MIN_MTU && after.mtu < IPV6_MIN_MTU;

@@ -38,23 +38,33 @@ fn copy_record_with_added_addresses(
             .own_addresses
             .extend(added.iter().map(IpNetwork::ip));
     }
-    if let Some(inherited) = pending.inherited.as_mut().filter(|_| difference.auto) {
+    if let Some(inherited) = pending
+        .inherited
+        .as_mut()
+        .filter(|_| difference.needs_auto_address)
+    {
         inherited.own_subnets = !request.subnets.is_empty();
     }
 
-    pending.auto |= difference.auto;
+    pending.auto |= difference.needs_auto_address;
     pending.adding = added.to_vec();
     pending
         .reserved
         .retain(|ip| record.has_address(record.network.as_ref(), *ip));
     pending.reserved.extend(request.requested_reserved_ips());
 
-    if pending.leasing.asks.is_empty() {
-        pending.leasing.told = request.dhcp_options();
+    if pending.leasing.requested_kinds.is_empty() {
+        pending.leasing.options = request.dhcp_options();
     }
-    pending.leasing.unprobed |= request.no_probe;
-    pending.leasing.asks.extend(&difference.asks);
-    pending.leasing.adding.clone_from(&difference.asks);
+    pending.leasing.no_probe |= request.no_probe;
+    pending
+        .leasing
+        .requested_kinds
+        .extend(&difference.missing_leases);
+    pending
+        .leasing
+        .adding
+        .clone_from(&difference.missing_leases);
     pending
 }
 
@@ -73,7 +83,7 @@ pub fn plan_address_additions(
     };
     // A moved NIC can no longer be looked up on the host.
     let attach_point = if difference.adds_addresses() && record.kind != LinkKind::Phys {
-        nic::resolve_request_attach_point(ctx, &mut open_target.host, request, None)?
+        nic::resolve_request_attach_point(ctx, &mut open_target.host_netlink, request, None)?
     } else {
         AttachPoint::Nothing
     };
@@ -94,14 +104,15 @@ pub fn plan_address_additions(
     check_gateways_and_mtu(&pending)?;
     let network = record.network.as_ref().zip(spec.as_ref());
     managed_network::check_addresses_fit_network(&pending, network)?;
-    policy_routing_step::reject_route_held_by_other_link(&pending, &open_target.inside)?;
+    policy_routing_step::reject_route_held_by_other_link(&pending, &open_target.netns_state)?;
 
-    let mut steps = steps::plan_addresses_and_routes(&pending, &[], &added, &open_target.inside)?;
+    let mut steps =
+        steps::plan_addresses_and_routes(&pending, &[], &added, &open_target.netns_state)?;
     // Skip the route steps: the attachment's routes already exist.
     steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
     steps.splice(..0, update::host_side_update_steps(Some(record), &pending)?);
     steps.extend(nic_side::plan_shim_routes(
-        &mut open_target.host,
+        &mut open_target.host_netlink,
         &pending,
         &added,
     )?);
@@ -128,8 +139,8 @@ pub fn plan_address_additions(
 
     steps.extend(lease::dhcp_or_slaac_request_steps(
         &pending,
-        &difference.asks,
-        &open_target.inside,
+        &difference.missing_leases,
+        &open_target.netns_state,
     ));
 
     pending.saved = displaced_config::merge_saved_routes_and_sysctls(

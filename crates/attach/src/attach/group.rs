@@ -35,7 +35,7 @@ pub const MAX_TXN_OPS: usize = 128;
 
 #[derive(Debug)]
 pub struct TargetAttachJob<'a> {
-    pub place: ResolvedTarget,
+    pub resolved_target: ResolvedTarget,
     /// The requests, in order.
     pub requests: Vec<&'a AttachRequest>,
 }
@@ -72,22 +72,25 @@ fn lock_targets_and_attach_batch(
     ctx: &Context,
     jobs: &[TargetAttachJob<'_>],
 ) -> Option<Vec<Result<Vec<AttachOutcome>>>> {
-    let targets = jobs.iter().map(|job| &job.place.target);
+    let targets = jobs.iter().map(|job| &job.resolved_target.target);
     let _target_locks = ctx.lock_targets(targets).ok()?;
-    if !jobs.iter().all(|job| job.place.still_has_same_netns()) {
+    if !jobs
+        .iter()
+        .all(|job| job.resolved_target.still_has_same_netns())
+    {
         return None;
     }
 
     let records: Vec<_> = jobs
         .iter()
-        .map(|job| recover::recover_pending_records(ctx, &job.place))
+        .map(|job| recover::recover_pending_records(ctx, &job.resolved_target))
         .collect::<Result<_>>()
         .ok()?;
     let mut open_targets: Vec<_> = jobs
         .iter()
         .zip(&records)
         .map(|(job, records)| {
-            open_target_for_requests(ctx, &job.place, None, &job.requests, records)
+            open_target_for_requests(ctx, &job.resolved_target, None, &job.requests, records)
         })
         .collect::<Result<_>>()
         .ok()?;
@@ -96,7 +99,7 @@ fn lock_targets_and_attach_batch(
         .zip(jobs)
         .zip(&records)
         .map(|((open_target, job), records)| OpenTargetWithRequests {
-            site: open_target,
+            open_target,
             requests: &job.requests,
             records,
             replaced: None,
@@ -109,7 +112,7 @@ fn lock_targets_and_attach_batch(
     };
 
     let prefixed_results = results.targets.into_iter().zip(jobs).map(|(result, job)| {
-        let target = &job.place.target;
+        let target = &job.resolved_target.target;
         result.map_err(|error| match job.requests.as_slice() {
             [request] => error.with_prefix(&format!(
                 "cannot attach `{target}` to `{}`",
@@ -127,13 +130,13 @@ fn lock_targets_and_attach_batch(
 /// The record of a replaced attachment, before and after its link was torn down.
 #[derive(Clone, Copy)]
 pub struct ReplacedRecord<'a> {
-    pub before: &'a AttachmentRecord,
-    pub leaving: &'a AttachmentRecord,
+    pub original: &'a AttachmentRecord,
+    pub torn_down: &'a AttachmentRecord,
 }
 
 /// An open, locked target and the requests for its new attachments.
 pub struct OpenTargetWithRequests<'n, 'p> {
-    pub site: &'n mut OpenTarget<'p>,
+    pub open_target: &'n mut OpenTarget<'p>,
     pub requests: &'n [&'n AttachRequest],
     /// The existing records of the target.
     pub records: &'n [AttachmentRecord],
@@ -206,10 +209,10 @@ fn reserve_apply_and_commit_plans(
     locks: Vec<FileLock>,
 ) -> Result<ReservationOutcome<PerTargetResults<AttachOutcome>>> {
     let target_plans = targets.into_iter().zip(&plans).map(|(target, plan)| {
-        let torn_down = target.replaced.map(|replaced| replaced.leaving);
+        let torn_down = target.replaced.map(|replaced| replaced.torn_down);
         let reserve = |record| PendingRecordAndNewIps::new(record, torn_down);
         TargetStepsAndReservations {
-            site: target.site,
+            open_target: target.open_target,
             steps: &plan.steps,
             reservations: plan.records.iter().map(reserve).collect(),
         }
@@ -247,11 +250,8 @@ fn check_macs_and_schedule_probes(
     let requests = targets.iter().flat_map(|target| target.requests).copied();
     let records = plans.iter().flat_map(|plan| &plan.records);
     let planned: Vec<_> = requests.zip(records).collect();
-    if let Some(OpenTargetWithRequests {
-        site: open_target, ..
-    }) = targets.first_mut()
-    {
-        ip_and_mac_in_use::reject_duplicate_macs(ctx, &mut open_target.host, &planned)?;
+    if let Some(OpenTargetWithRequests { open_target, .. }) = targets.first_mut() {
+        ip_and_mac_in_use::reject_duplicate_macs(ctx, &mut open_target.host_netlink, &planned)?;
     }
     ctx.probes.fail_and_schedule_if_pending()
 }
@@ -270,7 +270,7 @@ fn lock_and_snapshot_host_links(
         .map(|request| &request.link.name)
         .collect();
     let Some(OpenTargetWithRequests {
-        site: open_target,
+        open_target,
         requests,
         ..
     }) = targets.first_mut()
@@ -278,14 +278,14 @@ fn lock_and_snapshot_host_links(
         return Ok(Default::default());
     };
 
-    let (mut locks, mut links) = ctx.lock_links(&mut open_target.host, &names)?;
+    let (mut locks, mut links) = ctx.lock_links(&mut open_target.host_netlink, &names)?;
     if let ([request], AttachBatchMode::Unbatched) = (*requests, batch_mode)
         && remove::may_gone_target_hold_nic(request, links.get(&request.link.name))
     {
         // Release the locks first: moving the NIC back to the host takes the same link lock.
         drop(locks);
-        remove::free_nic_held_by_gone_target(ctx, request, &open_target.place.target)?;
-        (locks, links) = ctx.lock_links(&mut open_target.host, &names)?;
+        remove::free_nic_held_by_gone_target(ctx, request, &open_target.resolved_target.target)?;
+        (locks, links) = ctx.lock_links(&mut open_target.host_netlink, &names)?;
     }
     Ok((locks, HostLinksAndNetworks::read(ctx, links)?))
 }
@@ -305,12 +305,13 @@ impl OpenTargetWithRequests<'_, '_> {
         host_snapshot: &mut HostLinksAndNetworks,
         batch_mode: AttachBatchMode,
     ) -> Result<TargetAttachPlan> {
-        let open_target = &mut *self.site;
+        let open_target = &mut *self.open_target;
         let mut plan = TargetAttachPlan::default();
         let mut records = Cow::Borrowed(self.records);
 
         for request in self.requests {
-            let segment = host_snapshot.resolve_link_cached(ctx, &mut open_target.host, request)?;
+            let segment =
+                host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, request)?;
             // Attachments on a NIC are not batched: whether two links can share a NIC is known only
             // once the first link exists.
             if batch_mode == AttachBatchMode::Batched
@@ -321,7 +322,7 @@ impl OpenTargetWithRequests<'_, '_> {
 
             let mut draft =
                 AttachmentDraft::new(ctx, open_target, request, &records, segment, host_snapshot)?;
-            let previous = self.replaced.map(|replaced| replaced.before);
+            let previous = self.replaced.map(|replaced| replaced.original);
             draft.record.replaces = previous.cloned().map(Box::new);
             let boot_id = &draft.record.boot_id;
             let cookie = draft.record.netns_cookie;
@@ -332,16 +333,17 @@ impl OpenTargetWithRequests<'_, '_> {
                 draft.record.set_health(health);
             }
 
-            let had_renewer = previous.is_some_and(|previous| previous.leasing.held);
+            let had_renewer = previous.is_some_and(|previous| previous.leasing.keep_renewed);
             // When an engine connects a container there is no foreground process, so a background
             // renewer must renew the leases.
             let needs_renewer = had_renewer || ctx.origin.engine_network().is_some();
-            draft.record.leasing.held |= needs_renewer && !draft.record.leasing.asks.is_empty();
+            draft.record.leasing.keep_renewed |=
+                needs_renewer && !draft.record.leasing.requested_kinds.is_empty();
 
             let planned = draft.choose_addresses_and_plan(ctx, open_target, request);
             let mut planned =
                 planned.map_err(|error| add_extend_existing_link_hint(error, request, &records))?;
-            if let Some(previous_run) = &open_target.earlier {
+            if let Some(previous_run) = &open_target.previous_record {
                 lease_fallback::allow_fallback_in_steps(ctx, previous_run, &mut planned.steps);
             }
             if ctx.origin.leaves_link_on_host() {
@@ -354,7 +356,7 @@ impl OpenTargetWithRequests<'_, '_> {
                     return Err(not_batchable_error());
                 }
                 add_planned_link_to_snapshot(
-                    &mut open_target.inside,
+                    &mut open_target.netns_state,
                     &planned.record,
                     &planned.steps,
                 );
@@ -390,7 +392,7 @@ fn other_network_bypasses_vlan_warning(
     };
     request.port_vlan()?;
 
-    let netns_state = &open_target.inside;
+    let netns_state = &open_target.netns_state;
     let is_attachment = |link: &Link| {
         records
             .iter()

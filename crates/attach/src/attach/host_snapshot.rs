@@ -73,7 +73,7 @@ pub struct HostLinksAndNetworks {
     /// The host links that have already been looked up by name.
     links: HostLinksByName,
     /// The resolved attach points, keyed by link and by `request_to_link_cache_key`.
-    segments: Vec<(LinkSpec, [bool; 3], AttachPointAndMissingRules)>,
+    attach_points: Vec<(LinkSpec, [bool; 3], AttachPointAndMissingRules)>,
 }
 
 /// Returns the request's options that affect how its link is resolved.
@@ -126,7 +126,7 @@ impl HostLinksAndNetworks {
         request: &AttachRequest,
         segment: AttachPointAndMissingRules,
     ) {
-        self.segments.push((
+        self.attach_points.push((
             request.link.clone(),
             request_to_link_cache_key(request),
             segment,
@@ -142,7 +142,7 @@ impl HostLinksAndNetworks {
     ) -> Result<AttachPointAndMissingRules> {
         let cache_key = request_to_link_cache_key(request);
         let cached = self
-            .segments
+            .attach_points
             .iter()
             .find(|(link, key, _)| *link == request.link && *key == cache_key);
         if let Some((.., segment)) = cached {
@@ -152,7 +152,7 @@ impl HostLinksAndNetworks {
         let cached_link = self.links.get(&request.link.name).cloned();
         let segment = AttachPointAndMissingRules::resolve(ctx, host, request, cached_link)?;
         self.warn_if_firewall_blocks(ctx, request, &segment);
-        self.segments
+        self.attach_points
             .push((request.link.clone(), cache_key, segment.clone()));
         Ok(segment)
     }

@@ -76,7 +76,7 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
     }
 
     request.ifname = Some(name);
-    request.own_routes = true;
+    request.engine_sets_routes = true;
     Ok(())
 }
 

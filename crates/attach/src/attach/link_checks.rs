@@ -77,7 +77,7 @@ pub(super) fn reject_isolation_on_mesh(ctx: &Context, request: &AttachRequest) -
 }
 
 pub(super) fn check_ifname_free(open_target: &OpenTarget<'_>, ifname: &IfName) -> Result<()> {
-    if open_target.inside.link(ifname).is_none() {
+    if open_target.netns_state.link(ifname).is_none() {
         return Ok(());
     }
     Err(Error::conflict(format!(
@@ -92,7 +92,7 @@ pub(super) fn reject_ifname_taken_by_veth_peer(
     open_target: &OpenTarget<'_>,
     owner: &AttachmentId,
 ) -> Result<()> {
-    let mut veths = open_target.veths.iter();
+    let mut veths = open_target.peer_veth_ends.iter();
     let Some((ifname, pair_owner)) = veths.find(|(name, _)| *name == owner.ifname) else {
         return Ok(());
     };

@@ -89,7 +89,11 @@ pub fn fill_tenant_and_router_port(
 ) -> Result<()> {
     let link = HostSideLink::from_record(record);
     let network = record.network.as_ref().zip(spec);
-    check_link_fits_network(&link, record.leasing.asks.first().copied(), network)?;
+    check_link_fits_network(
+        &link,
+        record.leasing.requested_kinds.first().copied(),
+        network,
+    )?;
 
     if record.kind == LinkKind::Routed {
         record.router_port = Some(names::derive_host_ifname(
@@ -146,7 +150,7 @@ pub fn check_addresses_fit_network(
     record: &AttachmentRecord,
     network: NamedNetwork<'_>,
 ) -> Result<()> {
-    let has_lease = !record.leasing.asks.is_empty();
+    let has_lease = !record.leasing.requested_kinds.is_empty();
     check_routed_network_ips_and_gateway(&record.addresses, &record.gateways, has_lease, network)
 }
 

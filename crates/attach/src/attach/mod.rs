@@ -113,7 +113,7 @@ impl AttachOutcome {
     /// repair has already waited for that renewer to exit.
     pub fn may_have_stale_renewer(&self) -> bool {
         let renewer_was_awaited =
-            self.change == AttachChangeKind::Repaired && self.record.leasing.held;
+            self.change == AttachChangeKind::Repaired && self.record.leasing.keep_renewed;
         self.change.is_new_link() && !renewer_was_awaited && self.changed_in_place.is_none()
     }
 }
@@ -171,7 +171,7 @@ fn update_dns_and_restart_renewer(
         outcome.change,
         AttachChangeKind::Repaired | AttachChangeKind::Replaced
     ) && outcome.changed_in_place.is_none();
-    if outcome.record.leasing.held
+    if outcome.record.leasing.keep_renewed
         && let Err(error) =
             dhcp::renewer_process::restart_if_needed(ctx, &outcome.record.owner, link_was_recreated)
     {
@@ -189,7 +189,7 @@ fn attach_or_update(
     previous_run: Option<&AttachmentRecord>,
 ) -> Result<AttachOutcome> {
     with_locked_recovered_target(ctx, request, wait, |mut open_target, request, records| {
-        open_target.earlier = previous_run.cloned().map(Box::new);
+        open_target.previous_record = previous_run.cloned().map(Box::new);
         let mut outcome = create_update_or_replace(ctx, open_target, request, records)?;
         if matches!(ctx.origin, RequestOrigin::Typed(_)) {
             let warning = surplus_warnings::omitted_settings_kept_warning(
@@ -348,7 +348,7 @@ fn retry_on_address_conflict<T>(
 ) -> Result<T> {
     // No link lock is held between attempts: freeing an address may need that lock, and address
     // probes are slow.
-    while open_target.lost < MAX_CAS_ATTEMPTS {
+    while open_target.auto_address_retries < MAX_CAS_ATTEMPTS {
         match attempt(open_target) {
             Ok(ReservationOutcome::Reserved(outcome)) => return Ok(outcome),
             Ok(ReservationOutcome::AddressInUse(conflict)) => {
@@ -358,14 +358,14 @@ fn retry_on_address_conflict<T>(
             Err(_)
                 if recover::reclaim_abandoned_addresses(
                     ctx,
-                    &std::mem::take(&mut open_target.full),
+                    &std::mem::take(&mut open_target.exhausted_networks),
                 )? =>
             {
                 continue;
             }
             Err(error) => return Err(error),
         }
-        open_target.lost += 1;
+        open_target.auto_address_retries += 1;
     }
 
     Err(Error::failed("other processes keep taking the chosen addresses").with_hint("try again"))
@@ -381,7 +381,7 @@ fn create_attachment(
 ) -> Result<AttachOutcome> {
     retry_on_address_conflict(ctx, open_target, request, |open_target| {
         let target = OpenTargetWithRequests {
-            site: open_target,
+            open_target,
             requests: &[request],
             records,
             replaced,
@@ -405,14 +405,14 @@ fn free_conflicting_ip_or_fail(
         return Ok(());
     }
 
-    if conflict.held.holder.is_some()
-        || conflict.held.service_name().is_some()
-        || (conflict.held.is_engine_reservation() && ctx.origin.engine_network().is_none())
+    if conflict.existing.host_link.is_some()
+        || conflict.existing.service_name().is_some()
+        || (conflict.existing.is_engine_reservation() && ctx.origin.engine_network().is_none())
     {
         return Err(conflict.into());
     }
 
-    match (&conflict.held.owner, request.reserved) {
+    match (&conflict.existing.owner, request.reserved) {
         // The reservation changed concurrently.
         (None, true) => Ok(()),
         (None, false) => Err(Error::from(conflict).with_hint(
@@ -431,13 +431,21 @@ fn write_request_flags_to_store(
     record: &AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
     let mut updated = record.clone();
-    if request.ifname.is_some() && !record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie) {
+    if request.ifname.is_some()
+        && !record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie)
+    {
         updated.named = Some(true);
     }
     if request.is_from_pipework && updated.pipework_for.is_some() {
-        updated.pipework_for = Some(open_target.place.container.clone().unwrap_or_default());
+        updated.pipework_for = Some(
+            open_target
+                .resolved_target
+                .container
+                .clone()
+                .unwrap_or_default(),
+        );
     }
-    updated.leasing.unprobed |= request.no_probe;
+    updated.leasing.no_probe |= request.no_probe;
     if let Some(inherited) = &mut updated.inherited {
         inherited.own_port_security |= request.port_security;
     }
@@ -550,8 +558,8 @@ fn repair_and_add_addresses(
         ctx.probes.fail_and_schedule_if_pending()?;
         let reservation = PendingRecordAndNewIps {
             pending: &extension.pending,
-            known: Some(record),
-            fresh: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),
+            previous: Some(record),
+            new_ips: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),
         };
 
         let result = transaction::reserve_apply_and_commit_one(
@@ -606,8 +614,8 @@ fn replace_attachment(
     })?;
 
     let keeps_own_default = has_container_moved_default_route(ctx, &open_target, record)?;
-    let resolved_target = open_target.place;
-    let peer = open_target.far.map(|peer| peer.place);
+    let resolved_target = open_target.resolved_target;
+    let peer = open_target.peer.map(|peer| peer.resolved_target);
     // Lock the old attachment's veth peer too, because it may be in a third target.
     let _locks = ctx.lock_target_and_peer(record)?;
 
@@ -632,10 +640,10 @@ fn replace_attachment(
         others.retain(|other| other.owner != record.owner);
         let mut reopened_target =
             open_target_for_requests(ctx, resolved_target, peer, &[request], &others)?;
-        reopened_target.inside.is_self_managed = keeps_own_default;
+        reopened_target.netns_state.is_self_managed = keeps_own_default;
         let replaced = ReplacedRecord {
-            before: record,
-            leaving: &leaving,
+            original: record,
+            torn_down: &leaving,
         };
         create_attachment(ctx, &mut reopened_target, request, &others, Some(replaced))
     });

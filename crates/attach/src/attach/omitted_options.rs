@@ -217,7 +217,7 @@ fn describe_extras_needing_new_link(
             .map(|recorded| format!("it has the {setting} {recorded}"))
     }
 
-    let default_mac = record.home.as_ref().map_or_else(
+    let default_mac = record.original_nic_state.as_ref().map_or_else(
         || names::derive_target_mac(&record.owner),
         |original_nic| original_nic.mac,
     );
@@ -240,7 +240,7 @@ fn describe_extras_needing_new_link(
     let mode = record
         .nic_mode()
         .filter(|mode| Some(*mode) != NicSubinterfaceMode::default_for_link_kind(record.kind));
-    let dhcp_options = &record.leasing.told;
+    let dhcp_options = &record.leasing.options;
 
     // Also try without registered networks: the attachment may have been created before its link's
     // network was registered.
@@ -325,7 +325,7 @@ pub fn can_change_in_place(
             .iter()
             .filter_map(LeaseKind::from_address_spec),
     );
-    let recorded_leases = &record.leasing.asks;
+    let recorded_leases = &record.leasing.requested_kinds;
     let network =
         network::choose_network_name_by_link_and_vlan(networks, request, &record.link).ok();
 
@@ -347,7 +347,7 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
     if !record.own_mtu.unwrap_or(may_be_explicit) {
         return Ok(record.mtu);
     }
-    if let Some(original_nic) = &record.home {
+    if let Some(original_nic) = &record.original_nic_state {
         return Ok(original_nic.mtu);
     }
     if record.kind == LinkKind::Veth {

@@ -30,7 +30,7 @@ pub fn open_target_for_requests<'a>(
 
     let veth_request = requests.iter().find(|request| request.peer.is_some());
     if let (Some(veth_request), Some(peer_target)) = (veth_request, peer_target) {
-        open_target.far = Some(OpenVethPeerTarget::open_for_request(
+        open_target.peer = Some(OpenVethPeerTarget::open_for_request(
             peer_target,
             &veth_request.peer_addresses,
         )?);
@@ -56,7 +56,7 @@ pub fn open_target_with_known_peer_ends<'a>(
         BTreeSet::from_iter(keys).into_iter().collect()
     })?;
     Ok(OpenTarget {
-        veths,
+        peer_veth_ends: veths,
         ..open_target
     })
 }

@@ -78,7 +78,8 @@ fn remove_inherited_pipework_links(
 
     let unchanged = find_matching_attachment(request, &records).filter(|(record, difference)| {
         difference.is_satisfied()
-            && record.addresses.len() + record.leasing.asks.len() == request.addresses.len()
+            && record.addresses.len() + record.leasing.requested_kinds.len()
+                == request.addresses.len()
     });
     let unchanged = unchanged.map(|(record, _)| &record.owner);
 

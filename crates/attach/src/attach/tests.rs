@@ -238,7 +238,11 @@ fn further_addresses_are_no_conflict() {
         "br0 10.0.0.6/24 auto dhcp --dhcp-hostname=web",
         "br0 10.0.0.5/24",
     );
-    assert!(difference.conflicts.is_empty() && difference.auto && difference.asks.len() == 1);
+    assert!(
+        difference.conflicts.is_empty()
+            && difference.needs_auto_address
+            && difference.missing_leases.len() == 1
+    );
     assert_eq!(difference.addresses, ["10.0.0.6/24".parse().unwrap()]);
 
     let extras = diff_command_lines("br0 none", "br0 10.0.0.5/24 dhcp").extras;

@@ -25,15 +25,15 @@ pub enum AttachmentRecoveryOutcome {
     /// The kernel had the whole attachment, so the record is now active.
     Completed(AttachmentRecord),
     /// The record is from an earlier boot, and is kept so that a repair can recreate its link.
-    Kept(AttachmentRecord),
+    KeptAfterReboot(AttachmentRecord),
     /// The addresses that were being added were rolled back.
-    Shortened(AttachmentRecord),
+    AdditionsRolledBack(AttachmentRecord),
     /// A repair was interrupted. The partial link was removed, so that another repair can create
     /// it.
-    Unmade(AttachmentRecord),
+    LinkRemoved(AttachmentRecord),
     /// An unfinished replacement was rolled back to this record. A repair must still create its
     /// link.
-    PutBack(AttachmentRecord),
+    ReplacementRolledBack(AttachmentRecord),
     RolledBack,
     Detached,
 }
@@ -42,10 +42,10 @@ impl AttachmentRecoveryOutcome {
     pub fn into_remaining_record(self) -> Option<AttachmentRecord> {
         match self {
             Self::Completed(record)
-            | Self::Kept(record)
-            | Self::Shortened(record)
-            | Self::Unmade(record)
-            | Self::PutBack(record) => Some(record),
+            | Self::KeptAfterReboot(record)
+            | Self::AdditionsRolledBack(record)
+            | Self::LinkRemoved(record)
+            | Self::ReplacementRolledBack(record) => Some(record),
             Self::RolledBack | Self::Detached => None,
         }
     }
@@ -57,7 +57,7 @@ impl std::fmt::Display for AttachmentRecoveryOutcome {
             Self::Completed(_) => return f.write_str("completed"),
             Self::RolledBack => return f.write_str("rolled back"),
             Self::Detached => return f.write_str("detached, to finish an interrupted command"),
-            Self::Shortened(record) => {
+            Self::AdditionsRolledBack(record) => {
                 let kept: Vec<_> = record.addresses.iter().map(ToString::to_string).collect();
                 return if kept.is_empty() {
                     f.write_str("rolled back to no address")
@@ -65,15 +65,15 @@ impl std::fmt::Display for AttachmentRecoveryOutcome {
                     write!(f, "rolled back to {}", kept.join(","))
                 };
             }
-            Self::Kept(record) => {
+            Self::KeptAfterReboot(record) => {
                 f.write_str("kept from before the reboot")?;
                 &record.owner.target
             }
-            Self::Unmade(record) => {
+            Self::LinkRemoved(record) => {
                 f.write_str("link removed after an interrupted repair")?;
                 &record.owner.target
             }
-            Self::PutBack(record) => {
+            Self::ReplacementRolledBack(record) => {
                 f.write_str("rolled back to the attachment that it replaced")?;
                 &record.owner.target
             }
@@ -142,7 +142,8 @@ pub fn complete_or_roll_back(
         // The reboot removed the link, but the command may have reported success, so keep the
         // record. A later repair recreates the link, or `gc` finds that the target no longer
         // exists.
-        return transaction::activate_record(ctx, record).map(AttachmentRecoveryOutcome::Kept);
+        return transaction::activate_record(ctx, record)
+            .map(AttachmentRecoveryOutcome::KeptAfterReboot);
     }
     if record.phase() == LifecyclePhase::Updating {
         return update::resume_interrupted_update(ctx, resolved_target, record)
@@ -153,7 +154,7 @@ pub fn complete_or_roll_back(
         return roll_back_pending_record(ctx, None, record);
     };
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| list_sysctl_keys(record))?;
-    let host_side = inspect::read_host_side(ctx, &mut open_target.host, record)?;
+    let host_side = inspect::read_host_side(ctx, &mut open_target.host_netlink, record)?;
     let others = ctx
         .registry()?
         .attachment_list_of_target(&record.owner.target)?
@@ -164,7 +165,7 @@ pub fn complete_or_roll_back(
         record,
         &others,
         &host_side,
-        &open_target.inside,
+        &open_target.netns_state,
     )
     .is_empty()
     {
@@ -194,11 +195,16 @@ fn roll_back_pending_record(
     open_target: Option<OpenTarget<'_>>,
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecoveryOutcome> {
-    let presence =
-        optional_target_to_here_or_gone(open_target.as_ref().map(|open_target| open_target.place));
+    let presence = optional_target_to_here_or_gone(
+        open_target
+            .as_ref()
+            .map(|open_target| open_target.resolved_target),
+    );
     if let Some(before) = &record.replaces {
         remove::roll_back_replacement(ctx, presence, record, before)?;
-        return Ok(AttachmentRecoveryOutcome::PutBack((**before).clone()));
+        return Ok(AttachmentRecoveryOutcome::ReplacementRolledBack(
+            (**before).clone(),
+        ));
     }
 
     match record.phase() {
@@ -211,14 +217,14 @@ fn roll_back_pending_record(
                 &before,
                 &teardown::detach_link_steps(record)?,
             )?;
-            Ok(AttachmentRecoveryOutcome::Unmade(before))
+            Ok(AttachmentRecoveryOutcome::LinkRemoved(before))
         }
         LifecyclePhase::Extending => {
             let before = copy_record_without_added_ips(record);
             let mut steps = teardown::roll_back_added_address_steps(record);
             steps.extend(host_side_update_steps(Some(record), &before)?);
             run_rollback_and_restore_record(ctx, open_target, record, &before, &steps)?;
-            Ok(AttachmentRecoveryOutcome::Shortened(before))
+            Ok(AttachmentRecoveryOutcome::AdditionsRolledBack(before))
         }
         _ => {
             remove::remove_attachment(ctx, presence, record)?;
@@ -242,7 +248,10 @@ fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord 
         .retain(|ip| snapshot.all_addresses().any(|address| address.ip() == *ip));
 
     let added = &record.leasing.adding;
-    before.leasing.asks.retain(|kind| !added.contains(kind));
+    before
+        .leasing
+        .requested_kinds
+        .retain(|kind| !added.contains(kind));
     before
         .leasing
         .leases
@@ -259,9 +268,13 @@ fn run_rollback_and_restore_record(
     steps: &[Step],
 ) -> Result<()> {
     let restoring = record.phase() == LifecyclePhase::Restoring;
-    let resolved_target = open_target.as_ref().map(|open_target| open_target.place);
+    let resolved_target = open_target
+        .as_ref()
+        .map(|open_target| open_target.resolved_target);
     let mut failed = match open_target {
-        Some(mut open_target) if record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie) => {
+        Some(mut open_target)
+            if record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie) =>
+        {
             open_target.executor(ctx).run_steps_best_effort(steps)
         }
         // The link was deleted together with its namespace, but may have left objects on the host.
@@ -349,7 +362,7 @@ fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Resul
             .registry()?
             .find_or_free_stale_address(&entry, free_if_stale);
     }
-    let owner = conflict.held.owner.as_ref();
+    let owner = conflict.existing.owner.as_ref();
     let Some(owner) = owner.filter(|owner| owner.host == ctx.host) else {
         return Ok(false);
     };

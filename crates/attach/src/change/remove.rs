@@ -65,7 +65,7 @@ pub fn tear_down_kernel_state(
     // later retries this and reports any error.
     let _ = converge(ctx, ConvergeScope::Leaving(record));
     let lease_failures =
-        release_dhcp_leases_best_effort(ctx, presence, record, &record.leasing.asks);
+        release_dhcp_leases_best_effort(ctx, presence, record, &record.leasing.requested_kinds);
     // Remove the port from Open vSwitch before the link, or Open vSwitch would keep looking for the
     // missing link.
     let mut ovs_failures = run_ovs_removal(ctx, &mut host, plan::delete_port_step(record));
@@ -509,9 +509,9 @@ pub fn free_nic_if_gone_target_holds_it(
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
 ) -> Result<()> {
-    let host_link = links::find(&mut open_target.host, &request.link.name)?;
+    let host_link = links::find(&mut open_target.host_netlink, &request.link.name)?;
     if may_gone_target_hold_nic(request, Some(&host_link)) {
-        free_nic_held_by_gone_target(ctx, request, &open_target.place.target)
+        free_nic_held_by_gone_target(ctx, request, &open_target.resolved_target.target)
     } else {
         Ok(())
     }
@@ -541,7 +541,7 @@ pub fn free_nic_held_by_gone_target(
         // When a namespace is destroyed, a physical NIC returns to the host, which proves that the
         // target has ended. A virtual NIC is destroyed too, so it needs a separate check.
         let is_virtual = record
-            .home
+            .original_nic_state
             .as_ref()
             .is_some_and(|original_nic| original_nic.kind.is_some());
         match target_state {

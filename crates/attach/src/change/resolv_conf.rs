@@ -92,9 +92,9 @@ fn point_container_at_netpipe_dns(
 
     let process = container.pid;
     edit_or_warn(ctx, &file, |conf| {
-        conf.listed
+        conf.netpipe_server
             .get_or_insert(NetpipeNameserver { server, process });
-        conf.is_alone |= is_only_server;
+        conf.is_only_server |= is_only_server;
     });
     Ok(())
 }
@@ -151,13 +151,16 @@ fn update_record_and_access_rules(
 /// first wait for a timeout. If the container is on another managed network, that network's gateway
 /// is listed instead.
 pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecord) {
-    let is_listed = |file: &PathBuf| ResolvConf::read(file).is_ok_and(|conf| conf.listed.is_some());
+    let is_listed =
+        |file: &PathBuf| ResolvConf::read(file).is_ok_and(|conf| conf.netpipe_server.is_some());
     let Some(file) = find_resolv_conf_path(ctx, former).filter(is_listed) else {
         return;
     };
 
     edit_or_warn(ctx, &file, |conf| {
-        let Some(listed) = conf.listed else { return };
+        let Some(listed) = conf.netpipe_server else {
+            return;
+        };
         let reaches = |record: &AttachmentRecord| {
             let addresses = record.static_and_leased_addresses();
             addresses
@@ -172,7 +175,7 @@ pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecor
             let next_gateway = remaining
                 .iter()
                 .find_map(|record| server::find_attachment_gateway(ctx, record));
-            conf.listed = next_gateway.map(|server| NetpipeNameserver { server, ..listed });
+            conf.netpipe_server = next_gateway.map(|server| NetpipeNameserver { server, ..listed });
         }
     });
 
@@ -204,7 +207,7 @@ pub(super) fn update_nameserver_to_new_gateway(
     {
         edit_or_warn(ctx, &file, |conf| {
             if let Some(listed) = conf
-                .listed
+                .netpipe_server
                 .as_mut()
                 .filter(|listed| old.contains(&listed.server))
             {

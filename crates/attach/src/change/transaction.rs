@@ -70,9 +70,9 @@ pub struct PendingRecordAndNewIps<'a> {
     pub pending: &'a AttachmentRecord,
     /// The record that is currently stored, which is restored on failure. `None` for a new
     /// attachment.
-    pub known: Option<&'a AttachmentRecord>,
+    pub previous: Option<&'a AttachmentRecord>,
     /// The addresses that are not yet reserved for this attachment.
-    pub fresh: Vec<IpAddr>,
+    pub new_ips: Vec<IpAddr>,
 }
 
 impl<'a> PendingRecordAndNewIps<'a> {
@@ -84,15 +84,15 @@ impl<'a> PendingRecordAndNewIps<'a> {
         let ips = pending.all_addresses().map(|ip| ip.ip());
         Self {
             pending,
-            known: previous,
-            fresh: ips.filter(|ip| !is_reserved(ip)).collect(),
+            previous,
+            new_ips: ips.filter(|ip| !is_reserved(ip)).collect(),
         }
     }
 }
 
 /// The steps and reservations of one target, which succeed or fail together.
 pub struct TargetStepsAndReservations<'a, 'p> {
-    pub site: &'a mut OpenTarget<'p>,
+    pub open_target: &'a mut OpenTarget<'p>,
     pub steps: &'a [Step],
     pub reservations: Vec<PendingRecordAndNewIps<'a>>,
 }
@@ -150,7 +150,7 @@ pub fn reserve_apply_and_commit_one(
     bridge_lock: Option<FileLock>,
 ) -> Result<ReservationOutcome<AttachmentRecord>> {
     let target_plan = TargetStepsAndReservations {
-        site: open_target,
+        open_target,
         steps,
         reservations: vec![reservation],
     };
@@ -194,11 +194,11 @@ fn reserve_pending_records_and_ips(
         .collect();
     if let [reservation] = reservations.as_slice() {
         let _ports_lock =
-            publish::lock_and_check_ports(ctx, reservation.pending, reservation.known)?;
+            publish::lock_and_check_ports(ctx, reservation.pending, reservation.previous)?;
         let result = registry.reserve_attachment(
             reservation.pending,
-            reservation.known,
-            &reservation.fresh,
+            reservation.previous,
+            &reservation.new_ips,
         )?;
         return Ok(result.err());
     }
@@ -263,7 +263,7 @@ struct OpenTransaction<'a> {
     leased: Vec<(AttachmentRecord, Vec<IpNetwork>)>,
     /// The steps that run after the commit: waiting for the bridge port to forward, and announcing
     /// addresses.
-    later: &'a [Step],
+    steps_after_commit: &'a [Step],
     netns: &'a Netns,
     /// Whether the outbound list or exit of one of the new links needs netpipe's DNS server.
     needs_netpipe_dns: bool,
@@ -285,17 +285,22 @@ impl<'a> OpenTransaction<'a> {
         bridge_locks: &mut Vec<FileLock>,
     ) -> Result<Self> {
         let OpenTarget {
-            place: resolved_target,
-            inside: netns_state,
-            target,
-            host,
-            far: peer,
+            resolved_target,
+            netns_state,
+            target_netlink: target,
+            host_netlink: host,
+            peer,
             ..
-        } = target_plan.site;
+        } = target_plan.open_target;
         let resolved_target: &ResolvedTarget = resolved_target;
         let peer = peer.as_mut();
         let (peer_target, peer_netns) = peer
-            .map(|peer| (&peer.place, (&peer.place.netns, &mut peer.netlink)))
+            .map(|peer| {
+                (
+                    &peer.resolved_target,
+                    (&peer.resolved_target.netns, &mut peer.netlink),
+                )
+            })
             .unzip();
         let target = Some((&resolved_target.netns, target));
 
@@ -309,7 +314,7 @@ impl<'a> OpenTransaction<'a> {
             executor: Executor::new(host, target, &ctx.interrupt).with_peer_netns(peer_netns),
             reservations: target_plan.reservations,
             leased: Vec::new(),
-            later: steps_after_commit,
+            steps_after_commit,
             netns: &resolved_target.netns,
             needs_netpipe_dns: false,
         };
@@ -365,7 +370,7 @@ impl<'a> OpenTransaction<'a> {
                 executor,
                 netns_state,
                 reservation.pending,
-                &mut reservation.fresh,
+                &mut reservation.new_ips,
             )?;
             self.leased.push(leased);
         }
@@ -377,7 +382,7 @@ impl<'a> OpenTransaction<'a> {
         let new_attachments = self
             .reservations
             .iter()
-            .filter(|reservation| reservation.known.is_none());
+            .filter(|reservation| reservation.previous.is_none());
         for reservation in new_attachments.filter(|_| self.needs_netpipe_dns) {
             if let Err(error) =
                 bypass_guard::release_docker_dns_block_of_link(reservation.pending, self.netns)
@@ -414,7 +419,7 @@ impl<'a> OpenTransaction<'a> {
             agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
         }
 
-        if let Err(error) = self.executor.run_steps(self.later)
+        if let Err(error) = self.executor.run_steps(self.steps_after_commit)
             && !matches!(error.kind(), ErrorKind::Interrupted(_))
         {
             ctx.warn(format!("attached, but not announced: {error}"));
@@ -497,12 +502,12 @@ fn undo_record_and_ip_reservation(
     let Some(stored) = registry.attachment(&pending.owner)? else {
         return Ok(());
     };
-    let Some(previous) = reservation.known else {
+    let Some(previous) = reservation.previous else {
         return registry.delete_attachment(&stored);
     };
 
     registry.update_attachment(&stored, previous)?;
     let mut new_addresses: Vec<_> = stored.all_addresses().copied().collect();
-    new_addresses.retain(|ip| reservation.fresh.contains(&ip.ip()));
+    new_addresses.retain(|ip| reservation.new_ips.contains(&ip.ip()));
     registry.free_addresses(pending, &new_addresses)
 }

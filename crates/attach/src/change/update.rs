@@ -110,7 +110,7 @@ fn reserve_and_apply_update(
     before: &AttachmentRecord,
     pending: &AttachmentRecord,
 ) -> Result<ReservationOutcome<AttachmentRecord>> {
-    let new_ips = PendingRecordAndNewIps::new(pending, Some(before)).fresh;
+    let new_ips = PendingRecordAndNewIps::new(pending, Some(before)).new_ips;
     let ports_lock = publish::lock_and_check_ports(ctx, pending, Some(before))?;
     if let Err(conflict) = ctx
         .registry()?
@@ -196,7 +196,7 @@ fn undo_update(
 
 struct PreparedUpdate<'p> {
     /// The open target, or `None` if the link is not in the target.
-    site: Option<OpenTarget<'p>>,
+    open_target: Option<OpenTarget<'p>>,
     plan: LinkUpdatePlan,
 }
 
@@ -213,9 +213,11 @@ impl<'p> PreparedUpdate<'p> {
             })?;
             if is_link_in_target(ctx, &open_target, before)? {
                 let attach_point = match after.kind {
-                    LinkKind::Routed | LinkKind::Ovs => {
-                        nic::resolve_recorded_attach_point(ctx, &mut open_target.host, after)?
-                    }
+                    LinkKind::Routed | LinkKind::Ovs => nic::resolve_recorded_attach_point(
+                        ctx,
+                        &mut open_target.host_netlink,
+                        after,
+                    )?,
                     _ => AttachPoint::Nothing,
                 };
                 let plan = update_steps::plan_in_place_link_update(
@@ -226,7 +228,7 @@ impl<'p> PreparedUpdate<'p> {
                     after,
                 )?;
                 return Ok(Self {
-                    site: Some(open_target),
+                    open_target: Some(open_target),
                     plan,
                 });
             }
@@ -252,13 +254,16 @@ impl<'p> PreparedUpdate<'p> {
             before_tables,
             ..LinkUpdatePlan::default()
         };
-        Ok(Self { site: None, plan })
+        Ok(Self {
+            open_target: None,
+            plan,
+        })
     }
 
     /// Returns the step that resets `promote_secondaries` to its default, if an interrupted update
     /// left it enabled.
     fn promote_secondaries_reset_step(&self, record: &AttachmentRecord) -> Option<Step> {
-        let sysctls = &self.site.as_ref()?.inside.sysctls;
+        let sysctls = &self.open_target.as_ref()?.netns_state.sysctls;
         let key = update::promote_secondaries_sysctl_key(record.owner.ifname.as_str());
         let default = sysctls.get(&update::promote_secondaries_sysctl_key("default"))?;
         let current = sysctls.get(&key)?;
@@ -282,9 +287,9 @@ impl<'p> PreparedUpdate<'p> {
         // These steps are not rolled back by the executor: the reverse update's plan undoes them.
         Executor::new(&mut ctx.open_host_netlink()?, None, &ctx.interrupt)
             .run_steps(&self.plan.before_tables)?;
-        update_lists_services_and_ports(ctx, before, pending, self.site.is_some())?;
+        update_lists_services_and_ports(ctx, before, pending, self.open_target.is_some())?;
 
-        if let Some(open_target) = &mut self.site {
+        if let Some(open_target) = &mut self.open_target {
             let mut executor = open_target.executor(ctx);
             let outcome = executor.run_steps(&self.plan.steps);
             keep_or_roll_back_steps(executor, outcome, || Ok(()))?;
@@ -304,11 +309,11 @@ impl<'p> PreparedUpdate<'p> {
         resolv_conf::update_nameserver_to_new_gateway(ctx, before, pending);
 
         let registry = ctx.registry()?;
-        for (other, updated) in &self.plan.heirs {
+        for (other, updated) in &self.plan.sibling_updates {
             registry.update_attachment(other, updated)?;
         }
         let active = registry.activate_attachment(pending)?;
-        if self.site.is_some() && before.addresses != active.addresses {
+        if self.open_target.is_some() && before.addresses != active.addresses {
             resolv_conf::remove_netpipe_dns_if_unreachable(ctx, before);
         }
         Ok(active)
@@ -322,11 +327,11 @@ pub(crate) fn is_link_in_target(
     open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<bool> {
-    if !record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie) {
+    if !record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie) {
         return Ok(false);
     }
 
-    let link = open_target.inside.link(&record.owner.ifname);
+    let link = open_target.netns_state.link(&record.owner.ifname);
     if link.is_some_and(|link| inspect::is_attachment_link(record, link)) {
         return Ok(true);
     }
@@ -336,7 +341,7 @@ pub(crate) fn is_link_in_target(
             && inspect::find_link_ignoring_name(
                 record,
                 &mut ctx.open_host_netlink()?,
-                &open_target.inside,
+                &open_target.netns_state,
             )?
             .is_some(),
     )

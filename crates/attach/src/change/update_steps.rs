@@ -34,7 +34,7 @@ pub struct LinkUpdatePlan {
     pub optional_steps: Vec<Step>,
     /// The target's other attachments whose saved routes and sysctls change, each as the old and
     /// the new record.
-    pub heirs: Vec<(AttachmentRecord, AttachmentRecord)>,
+    pub sibling_updates: Vec<(AttachmentRecord, AttachmentRecord)>,
 }
 
 /// Returns the sysctl keys whose values [`plan_in_place_link_update`] needs.
@@ -68,8 +68,8 @@ fn reject_securing_tc_filtered_port(
 ) -> Result<()> {
     if !before.has_port_security()
         && let Some(port) = SecuredPort::from_record(after).filter(|port| port.is_chained)
-        && let Some(link) = links::find(&mut open_target.host, &port.name)?
-        && qdisc::has_ingress_filters(&mut open_target.host, link.index)
+        && let Some(link) = links::find(&mut open_target.host_netlink, &port.name)?
+        && qdisc::has_ingress_filters(&mut open_target.host_netlink, link.index)
             .or_fail_with(|| format!("cannot read the tc filters of `{}`", port.name))?
     {
         let message = format!("the tc filters of `{}` may bypass port security", port.name);
@@ -109,27 +109,30 @@ pub fn plan_in_place_link_update(
     };
 
     if !is_target_self_managed(ctx, open_target, before)? {
-        let netns_plan = plan_netns_changes(ctx, before, after, &open_target.inside)?;
+        let netns_plan = plan_netns_changes(ctx, before, after, &open_target.netns_state)?;
         plan.steps.extend(netns_plan.steps);
-        plan.heirs = netns_plan.heirs;
+        plan.sibling_updates = netns_plan.sibling_updates;
     } else if netns_config_differs(before, after) {
         let is_requested = matches!(
             ctx.origin,
             RequestOrigin::Typed(_) | RequestOrigin::Topology(_)
         );
-        let mut planned = plan_netns_changes(ctx, before, after, &open_target.inside);
+        let mut planned = plan_netns_changes(ctx, before, after, &open_target.netns_state);
         if let Ok(netns_plan) = &mut planned {
             netns_plan.steps.retain(|step| {
-                !step_would_bypass_vpn(step, before, &open_target.inside, is_requested)
+                !step_would_bypass_vpn(step, before, &open_target.netns_state, is_requested)
             });
         }
         match planned {
             Ok(netns_plan) if is_requested => {
-                (plan.steps, plan.heirs) =
-                    ([plan.steps, netns_plan.steps].concat(), netns_plan.heirs);
+                (plan.steps, plan.sibling_updates) = (
+                    [plan.steps, netns_plan.steps].concat(),
+                    netns_plan.sibling_updates,
+                );
             }
             Ok(netns_plan) => {
-                (plan.optional_steps, plan.heirs) = (netns_plan.steps, netns_plan.heirs);
+                (plan.optional_steps, plan.sibling_updates) =
+                    (netns_plan.steps, netns_plan.sibling_updates);
             }
             Err(error) if is_requested || error.kind() == ErrorKind::Unreachable => {
                 return Err(error);
@@ -138,7 +141,8 @@ pub fn plan_in_place_link_update(
         }
     }
 
-    let host_routes = nic_side::plan_shim_routes(&mut open_target.host, after, &after.addresses)?;
+    let host_routes =
+        nic_side::plan_shim_routes(&mut open_target.host_netlink, after, &after.addresses)?;
     plan.steps.extend(host_routes);
     Ok(plan)
 }
@@ -236,7 +240,7 @@ fn plan_netns_changes(
     for other in &mut others {
         let updated = recompute_sibling_routes_to_restore(other, &released, after);
         if updated != *other {
-            plan.heirs
+            plan.sibling_updates
                 .push((std::mem::replace(other, updated.clone()), updated));
         }
     }
@@ -389,12 +393,12 @@ fn plan_address_and_route_changes(
 
     let addresses = update::address_update_steps(before, after, &missing, &simulated_state);
     Ok([
-        addresses.add_stand_ins,
+        addresses.add_placeholders,
         steps,
         addresses.changes,
         routing_steps,
         old_table_steps,
-        addresses.delete_stand_ins,
+        addresses.delete_placeholders,
     ]
     .concat())
 }

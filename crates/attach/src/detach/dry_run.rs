@@ -82,17 +82,17 @@ fn plan_commands_for_target(
 /// The simulated state of the host and the target during a dry run of a detach.
 struct DetachSimulation<'a> {
     /// The state of the target's namespace, or `None` if the target cannot be entered.
-    inside: Option<NetnsSnapshot>,
+    netns_state: Option<NetnsSnapshot>,
     /// The links in the target that the detach deletes.
-    doomed: Vec<Link>,
+    links_to_delete: Vec<Link>,
     /// The target's records that have not been detached yet.
     remaining: Vec<AttachmentRecord>,
     /// The Open vSwitch bridges and ports of the attachments.
-    switched: AttachmentOvsBridgesSnapshot,
+    ovs_state: AttachmentOvsBridgesSnapshot,
     links: Vec<Link>,
     records: &'a [AttachmentRecord],
     /// How many of `records` have been processed.
-    done: usize,
+    detached_count: usize,
 }
 
 /// Fails if the detach needs to enter the target. Used when the target's container engine is
@@ -153,13 +153,13 @@ impl<'a> DetachSimulation<'a> {
         };
 
         Ok(Self {
-            inside: netns_state,
-            doomed: links_to_delete,
+            netns_state,
+            links_to_delete,
             remaining,
-            switched: AttachmentOvsBridgesSnapshot::read(ctx, records)?,
+            ovs_state: AttachmentOvsBridgesSnapshot::read(ctx, records)?,
             links: links::list(&mut ctx.open_host_netlink()?)?,
             records,
-            done: 0,
+            detached_count: 0,
         })
     }
 
@@ -174,10 +174,10 @@ impl<'a> DetachSimulation<'a> {
             };
             let link_exists = match side {
                 NetnsSide::Host => self.links.iter().any(is_attachment_link),
-                NetnsSide::Target => self.doomed.iter().any(is_attachment_link),
+                NetnsSide::Target => self.links_to_delete.iter().any(is_attachment_link),
             };
             let is_in_target = self
-                .doomed
+                .links_to_delete
                 .iter()
                 .any(|link| link_has_name(link, &record.owner.ifname));
 
@@ -185,10 +185,10 @@ impl<'a> DetachSimulation<'a> {
                 steps.extend(remove::plan_lease_release(
                     ctx,
                     record,
-                    &record.leasing.asks,
+                    &record.leasing.requested_kinds,
                 ));
             }
-            if self.switched.has_port(record) {
+            if self.ovs_state.has_port(record) {
                 steps.extend(ovs::delete_port_step(record));
             }
             if link_exists {
@@ -208,7 +208,7 @@ impl<'a> DetachSimulation<'a> {
     /// host, or a veth pair's peer end.
     fn orphaned_link_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let boot_id = ctx.boot_id()?;
-        let mut netns_states = self.inside.iter();
+        let mut netns_states = self.netns_state.iter();
         if netns_states.any(|netns_state| record.is_in_netns(boot_id, netns_state.cookie)) {
             return Ok(Vec::new());
         }
@@ -235,7 +235,7 @@ impl<'a> DetachSimulation<'a> {
         let mut nic = physical_nic::record_to_moved_nic(record)?;
         nic.ifname = returned_link.name.parse()?;
         let steps = [
-            PhysicalNicStep::GoHome(nic.clone()),
+            PhysicalNicStep::ReturnToHost(nic.clone()),
             PhysicalNicStep::Unmark(nic),
         ];
         // These steps run on the host, so they need no `nsenter` prefix.
@@ -277,10 +277,10 @@ impl<'a> DetachSimulation<'a> {
     fn simulate_cleanup(&mut self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let mut steps = Self::peer_restore_steps(ctx, record)?;
         steps.extend(self.simulate_config_restore(ctx.boot_id()?, record));
-        self.done += 1;
+        self.detached_count += 1;
 
-        if record.filters {
-            let detached = self.records.get(..self.done).unwrap_or_default();
+        if record.enabled_vlan_filtering {
+            let detached = self.records.get(..self.detached_count).unwrap_or_default();
             let mut host = ctx.open_host_netlink()?;
             steps.extend(vlan_filtering::plan_disable_after_detach(
                 ctx, &mut host, record, detached,
@@ -288,7 +288,7 @@ impl<'a> DetachSimulation<'a> {
         }
 
         let owners: Vec<_> = self.records.iter().map(|record| &record.owner).collect();
-        let detached = owners.get(..self.done).unwrap_or_default();
+        let detached = owners.get(..self.detached_count).unwrap_or_default();
         if record.nic.is_some() {
             let addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
             let cleanup_steps = nic_side::plan_shim_and_vlan_cleanup(
@@ -330,7 +330,7 @@ impl<'a> DetachSimulation<'a> {
     fn simulate_config_restore(&mut self, boot_id: &str, record: &AttachmentRecord) -> Vec<Step> {
         let has_same_id = |current: &&AttachmentRecord| current.owner == record.owner;
         let record = self.remaining.iter().find(has_same_id).unwrap_or(record);
-        let netns_state = self.inside.as_mut();
+        let netns_state = self.netns_state.as_mut();
         let Some(netns_state) =
             netns_state.filter(|netns_state| record.is_in_netns(boot_id, netns_state.cookie))
         else {
@@ -348,8 +348,8 @@ impl<'a> DetachSimulation<'a> {
     /// and is now unused.
     fn bridge_cleanup_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         if record.kind == LinkKind::Ovs {
-            let detached = self.records.get(..self.done).unwrap_or_default();
-            let is_unused = self.switched.is_unused_auto_bridge(record, detached);
+            let detached = self.records.get(..self.detached_count).unwrap_or_default();
+            let is_unused = self.ovs_state.is_unused_auto_bridge(record, detached);
             let deletion = ovs::delete_unused_bridge_step(record).filter(|_| is_unused);
             return Ok(deletion.into_iter().collect());
         }

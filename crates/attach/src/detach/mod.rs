@@ -348,7 +348,8 @@ pub fn plan_teardown(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let mut steps = lease::release_and_delete_address_steps(record, &record.leasing.asks);
+    let mut steps =
+        lease::release_and_delete_address_steps(record, &record.leasing.requested_kinds);
     steps.extend(teardown::detach_link_steps(record)?);
     let shared = load_shared_sysctl_keys(ctx, record)?;
     steps.extend(teardown::restore_routes_and_sysctls_steps(

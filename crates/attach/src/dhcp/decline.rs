@@ -17,7 +17,7 @@ use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult, RETRY_DELAY};
 /// A leased address that must be declined, and the error to report if no other address arrives.
 pub struct DeclineReason {
     ip: IpAddr,
-    why: Error,
+    error: Error,
 }
 
 /// Probes the leased DHCPv4 address, and returns a reason to decline it if another machine answers.
@@ -26,7 +26,7 @@ pub fn probe_leased_ipv4_for_conflict(
     executor: &mut Executor<'_>,
     record: &AttachmentRecord,
 ) -> Result<Option<DeclineReason>> {
-    let Some(dhcp_lease) = find_acquired_dhcp4_lease(executor).filter(|_| !record.leasing.unprobed)
+    let Some(dhcp_lease) = find_acquired_dhcp4_lease(executor).filter(|_| !record.leasing.no_probe)
     else {
         return Ok(None);
     };
@@ -46,7 +46,7 @@ pub fn probe_leased_ipv4_for_conflict(
         Some((network, address_record)) => Error::from(AddressConflict {
             network,
             ip,
-            held: address_record,
+            existing: address_record,
             host: ctx.host.clone(),
         }),
         None => Error::conflict("a host on this link answers for it, and it is not registered")
@@ -55,7 +55,7 @@ pub fn probe_leased_ipv4_for_conflict(
     };
 
     let error = address_in_use_error(ip, Some(mac), error);
-    Ok(Some(DeclineReason { ip, why: error }))
+    Ok(Some(DeclineReason { ip, error }))
 }
 
 /// Builds the reason to decline an address that the store has reserved for another owner.
@@ -64,13 +64,13 @@ pub fn reason_from_registry_conflict(
     conflict: AddressConflict,
 ) -> Result<DeclineReason> {
     let ip = conflict.ip;
-    let owner_record = match &conflict.held.owner {
+    let owner_record = match &conflict.existing.owner {
         Some(owner) => ctx.registry()?.attachment(owner)?,
         None => None,
     };
     let mac = owner_record.map(|owner_record| owner_record.mac);
     let error = address_in_use_error(ip, mac, conflict.into());
-    Ok(DeclineReason { ip, why: error })
+    Ok(DeclineReason { ip, error })
 }
 
 fn address_in_use_error(ip: IpAddr, mac: Option<Mac>, error: Error) -> Error {
@@ -84,7 +84,7 @@ fn find_acquired_dhcp4_lease(executor: &Executor<'_>) -> Option<Dhcp4Lease> {
         .into_iter()
         .find_map(|dhcp_lease| match dhcp_lease {
             DhcpOrSlaacResult::V4(dhcp_lease) => Some(dhcp_lease),
-            DhcpOrSlaacResult::V6(_) | DhcpOrSlaacResult::Routers(_) => None,
+            DhcpOrSlaacResult::V6(_) | DhcpOrSlaacResult::Slaac(_) => None,
         })
 }
 
@@ -99,7 +99,7 @@ pub fn decline_and_request_another(
     reason: DeclineReason,
     attempt: u32,
 ) -> Result<()> {
-    let DeclineReason { ip, why: error } = reason;
+    let DeclineReason { ip, error } = reason;
     let Some(dhcp_lease) = find_acquired_dhcp4_lease(executor)
         .filter(|dhcp_lease| IpAddr::V4(dhcp_lease.address) == ip)
     else {

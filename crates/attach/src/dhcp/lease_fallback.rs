@@ -15,8 +15,8 @@ use netpipe_registry::record::AttachmentRecord;
 pub fn allow_fallback_in_steps(ctx: &Context, record: &AttachmentRecord, steps: &mut [Step]) {
     for step in steps {
         if let Step::Dhcp(DhcpStep::Ask(request)) = step {
-            request.before = record.leasing.leases_of_kind(request.kind).next().cloned();
-            request.keeps = true;
+            request.previous_lease = record.leasing.leases_of_kind(request.kind).next().cloned();
+            request.keep_previous_on_timeout = true;
             request.optional = ctx.origin.starting_container().is_some()
                 && !record.leasing.is_released()
                 && agent::running_pid(&ctx.state_dir).is_some();
@@ -31,7 +31,7 @@ pub(super) fn take_reused_leases(ctx: &Context, executor: &mut Executor<'_>) -> 
     for outcome in executor.take_unanswered_requests() {
         match outcome {
             KeptLeaseOrNoReplyError::Kept(lease) => reused.push(*lease),
-            KeptLeaseOrNoReplyError::Without(error) => ctx.warn(format!(
+            KeptLeaseOrNoReplyError::NoAddress(error) => ctx.warn(format!(
                 "the container starts without that address, and the agent goes on asking: {error}"
             )),
         }

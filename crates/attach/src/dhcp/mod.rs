@@ -37,8 +37,8 @@ fn responses_to_validated_leases(
 ) -> Result<Vec<AddressLease>> {
     let validator = LeaseValidator {
         record,
-        inside: netns_state,
-        defaults: plan::accepts_offered_default_routes(record, netns_state),
+        netns_state,
+        accepts_default_routes: plan::accepts_offered_default_routes(record, netns_state),
     };
 
     let mut valid_leases: Vec<AddressLease> = Vec::new();
@@ -63,9 +63,9 @@ struct LeaseUpdate {
     after: AttachmentRecord,
     steps: Vec<Step>,
     /// The addresses that must be reserved.
-    fresh: Vec<IpAddr>,
+    new_ips: Vec<IpAddr>,
     /// The addresses to free after the commit.
-    gone: Vec<IpNetwork>,
+    freed_addresses: Vec<IpNetwork>,
     /// Whether only the addresses' lifetimes are updated, because the container manages its network
     /// configuration itself.
     is_lifetime_only: bool,
@@ -91,7 +91,7 @@ impl LeaseUpdate {
             record,
             old: &configured,
             new: &new,
-            inside: netns_state,
+            netns_state,
         };
 
         let is_lifetime_only = netns_state.is_self_managed
@@ -130,8 +130,8 @@ impl LeaseUpdate {
         let freed = old.iter().map(|lease| lease.address);
 
         Ok(Self {
-            fresh: new_ips,
-            gone: freed.filter(|ip| !current_ips.contains(&ip.ip())).collect(),
+            new_ips,
+            freed_addresses: freed.filter(|ip| !current_ips.contains(&ip.ip())).collect(),
             after,
             steps,
             is_lifetime_only,
@@ -150,7 +150,7 @@ impl LeaseUpdate {
         if let Some(step) = self.announce_step() {
             executor.run_steps(&[step])?;
         }
-        Ok((self.after, self.gone))
+        Ok((self.after, self.freed_addresses))
     }
 
     fn announce_step(&self) -> Option<Step> {
@@ -230,10 +230,10 @@ pub fn reserve_and_configure_leases(
                 let reserved = ctx.registry()?.reserve_attachment(
                     &change.after,
                     Some(record),
-                    &change.fresh,
+                    &change.new_ips,
                 )?;
                 let Err(conflict) = reserved else {
-                    new_ips.extend(&change.fresh);
+                    new_ips.extend(&change.new_ips);
                     return change.apply(executor, &host_route_steps);
                 };
                 decline::reason_from_registry_conflict(ctx, conflict)?
@@ -279,7 +279,7 @@ fn response_to_lease_kind(response: &DhcpOrSlaacResult) -> LeaseKind {
     match response {
         DhcpOrSlaacResult::V4(_) => LeaseKind::Dhcp,
         DhcpOrSlaacResult::V6(_) => LeaseKind::Dhcp6,
-        DhcpOrSlaacResult::Routers(_) => LeaseKind::Slaac,
+        DhcpOrSlaacResult::Slaac(_) => LeaseKind::Slaac,
     }
 }
 
@@ -296,10 +296,13 @@ pub fn obtain_and_apply_leases(
     request_steps: &[Step],
     responses: Option<DhcpOrSlaacResult>,
 ) -> Result<AttachmentRecord> {
-    open_target.inside.is_self_managed = is_target_self_managed(ctx, open_target, record)?;
+    open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, record)?;
     let registry = ctx.registry()?;
-    let target = Some((&open_target.place.netns, &mut open_target.target));
-    let mut executor = Executor::new(&mut open_target.host, target, &ctx.interrupt);
+    let target = Some((
+        &open_target.resolved_target.netns,
+        &mut open_target.target_netlink,
+    ));
+    let mut executor = Executor::new(&mut open_target.host_netlink, target, &ctx.interrupt);
     let mut new_ips = Vec::new();
 
     let result = executor.run_steps(request_steps).and_then(|()| {
@@ -309,7 +312,7 @@ pub fn obtain_and_apply_leases(
         reserve_and_configure_leases(
             ctx,
             &mut executor,
-            &open_target.inside,
+            &open_target.netns_state,
             record,
             &mut new_ips,
         )
@@ -351,7 +354,7 @@ fn remove_leases_from_link_and_record(
     kinds: &[LeaseKind],
     notify_server: bool,
 ) -> Result<AttachmentRecord> {
-    let netns_state = &open_target.inside;
+    let netns_state = &open_target.netns_state;
     let change = LeaseUpdate::plan(record, kinds, Vec::new(), netns_state)?;
 
     let mut steps = Vec::new();
@@ -366,13 +369,13 @@ fn remove_leases_from_link_and_record(
     // Continue despite failures: the end of a lease cannot be undone.
     let failed = open_target.executor(ctx).run_steps_best_effort(&steps);
     for (step, error) in failed {
-        let command = step.to_shell_command(&open_target.place.nsenter_command());
+        let command = step.to_shell_command(&open_target.resolved_target.nsenter_command());
         ctx.warn(format!("not done: `{command}`: {error}"));
     }
 
     let registry = ctx.registry()?;
     registry.update_attachment(record, &change.after)?;
-    registry.free_addresses(record, &change.gone)?;
+    registry.free_addresses(record, &change.freed_addresses)?;
     Ok(change.after)
 }
 
@@ -384,27 +387,27 @@ pub fn find_leases_to_release(
 ) -> Vec<LeaseKind> {
     let is_same_client = record.link == request.link.name
         && record.vlan == request.port_vlan()
-        && record.leasing.told.client_id == request.dhcp_client_id;
+        && record.leasing.options.client_id == request.dhcp_client_id;
     let requested: Vec<_> = request
         .addresses
         .iter()
         .filter_map(LeaseKind::from_address_spec)
         .collect();
 
-    let mut kinds = record.leasing.asks.clone();
+    let mut kinds = record.leasing.requested_kinds.clone();
     kinds.retain(|kind| !is_same_client || !requested.contains(kind));
     kinds
 }
 
 fn require_dhcp_or_slaac(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
-    if record.leasing.asks.is_empty() {
+    if record.leasing.requested_kinds.is_empty() {
         Err(Error::usage(format!(
             "`{}` of `{}` has fixed addresses only",
             record.owner.ifname, record.owner.target
         ))
         .with_hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS"))
     } else {
-        Ok(record.leasing.asks.clone())
+        Ok(record.leasing.requested_kinds.clone())
     }
 }
 
@@ -421,7 +424,7 @@ pub fn select_leased_attachment(
     }
 
     let mut records = ctx.registry()?.attachments_of_target(&name)?;
-    records.retain(|record| !record.leasing.asks.is_empty());
+    records.retain(|record| !record.leasing.requested_kinds.is_empty());
     match records.as_slice() {
         [record] => Ok(record.owner.clone()),
         [] => Err(
@@ -478,7 +481,7 @@ fn save_keep_renewed_flag(
     keep_renewed: bool,
 ) -> Result<AttachmentRecord> {
     let mut after = record.clone();
-    after.leasing.held = keep_renewed;
+    after.leasing.keep_renewed = keep_renewed;
     if after != *record {
         ctx.registry()?.update_attachment(record, &after)?;
     }
@@ -504,8 +507,11 @@ pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRec
     with_error_context(&context, || {
         let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
         let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
-        let request_steps =
-            plan::dhcp_or_slaac_request_steps(&record, &record.leasing.asks, &open_target.inside);
+        let request_steps = plan::dhcp_or_slaac_request_steps(
+            &record,
+            &record.leasing.requested_kinds,
+            &open_target.netns_state,
+        );
         obtain_and_apply_leases(ctx, &mut open_target, &record, &request_steps, None)
     })
 }
@@ -537,7 +543,7 @@ fn release_leases_in_target(
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
-    let mut kinds = record.leasing.asks.clone();
+    let mut kinds = record.leasing.requested_kinds.clone();
     // SLAAC addresses cannot be released.
     kinds.retain(|kind| *kind != LeaseKind::Slaac);
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
@@ -554,6 +560,6 @@ pub fn list_leased_attachments(
         Some(target) => registry.attachments_of_target(&ctx.recorded_target_name(target)?)?,
         None => registry.attachments()?.records,
     };
-    records.retain(|record| !record.leasing.asks.is_empty());
+    records.retain(|record| !record.leasing.requested_kinds.is_empty());
     Ok(records)
 }

@@ -92,14 +92,14 @@ pub fn find_link_index(
 
 /// The state of a running DHCP renewer.
 pub struct LeaseRenewer {
-    holder: RenewerMode,
-    place: ResolvedTarget,
+    mode: RenewerMode,
+    resolved_target: ResolvedTarget,
     record: AttachmentRecord,
     /// The interface index of the attachment's link in the target.
-    link: u32,
-    keeper: DhcpRenewalClient,
-    target: TargetExitWatch,
-    links: LinkMonitor,
+    link_index: u32,
+    dhcp_client: DhcpRenewalClient,
+    exit_watch: TargetExitWatch,
+    link_monitor: LinkMonitor,
 }
 
 impl LeaseRenewer {
@@ -122,7 +122,7 @@ impl LeaseRenewer {
             .ok_or_else(|| Error::failed(format!("the link `{dev}` does not exist")))?;
 
         let client = dhcp_client_identity(&record);
-        let wants = |kind| record.leasing.asks.contains(&kind);
+        let wants = |kind| record.leasing.requested_kinds.contains(&kind);
         let valid_leases = |kind| {
             record
                 .leasing
@@ -148,13 +148,13 @@ impl LeaseRenewer {
         })??;
 
         Ok(Self {
-            holder: mode,
-            place: resolved_target,
+            mode,
+            resolved_target,
             record,
-            link,
-            keeper: dhcp_client,
-            target,
-            links,
+            link_index: link,
+            dhcp_client,
+            exit_watch: target,
+            link_monitor: links,
         })
     }
 
@@ -166,7 +166,7 @@ impl LeaseRenewer {
         log: &dyn Fn(&str),
     ) -> Result<RenewerExitReason> {
         log(&self.format_status_line());
-        let is_process = matches!(self.holder, RenewerMode::Process);
+        let is_process = matches!(self.mode, RenewerMode::Process);
 
         let result = loop {
             match self.handle_next_event(ctx, log) {
@@ -222,21 +222,22 @@ impl LeaseRenewer {
         ctx: &Context,
         log: &dyn Fn(&str),
     ) -> Result<Option<RenewerExitReason>> {
-        let mut watched: Vec<BorrowedFd<'_>> = vec![self.target.as_fd(), self.links.as_fd()];
-        if let RenewerMode::Agent(stop) = &self.holder {
+        let mut watched: Vec<BorrowedFd<'_>> =
+            vec![self.exit_watch.as_fd(), self.link_monitor.as_fd()];
+        if let RenewerMode::Agent(stop) = &self.mode {
             watched.push(stop.as_fd());
         }
 
-        let netns = &self.place.netns;
-        let dhcp_client = &mut self.keeper;
+        let netns = &self.resolved_target.netns;
+        let dhcp_client = &mut self.dhcp_client;
         let interrupt = &ctx.interrupt;
         let event = netns.run_inside(|| dhcp_client.run_until_event(&watched, interrupt))??;
 
         let dev = self.record.owner.ifname.clone();
         match event {
             DhcpClientEvent::Woken => return self.poll_exit_reason(ctx),
-            DhcpClientEvent::Given4(lease) => return self.apply_dhcp4_lease(ctx, lease, log),
-            DhcpClientEvent::Given6(lease) => {
+            DhcpClientEvent::Leased4(lease) => return self.apply_dhcp4_lease(ctx, lease, log),
+            DhcpClientEvent::Leased6(lease) => {
                 return self.apply_lease(ctx, &DhcpOrSlaacResult::V6(lease), log);
             }
             DhcpClientEvent::Lost4 => retry_while_store_unreachable(ctx, log, |ctx| {
@@ -253,16 +254,16 @@ impl LeaseRenewer {
     /// Returns a reason to exit if the target or the link no longer exists, or if the agent has
     /// stopped this renewer.
     fn poll_exit_reason(&mut self, ctx: &Context) -> Result<Option<RenewerExitReason>> {
-        self.target.discard_events();
+        self.exit_watch.discard_events();
         let error_message = || "cannot look at the links of the target".to_owned();
-        self.links
+        self.link_monitor
             .discard_pending_events()
             .or_fail_with(error_message)?;
 
-        if !self.place.still_has_same_netns() {
+        if !self.resolved_target.still_has_same_netns() {
             // A container that was found through one of its processes may outlive that process, so
             // look it up again by cookie.
-            let was_found_by_cookie = self.place.sandbox.is_some();
+            let was_found_by_cookie = self.resolved_target.sandbox.is_some();
             let current_target = if was_found_by_cookie {
                 find_target_by_netns_cookie(ctx, &self.record)?
             } else {
@@ -271,7 +272,7 @@ impl LeaseRenewer {
             let Some(resolved_target) = current_target else {
                 return Ok(Some(RenewerExitReason::Gone));
             };
-            (self.target, self.place) = (
+            (self.exit_watch, self.resolved_target) = (
                 resolved_target
                     .watch_for_exit()
                     .or_fail_with(error_message)?,
@@ -279,7 +280,7 @@ impl LeaseRenewer {
             );
         }
 
-        if let RenewerMode::Agent(stop) = &mut self.holder
+        if let RenewerMode::Agent(stop) = &mut self.mode
             && !stop
                 .read(&mut [0])
                 .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
@@ -287,8 +288,8 @@ impl LeaseRenewer {
             return Ok(Some(RenewerExitReason::Stopped));
         }
 
-        let mut netlink = self.place.open_netlink()?;
-        let link = link::get_by_index(&mut netlink, self.link).or_fail_with(error_message)?;
+        let mut netlink = self.resolved_target.open_netlink()?;
+        let link = link::get_by_index(&mut netlink, self.link_index).or_fail_with(error_message)?;
         Ok(link.is_none().then_some(RenewerExitReason::Detached))
     }
 
@@ -320,7 +321,7 @@ impl LeaseRenewer {
             // again.
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 log(&error.to_string());
-                self.keeper.set_v4_binding(None)?;
+                self.dhcp_client.set_v4_binding(None)?;
                 return Ok(None);
             }
             Ok(None) => {}
@@ -333,7 +334,7 @@ impl LeaseRenewer {
             .leases_of_kind(LeaseKind::Dhcp)
             .find_map(lease_to_dhcp4_binding);
         if binding.is_some_and(|binding| binding.address != address) {
-            self.keeper.set_v4_binding(binding)?;
+            self.dhcp_client.set_v4_binding(binding)?;
         }
         Ok(None)
     }
@@ -352,7 +353,7 @@ impl LeaseRenewer {
                 return Ok(Some(RenewerExitReason::Detached));
             }
 
-            let mut open_target = OpenTarget::open(ctx, &self.place, |_| Vec::new())?;
+            let mut open_target = OpenTarget::open(ctx, &self.resolved_target, |_| Vec::new())?;
             let old_addresses: Vec<_> = self.record.leasing.addresses().copied().collect();
             self.record = obtain_and_apply_leases(
                 ctx,
@@ -403,15 +404,15 @@ impl LeaseRenewer {
                 current_binding.filter(|binding| Some(binding.address) != lost_address)
             {
                 // Another process renewed the lease meanwhile and got a different address.
-                return self.keeper.set_v4_binding(Some(new_binding));
+                return self.dhcp_client.set_v4_binding(Some(new_binding));
             }
 
-            if matches!(self.holder, RenewerMode::Agent(_)) && !self.record.leasing.is_released() {
+            if matches!(self.mode, RenewerMode::Agent(_)) && !self.record.leasing.is_released() {
                 // Set the flag, or the record would look as if the user had run `dhcp release`.
                 self.record = save_keep_renewed_flag(ctx, &self.record, true)?;
             }
 
-            let mut open_target = OpenTarget::open(ctx, &self.place, |_| Vec::new())?;
+            let mut open_target = OpenTarget::open(ctx, &self.resolved_target, |_| Vec::new())?;
             self.record = remove_leases_from_link_and_record(
                 ctx,
                 &mut open_target,
@@ -428,9 +429,9 @@ impl LeaseRenewer {
         let _lock = ctx.lock_target(&self.record.owner.target)?;
         // The agent releases only leases that it was asked to keep renewed. Other leases stay
         // reserved, so that the target gets the same address again.
-        let is_process = matches!(self.holder, RenewerMode::Process);
-        if self.reload_record(ctx)? && (is_process || self.record.leasing.held) {
-            self.record = release_leases_in_target(ctx, &self.place, &self.record)?;
+        let is_process = matches!(self.mode, RenewerMode::Process);
+        if self.reload_record(ctx)? && (is_process || self.record.leasing.keep_renewed) {
+            self.record = release_leases_in_target(ctx, &self.resolved_target, &self.record)?;
         }
         Ok(())
     }

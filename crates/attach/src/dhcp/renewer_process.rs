@@ -37,7 +37,7 @@ pub fn warn_if_leases_will_expire<'r>(
 ) {
     let will_expire = |record: &AttachmentRecord| {
         record.leasing.can_expire()
-            && !record.leasing.held
+            && !record.leasing.keep_renewed
             && find_renewer_or_agent_pid(ctx, record).is_none()
     };
 
@@ -104,7 +104,7 @@ pub fn start_in_background(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     let registry = ctx.registry()?;
     let keep_renewed = registry
         .attachment(owner)?
-        .is_some_and(|record| record.leasing.held);
+        .is_some_and(|record| record.leasing.keep_renewed);
     let pid = match find_renewer_pid(ctx, owner).filter(|_| keep_renewed) {
         Some(pid) => pid,
         None => spawn_renewer(ctx, owner)?,
@@ -120,7 +120,7 @@ pub fn start_in_background(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
 /// Returns whether an attachment's leases must be kept renewed, but neither a renewer nor the agent
 /// is running.
 pub fn is_renewer_missing(ctx: &Context, record: &AttachmentRecord) -> bool {
-    record.leasing.held
+    record.leasing.keep_renewed
         && find_renewer_pid(ctx, &record.owner)
             .or_else(|| agent::running_pid(&ctx.state_dir))
             .is_none()
@@ -130,7 +130,7 @@ pub fn is_renewer_missing(ctx: &Context, record: &AttachmentRecord) -> bool {
 /// `is_new_link` is set, first waits for the old link's renewer to exit.
 pub fn restart_if_needed(ctx: &Context, owner: &AttachmentId, is_new_link: bool) -> Result<()> {
     let record = ctx.registry()?.attachment(owner)?;
-    let keep_renewed = record.is_some_and(|record| record.leasing.held);
+    let keep_renewed = record.is_some_and(|record| record.leasing.keep_renewed);
     if !keep_renewed || agent::running_pid(&ctx.state_dir).is_some() {
         return Ok(());
     }

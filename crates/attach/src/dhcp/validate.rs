@@ -30,9 +30,9 @@ const MIN_MTU: u16 = 576;
 /// Validates leases against an attachment and the state of its target.
 pub struct LeaseValidator<'a> {
     pub record: &'a AttachmentRecord,
-    pub inside: &'a NetnsSnapshot,
+    pub netns_state: &'a NetnsSnapshot,
     /// Whether the attachment accepts a default route from a lease, for IPv4 and for IPv6.
-    pub defaults: (bool, bool),
+    pub accepts_default_routes: (bool, bool),
 }
 
 /// Converts a server's response into validated leases. Also returns warnings about the values that
@@ -49,14 +49,14 @@ pub fn response_to_valid_leases(
         DhcpOrSlaacResult::V6(response) => {
             vec![validator.lease_from_dhcp6(response, &mut warnings)?]
         }
-        DhcpOrSlaacResult::Routers(addresses) => addresses
+        DhcpOrSlaacResult::Slaac(addresses) => addresses
             .iter()
             .map(|address| validator.lease_from_slaac(address))
             .collect(),
     };
 
     for lease in &leases {
-        validator.inside.check_address_free(
+        validator.netns_state.check_address_free(
             lease.address,
             &validator.record.owner.ifname,
             validator.record.same_subnet,
@@ -156,7 +156,9 @@ impl LeaseValidator<'_> {
             renew: lease.renew,
             rebind: lease.rebind,
             routers: routers.into_iter().map(IpAddr::V4).collect(),
-            default_via: usable_router.filter(|_| self.defaults.0).map(IpAddr::V4),
+            default_via: usable_router
+                .filter(|_| self.accepts_default_routes.0)
+                .map(IpAddr::V4),
             mtu: self.usable_mtu(lease.mtu, &mut warn),
             dns: filter_valid_nameservers(lease.dns.iter().map(|ip| IpAddr::V4(*ip)), &mut warn),
             search: filter_valid_domains(&lease.search, &mut warn),
@@ -208,8 +210,8 @@ impl LeaseValidator<'_> {
     /// Returns whether another link in the target, the record or `routes` already has a route to
     /// `destination`.
     fn has_route_to(&self, routes: &[RouteSpec], destination: IpNetwork) -> bool {
-        let own_link = self.inside.link(&self.record.owner.ifname);
-        let is_on_other_link = self.inside.routes.iter().any(|route| {
+        let own_link = self.netns_state.link(&self.record.owner.ifname);
+        let is_on_other_link = self.netns_state.routes.iter().any(|route| {
             route.destination == destination
                 && route.metric == 0
                 && own_link.map(|link| link.index) != Some(route.link)
@@ -294,12 +296,12 @@ impl LeaseValidator<'_> {
             iaid: None,
             server_id: None,
             obtained: unix_now_secs(),
-            seconds: address.left.0,
-            preferred: Some(address.left.1),
-            renew: address.left.1,
-            rebind: address.left.1,
+            seconds: address.lifetimes.0,
+            preferred: Some(address.lifetimes.1),
+            renew: address.lifetimes.1,
+            rebind: address.lifetimes.1,
             routers: router.into_iter().collect(),
-            default_via: router.filter(|_| self.defaults.1),
+            default_via: router.filter(|_| self.accepts_default_routes.1),
             routes: Vec::new(),
             mtu: None,
             dns: Vec::new(),

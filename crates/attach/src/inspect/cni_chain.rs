@@ -45,13 +45,13 @@ pub fn may_be_plugin_change(
     netns_state: &NetnsSnapshot,
     drift: &Drift,
 ) -> bool {
-    use Drift::{Mac, Mtu, NoRoute, Overtaken, Shape, Sysctl};
+    use Drift::{DefaultRouteOverridden, Mac, Mtu, NoRoute, Shape, Sysctl};
     allows_chained_plugins(record)
         && match drift {
             // With port security, a changed MAC is always drift, because only the recorded MAC can
             // pass.
             Mac(_) if record.has_port_security() => false,
-            Mac(_) | Mtu(..) | Overtaken(_) | Shape(..) | Sysctl(..) => true,
+            Mac(_) | Mtu(..) | DefaultRouteOverridden(_) | Shape(..) | Sysctl(..) => true,
             NoRoute(missing, _) => is_route_in_other_table(record, netns_state, *missing),
             _ => false,
         }

@@ -16,7 +16,7 @@ use netpipe_sys::qdisc::{RootQdiscOwnership, ShapingQdiscs};
 pub enum Drift {
     TargetGone(String),
     /// The target's state could not be read. Holds the reason.
-    Unseen(String),
+    TargetUnreadable(String),
     /// The container exists but is not running. Holds its name, or `None` until Docker has reported
     /// its start.
     Stopped(Option<String>),
@@ -25,13 +25,13 @@ pub enum Drift {
     /// The attachment's network has changed. Holds a description of the new settings.
     NetworkChanged(String),
     /// The attachment's network has moved to another bridge or VLAN.
-    LeftBehind,
+    NetworkMoved,
     NoHostLink(IfName),
     NoLink(IfName),
     NoBridge(IfName),
     NoParent(IfName),
     /// The interface's parent is not the named host link.
-    NotOn(IfName),
+    WrongParent(IfName),
     NotInBridge(IfName),
     /// This tenant's router is missing, or lacks the router end of the veth pair.
     NoRouterPort(TenantName),
@@ -46,7 +46,7 @@ pub enum Drift {
     Mtu(IfName, u32, u32),
     Mac(IfName),
     /// The macvlan or ipvlan mode or the source MACs differ: interface, actual, expected.
-    Manner(IfName, MacvlanOrIpvlanMode, MacvlanOrIpvlanMode),
+    SubinterfaceMode(IfName, MacvlanOrIpvlanMode, MacvlanOrIpvlanMode),
     NoShim(IfName),
     NoHostRoute(IpAddr),
     NoAddress(ipnetwork::IpNetwork),
@@ -55,7 +55,7 @@ pub enum Drift {
     /// A lease is missing or expired: its kind, and a description.
     Lease(LeaseKind, String),
     /// No process renews the attachment's DHCP leases.
-    NoHolder,
+    NoRenewer,
     /// The nftables table that blocks Docker's DNS server in the target is missing although the
     /// outbound list needs it, or is present although it is not needed.
     DnsGuard {
@@ -67,21 +67,21 @@ pub enum Drift {
     NoPolicy(String),
     /// Another default route, described by the string, takes precedence over the interface's
     /// default route.
-    Overtaken(String),
+    DefaultRouteOverridden(String),
     /// The traffic shaping differs: interface, and the actual and expected qdiscs.
     Shape(IfName, Box<(RootQdiscOwnership, ShapingQdiscs)>),
     /// A requested sysctl differs: expected, actual.
     Sysctl(Sysctl, String),
     NoRule(Box<BridgeAcceptRule>),
-    Switch(OvsDrift),
+    Ovs(OvsDrift),
     /// Drift at the peer end of a veth pair.
-    Far(Box<Drift>),
+    Peer(Box<Drift>),
 }
 
 impl Drift {
     /// Whether the link must be recreated. Other drift is repaired in place.
     fn needs_new_link(&self) -> bool {
-        if let Self::Far(drift) = self {
+        if let Self::Peer(drift) = self {
             return drift.needs_new_link();
         }
         matches!(
@@ -90,28 +90,28 @@ impl Drift {
                 | Self::NoHostLink(_)
                 | Self::NoLink(_)
                 | Self::NoParent(_)
-                | Self::NotOn(_)
+                | Self::WrongParent(_)
                 | Self::NoRouterPort(_)
-        ) || matches!(self, Self::Manner(_, actual, expected) if !actual.can_change_in_place_to(expected))
+        ) || matches!(self, Self::SubinterfaceMode(_, actual, expected) if !actual.can_change_in_place_to(expected))
     }
 }
 
 impl fmt::Display for Drift {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::TargetGone(reason) | Self::Unseen(reason) => {
+            Self::TargetGone(reason) | Self::TargetUnreadable(reason) => {
                 write!(f, "the target is not there: {reason}")
             }
 Self::Stopped(None) => f.write_str("Docker has not reported the container's start"),
 Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
             Self::NewNamespace => f.write_str("the target has a new network namespace"),
             Self::NetworkChanged(changes) => write!(f, "its network has changed, and gives it {changes}"),
-            Self::LeftBehind => f.write_str("its network has moved to another bridge or VLAN"),
+            Self::NetworkMoved => f.write_str("its network has moved to another bridge or VLAN"),
             Self::NoHostLink(name) => write!(f, "`{name}` is missing on the host"),
             Self::NoLink(name) => write!(f, "`{name}` is missing in the target"),
             Self::NoBridge(name) => write!(f, "bridge `{name}` is missing"),
             Self::NoParent(name) => write!(f, "there is no `{name}` on the host"),
-            Self::NotOn(name) => write!(f, "the interface is not on the host's `{name}`"),
+            Self::WrongParent(name) => write!(f, "the interface is not on the host's `{name}`"),
             Self::NotInBridge(name) => write!(f, "the host's end is not in bridge `{name}`"),
             Self::NoRouterPort(tenant) => write!(f, "the router of `{tenant}` has no port for it"),
             Self::NoFiltering(name) => write!(f, "bridge `{name}` has VLAN filtering off"),
@@ -125,10 +125,10 @@ Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
                 write!(f, "the MTU of `{name}` is {actual}, not {expected}")
             }
             Self::Mac(name) => write!(f, "the MAC of `{name}` is not the recorded one"),
-            Self::Manner(name, actual, expected) if actual.mode == expected.mode => {
+            Self::SubinterfaceMode(name, actual, expected) if actual.mode == expected.mode => {
                 write!(f, "`{name}` accepts frames from other MACs than recorded")
             }
-            Self::Manner(name, actual, expected) => {
+            Self::SubinterfaceMode(name, actual, expected) => {
                 let actual = actual.mode;
 let expected = expected.mode;
                 write!(f, "the mode of `{name}` is {actual}, not {expected}")
@@ -146,13 +146,13 @@ let expected = expected.mode;
             }
             Self::Lease(kind, description) => write!(f, "{kind}: {description}"),
             Self::NoPolicy(command) => write!(f, "not applied: {command}"),
-            Self::Overtaken(overriding) => {
+            Self::DefaultRouteOverridden(overriding) => {
                 write!(
                     f,
                     "the default route `{overriding}` takes precedence over its own"
                 )
             }
-            Self::NoHolder => f.write_str("no process renews its leases"),
+            Self::NoRenewer => f.write_str("no process renews its leases"),
             Self::DnsGuard { is_needed: true } => f.write_str(
                 "the table `netpipe-dns-guard`, which its list `out` or its exit needs, is missing or changed",
             ),
@@ -164,8 +164,8 @@ let expected = expected.mode;
                 (_, expected) if expected.is_empty() => {
                     write!(f, "`{name}` has a shape that is not recorded")
                 }
-                (RootQdiscOwnership::Plain, _) => write!(f, "`{name}` has lost its shape"),
-                (RootQdiscOwnership::Ours(_), _) => write!(f, "the shape of `{name}` differs from the record"),
+                (RootQdiscOwnership::KernelDefault, _) => write!(f, "`{name}` has lost its shape"),
+                (RootQdiscOwnership::Netpipe(_), _) => write!(f, "the shape of `{name}` differs from the record"),
                 (root @ RootQdiscOwnership::Foreign(..), _) => {
                     write!(f, "the shape of `{name}` was replaced by `{root}`")
                 }
@@ -174,8 +174,8 @@ let expected = expected.mode;
                 write!(f, "the sysctl `{key}` is {}, not {value}", escape_and_truncate(actual))
             }
             Self::NoRule(rule) => write!(f, "a firewall rule is missing: {rule}"),
-            Self::Switch(drift) => drift.fmt(f),
-            Self::Far(drift) => write!(f, "at the other end, {drift}"),
+            Self::Ovs(drift) => drift.fmt(f),
+            Self::Peer(drift) => write!(f, "at the other end, {drift}"),
         }
     }
 }

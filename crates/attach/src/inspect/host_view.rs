@@ -16,9 +16,9 @@ pub struct HostLinkSnapshot<'a> {
     ctx: &'a Context,
     netlink: NetlinkSocket,
     links: HashMap<String, Link>,
-    names: HashMap<u32, String>,
+    names_by_index: HashMap<u32, String>,
     /// Maps each alternative name (altname) of a link to its primary name.
-    others: HashMap<String, String>,
+    names_by_altname: HashMap<String, String>,
     /// A cache of each bridge's missing firewall rules.
     rules: HashMap<IfName, Vec<BridgeAcceptRule>>,
 }
@@ -31,14 +31,14 @@ impl<'a> HostLinkSnapshot<'a> {
             .iter()
             .map(|link| (link.index, link.name.clone()));
         let altnames = host_links.iter().flat_map(|link| {
-            let altnames = link.other_names.iter();
+            let altnames = link.altnames.iter();
             altnames.map(|altname| (altname.clone(), link.name.clone()))
         });
 
         Ok(Self {
             ctx,
-            names: names.collect(),
-            others: altnames.collect(),
+            names_by_index: names.collect(),
+            names_by_altname: altnames.collect(),
             links: host_links
                 .into_iter()
                 .map(|link| (link.name.clone(), link))
@@ -49,7 +49,7 @@ impl<'a> HostLinkSnapshot<'a> {
     }
 
     fn link_by_name(&self, name: &IfName) -> Option<&Link> {
-        let by_altname = || self.links.get(self.others.get(name.as_str())?);
+        let by_altname = || self.links.get(self.names_by_altname.get(name.as_str())?);
         self.links.get(name.as_str()).or_else(by_altname)
     }
 
@@ -67,7 +67,7 @@ impl<'a> HostLinkSnapshot<'a> {
             Vec::new()
         };
 
-        let names = &self.names;
+        let names = &self.names_by_index;
         let links = &self.links;
         let by_index = |_: &mut NetlinkSocket, index| {
             let name = names.get(&index);

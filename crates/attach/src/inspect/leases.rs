@@ -96,7 +96,7 @@ fn collect_lease_drift(
     describe_loss: impl Fn(&AddressLease) -> Option<String>,
 ) -> Vec<Drift> {
     let mut drifts = Vec::new();
-    for kind in &record.leasing.asks {
+    for kind in &record.leasing.requested_kinds {
         let mut leases = record.leasing.leases_of_kind(*kind).peekable();
         if leases.peek().is_none() {
             drifts.push(Drift::Lease(*kind, "it has no lease".into()));

@@ -41,7 +41,7 @@ pub fn read_host_side(
         // A moved NIC has no part on the host.
         LinkKind::Dummy | LinkKind::Phys => HostSideState::Nothing,
         LinkKind::Routed => HostSideState::Router(find_missing_router_port(ctx, record)?),
-        LinkKind::Veth => HostSideState::Far(find_veth_peer_drift(ctx, record)?),
+        LinkKind::Veth => HostSideState::Peer(find_veth_peer_drift(ctx, record)?),
         _ if record.nic.is_some() => {
             HostSideState::OnNic(Box::new(NicSideState::read(netlink, record)?))
         }
@@ -122,25 +122,25 @@ pub fn find_attachment_drift(
             .filter(|link| is_attachment_link(record, link))
     };
 
-    let at_peer = |drift: &Drift| Drift::Far(Box::new(drift.clone()));
+    let at_peer = |drift: &Drift| Drift::Peer(Box::new(drift.clone()));
     let mut drifts = match host {
         HostSideState::Bridge(side) => find_bridge_port_and_rule_drift(record, side),
         HostSideState::OnNic(side) => find_macvlan_or_ipvlan_drift(record, side, link),
         HostSideState::Nic(parent) => find_parent_link_drift(record, parent.as_ref(), link),
         HostSideState::Ovs(side) => {
             let ovs_drift = ovs_side::find_bridge_and_port_drift(record, side);
-            let mut drifts = Vec::from_iter(side.unsecured.clone().map(Drift::Unsecured));
-            drifts.extend(ovs_drift.into_iter().map(Drift::Switch));
+            let mut drifts = Vec::from_iter(side.unsecured_port.clone().map(Drift::Unsecured));
+            drifts.extend(ovs_drift.into_iter().map(Drift::Ovs));
             drifts.extend(find_host_end_drift(record, side.link.as_ref()));
             drifts
         }
         HostSideState::Router(drift) => Vec::from_iter(drift.clone()),
         HostSideState::Nothing => Vec::new(),
-        HostSideState::Far(drift) => drift.iter().map(at_peer).collect(),
+        HostSideState::Peer(drift) => drift.iter().map(at_peer).collect(),
     };
 
     if netns_state.is_self_managed {
-        drifts.retain(|item| !matches!(item, Drift::Manner(..)));
+        drifts.retain(|item| !matches!(item, Drift::SubinterfaceMode(..)));
         // Do not report a link with a host end as missing: both ends of a veth pair exist together,
         // whatever the container has done to its end.
         if link.is_none() && !record.kind.has_host_end() && record.kind != LinkKind::Routed {
@@ -233,7 +233,7 @@ fn find_parent_link_drift(
     match (parent, link) {
         (None, _) => vec![Drift::NoParent(record.parent_link().clone())],
         (Some(parent), Some(link)) if link.peer != Some(parent.index) => {
-            vec![Drift::NotOn(record.parent_link().clone())]
+            vec![Drift::WrongParent(record.parent_link().clone())]
         }
         _ => Vec::new(),
     }
@@ -267,13 +267,20 @@ fn find_macvlan_or_ipvlan_drift(
             sources: link.sources.clone(),
         });
         if let Some(actual) = actual.filter(|actual| *actual != expected) {
-            drifts.push(Drift::Manner(record.owner.ifname.clone(), actual, expected));
+            drifts.push(Drift::SubinterfaceMode(
+                record.owner.ifname.clone(),
+                actual,
+                expected,
+            ));
         }
     }
 
     if let Some(shim_state) = &side.shim {
         if !shim_state.is_fully_configured()
-            || !shim_state.found.as_ref().is_some_and(|link| link.up)
+            || !shim_state
+                .existing_link
+                .as_ref()
+                .is_some_and(|link| link.up)
         {
             drifts.push(Drift::NoShim(shim_state.shim.name.clone()));
         }
@@ -290,7 +297,7 @@ fn find_bridge_port_and_rule_drift(
     record: &AttachmentRecord,
     host: &BridgeSideState,
 ) -> Vec<Drift> {
-    let mut drifts = Vec::from_iter(host.unsecured.clone().map(Drift::Unsecured));
+    let mut drifts = Vec::from_iter(host.unsecured_port.clone().map(Drift::Unsecured));
     match &host.bridge {
         None => drifts.push(Drift::NoBridge(record.link.clone())),
         Some(bridge) if !bridge.up => drifts.push(Drift::Down(record.link.clone())),
@@ -450,7 +457,9 @@ fn find_target_side_drift(
         }
         let overriding =
             default_routes::find_overriding_engine_route(record, others, default, netns_state);
-        drifts.extend(overriding.map(|overriding| Drift::Overtaken(overriding.to_string())));
+        drifts.extend(
+            overriding.map(|overriding| Drift::DefaultRouteOverridden(overriding.to_string())),
+        );
     }
 
     let policy =
@@ -527,7 +536,7 @@ pub enum HostSideState {
     /// The attachment has no host side, because it is entirely in the target.
     Nothing,
     /// A veth pair between targets, which has no host side. Holds the drift of its peer end.
-    Far(Vec<Drift>),
+    Peer(Vec<Drift>),
 }
 
 /// The observed host side of an attachment to a bridge.
@@ -536,13 +545,13 @@ pub struct BridgeSideState {
     pub link: Option<Link>,
     pub bridge: Option<Link>,
     /// The host end's master, if that is not the recorded bridge.
-    pub elsewhere: Option<IfName>,
+    pub other_master: Option<IfName>,
     /// The host end's VLANs, if VLANs were requested and the host end is in the bridge.
     pub vlans: Option<PortVlans>,
     pub missing_rules: Vec<BridgeAcceptRule>,
     /// The host end's name, if its port security rules are missing or outdated. This is repaired
     /// first, because repairing other drift may let frames pass.
-    pub unsecured: Option<IfName>,
+    pub unsecured_port: Option<IfName>,
 }
 
 fn read_bridge_side(
@@ -603,10 +612,10 @@ impl BridgeSideState {
         };
 
         Ok(Self {
-            unsecured: find_port_with_outdated_rules(record, link.as_ref())?,
+            unsecured_port: find_port_with_outdated_rules(record, link.as_ref())?,
             link,
             bridge,
-            elsewhere: other_master,
+            other_master,
             vlans,
             missing_rules,
         })

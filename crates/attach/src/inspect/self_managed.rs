@@ -37,8 +37,8 @@ pub fn is_target_self_managed(
     open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<bool> {
-    let processes = open_target.place.container_processes();
-    is_self_managed(ctx, processes.as_ref(), record, &open_target.inside)
+    let processes = open_target.resolved_target.container_processes();
+    is_self_managed(ctx, processes.as_ref(), record, &open_target.netns_state)
 }
 
 /// Returns whether a self-managed container has a default route on another link, although netpipe
@@ -51,8 +51,8 @@ pub fn has_container_moved_default_route(
     let leases = &record.leasing.leases;
     let had_default_route = !default_routes_from_record(record).is_empty()
         || leases.iter().any(|lease| lease.default_via.is_some());
-    let own_link = find_attachment_link(record, &open_target.inside).map(|link| link.index);
-    let mut routes = open_target.inside.routes.iter();
+    let own_link = find_attachment_link(record, &open_target.netns_state).map(|link| link.index);
+    let mut routes = open_target.netns_state.routes.iter();
     let has_other_default = routes.any(|route| route.is_default() && Some(route.link) != own_link);
     Ok(had_default_route && has_other_default && is_target_self_managed(ctx, open_target, record)?)
 }

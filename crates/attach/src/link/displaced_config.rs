@@ -39,7 +39,7 @@ pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRou
 /// target.
 pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -> Vec<Sysctl> {
     let original_value = |step: &Step| match step {
-        Step::Veth(VethStep::Far { step, .. }) => match &**step {
+        Step::Veth(VethStep::InPeer { step, .. }) => match &**step {
             Step::SetSysctl {
                 setting, before, ..
             } if !setting.belongs_to_interface(&peer.ifname) => {

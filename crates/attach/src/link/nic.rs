@@ -261,7 +261,7 @@ fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &L
     let name = &parent.name;
     if is_macvlan_or_ipvlan(parent) {
         let kind = parent.kind.as_deref().unwrap_or_default();
-        let lower = parent.peer.filter(|_| !parent.peer_elsewhere);
+        let lower = parent.peer.filter(|_| !parent.peer_in_other_netns);
         let lower = lower
             .map(|index| find_link_by_index(netlink, index))
             .transpose()?;
@@ -319,7 +319,7 @@ fn is_macvlan_or_ipvlan(link: &Link) -> bool {
 
 /// Another macvlan or ipvlan on the same parent.
 struct SiblingLink {
-    who: String,
+    description: String,
     kind: LinkKind,
     mode: NicSubinterfaceMode,
     hint: String,
@@ -350,7 +350,7 @@ fn check_macvlan_ipvlan_coexistence(
         let description = format!(
             "{} (`{}`)",
             describe_macvlan_or_ipvlan(other.kind, other.mode),
-            other.who
+            other.description
         );
         let message = if other.kind != record.kind {
             format!(
@@ -412,7 +412,7 @@ fn find_other_links_on_parent(
         }
         let AttachmentId { target, ifname, .. } = &other.owner;
         siblings.push(SiblingLink {
-            who: format!("{ifname} of {target}"),
+            description: format!("{ifname} of {target}"),
             kind: other.kind,
             mode,
             hint: format!("detach that one first: netpipe detach {target} {ifname}"),
@@ -433,7 +433,7 @@ fn find_host_sibling_links(
     let shim = record.host_shim()?;
 
     for link in links.iter().filter(|link| is_macvlan_or_ipvlan(link)) {
-        let is_on_parent = link.peer == Some(parent.index) && !link.peer_elsewhere;
+        let is_on_parent = link.peer == Some(parent.index) && !link.peer_in_other_netns;
         let Some(mode) = link.nic_mode.filter(|_| is_on_parent) else {
             continue;
         };
@@ -445,7 +445,7 @@ fn find_host_sibling_links(
         }
 
         siblings.push(SiblingLink {
-            who: format!("{} of the host", link.name),
+            description: format!("{} of the host", link.name),
             kind: mode.link_kind(),
             mode,
             hint: format!("delete that one first: ip link del {}", link.name),

@@ -86,7 +86,7 @@ impl NicSideState {
             .static_and_leased_addresses()
             .into_iter()
             .map(|address| address.ip())
-            .filter(|ip| !shim_state.reached.contains(ip))
+            .filter(|ip| !shim_state.routed_ips.contains(ip))
             .collect()
     }
 }

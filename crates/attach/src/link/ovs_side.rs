@@ -21,22 +21,22 @@ use netpipe_sys::ovsdb::{self, OvsPortRow, OvsdbClient};
 pub struct OvsSideState {
     pub link: Option<Link>,
     /// The host end's name, if its port security rules are missing or outdated.
-    pub unsecured: Option<netpipe_spec::IfName>,
-    switch: OvsdbState,
+    pub unsecured_port: Option<netpipe_spec::IfName>,
+    ovsdb: OvsdbState,
 }
 
 #[derive(Debug)]
 enum OvsdbState {
-    Silent(String),
+    Unreachable(String),
     /// The bridge, which may not exist yet, and the port, if it exists, with the name of the bridge
     /// that it is in.
-    Answers(Box<OvsBridge>, Option<(String, OvsPortRow)>),
+    Reachable(Box<OvsBridge>, Option<(String, OvsPortRow)>),
 }
 
 /// One way in which Open vSwitch differs from the record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OvsDrift {
-    Silent(String),
+    Unreachable(String),
     NoBridge(IfName),
     /// The host end is not a port of the bridge, or the port lacks the attachment's owner mark.
     NoPort(IfName),
@@ -47,7 +47,7 @@ pub enum OvsDrift {
 impl fmt::Display for OvsDrift {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Silent(reason) => write!(f, "cannot query Open vSwitch: {reason}"),
+            Self::Unreachable(reason) => write!(f, "cannot query Open vSwitch: {reason}"),
             Self::NoBridge(name) => write!(f, "Open vSwitch bridge `{name}` is missing"),
             Self::NoPort(name) => {
                 write!(f, "the host's end is not in Open vSwitch bridge `{name}`")
@@ -82,12 +82,12 @@ pub fn read_host_end_and_ovs_port(
     let ovsdb_state = match query_ovs_bridge_and_port(ctx, netlink, record, name) {
         Ok(state) => state,
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
-        Err(error) => OvsdbState::Silent(error.to_string()),
+        Err(error) => OvsdbState::Unreachable(error.to_string()),
     };
     Ok(OvsSideState {
-        unsecured: find_port_with_outdated_rules(record, link.as_ref())?,
+        unsecured_port: find_port_with_outdated_rules(record, link.as_ref())?,
         link,
-        switch: ovsdb_state,
+        ovsdb: ovsdb_state,
     })
 }
 
@@ -109,7 +109,7 @@ fn query_ovs_bridge_and_port(
 
     let mut client = OvsdbClient::connect(&bridge.db, connect_options.interrupt)?;
     let port = ovsdb::find_port_and_bridge(&mut client, name.as_str())?;
-    Ok(OvsdbState::Answers(Box::new(bridge), port))
+    Ok(OvsdbState::Reachable(Box::new(bridge), port))
 }
 
 pub fn build_connect_options<'a>(
@@ -117,19 +117,19 @@ pub fn build_connect_options<'a>(
     record: &'a AttachmentRecord,
 ) -> ovs::OvsdbAddressAndInterrupt<'a> {
     ovs::OvsdbAddressAndInterrupt {
-        given: record.ovs_db.as_ref().or(ctx.ovs_db.as_ref()),
+        configured_address: record.ovs_db.as_ref().or(ctx.ovs_db.as_ref()),
         interrupt: &ctx.interrupt,
     }
 }
 
 pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState) -> Vec<OvsDrift> {
-    let (bridge, port) = match &side.switch {
-        OvsdbState::Silent(reason) => return vec![OvsDrift::Silent(reason.clone())],
-        OvsdbState::Answers(bridge, port) => (bridge, port),
+    let (bridge, port) = match &side.ovsdb {
+        OvsdbState::Unreachable(reason) => return vec![OvsDrift::Unreachable(reason.clone())],
+        OvsdbState::Reachable(bridge, port) => (bridge, port),
     };
 
     let mut drifts = Vec::new();
-    if bridge.found.is_none() {
+    if bridge.row.is_none() {
         drifts.push(OvsDrift::NoBridge(record.link.clone()));
     }
 
@@ -161,19 +161,19 @@ pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState
 
 /// Returns the steps that repair any drift in Open vSwitch, by recreating the port.
 pub fn plan_port_repair(record: &AttachmentRecord, side: &OvsSideState) -> Result<Vec<Step>> {
-    let bridge = match &side.switch {
-        OvsdbState::Silent(reason) => {
+    let bridge = match &side.ovsdb {
+        OvsdbState::Unreachable(reason) => {
             return Err(
                 Error::unreachable(format!("cannot query Open vSwitch: {reason}"))
                     .with_hint("start it, or pass its database with --ovs-db unix:/PATH"),
             );
         }
-        OvsdbState::Answers(bridge, _) => bridge,
+        OvsdbState::Reachable(bridge, _) => bridge,
     };
     port_security::reject_userspace_ovs(record, bridge)?;
 
     let mut steps: Vec<_> = plan::delete_port_step(record).into_iter().collect();
-    if bridge.found.is_none() {
+    if bridge.row.is_none() {
         let accept_ra = linux_bridge::read_default_accept_ra();
         steps.extend(plan::create_attachment_bridge_steps(
             record,
@@ -193,8 +193,8 @@ pub fn remove_dead_port(ctx: &Context, record: &AttachmentRecord) -> Result<bool
     };
     let mut netlink = ctx.open_host_netlink()?;
     let side = read_host_end_and_ovs_port(ctx, &mut netlink, record)?;
-    match (side.link, side.switch) {
-        (None, OvsdbState::Answers(_, Some((_, port))))
+    match (side.link, side.ovsdb) {
+        (None, OvsdbState::Reachable(_, Some((_, port))))
             if port.matches_owner_mark(&record.owner_mark()) =>
         {
             run_steps_or_roll_back(ctx, &mut netlink, &[step]).map(|()| true)

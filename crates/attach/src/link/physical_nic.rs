@@ -65,7 +65,7 @@ pub fn validate_and_snapshot_nic(
         .into_iter()
         .filter(|(link, _)| *link == nic.index)
         .map(|(_, address)| address)
-        .filter(|address| !address.is_ipv6_link_local() && !address.passing)
+        .filter(|address| !address.is_ipv6_link_local() && !address.is_privacy_address)
         .collect();
     let (routes, duplicate_routes) = select_routes_to_restore(ctx, nic, &all_routes, &addresses);
     let radio = match nic.kind {
@@ -81,7 +81,7 @@ pub fn validate_and_snapshot_nic(
         up: nic.up,
         addresses,
         routes,
-        beside: duplicate_routes,
+        tied_routes: duplicate_routes,
         settings: read_non_default_sysctls(&name),
         radio,
     })
@@ -189,7 +189,7 @@ fn check_nic_unused_by_other_links(
     check_no_other_attachments(ctx, name, owner)?;
 
     // The ends of a veth pair refer to each other, but that is no dependency.
-    let is_veth_peer = |link: &Link| nic.peer == Some(link.index) && !nic.peer_elsewhere;
+    let is_veth_peer = |link: &Link| nic.peer == Some(link.index) && !nic.peer_in_other_netns;
     let dependents: Vec<_> = links
         .iter()
         .filter(|link| link.is_port_or_upper_of(nic.index) && !is_veth_peer(link))
@@ -308,7 +308,10 @@ fn find_nic_on_host(
 ) -> Result<Option<Link>> {
     let mark = record.owner_mark();
     let host_links = links::list(netlink)?;
-    let mac = record.home.as_ref().map(|original_nic| original_nic.mac);
+    let mac = record
+        .original_nic_state
+        .as_ref()
+        .map(|original_nic| original_nic.mac);
 
     let is_marked = |link: &&Link| link.alias.as_ref() == Some(&mark);
     let has_original_identity = |link: &&Link| {
@@ -331,7 +334,7 @@ fn wait_for_nic_return(
     let deadline = Instant::now() + NIC_RETURN_TIMEOUT;
     let events = LinkMonitor::subscribe().or_fail_with(error_message)?;
     let is_virtual = record
-        .home
+        .original_nic_state
         .as_ref()
         .is_none_or(|original_nic| original_nic.kind.is_some());
 
@@ -353,7 +356,7 @@ fn wait_for_nic_return(
 fn missing_nic_message(record: &AttachmentRecord) -> String {
     let name = &record.link;
     match record
-        .home
+        .original_nic_state
         .as_ref()
         .and_then(|original_nic| original_nic.kind.as_ref())
     {
@@ -372,7 +375,7 @@ fn missing_nic_message(record: &AttachmentRecord) -> String {
 /// return in time.
 pub fn wait_for_nic_return_or_fail(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let can_return = record
-        .home
+        .original_nic_state
         .as_ref()
         .is_some_and(|original_nic| original_nic.kind.is_none());
     if record.kind != LinkKind::Phys || !can_return {
@@ -424,7 +427,7 @@ pub fn filter_failures_to_retry(
     let mut to_retry = FailedSteps::new();
     for (step, error) in failed {
         let is_return_step =
-            matches!(&step, Step::Phys(nic) if matches!(**nic, PhysicalNicStep::GoHome(_)));
+            matches!(&step, Step::Phys(nic) if matches!(**nic, PhysicalNicStep::ReturnToHost(_)));
         if is_on_host && is_return_step && !fault_injection::is_injected_error(&error) {
             let hints = error.hints().join("; ");
             ctx.warn(format!(
@@ -467,17 +470,17 @@ pub fn return_nic_to_host(
     pending: &mut AttachmentRecord,
 ) -> Result<()> {
     let mark = record.owner_mark();
-    let mut links = open_target.inside.links.iter();
+    let mut links = open_target.netns_state.links.iter();
     if !links.any(|link| link.alias.as_ref() == Some(&mark)) {
         // The NIC is not in the target, so the kernel may still be moving it back to the host.
-        wait_for_nic_return(ctx, &mut open_target.host, record)?;
+        wait_for_nic_return(ctx, &mut open_target.host_netlink, record)?;
     }
 
     let steps = teardown::detach_link_steps(record)?;
     first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))?;
 
     let name = &record.link;
-    let host_link = links::find(&mut open_target.host, name)?;
+    let host_link = links::find(&mut open_target.host_netlink, name)?;
     let Some(nic) = host_link else {
         return Err(
             Error::not_found(missing_nic_message(record)).with_hint(format!(
@@ -490,12 +493,12 @@ pub fn return_nic_to_host(
     // Do not check the default route again: the original attach already allowed the move.
     let original_nic = validate_and_snapshot_nic(
         ctx,
-        &mut open_target.host,
+        &mut open_target.host_netlink,
         &nic,
         &record.owner,
         HostDefaultRoutePolicy::AllowLoss,
     )?;
-    if let Some(previous) = &record.home {
+    if let Some(previous) = &record.original_nic_state {
         if previous.mac == record.mac {
             pending.mac = original_nic.mac;
         }
@@ -503,6 +506,6 @@ pub fn return_nic_to_host(
             pending.mtu = original_nic.mtu;
         }
     }
-    pending.home = Some(Box::new(original_nic));
+    pending.original_nic_state = Some(Box::new(original_nic));
     Ok(())
 }

@@ -37,9 +37,7 @@ fn read_accept_ra_if_bridge_is_new(
         {
             sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", link.name))
         }
-        AttachPoint::Ovs(bridge) if bridge.found.is_none() => {
-            linux_bridge::read_default_accept_ra()
-        }
+        AttachPoint::Ovs(bridge) if bridge.row.is_none() => linux_bridge::read_default_accept_ra(),
         _ => None,
     }
 }
@@ -78,9 +76,9 @@ pub fn plan_attachment(
         attach_point,
         rules,
         accept_ra: accept_ra.as_deref(),
-        far: peer,
+        peer,
     };
-    let peer_nsenter = input.far.as_ref().map(|peer| peer.enter);
+    let peer_nsenter = input.peer.as_ref().map(|peer| peer.enter);
 
     let mut steps = link_kind::create_link_steps(&input)?;
     // A port name that the user chose may still have the nftables table of a stopped container's
@@ -104,7 +102,8 @@ pub fn plan_attachment(
 
     // Request leases before the announcement, or last if there is none.
     let announce_index = find_announce_step_index(&steps).unwrap_or(steps.len());
-    let lease_steps = lease::dhcp_or_slaac_request_steps(record, &record.leasing.asks, netns_state);
+    let lease_steps =
+        lease::dhcp_or_slaac_request_steps(record, &record.leasing.requested_kinds, netns_state);
     steps.splice(announce_index..announce_index, lease_steps);
 
     if let (AttachPoint::Bridge(bridge), Some(port)) = (attach_point, &record.host_ifname) {
@@ -140,11 +139,11 @@ pub fn plan_addresses_and_routes(
             | IpFamilySet::from_lease_requests(record),
         defaults: &defaults,
         metric: default_routes::metrics_for_attachment(record),
-        beside: record.metric.is_some(),
+        keeps_other_defaults: record.metric.is_some(),
         routes: &routes,
         sysctls: &record.sysctls,
         announce: record.should_announce_addresses(),
-        follows_routers: record.accepts_ra(),
+        accepts_router_advertisements: record.accepts_ra(),
     };
     let mut steps = addressing::ip_config_steps(&desired, netns_state)?;
 
@@ -213,7 +212,7 @@ fn simulate_add_address(netns_state: &mut NetnsSnapshot, dev: &IfName, ip: IpNet
         prefix_route: true,
         link_scope: false,
         temporary: false,
-        left: (u32::MAX, u32::MAX),
+        lifetimes: (u32::MAX, u32::MAX),
     });
     if let Ok(subnet) = IpNetwork::new(ip.network(), ip.prefix()) {
         let route = Route::new(subnet, None, link, None);

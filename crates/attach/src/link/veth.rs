@@ -91,17 +91,19 @@ pub fn build_peer_end_record(
     pair_owner: &AttachmentId,
     request: &AttachRequest,
 ) -> Result<VethPeerRecord> {
-    let (Some(peer_target), Some(spec)) = (&open_target.far, &request.peer) else {
+    let (Some(peer_target), Some(spec)) = (&open_target.peer, &request.peer) else {
         return Err(Error::failed("the other end is not known"));
     };
 
-    let target = &peer_target.place.target;
+    let target = &peer_target.resolved_target.target;
     let taken_names = list_ifnames_taken_in_peer_target(ctx, peer_target, pair_owner)?;
     let ifname = match &request.peer_ifname {
         None => peer_target
-            .inside
-            .first_free_ifname(&peer_target.place, &taken_names),
-        Some(name) if peer_target.inside.link(name).is_some() || taken_names.contains(name) => {
+            .netns_state
+            .first_free_ifname(&peer_target.resolved_target, &taken_names),
+        Some(name)
+            if peer_target.netns_state.link(name).is_some() || taken_names.contains(name) =>
+        {
             return Err(
                 Error::conflict(format!("`{name}` is in `{target}` already"))
                     .with_hint("specify another name with --peer-ifname"),
@@ -119,7 +121,7 @@ pub fn build_peer_end_record(
     let allow_same_subnet = false;
     for address in &addresses {
         peer_target
-            .inside
+            .netns_state
             .check_address_free(*address, &ifname, allow_same_subnet)
             .map_err(|error| error.with_prefix(&format!("in `{target}`")))?;
     }
@@ -131,11 +133,11 @@ pub fn build_peer_end_record(
             None => names::derive_target_mac(&owner),
         },
         ifname,
-        container: peer_target.place.container.clone(),
-        sandbox: peer_target.place.sandbox.clone(),
-        engine: peer_target.place.engine.clone(),
-        described_in: peer_target.place.described_in.clone(),
-        netns_cookie: peer_target.inside.cookie,
+        container: peer_target.resolved_target.container.clone(),
+        sandbox: peer_target.resolved_target.sandbox.clone(),
+        engine: peer_target.resolved_target.engine.clone(),
+        described_in: peer_target.resolved_target.described_in.clone(),
+        netns_cookie: peer_target.netns_state.cookie,
         addresses,
         shape: spec.shape,
         saved: Vec::new(),
@@ -150,7 +152,7 @@ fn list_ifnames_taken_in_peer_target(
     pair_owner: &AttachmentId,
 ) -> Result<Vec<IfName>> {
     let registry = ctx.registry()?;
-    let target = &peer_target.place.target;
+    let target = &peer_target.resolved_target.target;
     let mut names: Vec<IfName> = registry
         .attachment_list_of_target(target)?
         .records
@@ -235,15 +237,18 @@ pub fn plan_stale_peer_deletion(
     let is_peer_end = |link: &&netpipe_sys::link::Link| {
         link.matches_mac_or_owner_mark(Some(peer_record.mac), Some(&mark))
     };
-    let stale_link = peer_target.inside.links.iter().find(is_peer_end)?;
+    let stale_link = peer_target.netns_state.links.iter().find(is_peer_end)?;
     let name: IfName = stale_link.name.parse().ok()?;
 
-    peer_target.inside.remove_link(&name);
+    peer_target.netns_state.remove_link(&name);
     let step = Step::DelLink {
         side: NetnsSide::Target,
         name,
         mac: Some(peer_record.mac),
         mark: Some(mark),
     };
-    Some(veth_step::step_in_peer_netns(&peer_target.enter, step))
+    Some(veth_step::step_in_peer_netns(
+        &peer_target.exec_prefix,
+        step,
+    ))
 }

@@ -27,7 +27,7 @@ fn choose_initial_status(ctx: &Context, resolved_target: &ResolvedTarget) -> Bac
         ctx.origin
             .engine_network()
             .map(|membership| &membership.name),
-        resolved_target.check,
+        resolved_target.health,
     ) {
         // The agent is Docker's network driver, so it always monitors these containers.
         (Some(EngineNetworkName::Docker(_)), _) => return BackendHealth::Starting,
@@ -40,7 +40,7 @@ fn choose_initial_status(ctx: &Context, resolved_target: &ResolvedTarget) -> Bac
     if agent_watches_engine(ctx, resolved_target.engine.as_deref()) {
         return expected;
     }
-    if resolved_target.check.is_some() {
+    if resolved_target.health.is_some() {
         ctx.warn_once(unwatched_health_check_warning(&resolved_target.target));
     }
     BackendHealth::Healthy

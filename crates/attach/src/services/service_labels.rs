@@ -24,7 +24,7 @@ use netpipe_sys::syslog;
 pub struct OtherContainerLink {
     /// The tenant in which the link is a backend, or `None` if it is not a backend.
     backend_in: Option<TenantName>,
-    has_way_out: bool,
+    has_outbound_nat: bool,
     ports: Vec<PortMapping>,
 }
 
@@ -33,7 +33,7 @@ impl OtherContainerLink {
         let is_backend = !request.services.is_empty();
         Self {
             backend_in: network.tenant.clone().filter(|_| is_backend),
-            has_way_out: network.has_outbound_nat(),
+            has_outbound_nat: network.has_outbound_nat(),
             ports: request.publish.clone(),
         }
     }
@@ -48,7 +48,8 @@ impl OtherContainerLink {
             .map(|record| {
                 Ok(Self {
                     backend_in: record.tenant.clone().filter(|_| record.backend.is_some()),
-                    has_way_out: read_network_with_internal_flag(ctx, record)?.has_outbound_nat(),
+                    has_outbound_nat: read_network_with_internal_flag(ctx, record)?
+                        .has_outbound_nat(),
                     ports: [record.publish.as_slice(), record.labelled_ports.as_slice()].concat(),
                 })
             })
@@ -80,7 +81,7 @@ pub fn select_for_link(
     others: &[OtherContainerLink],
 ) -> ServicesAndPorts {
     let is_preferred = |other: &OtherContainerLink| {
-        other.is_backend_in(network) && (other.has_way_out || !network.has_outbound_nat())
+        other.is_backend_in(network) && (other.has_outbound_nat || !network.has_outbound_nat())
     };
     let gets_services =
         network.router_bypass_reason().is_none() && !others.iter().any(is_preferred);
@@ -254,7 +255,7 @@ pub(crate) fn set_services_and_reply_routes(
     services: &[ServiceName],
 ) -> Result<AttachmentRecord> {
     let network = read_network_with_internal_flag(ctx, record)?;
-    let netns_state = &open_target.inside;
+    let netns_state = &open_target.netns_state;
     let own_link = netns_state
         .link(&record.owner.ifname)
         .map(|link| link.index);
@@ -271,7 +272,7 @@ pub(crate) fn set_services_and_reply_routes(
         let is_new_backend = record_to_edit.backend.is_none();
         record_to_edit.set_services(services);
         if is_new_backend {
-            health::set_initial_status(ctx, open_target.place, record_to_edit);
+            health::set_initial_status(ctx, open_target.resolved_target, record_to_edit);
         }
         if is_new_backend && has_other_links {
             multihomed::add_reply_routes_to_record(record_to_edit, &network);
@@ -307,7 +308,7 @@ mod tests {
         };
         let backend = |has_outbound_nat: bool| OtherContainerLink {
             backend_in: "a".parse().ok(),
-            has_way_out: has_outbound_nat,
+            has_outbound_nat,
             ports: labelled.ports[..usize::from(has_outbound_nat)].to_vec(),
         };
 

@@ -61,7 +61,7 @@ pub(super) fn check_enforceable(
 
     // Allow a container on a user-defined Docker network: Docker connects it after the hook, and
     // that network may be netpipe's.
-    if links.is_empty() && resolved_target.has_networks && !starting.gets_dockers_server {
+    if links.is_empty() && resolved_target.has_networks && !starting.uses_docker_dns {
         let message =
             "its access lists cannot be enforced, because none of its networks is netpipe's";
         return Err(Error::usage(message)

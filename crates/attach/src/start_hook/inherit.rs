@@ -15,7 +15,7 @@ use netpipe_tenants::{ConvergeScope, converge};
 /// A record that belonged to another container until this start.
 pub(super) struct InheritedRecord {
     before: AttachmentRecord,
-    now: AttachmentRecord,
+    after: AttachmentRecord,
 }
 
 /// Returns the records under the container's name. The records of an earlier container with that
@@ -56,7 +56,7 @@ pub(super) fn take_over_same_name_attachments(
         records.push(transferred.clone());
         inherited.push(InheritedRecord {
             before: record,
-            now: transferred,
+            after: transferred,
         });
     }
     Ok(records)
@@ -163,7 +163,7 @@ pub(super) fn return_records_to_old_container(
     let registry = ctx.registry()?;
     for InheritedRecord {
         before,
-        now: transferred,
+        after: transferred,
     } in inherited
     {
         let current = registry.attachment(&before.owner)?;

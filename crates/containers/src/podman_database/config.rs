@@ -44,7 +44,7 @@ pub(super) struct PodmanContainerConfig {
     /// The id of the container whose network namespace this container shares; empty if it has its
     /// own.
     #[serde(default, rename = "netNsCtr")]
-    pub network_of: String,
+    pub netns_container: String,
     pub healthcheck: Option<OnDiskHealthcheckConfig>,
     #[serde(default, rename = "namedVolumes")]
     pub volumes: Vec<OciMount>,

@@ -44,10 +44,10 @@ const USE_NETWORK_OPTIONS_HINT: &str =
 /// The state of a search for one container in Podman's databases.
 #[derive(Default)]
 struct ContainerSearch {
-    own: Option<PodmanContainerConfig>,
+    config: Option<PodmanContainerConfig>,
     /// The containers that share the searched container's network namespace, such as the members of
     /// its pod.
-    guests: Vec<PodmanContainerConfig>,
+    netns_sharers: Vec<PodmanContainerConfig>,
     /// Whether the container's database was found. With `static_dir` set, the default location may
     /// hold an unused database.
     is_read: bool,
@@ -107,7 +107,7 @@ pub(super) fn read_container_labels_and_dns(
     let search = ContainerSearch::search_with_retries(roots, id);
     // Also warn in syslog, because Podman shows a plugin's or hook's output only if it fails.
     let warn = |message: &str| {
-        let name = search.own.as_ref().map_or(id, |config| &config.name);
+        let name = search.config.as_ref().map_or(id, |config| &config.name);
         let text = format!("container {}: {message}", escape_and_truncate(name));
         syslog::send_warning(&text);
         warn(&text);
@@ -119,7 +119,7 @@ pub(super) fn read_container_labels_and_dns(
         ));
     }
 
-    let Some(config) = &search.own else {
+    let Some(config) = &search.config else {
         let error = Error::failed("cannot read the container's labels in Podman's database");
         return if search.has_labels {
             Err(error.with_hint(
@@ -142,7 +142,7 @@ pub(super) fn read_container_labels_and_dns(
     );
     if let Some(id) =
         unfiltered.find_hook_service_container(&config.list_volumes_from_containers())?
-        && let Some(service) = ContainerSearch::search_with_retries(search.roots.clone(), id).own
+        && let Some(service) = ContainerSearch::search_with_retries(search.roots.clone(), id).config
     {
         let service = search.effective_labels(&service, &|_| ())?;
         labels.inherit_hook_service_labels(&EngineLabels::from_container_labels(
@@ -154,7 +154,7 @@ pub(super) fn read_container_labels_and_dns(
     Ok(Container {
         labels,
         hostname: config.spec.hostname.clone(),
-        check: config
+        health: config
             .healthcheck
             .as_ref()
             .and_then(OnDiskHealthcheckConfig::initial_health),
@@ -182,13 +182,13 @@ impl ContainerSearch {
         for delay_ms in [0, 20, 200] {
             std::thread::sleep(Duration::from_millis(delay_ms));
             search.search_all_databases(id);
-            if search.own.is_some() || !search.has_labels || is_build_step {
+            if search.config.is_some() || !search.has_labels || is_build_step {
                 break;
             }
         }
 
         search.has_labels &= !is_build_step;
-        search.is_read &= search.own.is_some() || is_build_step;
+        search.is_read &= search.config.is_some() || is_build_step;
         search
     }
 
@@ -199,7 +199,7 @@ impl ContainerSearch {
             .flat_map(|root| DATABASE_FILES.map(|file| root.join(file)))
             .collect();
         for file in files {
-            if self.own.is_none() {
+            if self.config.is_none() {
                 self.search_database_file(&file, id);
             }
         }
@@ -226,11 +226,11 @@ impl ContainerSearch {
                 .any(|label| text.contains(label));
             for config in parse_own_and_netns_sharer_configs(&text, id) {
                 if config.id == id {
-                    self.own = Some(config);
-                } else if config.network_of == id && file.ends_with(SQLITE_FILE) {
+                    self.config = Some(config);
+                } else if config.netns_container == id && file.ends_with(SQLITE_FILE) {
                     // Only trust SQLite here, because BoltDB keeps removed containers in its free
                     // pages.
-                    self.guests.push(config);
+                    self.netns_sharers.push(config);
                 }
             }
         }
@@ -243,7 +243,7 @@ impl ContainerSearch {
     ) -> Result<()> {
         let is_member =
             |sharer: &&PodmanContainerConfig| config.is_infra && sharer.pod == config.pod;
-        for member in self.guests.iter().filter(is_member) {
+        for member in self.netns_sharers.iter().filter(is_member) {
             let member_labels = self.effective_labels(member, &|_| ())?;
             let differs = |(name, list): &(&String, &String)| {
                 is_access_list_label(name)

@@ -333,7 +333,7 @@ pub(super) fn read_starting_container(
         container: Container {
             hostname: config.config.hostname,
             labels,
-            check: config
+            health: config
                 .config
                 .healthcheck
                 .and_then(|healthcheck| healthcheck.initial_health()),
@@ -345,12 +345,12 @@ pub(super) fn read_starting_container(
         },
         devices: Vec::new(),
         is_new: !config.has_been_started_before,
-        gets_dockers_server: config.network_settings.has_user_defined_network(),
+        uses_docker_dns: config.network_settings.has_user_defined_network(),
         shares_network: bundle.joins_existing_netns(),
-        naming: NetworkAliases {
+        network_aliases: NetworkAliases {
             networks: config.network_settings.networks.unwrap_or_default(),
         },
-        siblings: EngineContainersDir::Docker(containers_dir.to_owned()),
+        containers_dir: EngineContainersDir::Docker(containers_dir.to_owned()),
     })
 }
 

@@ -36,11 +36,11 @@ pub struct StartingContainer {
     /// Whether the container has never run before, and so cannot have been attached under any name.
     pub is_new: bool,
     /// Whether the container is in a network that uses Docker's embedded DNS server.
-    pub gets_dockers_server: bool,
+    pub uses_docker_dns: bool,
     /// Whether Docker makes the container share another container's network namespace.
     pub shares_network: bool,
-    pub naming: network_aliases::NetworkAliases,
-    siblings: EngineContainersDir,
+    pub network_aliases: network_aliases::NetworkAliases,
+    containers_dir: EngineContainersDir,
 }
 
 /// The directory in which an engine stores the files of all its containers.
@@ -263,14 +263,14 @@ impl StartingContainer {
     }
 
     pub fn is_docker(&self) -> bool {
-        matches!(self.siblings, EngineContainersDir::Docker(_))
+        matches!(self.containers_dir, EngineContainersDir::Docker(_))
     }
 
     /// Returns the URL of the container's engine. Docker and Podman read the same CDI file, and so
     /// pass the same `configured_url`. That URL is taken to be Docker's unless it contains
     /// `podman`, and the other engine gets its default socket.
     pub fn engine_url(&self, configured_url: Option<String>) -> String {
-        let (default_socket, is_podman) = match self.siblings {
+        let (default_socket, is_podman) = match self.containers_dir {
             EngineContainersDir::Docker(_) => (engine_socket::DOCKER_SOCKET, false),
             EngineContainersDir::Podman(_) => (engine_socket::PODMAN_SOCKET, true),
         };
@@ -281,7 +281,7 @@ impl StartingContainer {
     /// Returns the directory in which the engine stores its containers' files.
     pub(super) fn containers_dir(&self) -> &Path {
         let (EngineContainersDir::Docker(directory) | EngineContainersDir::Podman(directory)) =
-            &self.siblings;
+            &self.containers_dir;
         directory
     }
 

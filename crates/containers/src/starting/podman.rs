@@ -102,17 +102,17 @@ pub(super) fn read_starting_container(
             ),
             resolv_conf: find_resolv_conf(&entry.id, bundle),
             labels_unknown: from_database.labels_unknown,
-            check: from_database.check,
+            health: from_database.health,
             hostname: bundle.hostname.clone(),
             networks: count_interfaces_excluding(state.pid, &[]),
             ..Container::new(entry.id.clone(), container_name(&entry), state.pid.into())
         },
         devices: Vec::new(),
         is_new: false,
-        gets_dockers_server: false,
+        uses_docker_dns: false,
         shares_network: false,
-        naming: NetworkAliases::default(),
-        siblings: EngineContainersDir::Podman(storage),
+        network_aliases: NetworkAliases::default(),
+        containers_dir: EngineContainersDir::Podman(storage),
     })
 }
 

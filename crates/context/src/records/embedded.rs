@@ -16,7 +16,7 @@ impl RecordStore {
     pub(super) fn open_embedded(&self) -> Result<Box<dyn Kv>> {
         self.check_embedded_store_allowed()?;
         let state_dir = &self.config.state_dir;
-        if self.purpose.is_read_only() {
+        if self.access_mode.is_read_only() {
             return self.recover_and_wrap_store(
                 Box::new(LocalKv::open_read_only(state_dir)),
                 StoreOpenMode::ReadOnly,
@@ -36,7 +36,7 @@ impl RecordStore {
     /// Opens an existing embedded store ahead of its first use, while the caller waits for something
     /// else. Errors are reported on use.
     pub fn preopen_embedded_store(&self) {
-        if self.purpose.is_read_only() || self.kv.get().is_some() || !self.store_exists() {
+        if self.access_mode.is_read_only() || self.kv.get().is_some() || !self.store_exists() {
             return;
         }
 

@@ -90,7 +90,7 @@ pub fn decode_request_sent_to_this_host(
 enum ResponseWatchEvent {
     /// The watch is established, so no response can be missed.
     Listening,
-    Answer(String, Vec<u8>),
+    Response(String, Vec<u8>),
 }
 
 impl RecordStore {
@@ -137,9 +137,11 @@ impl RecordStore {
         let (sender, events) = mpsc::channel();
         cache.subscribe(move |change, _| match change {
             KvCacheEvent::Listed => drop(sender.send(ResponseWatchEvent::Listening)),
-            KvCacheEvent::Key { key, now, .. } => {
+            KvCacheEvent::Key {
+                key, after: now, ..
+            } => {
                 if let Some((host, value)) = awaited.get(key).zip(now) {
-                    let _ = sender.send(ResponseWatchEvent::Answer(host.clone(), value.to_vec()));
+                    let _ = sender.send(ResponseWatchEvent::Response(host.clone(), value.to_vec()));
                 }
             }
             KvCacheEvent::Lost | KvCacheEvent::Resumed => {}
@@ -166,7 +168,9 @@ impl RecordStore {
                     )?;
                     (deadline, is_sent) = (Instant::now() + subject.response_timeout(), true);
                 }
-                Ok(ResponseWatchEvent::Answer(host, value)) => drop(responses.insert(host, value)),
+                Ok(ResponseWatchEvent::Response(host, value)) => {
+                    drop(responses.insert(host, value));
+                }
                 _ => {}
             }
         }

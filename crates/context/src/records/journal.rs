@@ -68,7 +68,7 @@ pub struct JournalRevisionAndStoreId {
     pub position: Revision,
     pub header: JournalStoreIdentity,
     /// The size of the changes after the last rewrite, in bytes.
-    base: u64,
+    rewritten_bytes: u64,
 }
 
 impl JournalRevisionAndStoreId {
@@ -164,7 +164,7 @@ impl CommittedWritesJournal {
         Some(JournalRevisionAndStoreId {
             position,
             header,
-            base: rewritten_bytes,
+            rewritten_bytes,
         })
     }
 
@@ -288,7 +288,7 @@ impl CommittedWritesJournal {
         let end = self.file_size()?;
         let position = position.max(head.position);
         self.0.write_all_at(&text, end)?;
-        if end > 2 * head.base + REWRITE_SLACK_BYTES {
+        if end > 2 * head.rewritten_bytes + REWRITE_SLACK_BYTES {
             return self.rewrite(&head.header, position, self.read_latest_entry_per_key()?);
         }
         self.write_position(position)

@@ -21,7 +21,7 @@ pub(super) struct OfflineStoreWithJournal {
     pub journal: CommittedWritesJournal,
     /// The journal's position and file length at the last sync. A late append changes only the
     /// length.
-    pub compared: Mutex<(Revision, u64)>,
+    pub last_synced: Mutex<(Revision, u64)>,
 }
 
 impl OfflineStoreWithJournal {
@@ -29,7 +29,7 @@ impl OfflineStoreWithJournal {
     /// have waited for a lock while another request made changes. A failure is only logged, so that
     /// containers still start on a full disk.
     fn sync_from_journal(&self) -> &OfflineStore {
-        let mut last_synced = lock_ignoring_poison(&self.compared);
+        let mut last_synced = lock_ignoring_poison(&self.last_synced);
         if let Some(head) = self
             .journal
             .read_head_blocking()
@@ -185,7 +185,7 @@ mod tests {
             let request = OfflineStoreWithJournal {
                 store,
                 journal,
-                compared: Mutex::default(),
+                last_synced: Mutex::default(),
             };
             Self {
                 shared,

@@ -83,7 +83,7 @@ pub(super) struct LocalStoreCopy {
     pub source: MirroredStoreCursor,
     /// The time of the last restore after which the host republished its records. `None` without a
     /// journal.
-    given_back: Option<u64>,
+    republished_restore_time: Option<u64>,
 }
 
 impl LocalStoreCopy {
@@ -91,7 +91,7 @@ impl LocalStoreCopy {
         Self {
             state_dir: config.state_dir.clone(),
             directory: config.state_dir.join(LOCAL_COPY_DIR),
-            given_back: None,
+            republished_restore_time: None,
             source: MirroredStoreCursor {
                 members: remote.urls(),
                 prefix: remote.prefix.clone(),
@@ -107,7 +107,7 @@ impl LocalStoreCopy {
     /// Takes the journal's position (the revision of the host's last change) and restore time, for
     /// the next refresh.
     pub(super) fn with_journal_head(mut self, journal: Option<JournalRevisionAndStoreId>) -> Self {
-        self.given_back = journal.as_ref().map(|head| head.header.restored);
+        self.republished_restore_time = journal.as_ref().map(|head| head.header.restored);
         self.source.position = journal
             .map(|head| head.position)
             .filter(|position| *position != CHANGES_LOST_POSITION)
@@ -251,7 +251,10 @@ impl LocalStoreCopy {
         // records that the host must republish.
         let restored_at =
             restore_record::decode_restore_time(records.get(&keys::last_restore_key()));
-        if self.given_back.is_some_and(|time| time != restored_at) {
+        if self
+            .republished_restore_time
+            .is_some_and(|time| time != restored_at)
+        {
             return Ok(());
         }
 
@@ -462,7 +465,7 @@ pub(super) mod tests {
             state_dir: state_dir.into(),
             directory: state_dir.join(LOCAL_COPY_DIR),
             source,
-            given_back: None,
+            republished_restore_time: None,
         }
     }
 

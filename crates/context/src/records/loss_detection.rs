@@ -73,7 +73,7 @@ pub(super) struct LossDetector {
     host: String,
     copy: Option<LocalStoreCopy>,
     findings: Arc<LossWarningsAndFlags>,
-    verified: Mutex<Instant>,
+    last_check: Mutex<Instant>,
 }
 
 fn add_journal_error_context<T>(result: io::Result<T>) -> Result<T> {
@@ -200,7 +200,7 @@ impl LossDetector {
                 host: &self.host,
                 pairs: &pairs,
                 // A store at different addresses may be a different store, with records of its own.
-                is_whole: restored.is_some()
+                is_complete: restored.is_some()
                     || header.members.is_empty()
                     || header.members.iter().any(is_known),
                 position: restored.map_or(store.position, |(revision, _)| revision),
@@ -269,7 +269,7 @@ impl LossDetector {
             return run();
         }
 
-        let mut last_check = lock_ignoring_poison(&self.verified);
+        let mut last_check = lock_ignoring_poison(&self.last_check);
         if last_check.elapsed() > RECHECK_INTERVAL {
             self.detect_and_recover(kv)
                 .map_err(netpipe_store::KvError::from_storage_error)?;
@@ -346,7 +346,7 @@ impl RecordStore {
             host: self.config.host.clone(),
             copy: remote.map(|remote| LocalStoreCopy::new(&self.config, remote)),
             findings: Arc::clone(&self.findings),
-            verified: Mutex::new(Instant::now()),
+            last_check: Mutex::new(Instant::now()),
         }))
     }
 

@@ -12,7 +12,7 @@ use netpipe_store::client_config::CurrentMemberUrlProvider;
 pub struct ManagerUrlsFromMembershipFile {
     pub state_dir: PathBuf,
     /// The membership that the process started with.
-    pub first: FabricMembership,
+    pub initial_membership: FabricMembership,
 }
 
 impl CurrentMemberUrlProvider for ManagerUrlsFromMembershipFile {
@@ -24,7 +24,7 @@ impl CurrentMemberUrlProvider for ManagerUrlsFromMembershipFile {
         let Ok(Some(current)) = FabricMembership::read(&self.state_dir) else {
             return Vec::new();
         };
-        if store_of(&current) != store_of(&self.first) {
+        if store_of(&current) != store_of(&self.initial_membership) {
             return Vec::new();
         }
 

@@ -133,12 +133,12 @@ impl<'a> Deref for FreshReadRegistry<'a> {
 /// One request's handle to the records.
 pub struct RecordStore {
     config: StoreConfig,
-    purpose: StoreAccessMode,
+    access_mode: StoreAccessMode,
     kv: OnceCell<Box<dyn Kv>>,
     /// The shared store's member URLs, set once the store is found unreachable.
-    unreachable: OnceCell<String>,
+    unreachable_members: OnceCell<String>,
     is_full: Cell<bool>,
-    touched: tracked_store::ChangedKeysToRefresh,
+    changed_keys: tracked_store::ChangedKeysToRefresh,
     findings: Arc<loss_detection::LossWarningsAndFlags>,
     boot_id: OnceCell<String>,
     store_id: OnceCell<StoreId>,
@@ -151,11 +151,11 @@ impl RecordStore {
     pub fn open(config: StoreConfig, access_mode: StoreAccessMode) -> Self {
         Self {
             config,
-            purpose: access_mode,
+            access_mode,
             kv: OnceCell::new(),
-            unreachable: OnceCell::new(),
+            unreachable_members: OnceCell::new(),
             is_full: Cell::new(false),
-            touched: tracked_store::ChangedKeysToRefresh::default(),
+            changed_keys: tracked_store::ChangedKeysToRefresh::default(),
             findings: Arc::default(),
             boot_id: OnceCell::new(),
             store_id: OnceCell::new(),
@@ -168,7 +168,7 @@ impl RecordStore {
     }
 
     pub fn purpose(&self) -> StoreAccessMode {
-        self.purpose
+        self.access_mode
     }
 
     /// Returns the shared store's settings, if one is configured.
@@ -225,7 +225,7 @@ impl RecordStore {
     /// Passes the used addresses of all networks to `read`, from the cache's index if possible.
     pub fn with_allocated_addresses<T>(&self, read: impl Fn(&UsedIpsByNetwork) -> T) -> Result<T> {
         let kv = self.kv()?;
-        let may_lag = self.purpose.is_read_only();
+        let may_lag = self.access_mode.is_read_only();
         let is_usable = |cache: &&RecordCache| may_lag || cache.is_current() && !self.is_offline();
 
         if let Some(cache) = self.config.cache.as_ref().filter(is_usable) {
@@ -242,7 +242,7 @@ impl RecordStore {
 
     /// Returns the error for new claims, if an earlier read found the shared store unreachable.
     pub fn outage_error(&self) -> Option<Error> {
-        let members = self.unreachable.get()?;
+        let members = self.unreachable_members.get()?;
         Some(if self.is_host_removed() {
             Error::unreachable(removed_hosts::HOST_REMOVED_MESSAGE)
                 .with_hint(removed_hosts::REJOIN_HINT)
@@ -261,14 +261,14 @@ impl RecordStore {
 
     /// Returns whether an earlier read found the shared store unreachable.
     pub fn is_offline(&self) -> bool {
-        self.unreachable.get().is_some()
+        self.unreachable_members.get().is_some()
     }
 
     /// Returns the cache if the access mode is read-only, and so may read it without catching up
     /// with the store first.
     fn cache_if_read_only(&self) -> Option<&RecordCache> {
         let cache = self.config.cache.as_ref();
-        cache.filter(|_| self.purpose.is_read_only())
+        cache.filter(|_| self.access_mode.is_read_only())
     }
 
     /// Takes the warnings collected since the last call.
@@ -292,7 +292,7 @@ impl RecordStore {
         }
 
         let dir = &self.config.state_dir;
-        let is_read_only = self.purpose.is_read_only();
+        let is_read_only = self.access_mode.is_read_only();
         let stored = match store_id::read(dir) {
             Ok(None) if is_read_only => Ok(self.journal_store_id()),
             Ok(None) => {

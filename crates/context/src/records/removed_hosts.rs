@@ -107,7 +107,11 @@ impl RemovalFence {
             return kv;
         };
         let removal = [prefix.as_bytes(), &keys::removed_host_key(fence.key)].concat();
-        Box::new(FencedStore { kv, fence, removal })
+        Box::new(FencedStore {
+            kv,
+            fence,
+            removal_key: removal,
+        })
     }
 }
 
@@ -115,14 +119,14 @@ struct FencedStore {
     kv: Box<dyn Kv>,
     fence: RemovalFence,
     /// The store key of this host's removal record.
-    removal: Vec<u8>,
+    removal_key: Vec<u8>,
 }
 
 type KvResult<T> = netpipe_store::KvResult<T>;
 
 impl FencedStore {
     fn fail_and_save_if_removed(&self) -> KvResult<()> {
-        let Some(pair) = self.kv.get(&self.removal)? else {
+        let Some(pair) = self.kv.get(&self.removal_key)? else {
             return Ok(());
         };
 
@@ -161,7 +165,7 @@ impl Kv for FencedStore {
         let mut fenced = txn.clone();
         fenced
             .compares
-            .push(Compare::key_missing(self.removal.clone()));
+            .push(Compare::key_missing(self.removal_key.clone()));
         let response = self.kv.txn(&fenced)?;
         if !response.succeeded {
             self.fail_and_save_if_removed()?;

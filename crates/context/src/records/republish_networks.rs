@@ -59,9 +59,9 @@ fn write_if_networks_unchanged(kv: &dyn Kv, changes: &[Op], mut since: Revision)
 struct RepublishPlan {
     changes: Vec<Op>,
     /// Maps each tenant's number on this host to its number in the store.
-    numbers: BTreeMap<u16, u16>,
+    renumbering: BTreeMap<u16, u16>,
     /// The network names that belong to a different tenant in the store.
-    foreign: BTreeSet<NetworkName>,
+    foreign_networks: BTreeSet<NetworkName>,
     conflicts: Vec<String>,
 }
 
@@ -164,10 +164,10 @@ impl RepublishPlan {
             };
             let is_same_tenant = stored_record.spec.tenant == local_record.spec.tenant;
             if is_same_tenant {
-                self.numbers
+                self.renumbering
                     .extend(local_record.router.zip(stored_record.router));
             } else {
-                self.foreign.insert(name.clone());
+                self.foreign_networks.insert(name.clone());
             }
 
             let is_used = list_local_ips_in_network(local, name).next().is_some();
@@ -187,13 +187,13 @@ impl RepublishPlan {
     fn renumbered_host_records(&self, pairs: &KeyValueMap) -> Result<KeyValueMap> {
         let is_foreign = |key: &[u8]| {
             keys::parse_network_and_ip(key)
-                .is_some_and(|(network, _)| self.foreign.contains(&network))
+                .is_some_and(|(network, _)| self.foreign_networks.contains(&network))
         };
         pairs
             .iter()
             .filter(|(key, _)| !is_foreign(key))
             .map(|(key, value)| {
-                renumber::store_entry_with_new_uplink_name(key, value, &self.numbers)
+                renumber::store_entry_with_new_uplink_name(key, value, &self.renumbering)
             })
             .collect()
     }
@@ -278,7 +278,7 @@ fn should_republish_network(
                 .filter_map(decode_network)
                 .flat_map(|other| other.spec.subnets);
             used_ips.next().is_some()
-                || local.is_whole && !subnets.any(|subnet| contains_ip(record, subnet.network()))
+                || local.is_complete && !subnets.any(|subnet| contains_ip(record, subnet.network()))
         }
     }
 }
@@ -339,7 +339,7 @@ mod tests {
         let local = LocalRecordSnapshot {
             host: "h",
             pairs: &parse_test_records(local_records),
-            is_whole: true,
+            is_complete: true,
             position,
             restored: Some(BackupFreshness { is_outdated }),
         };

@@ -58,9 +58,9 @@ impl SharedStoreConfig {
     /// `mark`.
     pub fn to_store_location(&self, mark: Vec<u8>) -> StoreLocation {
         StoreLocation::Shared {
-            access: Box::new(self.access.clone()),
+            client_config: Box::new(self.access.clone()),
             prefix: self.prefix.clone(),
-            mark,
+            marker_key: mark,
         }
     }
 
@@ -70,7 +70,7 @@ impl SharedStoreConfig {
         let mut access = self.access.clone();
         if limit.is_some() {
             access.dial_timeout = access.dial_timeout.min(SHORT_DIAL_TIMEOUT);
-            access.answer_within = limit.min(access.answer_within.or(limit));
+            access.probe_timeout = limit.min(access.probe_timeout.or(limit));
         }
         access.open_store(&self.prefix, keys::host_last_write_key(host))
     }

@@ -107,8 +107,8 @@ impl RecordStore {
     pub fn connect_shared_store(&self, remote: &SharedStoreConfig) -> Result<Box<dyn Kv>> {
         let dir = &self.config.state_dir;
         let waits_for_restart =
-            self.purpose == StoreAccessMode::RESTORE && self.store_may_be_restarting();
-        let limit = choose_connect_timeout(self.purpose, || {
+            self.access_mode == StoreAccessMode::RESTORE && self.store_may_be_restarting();
+        let limit = choose_connect_timeout(self.access_mode, || {
             !waits_for_restart && remote.has_known_outage(dir)
         });
 
@@ -156,7 +156,7 @@ impl RecordStore {
     }
 
     fn save_connect_result(&self, has_answered: bool) -> Option<()> {
-        if !matches!(self.purpose, StoreAccessMode::Restore { .. }) || dry_run::is_enabled() {
+        if !matches!(self.access_mode, StoreAccessMode::Restore { .. }) || dry_run::is_enabled() {
             return None;
         }
 
@@ -234,7 +234,7 @@ impl RecordStore {
             let members = self
                 .shared_store_config()
                 .map(SharedStoreConfig::format_member_urls);
-            let _ = self.unreachable.set(members.unwrap_or_default());
+            let _ = self.unreachable_members.set(members.unwrap_or_default());
         }
     }
 
@@ -246,7 +246,7 @@ impl RecordStore {
         // A host that was removed from its fabric keeps its containers working from the local copy,
         // as in an outage.
         match self.is_host_removed() {
-            true if self.purpose.allows_local_copy() => {
+            true if self.access_mode.allows_local_copy() => {
                 return self.open_offline_store(
                     remote,
                     removed_hosts::host_removed_error().into_generic_failure(),
@@ -256,7 +256,7 @@ impl RecordStore {
             false => {}
         }
 
-        if self.purpose.skips_shared_store()
+        if self.access_mode.skips_shared_store()
             && let Ok(offline) =
                 self.open_offline_store(remote, outage_error(&remote.format_member_urls()))
         {
@@ -265,14 +265,15 @@ impl RecordStore {
 
         let shared = match self.connect_shared_store(remote) {
             Err(error)
-                if self.purpose.allows_local_copy() && error.kind() == ErrorKind::Unreachable =>
+                if self.access_mode.allows_local_copy()
+                    && error.kind() == ErrorKind::Unreachable =>
             {
                 return self.open_offline_store(remote, error);
             }
             opened => opened?,
         };
 
-        if self.purpose.allows_local_copy() && is_store_full(&*shared) {
+        if self.access_mode.allows_local_copy() && is_store_full(&*shared) {
             self.is_full.set(true);
             if let Ok(offline) = self.open_offline_store(remote, full_store_error()) {
                 return Ok(offline);
@@ -280,7 +281,7 @@ impl RecordStore {
         }
 
         // The first process that reaches the store replays the offline changes.
-        let writes = !self.purpose.is_read_only()
+        let writes = !self.access_mode.is_read_only()
             || self
                 .open_local_copy()
                 .is_some_and(|kv| has_offline_changes(&kv));
@@ -361,7 +362,7 @@ impl RecordStore {
             stale_keys
                 .retain(|key| cached.get(key).as_deref() != copied.get(key).map(Vec::as_slice));
         });
-        self.touched.add(stale_keys);
+        self.changed_keys.add(stale_keys);
     }
 
     fn open_offline_store(&self, remote: &SharedStoreConfig, outage: Error) -> Result<Box<dyn Kv>> {
@@ -383,7 +384,7 @@ impl RecordStore {
 
         tracing::info!(%outage, "working on the local copy");
         let members = remote.format_member_urls();
-        let _ = self.unreachable.set(members.clone());
+        let _ = self.unreachable_members.set(members.clone());
         let store = OfflineStore {
             copy: kv,
             state_dir: self.config.state_dir.clone(),
@@ -391,12 +392,12 @@ impl RecordStore {
             is_store_full: self.is_full(),
         };
 
-        let writes = !self.purpose.is_read_only() && !dry_run::is_enabled();
+        let writes = !self.access_mode.is_read_only() && !dry_run::is_enabled();
         Ok(match self.open_journal().filter(|_| writes) {
             Some(journal) => Box::new(OfflineStoreWithJournal {
                 store,
                 journal,
-                compared: Mutex::default(),
+                last_synced: Mutex::default(),
             }),
             None => Box::new(store),
         })
@@ -428,20 +429,22 @@ impl RecordStore {
     /// because an older copy still works.
     pub fn refresh_local_copy<T>(&self, outcome: &Result<T>) {
         let is_outage = |error: &Error| error.kind() == ErrorKind::Unreachable;
-        if self.purpose.is_read_only()
+        if self.access_mode.is_read_only()
             || dry_run::is_enabled()
             || outcome.as_ref().is_err_and(is_outage)
         {
             return;
         }
-        let (Some(remote), Some(shared), None) =
-            (&self.config.remote, self.kv.get(), self.unreachable.get())
-        else {
+        let (Some(remote), Some(shared), None) = (
+            &self.config.remote,
+            self.kv.get(),
+            self.unreachable_members.get(),
+        ) else {
             return;
         };
 
         let copy = LocalStoreCopy::new(&self.config, remote).with_journal_head(self.journal_head());
-        let mut touched = self.touched.take();
+        let mut touched = self.changed_keys.take();
         let refreshed = if self.findings.has_restored.swap(false, Ordering::SeqCst) {
             touched.extend(self.journal_records().into_keys());
             copy.refresh_fully(&**shared, &touched)

@@ -108,7 +108,7 @@ impl RecordStore {
             detector: self.claim_host_and_recover_losses(&*kv, writes)?,
             kv,
             cache: self.config.cache.clone(),
-            touched: self.touched.clone(),
+            touched: self.changed_keys.clone(),
         }))
     }
 }

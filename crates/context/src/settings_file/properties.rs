@@ -22,7 +22,7 @@ fn file_parses_or_error_names_a_valid_line() {
 
         match parse(text) {
             Ok(file) => {
-                let mut locations = file.places.values();
+                let mut locations = file.option_sources.values();
                 assert!(
                     locations.all(|location| is_valid_line(
                         location.strip_prefix("/a/b.toml:").unwrap()

@@ -13,17 +13,17 @@ use netpipe_sys::signal::Interrupt;
 /// The reason why an interface is not usable yet, ordered from the least to the most progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NotReadyReason {
-    Link,
-    Up,
-    Carrier,
+    Missing,
+    Down,
+    NoCarrier,
 }
 
 impl fmt::Display for NotReadyReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Link => "there is no such interface",
-            Self::Up => "it is down",
-            Self::Carrier => "it has no carrier",
+            Self::Missing => "there is no such interface",
+            Self::Down => "it is down",
+            Self::NoCarrier => "it has no carrier",
         })
     }
 }
@@ -73,10 +73,10 @@ pub fn wait_until_any_ready<'n>(
 
 fn find_not_ready_reason(link: Option<&Link>) -> Option<NotReadyReason> {
     match link {
-        None => Some(NotReadyReason::Link),
-        Some(link) if !link.up => Some(NotReadyReason::Up),
+        None => Some(NotReadyReason::Missing),
+        Some(link) if !link.up => Some(NotReadyReason::Down),
         // A new link counts as running until the kernel has checked its carrier.
-        Some(link) if !(link.running && link.carrier) => Some(NotReadyReason::Carrier),
+        Some(link) if !(link.running && link.carrier) => Some(NotReadyReason::NoCarrier),
         Some(_) => None,
     }
 }
@@ -95,11 +95,11 @@ fn not_ready_error(
         seconds => format!("{names_text} was not ready within {seconds} s: {reason}"),
     });
     match reason {
-        NotReadyReason::Link => error.with_hint(format!(
+        NotReadyReason::Missing => error.with_hint(format!(
             "on the host: netpipe attach CONTAINER LINK --ifname {ifname}"
         )),
-        NotReadyReason::Up => error.with_hint(format!("set it up: ip link set {ifname} up")),
-        NotReadyReason::Carrier => error.with_hint("its other end, or the host's link, is down"),
+        NotReadyReason::Down => error.with_hint(format!("set it up: ip link set {ifname} up")),
+        NotReadyReason::NoCarrier => error.with_hint("its other end, or the host's link, is down"),
     }
 }
 
@@ -119,19 +119,19 @@ mod tests {
 
     #[test]
     fn only_a_link_with_carrier_is_ready() {
-        assert_eq!(find_not_ready_reason(None), Some(NotReadyReason::Link));
+        assert_eq!(find_not_ready_reason(None), Some(NotReadyReason::Missing));
         assert_eq!(
             find_not_ready_reason(Some(&link_with_flags(false, false, false))),
-            Some(NotReadyReason::Up)
+            Some(NotReadyReason::Down)
         );
         assert_eq!(
             find_not_ready_reason(Some(&link_with_flags(true, true, false))),
-            Some(NotReadyReason::Carrier),
+            Some(NotReadyReason::NoCarrier),
             "fresh links run without carrier"
         );
         assert_eq!(
             find_not_ready_reason(Some(&link_with_flags(true, false, true))),
-            Some(NotReadyReason::Carrier),
+            Some(NotReadyReason::NoCarrier),
             "dormant links have carrier but do not run"
         );
         assert_eq!(

@@ -115,7 +115,7 @@ impl Context {
         timeout: Option<Duration>,
     ) -> Result<ResolvedTarget> {
         let wait = ContainerWaitOptions {
-            patience: timeout,
+            timeout,
             interrupt: self.interrupt.clone(),
         };
         if let Some(call) = self

@@ -16,21 +16,21 @@ use netpipe_sys::sysctl;
 /// A target that is open for changes.
 #[derive(Debug)]
 pub struct OpenTarget<'a> {
-    pub place: &'a ResolvedTarget,
-    pub inside: NetnsSnapshot,
-    pub target: NetlinkSocket,
-    pub host: NetlinkSocket,
-    pub far: Option<OpenVethPeerTarget>,
+    pub resolved_target: &'a ResolvedTarget,
+    pub netns_state: NetnsSnapshot,
+    pub target_netlink: NetlinkSocket,
+    pub host_netlink: NetlinkSocket,
+    pub peer: Option<OpenVethPeerTarget>,
     /// The interfaces in this target that are peer ends of veth pairs, each with the ID of the
     /// pair's recorded end. Read only for new attachments.
-    pub veths: Vec<(IfName, AttachmentId)>,
+    pub peer_veth_ends: Vec<(IfName, AttachmentId)>,
     /// How often another process took a chosen `auto` address first.
-    pub lost: u32,
+    pub auto_address_retries: u32,
     /// The networks in which `auto` found no free address.
-    pub full: Vec<NetworkName>,
+    pub exhausted_networks: Vec<NetworkName>,
     /// The deleted record from the target's previous run, whose DHCP leases a new attachment may
     /// fall back on.
-    pub earlier: Option<Box<AttachmentRecord>>,
+    pub previous_record: Option<Box<AttachmentRecord>>,
 }
 
 impl<'a> OpenTarget<'a> {
@@ -53,15 +53,15 @@ impl<'a> OpenTarget<'a> {
         }
 
         Ok(Self {
-            place: resolved_target,
-            inside: netns_state,
-            target: target_netlink,
-            host: ctx.open_host_netlink()?,
-            far: None,
-            veths: Vec::new(),
-            lost: 0,
-            full: Vec::new(),
-            earlier: None,
+            resolved_target,
+            netns_state,
+            target_netlink,
+            host_netlink: ctx.open_host_netlink()?,
+            peer: None,
+            peer_veth_ends: Vec::new(),
+            auto_address_retries: 0,
+            exhausted_networks: Vec::new(),
+            previous_record: None,
         })
     }
 
@@ -79,21 +79,21 @@ impl<'a> OpenTarget<'a> {
     /// Returns an executor for steps in this target, on the host and in the veth peer's target.
     pub fn executor<'s>(&'s mut self, ctx: &'s Context) -> Executor<'s> {
         let peer = self
-            .far
+            .peer
             .as_mut()
-            .map(|peer| (&peer.place.netns, &mut peer.netlink));
-        let target = Some((&self.place.netns, &mut self.target));
-        Executor::new(&mut self.host, target, &ctx.interrupt).with_peer_netns(peer)
+            .map(|peer| (&peer.resolved_target.netns, &mut peer.netlink));
+        let target = Some((&self.resolved_target.netns, &mut self.target_netlink));
+        Executor::new(&mut self.host_netlink, target, &ctx.interrupt).with_peer_netns(peer)
     }
 }
 
 /// The open target at the peer end of a veth pair.
 #[derive(Debug)]
 pub struct OpenVethPeerTarget {
-    pub place: ResolvedTarget,
+    pub resolved_target: ResolvedTarget,
     /// The command prefix that runs a program in the peer's namespace, shown to users.
-    pub enter: String,
-    pub inside: NetnsSnapshot,
+    pub exec_prefix: String,
+    pub netns_state: NetnsSnapshot,
     pub netlink: NetlinkSocket,
 }
 
@@ -104,9 +104,9 @@ impl OpenVethPeerTarget {
     ) -> Result<Self> {
         let (netns_state, netlink) = NetnsSnapshot::read(&resolved_target.netns, sysctl_keys)?;
         Ok(Self {
-            enter: resolved_target.nsenter_command(),
-            place: resolved_target,
-            inside: netns_state,
+            exec_prefix: resolved_target.nsenter_command(),
+            resolved_target,
+            netns_state,
             netlink,
         })
     }
@@ -162,8 +162,8 @@ impl OpenVethPeerTarget {
 
     pub fn as_peer_end(&self) -> VethPeerTarget<'_> {
         VethPeerTarget {
-            enter: &self.enter,
-            inside: &self.inside,
+            enter: &self.exec_prefix,
+            netns_state: &self.netns_state,
         }
     }
 }

@@ -25,9 +25,9 @@ enum QueryAction {
     /// the name.
     Forward(ClientUpstreamRoute, Option<Vec<u8>>),
     /// Send this local answer, unless Docker's DNS server has an address in one of these subnets.
-    Compare(ClientUpstreamRoute, Vec<u8>, Vec<IpNetwork>),
+    CompareWithDocker(ClientUpstreamRoute, Vec<u8>, Vec<IpNetwork>),
     /// Forward the query if the client's outbound access lists allow the name.
-    Judge(OutboundFilteredQuery),
+    CheckOutboundLists(OutboundFilteredQuery),
 }
 
 impl DnsServer {
@@ -43,7 +43,7 @@ impl DnsServer {
         self.names.reload_local_copy_if_offline().await;
         // Always answer the detection probe: a container's start waits for it, and the container
         // may not be among the names yet.
-        let is_always_allowed = matches!(listener.place, ListenerNetns::Container(_))
+        let is_always_allowed = matches!(listener.netns, ListenerNetns::Container(_))
             || crate::is_netpipe_detection_query(question);
         if !is_always_allowed
             && !self
@@ -55,7 +55,7 @@ impl DnsServer {
         }
 
         let mut action = self.choose_query_action(question, client_info, listener)?;
-        if matches!(&action, QueryAction::Judge(filtered) if filtered.resolves == NamePolicyVerdict::No)
+        if matches!(&action, QueryAction::CheckOutboundLists(filtered) if filtered.verdict == NamePolicyVerdict::No)
         {
             // Refresh before refusing: the name may belong to a new container, or be in a new
             // access list.
@@ -70,14 +70,14 @@ impl DnsServer {
                 self.resolve_via_etc_hosts_or_upstream(&query()?, client_info, &route, local_answer)
                     .await
             }
-            QueryAction::Judge(filtered) => {
+            QueryAction::CheckOutboundLists(filtered) => {
                 self.resolve_and_allow_ips(&filtered, &query()?, client_info)
                     .await
             }
-            QueryAction::Compare(route, local_answer, subnets) => {
+            QueryAction::CompareWithDocker(route, local_answer, subnets) => {
                 let query = query()?;
                 let upstream_answer = self
-                    .others
+                    .forwarder
                     .query_docker_dns_within_subnets(&subnets, &query, &route)
                     .await;
                 upstream_answer
@@ -99,13 +99,13 @@ impl DnsServer {
     ) -> Option<Vec<u8>> {
         let local_answer = local_answer.or_else(|| {
             route
-                .asks_host
+                .uses_host_servers
                 .then(|| self.answer_from_hosts_file(query, client_info))?
         });
 
         let upstream_answer = match local_answer {
-            Some(_) => self.others.query_docker_dns(query, route).await,
-            None => self.others.forward(query, route).await,
+            Some(_) => self.forwarder.query_docker_dns(query, route).await,
+            None => self.forwarder.forward(query, route).await,
         };
         let upstream_answer = upstream_answer.and_then(|upstream_answer| {
             query.adapt_response_to_query(&upstream_answer, client_info.by_tcp)
@@ -134,13 +134,13 @@ impl DnsServer {
             None => NamesVisibleToClient::for_address(names, address, client_info.server),
         };
         let view = view
-            .with_host_liveness(&state.liveness, &state.withheld)
+            .with_host_liveness(&state.liveness, &state.excluded_hosts)
             .with_name_owners(&state.owners);
 
         // If the host uses netpipe as its DNS server, a tenant's forwarded query comes back from
         // the host. Forward it again, so that the tenant does not see names outside the tenant.
         let reply = if quota_key == ClientQuotaKey::Host
-            && self.others.is_looped_back_tenant_query(question)
+            && self.forwarder.is_looped_back_tenant_query(question)
         {
             AnswerOrForwardDecision::Forward
         } else {
@@ -153,7 +153,7 @@ impl DnsServer {
             )
         };
 
-        let name = (!policy.exits.is_empty()).then(|| crate::lowercase_qname(question));
+        let name = (!policy.attachments.is_empty()).then(|| crate::lowercase_qname(question));
         if let Some(name) = name
             .as_ref()
             .filter(|_| reply != AnswerOrForwardDecision::Forward)
@@ -189,28 +189,30 @@ impl DnsServer {
         let has_custom_servers = container
             .as_ref()
             .is_some_and(ContainerDnsAttachments::has_custom_dns_servers)
-            && !self.others.is_looped_back_query(question);
+            && !self.forwarder.is_looped_back_query(question);
         let is_internal = container.is_none() && names.is_client_on_internal_network(address);
         let route = ClientUpstreamRoute {
             address,
-            account: quota_key,
-            sandbox: container
+            quota_key,
+            netns_upstreams: container
                 .as_ref()
                 .and_then(ContainerDnsAttachments::netns_upstreams),
             server: view.bridge_listen_address(),
-            is_tenants: view.has_tenant_network(),
-            asks_host: view.may_use_host_resolvers() && !is_internal && !has_custom_servers,
+            is_in_tenant: view.has_tenant_network(),
+            uses_host_servers: view.may_use_host_resolvers() && !is_internal && !has_custom_servers,
             router: None,
         };
-        let route = match &policy.by_exit_of {
+        let route = match &policy.exit_tenant {
             Some(tenant) => self.forwarding_context_via_exit(tenant, &route, container.as_ref()),
             None => route,
         };
 
         Some(
             match (docker_comparison, name.filter(|_| local_answer.is_none())) {
-                (Some((answer, subnets)), _) => QueryAction::Compare(route, answer, subnets),
-                (None, Some(name)) => QueryAction::Judge(OutboundFilteredQuery::new(
+                (Some((answer, subnets)), _) => {
+                    QueryAction::CompareWithDocker(route, answer, subnets)
+                }
+                (None, Some(name)) => QueryAction::CheckOutboundLists(OutboundFilteredQuery::new(
                     policy,
                     name,
                     route,
@@ -301,9 +303,9 @@ impl DnsServer {
     ) -> ClientUpstreamRoute {
         let router = lock_ignoring_poison(&self.routers).get(tenant).cloned();
         ClientUpstreamRoute {
-            sandbox: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
+            netns_upstreams: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
             server: None,
-            asks_host: route.asks_host && router.is_some(),
+            uses_host_servers: route.uses_host_servers && router.is_some(),
             router,
             ..route.clone()
         }
@@ -317,7 +319,7 @@ fn find_client_quota_key_and_container(
     address: IpAddr,
     listener: &ListenerNetnsAndAddress,
 ) -> (ClientQuotaKey, Option<ContainerDnsAttachments>) {
-    if let ListenerNetns::Container(cookie) = listener.place {
+    if let ListenerNetns::Container(cookie) = listener.netns {
         return (
             ClientQuotaKey::Container(cookie),
             Some(state.container_by_netns_cookie(cookie)),

@@ -35,23 +35,23 @@ const MAX_RETRIES: u32 = 11;
 
 struct ContainerListener {
     table: (OwnedFd, StoredFdGuard),
-    serving: ListenerHandle,
+    handle: ListenerHandle,
     /// The PID of the container's process whose exit is being watched, if any.
-    watched: Option<u32>,
+    watched_pid: Option<u32>,
 }
 
 /// The listeners inside containers, by netns cookie.
 #[derive(Default)]
 pub(super) struct ContainerListeners {
-    served: BTreeMap<u64, ContainerListener>,
+    active: BTreeMap<u64, ContainerListener>,
     /// The containers whose Docker NAT rules are to be removed once no other container is waiting
     /// for a listener.
-    tracked: BTreeMap<u64, ServersQueriedInsideNetns>,
+    pending_nat_removal: BTreeMap<u64, ServersQueriedInsideNetns>,
 }
 
 impl Drop for ContainerListeners {
     fn drop(&mut self) {
-        for listener in std::mem::take(&mut self.served).into_values() {
+        for listener in std::mem::take(&mut self.active).into_values() {
             close_in_background(Some(listener.table), Duration::ZERO);
         }
     }
@@ -79,8 +79,8 @@ pub(super) async fn maintain_listeners(
         }
 
         while notices.is_empty()
-            && !*server.is_ending.borrow()
-            && let Some((_, upstream)) = listeners.tracked.pop_first()
+            && !*server.is_shutting_down.borrow()
+            && let Some((_, upstream)) = listeners.pending_nat_removal.pop_first()
         {
             let _ = spawn_blocking(move || upstream.run_in_netns(docker::remove_docker_nat_rules))
                 .await;
@@ -168,7 +168,7 @@ async fn start_or_stop_listener(
     let Some(upstream) =
         upstream_to_replace.filter(|upstream| upstream.run_in_netns(|| ()).is_some())
     else {
-        listeners.tracked.remove(&cookie);
+        listeners.pending_nat_removal.remove(&cookie);
         let fallbacks = server.fallbacks.clone();
         let is_running = spawn_blocking(move || fallbacks.unblock_docker_dns(cookie))
             .await
@@ -180,7 +180,7 @@ async fn start_or_stop_listener(
         };
         close_in_background(
             listeners
-                .served
+                .active
                 .remove(&cookie)
                 .map(|listener| listener.table),
             delay,
@@ -191,20 +191,20 @@ async fn start_or_stop_listener(
 
     let pidfd = pidfd.and_then(|pidfd| pidfd.map(watch::register_async_fd).transpose());
     let pidfd = pidfd.or_fail_with(error_context)?;
-    if !listeners.served.contains_key(&cookie) {
+    if !listeners.active.contains_key(&cookie) {
         let listener = listen_and_divert_docker_dns(server, cookie, upstream.clone()).await?;
         listeners
-            .served
+            .active
             .extend(listener.map(|listener| (cookie, listener)));
     }
-    let Some(listener) = listeners.served.get_mut(&cookie) else {
+    let Some(listener) = listeners.active.get_mut(&cookie) else {
         return Ok(false);
     };
 
-    if let Some(pidfd) = pidfd.filter(|_| listener.watched != pid) {
-        listener.watched = pid;
+    if let Some(pidfd) = pidfd.filter(|_| listener.watched_pid != pid) {
+        listener.watched_pid = pid;
         let joined = server.names.read_lock().joined.clone();
-        listener.serving.tasks.spawn(async move {
+        listener.handle.tasks.spawn(async move {
             let _ = pidfd.readable().await;
             joined.notify_container_changed(cookie);
         });
@@ -215,7 +215,7 @@ async fn start_or_stop_listener(
     let lacks_net_admin =
         pid.is_some_and(|pid| capability::is_outside_bounding_set(pid, Capability::NetAdmin));
     if server.fallbacks.track_netns(cookie, &upstream.path) && lacks_net_admin {
-        listeners.tracked.insert(cookie, upstream);
+        listeners.pending_nat_removal.insert(cookie, upstream);
     }
     Ok(true)
 }
@@ -252,7 +252,7 @@ async fn listen_and_divert_docker_dns(
     };
 
     let location = ListenerNetnsAndAddress {
-        place: ListenerNetns::Container(cookie),
+        netns: ListenerNetns::Container(cookie),
         address: DOCKER_DNS_IP.into(),
     };
     let handle = server
@@ -260,7 +260,7 @@ async fn listen_and_divert_docker_dns(
         .or_fail_with(error_context)?;
     Ok(Some(ContainerListener {
         table,
-        serving: handle,
-        watched: None,
+        handle,
+        watched_pid: None,
     }))
 }

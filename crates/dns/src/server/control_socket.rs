@@ -71,7 +71,7 @@ async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::R
             server
                 .names
                 .read_lock()
-                .ended
+                .last_owners
                 .iter()
                 .map(|(_, record)| record),
         )),
@@ -84,7 +84,10 @@ async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::R
                 .histories
                 .build_resolved_ip_entries(&tenant, &clients, &list)
             {
-                server.learner.write_entries(&tenant, entries).await;
+                server
+                    .resolved_ips_writer
+                    .write_entries(&tenant, entries)
+                    .await;
             }
             return Ok(());
         }
@@ -115,7 +118,7 @@ async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::R
         DnsControlRequest::Warnings => serde_json::to_vec(&agent::list_active_warnings()),
         DnsControlRequest::Identity => Ok(server.identity.clone()),
         DnsControlRequest::Restart | DnsControlRequest::Stop | DnsControlRequest::Retire => {
-            let _ = server.orders.try_send(request);
+            let _ = server.shutdown_requests.try_send(request);
             // Leak the stream, so that it closes only when the process exits, which is what the
             // client waits for.
             std::mem::forget(stream);

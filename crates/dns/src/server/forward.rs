@@ -42,14 +42,14 @@ pub struct ClientUpstreamRoute {
     pub address: IpAddr,
     /// The host's address on the client's bridge, where another DNS server may listen too.
     pub server: Option<IpAddr>,
-    pub is_tenants: bool,
-    pub account: ClientQuotaKey,
+    pub is_in_tenant: bool,
+    pub quota_key: ClientQuotaKey,
     /// The engine's DNS server or the client's `--dns` servers, with the namespace from which to
     /// query them.
-    pub sandbox: Option<ServersQueriedInsideNetns>,
+    pub netns_upstreams: Option<ServersQueriedInsideNetns>,
     /// Whether the host's DNS servers may be used: the client has no `--dns` servers, and has
     /// outbound access through this host.
-    pub asks_host: bool,
+    pub uses_host_servers: bool,
     /// The router from whose namespace the host's servers are queried. `Some` only if the client's
     /// tenant has an exit.
     pub router: Option<ServersQueriedInsideNetns>,
@@ -69,11 +69,11 @@ struct InFlightQuery {
     /// The client's quota key and address. The key is needed because tenants' addresses may
     /// overlap.
     client: (ClientQuotaKey, IpAddr),
-    is_tenants: bool,
+    is_from_tenant: bool,
     route: UpstreamSelection,
     /// The random message ID with which the query was sent upstream.
     id: u16,
-    told: OnceCell<Option<UpstreamResponse>>,
+    response: OnceCell<Option<UpstreamResponse>>,
 }
 
 /// The in-flight queries, by [`DnsMessage::deduplication_key`].
@@ -82,18 +82,18 @@ type InFlightQueryMap = Mutex<HashMap<Vec<u8>, Vec<Arc<InFlightQuery>>>>;
 /// A task's handle on an in-flight query. Dropping it removes the query from the map if the query
 /// is answered or has no other waiter.
 struct InFlightWaiter<'f> {
-    flights: &'f InFlightQueryMap,
+    in_flight: &'f InFlightQueryMap,
     key: Vec<u8>,
-    flight: Arc<InFlightQuery>,
+    query: Arc<InFlightQuery>,
 }
 
 impl Drop for InFlightWaiter<'_> {
     fn drop(&mut self) {
-        let mut in_flight = lock_ignoring_poison(self.flights);
+        let mut in_flight = lock_ignoring_poison(self.in_flight);
         // A reference count of 2 means that only this waiter and the map are left.
-        let is_over = self.flight.told.initialized() || Arc::strong_count(&self.flight) <= 2;
+        let is_over = self.query.response.initialized() || Arc::strong_count(&self.query) <= 2;
         if is_over && let Some(same_question) = in_flight.get_mut(&self.key) {
-            same_question.retain(|other| !Arc::ptr_eq(other, &self.flight));
+            same_question.retain(|other| !Arc::ptr_eq(other, &self.query));
             if same_question.is_empty() {
                 in_flight.remove(&self.key);
             }
@@ -103,17 +103,17 @@ impl Drop for InFlightWaiter<'_> {
 
 pub struct DnsForwarder {
     sockets: PerClientQuota<ClientQuotaKey>,
-    flights: InFlightQueryMap,
+    in_flight: InFlightQueryMap,
     /// The host's DNS servers that have timed out, and when they did.
-    silent: Mutex<HashMap<SocketAddr, Instant>>,
+    unresponsive: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
 impl DnsForwarder {
     pub fn new() -> Self {
         Self {
             sockets: limits::new_upstream_socket_quota(),
-            flights: Mutex::default(),
-            silent: Mutex::default(),
+            in_flight: Mutex::default(),
+            unresponsive: Mutex::default(),
         }
     }
 
@@ -125,7 +125,7 @@ impl DnsForwarder {
         client: &ClientUpstreamRoute,
     ) -> Option<Vec<u8>> {
         let response = self
-            .forward_deduplicated(query, client, client.asks_host)
+            .forward_deduplicated(query, client, client.uses_host_servers)
             .await;
         response.map(|(_, answer)| answer)
     }
@@ -183,7 +183,7 @@ impl DnsForwarder {
         client: &ClientUpstreamRoute,
         use_host_servers: bool,
     ) -> Option<UpstreamResponse> {
-        let use_docker = client.sandbox.is_some();
+        let use_docker = client.netns_upstreams.is_some();
         let waiter = self.join_or_add_in_flight_query(
             query,
             client,
@@ -192,16 +192,19 @@ impl DnsForwarder {
                 host: use_host_servers,
             },
         )?;
-        let pending = &waiter.flight;
+        let pending = &waiter.query;
 
-        let response = pending.told.get_or_init(|| async {
+        let response = pending.response.get_or_init(|| async {
             let sent = query.copy_with_id(pending.id);
             let router = client.router.as_ref();
             let options = router.map_or_else(UpstreamDnsConfig::read, |_| {
                 UpstreamDnsConfig::read_non_local_servers()
             });
 
-            let sandbox = client.sandbox.as_ref().filter(|_| pending.route.docker);
+            let sandbox = client
+                .netns_upstreams
+                .as_ref()
+                .filter(|_| pending.route.docker);
             let netns_servers = sandbox
                 .into_iter()
                 .flat_map(|upstreams| &upstreams.servers)
@@ -213,28 +216,31 @@ impl DnsForwarder {
                 .map(|address| (*address, router));
             let servers: Vec<_> = netns_servers
                 .chain(host_servers)
-                .map(|(address, sandbox)| UpstreamServer { address, sandbox })
+                .map(|(address, sandbox)| UpstreamServer {
+                    address,
+                    netns: sandbox,
+                })
                 .collect();
 
             let attempt = ForwardingAttempt {
                 forwarder: self,
-                account: client.account,
+                quota_key: client.quota_key,
                 query: DnsMessage::parse(&sent)?,
-                due: Instant::now() + options.timeout * 9 / 10,
-                is_docker_cut_off: pending.is_tenants
+                deadline: Instant::now() + options.timeout * 9 / 10,
+                is_docker_cut_off: pending.is_from_tenant
                     && pending.route.host
                     && sandbox.is_some()
                     && options
                         .servers
                         .first()
                         .is_some_and(is_unreachable_from_tenants),
-                is_by_exit: router.is_some() && pending.route.host,
+                uses_exit: router.is_some() && pending.route.host,
                 options,
             };
 
             let response = attempt.query_servers_staggered(&servers).await;
             if pending.route.host
-                && client.account != ClientQuotaKey::Host
+                && client.quota_key != ClientQuotaKey::Host
                 && let Some(server) = client.server
             {
                 return attempt
@@ -248,7 +254,7 @@ impl DnsForwarder {
 
     /// Returns whether a received query is one that netpipe itself has forwarded for a tenant.
     pub fn is_looped_back_tenant_query(&self, question: &[u8]) -> bool {
-        self.matches_in_flight_query(question, |pending| pending.is_tenants)
+        self.matches_in_flight_query(question, |pending| pending.is_from_tenant)
     }
 
     /// Returns whether a received query is one that netpipe itself has forwarded.
@@ -262,7 +268,7 @@ impl DnsForwarder {
         predicate: impl Fn(&InFlightQuery) -> bool,
     ) -> bool {
         DnsMessage::parse(question).is_some_and(|query| {
-            let in_flight = lock_ignoring_poison(&self.flights);
+            let in_flight = lock_ignoring_poison(&self.in_flight);
             let mut same_question = in_flight
                 .get(&query.deduplication_key())
                 .into_iter()
@@ -279,10 +285,10 @@ impl DnsForwarder {
         client: &ClientUpstreamRoute,
         mut route: UpstreamSelection,
     ) -> Option<InFlightWaiter<'_>> {
-        let is_from_tenant = client.is_tenants;
-        let client = (client.account, client.address);
+        let is_from_tenant = client.is_in_tenant;
+        let client = (client.quota_key, client.address);
         let key = query.deduplication_key();
-        let mut in_flight = lock_ignoring_poison(&self.flights);
+        let mut in_flight = lock_ignoring_poison(&self.in_flight);
         let same_question = in_flight.get(&key).map_or(&[][..], Vec::as_slice);
 
         // A query with the ID of an in-flight query is netpipe's own, looped back. Either Docker
@@ -307,35 +313,35 @@ impl DnsForwarder {
             .unwrap_or_else(|| {
                 let pending = Arc::new(InFlightQuery {
                     client,
-                    is_tenants: is_from_tenant,
+                    is_from_tenant,
                     route,
                     // `RandomState` is seeded with the kernel's random bytes, so the ID is
                     // unpredictable.
                     id: RandomState::new().hash_one(()) as u16,
-                    told: OnceCell::new(),
+                    response: OnceCell::new(),
                 });
                 let same_question = in_flight.entry(key.clone()).or_default();
                 same_question.push(Arc::clone(&pending));
                 pending
             });
         Some(InFlightWaiter {
-            flights: &self.flights,
+            in_flight: &self.in_flight,
             key,
-            flight: pending,
+            query: pending,
         })
     }
 
     fn is_server_unresponsive(&self, server: UpstreamServer<'_>) -> bool {
-        let mut unresponsive = lock_ignoring_poison(&self.silent);
+        let mut unresponsive = lock_ignoring_poison(&self.unresponsive);
         unresponsive.retain(|_, since| since.elapsed() < UNRESPONSIVE_MARK_TTL);
-        server.sandbox.is_none() && unresponsive.contains_key(&server.address)
+        server.netns.is_none() && unresponsive.contains_key(&server.address)
     }
 
     /// Marks one of the host's servers as unresponsive, or clears the mark. Servers queried inside
     /// a namespace are not tracked, because each container has a separate Docker server.
     fn set_server_unresponsive(&self, server: UpstreamServer<'_>, is_unresponsive: bool) {
-        let mut unresponsive = lock_ignoring_poison(&self.silent);
-        match (server.sandbox, is_unresponsive) {
+        let mut unresponsive = lock_ignoring_poison(&self.unresponsive);
+        match (server.netns, is_unresponsive) {
             (Some(_), _) => {}
             (None, true) => {
                 unresponsive
@@ -352,16 +358,16 @@ impl DnsForwarder {
 /// The state for forwarding one query through a list of upstream servers.
 struct ForwardingAttempt<'r> {
     forwarder: &'r DnsForwarder,
-    account: ClientQuotaKey,
+    quota_key: ClientQuotaKey,
     query: DnsMessage<'r>,
     options: UpstreamDnsConfig,
     /// The time shortly before a client that uses the host's resolver options gives up.
-    due: Instant,
+    deadline: Instant,
     /// Whether Docker's DNS server cannot reach its upstream, and so times out for all names but
     /// its own.
     is_docker_cut_off: bool,
     /// Whether the query takes a tenant's exit, which may not reach the host's first DNS server.
-    is_by_exit: bool,
+    uses_exit: bool,
 }
 
 /// Returns whether tenants cannot reach a DNS server, because it is link-local, as in some clouds,
@@ -406,7 +412,7 @@ fn choose_better_response(
 
 impl ForwardingAttempt<'_> {
     async fn query_server(&self, server: UpstreamServer<'_>) -> Option<UpstreamResponse> {
-        let permit = self.forwarder.sockets.acquire(self.account).await;
+        let permit = self.forwarder.sockets.acquire(self.quota_key).await;
         let response = permit
             .run_until_evicted(server.query(&self.query, &self.options))
             .await??;
@@ -435,8 +441,14 @@ impl ForwardingAttempt<'_> {
         } else {
             MAX_DELAY_BEFORE_NEXT_SERVER
         };
-        let colocated_response =
-            timeout(wait, self.query_server(UpstreamServer { address, sandbox })).await;
+        let colocated_response = timeout(
+            wait,
+            self.query_server(UpstreamServer {
+                address,
+                netns: sandbox,
+            }),
+        )
+        .await;
         let colocated_response = colocated_response.ok().flatten();
 
         match upstream_response_quality(colocated_response.as_ref()) {
@@ -454,14 +466,14 @@ impl ForwardingAttempt<'_> {
     ) -> ResponseFuture<'a> {
         Box::pin(async move {
             let (&first, others) = servers.split_first()?;
-            let is_cut_off = self.is_by_exit || self.is_docker_cut_off && first.sandbox.is_some();
+            let is_cut_off = self.uses_exit || self.is_docker_cut_off && first.netns.is_some();
             let (head_start, deadline) =
                 if is_cut_off || self.forwarder.is_server_unresponsive(first) {
                     (UNRESPONSIVE_SERVER_WAIT, Instant::now())
                 } else {
                     (
                         MAX_DELAY_BEFORE_NEXT_SERVER.min(self.options.timeout / 5),
-                        self.due,
+                        self.deadline,
                     )
                 };
 

@@ -23,21 +23,21 @@ const RESTART_HINT: &str = "systemctl restart netpipe-dns";
 
 #[derive(Default)]
 pub(super) struct HostListeners {
-    served: HashMap<IpNetwork, (u16, ListenerHandle)>,
+    active: HashMap<IpNetwork, (u16, ListenerHandle)>,
     /// A warning for each address on which the last attempt to listen has failed.
-    refused: Vec<UnrepairedProblemReport>,
+    failures: Vec<UnrepairedProblemReport>,
     /// The nftables table that redirects port 53. `None` while the server listens on no address, or
     /// if the kernel does not support the table.
     redirect: Option<DnsRedirectTable>,
     /// Whether the last update of the redirect table has failed.
-    is_behind: bool,
+    is_redirect_outdated: bool,
 }
 
 impl HostListeners {
     /// Returns whether something has failed that may work later, for example once another DNS
     /// server has exited.
     pub(super) fn needs_retry(&self) -> bool {
-        !self.refused.is_empty() || self.is_behind
+        !self.failures.is_empty() || self.is_redirect_outdated
     }
 
     /// Listens on exactly `addresses`, starting and stopping listeners as needed.
@@ -47,7 +47,7 @@ impl HostListeners {
         addresses: &[IpNetwork],
     ) {
         let obsolete = self
-            .served
+            .active
             .extract_if(|address, _| !addresses.contains(address));
         for (_, (_, mut handle)) in obsolete.collect::<Vec<_>>() {
             // Wait until the sockets are closed, here and in systemd: the address may come back at
@@ -57,28 +57,28 @@ impl HostListeners {
             tokio::time::sleep(SYSTEMD_FD_CLOSE_DELAY).await;
         }
 
-        if self.served.is_empty() && (addresses.is_empty() || self.refused.is_empty()) {
+        if self.active.is_empty() && (addresses.is_empty() || self.failures.is_empty()) {
             self.create_or_drop_redirect_table(!addresses.is_empty());
         }
 
-        self.refused.clear();
+        self.failures.clear();
         let mut started = Vec::new();
         for &address in addresses {
-            if self.served.contains_key(&address) {
+            if self.active.contains_key(&address) {
                 continue;
             }
             match self.start_listener(server, address) {
                 Ok(listener) => {
-                    self.served.insert(address, listener);
+                    self.active.insert(address, listener);
                     started.push(address);
                 }
                 Err(error) => self
-                    .refused
+                    .failures
                     .push(listen_failure_warning(port_53_address(address), error)),
             }
         }
 
-        replace_active_warnings("bridges", self.refused.clone())
+        replace_active_warnings("bridges", self.failures.clone())
             .inspect(|text| tracing::warn!("{text}"));
         close_unused_inherited_sockets("h");
         self.update_redirect_table(server);
@@ -116,13 +116,7 @@ impl HostListeners {
         let netns = ListenerNetns::Host;
         Ok((
             port,
-            server.spawn_listener(
-                sockets,
-                ListenerNetnsAndAddress {
-                    place: netns,
-                    address,
-                },
-            )?,
+            server.spawn_listener(sockets, ListenerNetnsAndAddress { netns, address })?,
         ))
     }
 
@@ -135,24 +129,24 @@ impl HostListeners {
 
         let mut desired = RedirectedServerAndClientIps::default();
         for (address, _) in self
-            .served
+            .active
             .iter()
             .filter(|(_, (port, _))| *port == NETPIPE_DNS_PORT)
         {
             let names = server.names.read_lock();
             let clients = names
-                .plain
+                .without_tenant
                 .local_client_addresses()
                 .filter(|client| address.contains(*client));
             desired
-                .askers
+                .clients
                 .extend(clients.map(|client| (client, address.ip())));
             desired.servers.insert(address.ip());
         }
 
         let description = "cannot redirect DNS queries";
         let result = redirect.write_addresses(desired);
-        self.is_behind = result.is_err();
+        self.is_redirect_outdated = result.is_err();
         raise_or_clear_failure_warning(description, result.err(), RESTART_HINT)
             .inspect(|text| tracing::warn!("{text}"));
     }

@@ -50,7 +50,7 @@ pub(super) async fn wait_until_readable(fd: Option<OwnedFd>) {
 pub(super) async fn wait_until_server_unneeded(server: &DnsServer) {
     let state_dir = &server.settings.state_dir;
     let is_service = std::env::var_os("NOTIFY_SOCKET").is_some();
-    let attachments_changed = Arc::clone(&server.names.read_lock().own_changed);
+    let attachments_changed = Arc::clone(&server.names.read_lock().local_attachments_changed);
 
     loop {
         // Watch the lock directory to notice a starting agent, which writes its PID into its lock

@@ -61,22 +61,22 @@ const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(500);
 struct DnsServer {
     settings: ResolvedHostOptions,
     names: NameCache,
-    questions: PerClientQuota<crate::ClientQuotaKey>,
-    connections: PerClientQuota<crate::ClientQuotaKey>,
+    query_quota: PerClientQuota<crate::ClientQuotaKey>,
+    connection_quota: PerClientQuota<crate::ClientQuotaKey>,
     hosts: std::sync::Mutex<crate::HostsFileCache>,
-    others: DnsForwarder,
+    forwarder: DnsForwarder,
     /// The namespace of each tenant's router in which the server listens.
     routers: std::sync::Mutex<BTreeMap<TenantName, ServersQueriedInsideNetns>>,
     fallbacks: FallbackDnsBlockSymlinkDir,
     reserved: std::sync::Mutex<NeverForwardedNames>,
-    addresses: std::sync::Mutex<ResolvConfUpdater>,
+    resolv_conf_updater: std::sync::Mutex<ResolvConfUpdater>,
     identity: Vec<u8>,
     /// Passes on the control requests that end the process.
-    orders: mpsc::Sender<DnsControlRequest>,
+    shutdown_requests: mpsc::Sender<DnsControlRequest>,
     /// Set to true at shutdown. Each unanswered query or connection holds a receiver, so the server
     /// can wait for them.
-    is_ending: watch::Sender<bool>,
-    learner: ResolvedIpsNftWriter,
+    is_shutting_down: watch::Sender<bool>,
+    resolved_ips_writer: ResolvedIpsNftWriter,
     histories: DnsQueryHistories,
 }
 
@@ -136,21 +136,21 @@ pub fn run_dns_server(
     });
 
     let server = Arc::new(DnsServer {
-        learner: ResolvedIpsNftWriter::new(settings.clone()),
+        resolved_ips_writer: ResolvedIpsNftWriter::new(settings.clone()),
         histories: DnsQueryHistories::default(),
         settings,
         names,
-        questions: limits::new_query_quota(),
-        connections: limits::new_tcp_connection_quota(),
+        query_quota: limits::new_query_quota(),
+        connection_quota: limits::new_tcp_connection_quota(),
         hosts: std::sync::Mutex::default(),
-        others: DnsForwarder::new(),
+        forwarder: DnsForwarder::new(),
         routers: std::sync::Mutex::default(),
         fallbacks,
         reserved: NeverForwardedNames::load(state_dir.join("dns-names")).into(),
-        addresses: std::sync::Mutex::default(),
+        resolv_conf_updater: std::sync::Mutex::default(),
         identity,
-        orders: shutdown_sender,
-        is_ending: watch::Sender::new(false),
+        shutdown_requests: shutdown_sender,
+        is_shutting_down: watch::Sender::new(false),
     });
 
     let signal = interrupt
@@ -194,7 +194,8 @@ impl DnsServer {
         self.names.wait_for_initial_load().await;
         let needs_retry = self.listen_on_bridges(&listeners).await;
 
-        let local_attachments_changed = Arc::clone(&self.names.read_lock().own_changed);
+        let local_attachments_changed =
+            Arc::clone(&self.names.read_lock().local_attachments_changed);
         // Update the redirects without debouncing, because a new container sends queries at once.
         let update_redirects = async {
             loop {
@@ -248,8 +249,8 @@ impl DnsServer {
             }
         }
 
-        self.is_ending.send_replace(true);
-        let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, self.is_ending.closed()).await;
+        self.is_shutting_down.send_replace(true);
+        let _ = tokio::time::timeout(SHUTDOWN_GRACE_PERIOD, self.is_shutting_down.closed()).await;
         fd_store::disable_fd_removal_on_drop();
         match request {
             Some(DnsControlRequest::Restart) => Err(fd_store::reexec_with_stored_fds()),
@@ -288,7 +289,7 @@ impl DnsServer {
         self.names.reload_local_copy_if_offline().await;
         let mut listeners = listeners.lock().await;
         listeners.set_listen_addresses(self, &addresses).await;
-        if lock_ignoring_poison(&self.addresses).have_listen_addresses_changed(&servers) {
+        if lock_ignoring_poison(&self.resolv_conf_updater).have_listen_addresses_changed(&servers) {
             let server = Arc::clone(self);
             tokio::task::spawn_blocking(move || server.update_resolv_confs());
         }
@@ -296,7 +297,7 @@ impl DnsServer {
     }
 
     fn update_resolv_confs(&self) {
-        let mut updater = lock_ignoring_poison(&self.addresses);
+        let mut updater = lock_ignoring_poison(&self.resolv_conf_updater);
         let (servers, containers, joined) = {
             let state = self.names.read_lock();
             let cookies = state.containers.netns_cookies();
@@ -304,7 +305,7 @@ impl DnsServer {
                 cookies.map(|cookie| (cookie, state.containers.get_container(cookie))),
             );
             (
-                state.plain.servers.clone(),
+                state.without_tenant.servers.clone(),
                 containers,
                 state.joined.clone(),
             )

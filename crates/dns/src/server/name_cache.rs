@@ -53,9 +53,9 @@ pub struct NameCache {
     pub cache: RecordCache,
     settings: ResolvedHostOptions,
     /// When the last sync with the store began. The mutex is held during a sync.
-    synced: Arc<Mutex<Option<Instant>>>,
+    last_sync: Arc<Mutex<Option<Instant>>>,
     /// When the local copy was last read. `None` while all names come from the cache.
-    copied: Mutex<Option<Instant>>,
+    last_copy_read: Mutex<Option<Instant>>,
     outage_checked: Mutex<Instant>,
 }
 
@@ -70,7 +70,7 @@ pub struct CachedNamesAndAttachments {
     pub owners: NameOwnerHistory,
     /// The last owner of each freed tenant address on this host. Kept because a short-lived
     /// container has often exited before `netpipe denied` is run.
-    pub ended: BoundedMap<(TenantName, IpAddr), AttachmentRecord>,
+    pub last_owners: BoundedMap<(TenantName, IpAddr), AttachmentRecord>,
     /// The number of this host's attachments whose container Docker has not yet reported.
     pub starting: isize,
     host: String,
@@ -78,14 +78,14 @@ pub struct CachedNamesAndAttachments {
     /// to another container.
     boot: String,
     /// This host's raw attachment records, by store key.
-    own: BTreeMap<Vec<u8>, Vec<u8>>,
+    local_records: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Whether the networks, services and other hosts' names have been loaded, from the store or
     /// from the disk.
     pub has_networks: bool,
     /// Notified when this host's attachments have changed.
-    pub own_changed: Arc<Notify>,
+    pub local_attachments_changed: Arc<Notify>,
     /// The tenants whose networks have changed since [`NameCache::take_changed_tenants`].
-    tenants: BTreeSet<TenantName>,
+    changed_tenants: BTreeSet<TenantName>,
     /// Notified when a tenant is added to `changed_tenants`.
     pub tenants_changed: Arc<Notify>,
 }
@@ -106,7 +106,7 @@ impl CachedNamesAndAttachments {
         excluded_hosts: ExcludedBackendHosts,
     ) -> Self {
         let mut names = NameTablesByTenant::default();
-        names.withheld = excluded_hosts;
+        names.excluded_hosts = excluded_hosts;
         Self {
             names,
             liveness: HostLiveness::new(&host),
@@ -139,26 +139,26 @@ impl CachedNamesAndAttachments {
         match change {
             RecordChange::OwnAttachment(record) => {
                 let before = match record.now.bytes {
-                    Some(current) => self.own.insert(key.to_vec(), current.to_vec()),
-                    None => self.own.remove(key),
+                    Some(current) => self.local_records.insert(key.to_vec(), current.to_vec()),
+                    None => self.local_records.remove(key),
                 };
                 if before.as_deref() == record.now.bytes {
                     return;
                 }
 
-                self.own_changed.notify_waiters();
-                self.own_changed.notify_one();
+                self.local_attachments_changed.notify_waiters();
+                self.local_attachments_changed.notify_one();
 
                 // After an outage, the previous record that was applied is the local copy's, which
                 // may differ from the cache's.
                 let before = before.as_deref();
                 let current = record.now.bytes;
                 if before == record.before.bytes {
-                    self.apply_attachment_change(record)
+                    self.apply_attachment_change(record);
                 } else {
                     self.apply_attachment_change(&RecordBeforeAndAfter::for_attachment(
                         key, before, current,
-                    ))
+                    ));
                 }
             }
             RecordChange::OtherAttachment(record) if record.before.bytes != record.now.bytes => {
@@ -171,7 +171,7 @@ impl CachedNamesAndAttachments {
                 }
             }
             RecordChange::Drain(host, drain) => {
-                let drained = &mut self.names.withheld.drained;
+                let drained = &mut self.names.excluded_hosts.drained;
                 drained.remove(host);
                 drained.extend(drain.now.exists().then(|| host.clone()));
             }
@@ -198,10 +198,10 @@ impl CachedNamesAndAttachments {
                     MapEditKind::Remove
                         if is_local && self.names.is_client_record_missing(Some(&key.0), key.1) =>
                     {
-                        self.ended
+                        self.last_owners
                             .insert(key, record.clone(), MAX_REMEMBERED_STOPPED);
                     }
-                    _ => drop(self.ended.remove(&key)),
+                    _ => drop(self.last_owners.remove(&key)),
                 }
             }
 
@@ -225,7 +225,7 @@ impl CachedNamesAndAttachments {
     ) {
         for (edit, NetworkRecord { spec, .. }) in remove_old_then_add_new_edits(record) {
             if let Some(tenant) = &spec.tenant {
-                self.tenants.insert(tenant.clone());
+                self.changed_tenants.insert(tenant.clone());
                 self.tenants_changed.notify_one();
                 if spec.outbound.is_some() || spec.exit.is_some() {
                     // An outbound list or an exit makes netpipe answer in spite of
@@ -242,7 +242,10 @@ impl CachedNamesAndAttachments {
 
     /// Replaces this host's attachments with the raw `records`.
     fn replace_local_attachments(&mut self, records: &BTreeMap<Vec<u8>, Vec<u8>>) {
-        let removed = self.own.keys().filter(|key| !records.contains_key(*key));
+        let removed = self
+            .local_records
+            .keys()
+            .filter(|key| !records.contains_key(*key));
         for key in removed.cloned().collect::<Vec<_>>() {
             self.apply_record_change(&key, &RecordChange::new(&self.host, &key, None, None));
         }
@@ -262,13 +265,13 @@ impl CachedNamesAndAttachments {
                 host,
                 boot,
                 JoinedDockerEndpoints::default(),
-                state.withheld.clone(),
+                state.excluded_hosts.clone(),
             )
         };
 
         new_state.owners = read_lock(shared).owners.clone();
         new_state.owners.clear_attachment_index();
-        new_state.names.withheld.drained.clear();
+        new_state.names.excluded_hosts.drained.clear();
         new_state.has_networks = true;
 
         for prefix in [
@@ -291,14 +294,15 @@ impl CachedNamesAndAttachments {
         new_state
             .liveness
             .set_present_agents(&agents.collect(), Instant::now());
-        new_state.names.plain.servers = std::mem::take(&mut state.names.plain.servers);
+        new_state.names.without_tenant.servers =
+            std::mem::take(&mut state.names.without_tenant.servers);
 
-        new_state.tenants.append(&mut state.tenants);
+        new_state.changed_tenants.append(&mut state.changed_tenants);
         let tenants = state.all_name_tables().filter_map(NameTable::tenant);
-        new_state.tenants.extend(tenants.cloned());
+        new_state.changed_tenants.extend(tenants.cloned());
         new_state.tenants_changed = Arc::clone(&state.tenants_changed);
         new_state.tenants_changed.notify_one();
-        new_state.own_changed = Arc::clone(&state.own_changed);
+        new_state.local_attachments_changed = Arc::clone(&state.local_attachments_changed);
         new_state.joined = state.joined.clone();
 
         for cookie in (state.containers.netns_cookies()).chain(new_state.containers.netns_cookies())
@@ -360,8 +364,8 @@ impl NameCache {
             names,
             cache,
             settings,
-            synced: Arc::default(),
-            copied: Mutex::default(),
+            last_sync: Arc::default(),
+            last_copy_read: Mutex::default(),
             outage_checked: Instant::now().into(),
         }
     }
@@ -384,12 +388,12 @@ impl NameCache {
     }
 
     pub fn set_listen_addresses(&self, servers: Vec<(IfName, IpNetwork)>) {
-        write_lock(&self.names).names.plain.servers = servers;
+        write_lock(&self.names).names.without_tenant.servers = servers;
     }
 
     /// Returns the tenants whose networks have changed since the last call.
     pub fn take_changed_tenants(&self) -> BTreeSet<TenantName> {
-        std::mem::take(&mut write_lock(&self.names).tenants)
+        std::mem::take(&mut write_lock(&self.names).changed_tenants)
     }
 
     /// Reads this host's names from the local copy while the store is unreachable, and from the cache otherwise.
@@ -417,7 +421,7 @@ impl NameCache {
             (self.cache).set_store_unresponsive(remote.has_known_outage(&self.settings.state_dir));
         }
 
-        let mut last_copy_read = self.copied.lock().await;
+        let mut last_copy_read = self.last_copy_read.lock().await;
         if self.cache.is_current() && !self.cache.is_store_unresponsive() {
             if last_copy_read.take().is_some() {
                 self.cache.read_contents(|contents| {
@@ -492,14 +496,14 @@ impl NameCache {
 
         if matches!(
             quota_key(),
-            Some(ClientQuotaKey::Stranger | ClientQuotaKey::Tenant(_))
+            Some(ClientQuotaKey::Unknown | ClientQuotaKey::Tenant(_))
         ) {
             self.refresh().await;
         }
         if tenant.is_some() && self.read_lock().is_client_record_missing(tenant, client) {
             self.wait_for_latest_records().await;
         }
-        quota_key().is_some_and(|key| key != ClientQuotaKey::Stranger)
+        quota_key().is_some_and(|key| key != ClientQuotaKey::Unknown)
     }
 
     /// Syncs the names with the store, unless that has just been done.
@@ -518,7 +522,7 @@ impl NameCache {
         let cache = self.cache.clone();
         let sync = async {
             // One store request serves all waiting queries, and continues after they have timed out.
-            let mut last_sync = Arc::clone(&self.synced).lock_owned().await;
+            let mut last_sync = Arc::clone(&self.last_sync).lock_owned().await;
             if last_sync.is_none_or(|last_sync| last_sync + max_age < requested_at) {
                 *last_sync = Some(Instant::now());
                 let _ =

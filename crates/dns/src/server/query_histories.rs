@@ -45,7 +45,7 @@ fn find_last_owner_of_freed_ip<'k>(
     state: &'k CachedNamesAndAttachments,
     (tenant, clients): &AttachmentKey,
 ) -> Option<&'k AttachmentRecord> {
-    state.ended.get(&(tenant.clone(), *clients.first()?))
+    state.last_owners.get(&(tenant.clone(), *clients.first()?))
 }
 
 /// Returns whether the container with `cookie` is still the most recent owner of the attachment's
@@ -90,7 +90,7 @@ impl DnsQueryHistories {
         edit: impl Fn(&mut DnsQueryHistory),
     ) {
         let mut histories = lock_ignoring_poison(&self.0);
-        for attachment in &policy.exits {
+        for attachment in &policy.attachments {
             let key = (attachment.tenant.clone(), attachment.clients.clone());
             let cookie = find_netns_cookie(state, &key);
             if histories
@@ -149,7 +149,7 @@ impl DnsQueryHistories {
                 Some(record) => OutboundDnsPolicy::for_removed_attachment(state, record),
                 None => OutboundDnsPolicy::for_client_address(state, Some(&key.0), *key.1.first()?),
             };
-            if policy.exits.is_empty() || !is_latest_address_owner(state, key, *cookie) {
+            if policy.attachments.is_empty() || !is_latest_address_owner(state, key, *cookie) {
                 return None;
             }
 

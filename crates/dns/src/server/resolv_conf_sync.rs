@@ -67,8 +67,8 @@ impl ResolvConfUpdater {
                 && let Some(file) = starting::find_podman_resolv_conf(id)
             {
                 let _ = ResolvConf::edit_file(&file, |conf| {
-                    conf.engines =
-                        replace_nameservers_in_text(&conf.engines, &self.former, nameserver);
+                    conf.engine_lines =
+                        replace_nameservers_in_text(&conf.engine_lines, &self.former, nameserver);
                 });
             }
         }
@@ -85,12 +85,12 @@ impl ResolvConfUpdater {
         servers: &BridgeListenAddresses,
     ) -> bool {
         let nameserver = find_nameserver_for_container(servers, container);
-        let Some(listed) = conf.listed else {
+        let Some(listed) = conf.netpipe_server else {
             let earlier = nameserver.and_then(|_| self.unlisted.remove(&cookie));
-            conf.listed = earlier
+            conf.netpipe_server = earlier
                 .zip(nameserver)
                 .map(|(listed, server)| NetpipeNameserver { server, ..listed });
-            return conf.listed.is_some();
+            return conf.netpipe_server.is_some();
         };
 
         let mut in_subnet = container.links.iter().filter(|link| {
@@ -109,13 +109,13 @@ impl ResolvConfUpdater {
         }
 
         match nameserver {
-            Some(server) => conf.listed = Some(NetpipeNameserver { server, ..listed }),
+            Some(server) => conf.netpipe_server = Some(NetpipeNameserver { server, ..listed }),
             // Keep the entry if it is the only name server: an outbound access list allows no other
             // server.
-            None if conf.is_alone => {}
+            None if conf.is_only_server => {}
             None => self
                 .unlisted
-                .extend(conf.listed.take().map(|entry| (cookie, entry))),
+                .extend(conf.netpipe_server.take().map(|entry| (cookie, entry))),
         }
         false
     }

@@ -63,7 +63,7 @@ struct WriterState {
     settings: ResolvedHostOptions,
     /// The store's ID. `None` until the first answer needs it.
     store: Option<StoreId>,
-    ledger: ResolvedIpsLru,
+    lru: ResolvedIpsLru,
 }
 
 impl WriterState {
@@ -80,7 +80,7 @@ impl WriterState {
     }
 
     fn write_entries(&mut self, tenant: &TenantName, entries: Vec<AllowedDnsAnswer>) -> Result<()> {
-        let (new, evicted) = self.ledger.insert_and_evict(tenant, entries);
+        let (new, evicted) = self.lru.insert_and_evict(tenant, entries);
         update_resolved_ips(&self.router_netns_name(tenant)?, &new, &evicted)
     }
 }
@@ -94,7 +94,7 @@ impl ResolvedIpsNftWriter {
         Self(Arc::new(Mutex::new(WriterState {
             settings,
             store: None,
-            ledger: ResolvedIpsLru::default(),
+            lru: ResolvedIpsLru::default(),
         })))
     }
 
@@ -152,7 +152,7 @@ mod tests {
         let entry = |client: u8, nth: usize| AllowedDnsAnswer {
             domain: list.domains().next().unwrap().clone(),
             client: [10, 0, 0, client].into(),
-            told: netpipe_tenants::access::desired::ResolvedIpOrCnameTarget::Address(
+            answer: netpipe_tenants::access::desired::ResolvedIpOrCnameTarget::Address(
                 Ipv4Addr::from(nth as u32).into(),
             ),
         };

@@ -20,7 +20,7 @@ pub(super) struct OutboundFilteredQuery {
     /// The queried name in lower case. Empty if it is not plain text, so that no list could contain
     /// it.
     name: String,
-    pub(super) resolves: NamePolicyVerdict,
+    pub(super) verdict: NamePolicyVerdict,
     /// The upstream routes to try, in order.
     routes: Vec<ClientUpstreamRoute>,
 }
@@ -36,7 +36,7 @@ impl OutboundFilteredQuery {
         // outbound list would block or log each query. So Docker's server comes first only for
         // names that may be its own.
         let uses_docker_dns = client
-            .sandbox
+            .netns_upstreams
             .as_ref()
             .is_some_and(ServersQueriedInsideNetns::uses_docker_dns);
         let is_external_name = || {
@@ -45,21 +45,21 @@ impl OutboundFilteredQuery {
         };
 
         let direct = ClientUpstreamRoute {
-            sandbox: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
+            netns_upstreams: container.and_then(ContainerDnsAttachments::custom_dns_upstreams),
             ..client.clone()
         };
         let routes = if policy.blocks_docker_dns() {
             vec![direct]
         } else if uses_docker_dns && policy.may_filter_docker_dns_traffic() && is_external_name() {
             let mut docker_only = client;
-            docker_only.asks_host = false;
+            docker_only.uses_host_servers = false;
             vec![direct, docker_only]
         } else {
             vec![client]
         };
 
         Self {
-            resolves: policy.verdict_for_name(&name),
+            verdict: policy.verdict_for_name(&name),
             policy,
             name,
             routes,
@@ -96,12 +96,12 @@ impl DnsServer {
         };
 
         let query_kind = crate::classify_query_by_record_type(query);
-        let mut verdict = filtered.resolves;
+        let mut verdict = filtered.verdict;
 
         // For each list, collect the domains that match the name, or whose earlier answers have
         // referred the client to the name.
         let mut domains = Vec::new();
-        for attachment in &policy.exits {
+        for attachment in &policy.attachments {
             let (matching, others): (Vec<_>, Vec<_>) = attachment
                 .list
                 .domains()
@@ -112,7 +112,7 @@ impl DnsServer {
                 &[ResolvedIpOrCnameTarget::Name(name.clone())],
             );
             let referrals = self
-                .learner
+                .resolved_ips_writer
                 .find_existing_entries(&attachment.tenant, candidates)
                 .await;
             if !referrals.is_empty() {
@@ -163,7 +163,7 @@ impl DnsServer {
         let targets = crate::response::extract_cname_srv_mx_targets(&answer);
         // Renew the referral too, so that a client that only queries the referred name stays
         // allowed to.
-        let referred_name = (verdict != filtered.resolves).then_some(name);
+        let referred_name = (verdict != filtered.verdict).then_some(name);
         let names = targets
             .iter()
             .chain(referred_name)
@@ -177,9 +177,9 @@ impl DnsServer {
                 .chain(names),
         );
 
-        for (attachment, domains) in policy.exits.iter().zip(&domains) {
+        for (attachment, domains) in policy.attachments.iter().zip(&domains) {
             let entries = build_allowed_answer_set_elements(domains, &attachment.clients, &answers);
-            self.learner
+            self.resolved_ips_writer
                 .write_entries(&attachment.tenant, entries)
                 .await?;
         }

@@ -96,7 +96,7 @@ impl NetnsDirWatcher {
 
 #[derive(Default)]
 struct RouterListeners {
-    served: BTreeMap<TenantName, RouterListener>,
+    active: BTreeMap<TenantName, RouterListener>,
     /// The watch on /run/netns. `None` until there is a tenant.
     watch: Option<NetnsDirWatcher>,
 }
@@ -157,7 +157,7 @@ impl RouterListeners {
         tenant: &TenantName,
     ) -> Result<()> {
         let desired_gateways = server.names.read_lock().tenant_gateways(tenant);
-        let previous = self.served.remove(tenant);
+        let previous = self.active.remove(tenant);
         if desired_gateways.is_empty() {
             lock_ignoring_poison(&server.routers).remove(tenant);
             return Ok(());
@@ -195,7 +195,7 @@ impl RouterListeners {
             }
         }
 
-        self.served
+        self.active
             .insert(tenant.clone(), RouterListener { inode, gateways });
         outcome
     }
@@ -212,7 +212,7 @@ fn listen_on_router_gateway(
     let sockets = netns.run_inside(|| UdpAndTcpSockets::inherit_or_bind(&name, address))?;
 
     let location = ListenerNetnsAndAddress {
-        place: ListenerNetns::Router(tenant.clone()),
+        netns: ListenerNetns::Router(tenant.clone()),
         address: gateway.into(),
     };
     let handle = sockets.and_then(|sockets| server.spawn_listener(sockets, location));

@@ -43,7 +43,7 @@ const TCP_SEND_BUFFER_BYTES: usize = 32 << 10;
 
 /// The network namespace and the address in which a socket listens.
 pub(super) struct ListenerNetnsAndAddress {
-    pub(super) place: ListenerNetns,
+    pub(super) netns: ListenerNetns,
     pub(super) address: IpNetwork,
 }
 
@@ -57,7 +57,7 @@ pub(super) enum ListenerNetns {
 
 impl ListenerNetnsAndAddress {
     pub(super) fn tenant(&self) -> Option<&TenantName> {
-        match &self.place {
+        match &self.netns {
             ListenerNetns::Router(tenant) => Some(tenant),
             _ => None,
         }
@@ -67,7 +67,7 @@ impl ListenerNetnsAndAddress {
 /// Keeps a listener running until it is dropped. Dropping it also ends the listener's pending
 /// queries and connections, since each of their sockets would keep a deleted router alive.
 pub(super) struct ListenerHandle {
-    _kept: [StoredFdGuard; 2],
+    _stored_fds: [StoredFdGuard; 2],
     pub(super) tasks: JoinSet<()>,
 }
 
@@ -88,7 +88,7 @@ impl DnsServer {
             );
         });
         Ok(ListenerHandle {
-            _kept: stored_fds,
+            _stored_fds: stored_fds,
             tasks,
         })
     }
@@ -101,7 +101,7 @@ impl DnsServer {
         location: &ListenerNetnsAndAddress,
         client: IpAddr,
     ) -> Option<ClientQuotaKey> {
-        if let ListenerNetns::Container(cookie) = location.place {
+        if let ListenerNetns::Container(cookie) = location.netns {
             return Some(ClientQuotaKey::Container(cookie));
         }
         let state = self.names.read_lock();
@@ -128,7 +128,7 @@ impl DnsServer {
                 .is_ok()
         {
             while tasks.try_join_next().is_some() {}
-            match *self.is_ending.borrow() {
+            match *self.is_shutting_down.borrow() {
                 false => self.read_datagrams(&socket, location, &mut backlog),
                 true if backlog.is_empty() => break,
                 true => {}
@@ -143,10 +143,10 @@ impl DnsServer {
                     server: location.address,
                     by_tcp: false,
                 };
-                let unanswered = self.is_ending.subscribe();
+                let unanswered = self.is_shutting_down.subscribe();
                 tasks.spawn(async move {
                     let _unanswered = unanswered;
-                    let permit = this.questions.acquire(quota_key).await;
+                    let permit = this.query_quota.acquire(quota_key).await;
                     let answered = permit.run_until_evicted(async {
                         let answer = this.answer_query(&question, client, &location).await?;
                         socket.send_to(&answer, from).await.ok()
@@ -187,7 +187,7 @@ impl DnsServer {
         location: &Arc<ListenerNetnsAndAddress>,
     ) {
         let mut tasks = JoinSet::new();
-        while !*self.is_ending.borrow() {
+        while !*self.is_shutting_down.borrow() {
             let (stream, from) =
                 match await_while_reaping_tasks(&mut tasks, listener.accept()).await {
                     Ok(accepted) => accepted,
@@ -207,8 +207,8 @@ impl DnsServer {
                 continue;
             };
 
-            let unanswered = self.is_ending.subscribe();
-            let permit = self.connections.acquire(quota_key).await;
+            let unanswered = self.is_shutting_down.subscribe();
+            let permit = self.connection_quota.acquire(quota_key).await;
             let connection = permit.run_until_evicted(Arc::clone(self).serve_tcp_connection(
                 stream,
                 client,
@@ -257,7 +257,7 @@ impl DnsServer {
                 let queue = queue.clone();
                 let location = Arc::clone(&location);
                 tokio::spawn(async move {
-                    let permit = this.questions.acquire(quota_key).await;
+                    let permit = this.query_quota.acquire(quota_key).await;
                     let answered = permit.run_until_evicted(async {
                         let answer = this.answer_query(&question, client, &location).await?;
                         queue.send(answer).await.ok()

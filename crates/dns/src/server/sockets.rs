@@ -15,9 +15,9 @@ use netpipe_sys::fd_store::{self, StoredFdGuard};
 pub(super) const SYSTEMD_FD_CLOSE_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) struct UdpAndTcpSockets {
-    datagrams: OwnedFd,
-    streams: OwnedFd,
-    kept: [StoredFdGuard; 2],
+    udp: OwnedFd,
+    tcp: OwnedFd,
+    stored_fds: [StoredFdGuard; 2],
 }
 
 impl UdpAndTcpSockets {
@@ -32,9 +32,9 @@ impl UdpAndTcpSockets {
         let (udp, udp_guard) = open('u', SockType::Datagram)?;
         let (tcp, tcp_guard) = open('t', SockType::Stream)?;
         Ok(Self {
-            datagrams: udp,
-            streams: tcp,
-            kept: [udp_guard, tcp_guard],
+            udp,
+            tcp,
+            stored_fds: [udp_guard, tcp_guard],
         })
     }
 
@@ -43,9 +43,9 @@ impl UdpAndTcpSockets {
         self,
     ) -> io::Result<(UdpSocket, TcpListener, [StoredFdGuard; 2])> {
         Ok((
-            UdpSocket::from_std(self.datagrams.into())?,
-            TcpListener::from_std(self.streams.into())?,
-            self.kept,
+            UdpSocket::from_std(self.udp.into())?,
+            TcpListener::from_std(self.tcp.into())?,
+            self.stored_fds,
         ))
     }
 }

@@ -29,7 +29,7 @@ pub type UpstreamResponse = (UpstreamResponseQuality, Vec<u8>);
 pub struct UpstreamServer<'s> {
     pub address: SocketAddr,
     /// The namespace from which the server is queried. `None` means the host's.
-    pub sandbox: Option<&'s ServersQueriedInsideNetns>,
+    pub netns: Option<&'s ServersQueriedInsideNetns>,
 }
 
 impl UpstreamServer<'_> {
@@ -43,7 +43,7 @@ impl UpstreamServer<'_> {
         let exchange = async {
             let response = self.query_with_tcp_fallback(query, options).await?;
             // Retry without EDNS, which old servers reject (RFC 6891 section 7).
-            if response.0 == UpstreamResponseQuality::Misread
+            if response.0 == UpstreamResponseQuality::NotUnderstood
                 && let Some(plain) = query.copy_without_edns()
             {
                 return self
@@ -87,7 +87,7 @@ impl UpstreamServer<'_> {
         self,
         socket: impl FnOnce() -> io::Result<T> + Send,
     ) -> io::Result<T> {
-        match self.sandbox {
+        match self.netns {
             Some(netns) => netns.run_in_netns(socket).ok_or(ErrorKind::NotFound)?,
             None => socket(),
         }
@@ -97,7 +97,7 @@ impl UpstreamServer<'_> {
     /// Docker's DNS server without being redirected to netpipe.
     fn source_address(self) -> SocketAddr {
         let ip = match self.address.ip() {
-            DOCKER_DNS_IP if self.sandbox.is_some() => FORWARDER_SOURCE_IP,
+            DOCKER_DNS_IP if self.netns.is_some() => FORWARDER_SOURCE_IP,
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
@@ -107,7 +107,7 @@ impl UpstreamServer<'_> {
     /// Returns the address to query. Docker's DNS server is queried on its real port, because its
     /// NAT rules for port 53 may have been removed.
     fn destination_address(self, by_tcp: bool) -> SocketAddr {
-        let docker_netns = self.sandbox.filter(|_| self.address.ip() == DOCKER_DNS_IP);
+        let docker_netns = self.netns.filter(|_| self.address.ip() == DOCKER_DNS_IP);
         let ports =
             docker_netns.and_then(ServersQueriedInsideNetns::repair_nat_or_get_docker_ports);
         ports.map_or(self.address, |ports| {

@@ -50,7 +50,7 @@ pub fn unblock_embedded_dns() -> Result<()> {
 /// 53, which the container's own rules may redirect elsewhere.
 pub fn restore_nat_or_find_dns_ports() -> Option<[u16; 2]> {
     match docker_dns::read_nat_removal_state().ok()? {
-        DockerDnsNatRemovalState::Missed
+        DockerDnsNatRemovalState::RemovedButNeeded
             if make_embedded_dns_fail_fast()
                 .and_then(|()| restore_docker_nat_rules())
                 .is_ok() =>

@@ -39,13 +39,13 @@ const CLIENTS_SET: &str = "askers";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RedirectedServerAndClientIps {
     pub servers: BTreeSet<IpAddr>,
-    pub askers: BTreeSet<(IpAddr, IpAddr)>,
+    pub clients: BTreeSet<(IpAddr, IpAddr)>,
 }
 
 pub struct DnsRedirectTable {
     _kept: StoredFdGuard,
     table: SocketOwnedTable,
-    now: RedirectedServerAndClientIps,
+    current: RedirectedServerAndClientIps,
 }
 
 impl DnsRedirectTable {
@@ -65,12 +65,12 @@ impl DnsRedirectTable {
         Ok(Self {
             _kept: stored_fd,
             table: SocketOwnedTable::from_socket("dns", socket).or_fail_with(error_message)?,
-            now: RedirectedServerAndClientIps::default(),
+            current: RedirectedServerAndClientIps::default(),
         })
     }
 
     pub fn write_addresses(&mut self, desired: RedirectedServerAndClientIps) -> Result<()> {
-        if desired == self.now {
+        if desired == self.current {
             return Ok(());
         }
 
@@ -88,7 +88,7 @@ impl DnsRedirectTable {
                 .iter()
                 .map(|ip| element(SERVERS_SET, &[*ip])),
         );
-        for (client, server) in &desired.askers {
+        for (client, server) in &desired.clients {
             elements.push(element(CLIENTS_SET, &[*client, *server]));
         }
 
@@ -96,7 +96,7 @@ impl DnsRedirectTable {
             .table
             .replace_set_elements(&build_server_and_client_nft_sets(), &elements);
         result.or_fail_with(|| "cannot change the nftables table `netpipe-dns`".into())?;
-        self.now = desired;
+        self.current = desired;
         Ok(())
     }
 }

@@ -38,14 +38,14 @@ pub struct NetpipeNameserver {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvConf {
     /// netpipe's entry, or `None` if netpipe is not listed.
-    pub listed: Option<NetpipeNameserver>,
+    pub netpipe_server: Option<NetpipeNameserver>,
     /// Whether the engine's servers are commented out while netpipe is listed.
-    pub is_alone: bool,
+    pub is_only_server: bool,
     /// Whether the engine's servers are commented out for as long as netpipe's DNS server is in
     /// use. This is needed because musl queries all servers at once.
     pub hides_fallback: bool,
     /// The file's text without netpipe's lines.
-    pub engines: String,
+    pub engine_lines: String,
 }
 
 impl ResolvConf {
@@ -56,7 +56,7 @@ impl ResolvConf {
     /// Returns whether Docker's embedded server is the only name server that the engine has listed.
     /// A file with other servers has been customised.
     pub fn has_only_docker_nameserver(&self) -> bool {
-        parse_nameservers(&self.engines) == [DOCKER_DNS_IP]
+        parse_nameservers(&self.engine_lines) == [DOCKER_DNS_IP]
     }
 
     /// Writes the file if `edit` changes it.
@@ -106,16 +106,16 @@ impl ResolvConf {
             .lines()
             .any(|line| line.starts_with(HIDDEN_BY_ACCESS_LIST_PREFIX));
         Self {
-            listed: netpipe_server,
-            is_alone: is_only_server,
+            netpipe_server,
+            is_only_server,
             hides_fallback: text.contains(HIDDEN_FALLBACK_PREFIX),
-            engines: engine_lines,
+            engine_lines,
         }
     }
 
     fn render(&self) -> String {
-        let engine_lines = &self.engines;
-        let Some(NetpipeNameserver { server, process }) = self.listed else {
+        let engine_lines = &self.engine_lines;
+        let Some(NetpipeNameserver { server, process }) = self.netpipe_server else {
             return engine_lines.clone();
         };
 
@@ -124,7 +124,7 @@ impl ResolvConf {
         let mut text = format!("{NETPIPE_MARKER_COMMENT}{pid_comment}\nnameserver {server}\n");
         for line in engine_lines.split_inclusive('\n') {
             for (is_hidden, prefix) in [
-                (self.is_alone, HIDDEN_BY_ACCESS_LIST_PREFIX),
+                (self.is_only_server, HIDDEN_BY_ACCESS_LIST_PREFIX),
                 (self.hides_fallback, HIDDEN_FALLBACK_PREFIX),
             ] {
                 text.extend((is_hidden && !parse_nameservers(line).is_empty()).then_some(prefix));
@@ -221,14 +221,14 @@ mod tests {
             for process in [None, Some(7)] {
                 let file = ResolvConf {
                     hides_fallback: engine_lines.starts_with('#'),
-                    listed: Some(NetpipeNameserver { server, process }),
-                    is_alone: process.is_some() && !engine_lines.is_empty(),
-                    engines: engine_lines.into(),
+                    netpipe_server: Some(NetpipeNameserver { server, process }),
+                    is_only_server: process.is_some() && !engine_lines.is_empty(),
+                    engine_lines: engine_lines.into(),
                 };
 
                 let text = file.render();
                 let is_only_server = super::parse_nameservers(&text) == [server];
-                let hides_engine_servers = file.is_alone || file.hides_fallback;
+                let hides_engine_servers = file.is_only_server || file.hides_fallback;
                 assert_eq!(
                     is_only_server,
                     hides_engine_servers || engine_lines.is_empty()
@@ -238,14 +238,17 @@ mod tests {
 
                 // The container adds a line.
                 let added = ResolvConf::parse(&format!("{text}options edns0\n"));
-                assert_eq!(added.engines, format!("{engine_lines}options edns0\n"));
+                assert_eq!(added.engine_lines, format!("{engine_lines}options edns0\n"));
             }
         }
 
         let bare = ResolvConf::parse(&format!(
             "{NETPIPE_MARKER_COMMENT}\noptions edns0\n{NETPIPE_MARKER_COMMENT}"
         ));
-        assert_eq!((bare.listed, &*bare.engines), (None, "options edns0\n"));
+        assert_eq!(
+            (bare.netpipe_server, &*bare.engine_lines),
+            (None, "options edns0\n")
+        );
     }
 
     #[test]

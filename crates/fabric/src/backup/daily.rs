@@ -24,7 +24,7 @@ const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct DailyBackupScheduler {
-    attempted: Option<Instant>,
+    last_attempt: Option<Instant>,
 }
 
 impl DailyBackupScheduler {
@@ -50,13 +50,13 @@ impl DailyBackupScheduler {
 
         if path.exists()
             || self
-                .attempted
+                .last_attempt
                 .is_some_and(|at| at.elapsed() < MIN_ATTEMPT_INTERVAL)
         {
             return Ok(());
         }
 
-        self.attempted = Some(Instant::now());
+        self.last_attempt = Some(Instant::now());
         create_private_dir(&directory).or_file_error("create", &directory)?;
         super::read_store_into_backup(admin, state_dir, etcd)?.write(&path)?;
         remove_files(&select_outdated(list_backups(state_dir, membership), &path))

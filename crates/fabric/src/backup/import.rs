@@ -51,7 +51,7 @@ impl FabricAdminClient {
 
         let mut own_key = None;
         if let Some((node, vtep)) = hosts.0.get(&membership.name) {
-            let member = if self.has_members {
+            let member = if self.runs_own_store {
                 self.list_members()?.first().map(|member| member.id)
             } else {
                 None

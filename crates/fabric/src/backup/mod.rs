@@ -97,7 +97,7 @@ fn read_store_into_backup(
         );
     }
 
-    let prefixes = if admin.has_members {
+    let prefixes = if admin.runs_own_store {
         vec![Vec::new()]
     } else {
         vec![
@@ -130,7 +130,7 @@ fn read_store_into_backup(
         }
     }
 
-    let etcd = etcd.filter(|_| !admin.has_members);
+    let etcd = etcd.filter(|_| !admin.runs_own_store);
     Ok(FabricBackup {
         taken: taken_at,
         revision,

@@ -39,7 +39,7 @@ const HOST_RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct FabricRestoreOutcome {
-    pub entered: EnrolmentOutcome,
+    pub enrolment: EnrolmentOutcome,
     /// When the backup was taken, in seconds since the Unix epoch.
     pub backup_at: u64,
     /// The hosts that do not use the new store yet.
@@ -75,15 +75,15 @@ pub fn restore(
 
     print("switching this host to the restored store");
     let enrolment = match &host.membership {
-        Some(_) => stage.switch_to_restored_store(&prepared.own)?,
+        Some(_) => stage.switch_to_restored_store(&prepared.membership)?,
         None => stage.enrol_new_host(&prepared)?,
     };
 
     print("waiting for the other hosts to reconnect");
     Ok(FabricRestoreOutcome {
-        missing: wait_for_hosts_to_reconnect(&enrolment, &prepared.answered)?,
+        missing: wait_for_hosts_to_reconnect(&enrolment, &prepared.responding_hosts)?,
         backup_at: backup.taken,
-        entered: enrolment,
+        enrolment,
     })
 }
 
@@ -105,11 +105,11 @@ struct RestoreStagingDir<'a> {
 
 /// A fully built store, and what this host needs in order to use it.
 struct StagedStore {
-    own: FabricMembership,
+    membership: FabricMembership,
     /// The WireGuard private key, if this host is new to the fabric.
     wireguard: Option<HexBytes32>,
-    brought: usize,
-    answered: BTreeSet<String>,
+    imported_count: usize,
+    responding_hosts: BTreeSet<String>,
 }
 
 impl Drop for RestoreStagingDir<'_> {
@@ -212,7 +212,7 @@ impl<'a> RestoreStagingDir<'a> {
         };
         let wireguard = self.add_self_as_manager(&membership, &responding_hosts, &mut contents)?;
 
-        host.alone.interrupt.fail_if_interrupted()?;
+        host.standalone_ctx.interrupt.fail_if_interrupted()?;
         if membership.etcd.is_some() {
             self.import_into_external_etcd(&membership, &contents, &responses)?;
         } else {
@@ -223,10 +223,10 @@ impl<'a> RestoreStagingDir<'a> {
             enrolment::count_attachments_and_networks(&request.records)
         });
         Ok(StagedStore {
-            own: membership,
+            membership,
             wireguard,
-            brought: imported_count,
-            answered: responding_hosts,
+            imported_count,
+            responding_hosts,
         })
     }
 
@@ -257,7 +257,7 @@ impl<'a> RestoreStagingDir<'a> {
         hosts: &FabricHosts,
         underlay_options: UnderlayOptions,
     ) -> Result<FabricMembership> {
-        let name = &self.host.alone.host;
+        let name = &self.host.standalone_ctx.host;
         let fabric = &self.backup.fabric;
         let peers = hosts
             .0
@@ -386,8 +386,10 @@ impl<'a> RestoreStagingDir<'a> {
             contents.removed.0.insert(previous.key, removal);
         }
 
-        let (vtep, wireguard) =
-            enrolment::probe_ports_and_kernel_and_build_vtep(&self.host.alone, membership)?;
+        let (vtep, wireguard) = enrolment::probe_ports_and_kernel_and_build_vtep(
+            &self.host.standalone_ctx,
+            membership,
+        )?;
         contents.hosts.0.insert(name.clone(), (node, vtep.clone()));
         contents.newcomer = Some(JoinRequest {
             vtep,
@@ -431,7 +433,7 @@ impl<'a> RestoreStagingDir<'a> {
         let remote = admin::store_client_config_as_manager(
             credentials_dir,
             membership,
-            self.host.alone.records.shared_store_config(),
+            self.host.standalone_ctx.records.shared_store_config(),
         )?;
         let admin = FabricAdminClient::open(&remote, false)?;
 
@@ -509,7 +511,7 @@ impl<'a> RestoreStagingDir<'a> {
     /// Enrols a new host in the restored fabric, as `init` does.
     fn enrol_new_host(&self, prepared: &StagedStore) -> Result<EnrolmentOutcome> {
         let StagedStore {
-            own: membership,
+            membership,
             wireguard,
             ..
         } = prepared;
@@ -534,7 +536,7 @@ impl<'a> RestoreStagingDir<'a> {
                 self.move_member_data_dir(FabricFileName::Member)?;
             }
 
-            host.switch_to_fabric_store(membership, setup, prepared.brought)
+            host.switch_to_fabric_store(membership, setup, prepared.imported_count)
         };
 
         let handle_failure = |error: Error| {

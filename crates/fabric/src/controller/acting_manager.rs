@@ -32,8 +32,8 @@ const NOTIFY_INTERVAL_AND_LIMIT: (Duration, usize) = (Duration::from_secs(5), 16
 pub struct HostOutageAndStartupTimers {
     unreachable_since: BTreeMap<String, Instant>,
     notified: BTreeMap<String, Instant>,
-    starts: MemberStartupTimers,
-    passed_over: UnreachableCandidates,
+    member_startups: MemberStartupTimers,
+    skipped_candidates: UnreachableCandidates,
 }
 
 /// Returns whether `local_host` is the acting manager: the lowest-numbered manager whose agent
@@ -63,7 +63,7 @@ impl HostOutageAndStartupTimers {
         let records = admin.read_hosts()?;
         self.unreachable_since
             .retain(|name, _| records.0.contains_key(name) && !live.contains(name));
-        let members: Option<Vec<_>> = if admin.has_members {
+        let members: Option<Vec<_>> = if admin.runs_own_store {
             let statuses = admin
                 .list_members()?
                 .into_iter()
@@ -102,7 +102,7 @@ impl HostOutageAndStartupTimers {
             let has_learner = members.iter().flatten().any(|member| !member.votes);
             return Ok(has_learner && hosts.iter().all(|host| host.is_live || !host.is_manager));
         };
-        if matches!(&step, RoleStep::Appoint(candidates) if !self.passed_over.probe_and_mark_unreachable(candidates, &fabric, &records))
+        if matches!(&step, RoleStep::Appoint(candidates) if !self.skipped_candidates.probe_and_mark_unreachable(candidates, &fabric, &records))
         {
             return Ok(true);
         }
@@ -121,7 +121,7 @@ impl HostOutageAndStartupTimers {
         local_host: &str,
         live: &BTreeSet<String>,
     ) -> Vec<HostRoleState> {
-        self.starts
+        self.member_startups
             .retain_hosts(|key| records.find_by_key_digest(key).is_some());
 
         let mut hosts = Vec::new();
@@ -138,9 +138,9 @@ impl HostOutageAndStartupTimers {
                     >= MANAGER_LOST_TIMEOUT;
             let mut all_members = members.into_iter().flatten();
             let member = all_members.find(|member| Some(member.id) == node.member);
-            let startup = self
-                .starts
-                .update_and_classify(node.key, node.manager, member, now);
+            let startup =
+                self.member_startups
+                    .update_and_classify(node.key, node.manager, member, now);
 
             // Ignore the only voter's failure report: it responds to this manager, so it has
             // recovered, and a replacement would be no safer.
@@ -151,7 +151,9 @@ impl HostOutageAndStartupTimers {
                 name: name.clone(),
                 number: node.number,
                 is_manager: node.manager,
-                is_eligible: !vtep.behind_nat && !vtep.leaving && !self.passed_over.contains(name),
+                is_eligible: !vtep.behind_nat
+                    && !vtep.leaving
+                    && !self.skipped_candidates.contains(name),
                 is_live: is_live && !is_broken,
                 is_lost: is_lost || is_broken,
                 member_fails: vtep.member_fails,

@@ -27,7 +27,7 @@ impl Controller {
                 membership.local
             );
             // Drop the store connections, which use the old source address.
-            (self.view, self.admin) = (None, None);
+            (self.caches, self.admin) = (None, None);
         }
 
         self.update_membership(membership, |stored| {

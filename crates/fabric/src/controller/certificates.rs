@@ -77,11 +77,11 @@ impl Controller {
         let record =
             cache.read_contents(|contents| decode::<CaRecord>(&key, &contents.get(&key)?).ok());
         if !cache.is_current() || record.is_some_and(|record| record.digest != trusted) {
-            self.inquirer.resume_polling(membership, managers);
+            self.removal_poller.resume_polling(membership, managers);
             return Ok(());
         }
 
-        self.inquirer.pause_polling();
+        self.removal_poller.pause_polling();
         let key = keys::vtep_key(&membership.name);
         let vtep =
             cache.read_contents(|contents| decode::<VtepRecord>(&key, &contents.get(&key)?).ok());

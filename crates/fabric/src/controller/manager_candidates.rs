@@ -45,7 +45,7 @@ impl UnreachableCandidates {
                     continue;
                 }
                 TcpProbeResult::Refused => SKIP_DURATION_AFTER_REFUSAL,
-                TcpProbeResult::Silence => SKIP_DURATION_AFTER_TIMEOUT,
+                TcpProbeResult::NoReply => SKIP_DURATION_AFTER_TIMEOUT,
             };
 
             let previous = self.0.insert(name.clone(), Instant::now() + skip_duration);

@@ -30,13 +30,13 @@ pub struct MemberStartupTimers {
     /// For each host whose member was added but has not started, when that was first seen.
     since: BTreeMap<HexBytes32, Instant>,
     /// For each manager, how many of its members in a row were overdue.
-    given_up: BTreeMap<HexBytes32, u32>,
+    overdue_counts: BTreeMap<HexBytes32, u32>,
 }
 
 impl MemberStartupTimers {
     pub fn retain_hosts(&mut self, exists: impl Fn(HexBytes32) -> bool) {
         self.since.retain(|host, _| exists(*host));
-        self.given_up.retain(|host, _| exists(*host));
+        self.overdue_counts.retain(|host, _| exists(*host));
     }
 
     pub fn update_and_classify(
@@ -46,7 +46,7 @@ impl MemberStartupTimers {
         member: Option<&RaftMemberStatus>,
         now: Instant,
     ) -> NewRaftMemberStartupLateness {
-        let overdue_count = self.given_up.get(&host).copied().unwrap_or(0);
+        let overdue_count = self.overdue_counts.get(&host).copied().unwrap_or(0);
         let limit = START_TIMEOUT_AND_COOLDOWN.0 * (1 << overdue_count.min(MAX_TIMEOUT_DOUBLINGS));
 
         if member.is_some_and(|member| !member.has_started) {
@@ -61,9 +61,9 @@ impl MemberStartupTimers {
 
         let since = self.since.remove(&host);
         if member.is_some() || !is_manager {
-            self.given_up.remove(&host);
+            self.overdue_counts.remove(&host);
         } else if since.is_some_and(|since| now - since >= limit) {
-            self.given_up.insert(host, overdue_count + 1);
+            self.overdue_counts.insert(host, overdue_count + 1);
         }
 
         match since.filter(|since| {

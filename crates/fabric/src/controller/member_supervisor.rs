@@ -32,7 +32,7 @@ pub(super) struct LocalMemberHealth {
     checked: Option<Instant>,
     lags_since: Option<Instant>,
     /// Whether the member was stopped because it lags. Its clients then move to the other voters.
-    is_held: bool,
+    is_stopped_for_lag: bool,
     /// Whether the member was restarted as the only voter, as [`FabricFileName::Recover`] requests.
     is_recovering: bool,
 }
@@ -51,13 +51,13 @@ impl LocalMemberHealth {
         let keeps_exiting = |(count, last): (usize, Instant)| {
             count >= 3 && last.elapsed() < FAILURE_REPORT_DURATION
         };
-        self.is_held || self.exits.is_some_and(keeps_exiting)
+        self.is_stopped_for_lag || self.exits.is_some_and(keeps_exiting)
     }
 
     /// Returns whether the member crashed or lagged so recently that the managers may have replaced
     /// it for that reason.
     pub(super) fn has_failed_recently(&self) -> bool {
-        self.is_held
+        self.is_stopped_for_lag
             || self
                 .crashed
                 .is_some_and(|at| at.elapsed() < 10 * FAILURE_REPORT_DURATION)
@@ -70,7 +70,7 @@ impl LocalMemberHealth {
             RespondingVoters::OnlyOthers => self.lags_since.or(Some(now)),
             RespondingVoters::Own | RespondingVoters::Nobody => None,
         };
-        self.is_held = self
+        self.is_stopped_for_lag = self
             .lags_since
             .is_some_and(|since| now - since >= LAG_TIMEOUT);
     }
@@ -107,7 +107,7 @@ impl Controller {
             self.update_lag_state(membership);
         }
 
-        if self.health.is_held {
+        if self.health.is_stopped_for_lag {
             self.member = None;
             return Err(Error::failed(
                 "this host's member of the store cannot keep up, so it is stopped until it is replaced",
@@ -179,7 +179,7 @@ impl Controller {
             member_process::install_restored_data(&state_dir)?;
         }
 
-        (self.view, self.admin, self.health) = (None, None, LocalMemberHealth::default());
+        (self.caches, self.admin, self.health) = (None, None, LocalMemberHealth::default());
         self.update_membership(membership, |stored| stored.is_member_superseded = false)
     }
 

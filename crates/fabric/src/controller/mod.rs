@@ -63,19 +63,19 @@ struct Controller {
     state_dir: PathBuf,
     /// The external etcd from the host's settings, if the fabric uses one.
     etcd: Option<SharedStoreConfig>,
-    refused_files: Option<etcd_tls_files::RejectedTlsFiles>,
+    rejected_tls_files: Option<etcd_tls_files::RejectedTlsFiles>,
     wake: SyncSender<()>,
-    view: Option<StoreWatchCaches>,
+    caches: Option<StoreWatchCaches>,
     /// The fabric's hosts, as last read from the store or the saved mesh.
     hosts: FabricHosts,
     member: Option<(MemberProcess, Instant)>,
     health: member_supervisor::LocalMemberHealth,
     admin: Option<FabricAdminClient>,
     publisher: VtepPublisher,
-    seeker: MovedStoreAddressPoller,
-    daily: DailyBackupScheduler,
-    inquirer: RemovalAndCaPoller,
-    hearing: nat_reachability::NatPeerProber,
+    store_locator: MovedStoreAddressPoller,
+    daily_backups: DailyBackupScheduler,
+    removal_poller: RemovalAndCaPoller,
+    nat_prober: nat_reachability::NatPeerProber,
     timers: acting_manager::HostOutageAndStartupTimers,
 }
 
@@ -107,20 +107,20 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         .map(|mesh| mesh.hosts)
         .unwrap_or_default();
     let mut controller = Controller {
-        inquirer: RemovalAndCaPoller::start(state_dir.clone()),
+        removal_poller: RemovalAndCaPoller::start(state_dir.clone()),
         state_dir,
         etcd,
         wake,
-        refused_files: None,
-        view: None,
+        rejected_tls_files: None,
+        caches: None,
         hosts,
         member: None,
         health: member_supervisor::LocalMemberHealth::default(),
         admin: None,
         publisher: VtepPublisher::default(),
-        seeker: MovedStoreAddressPoller::default(),
-        daily: DailyBackupScheduler::default(),
-        hearing: nat_reachability::NatPeerProber::default(),
+        store_locator: MovedStoreAddressPoller::default(),
+        daily_backups: DailyBackupScheduler::default(),
+        nat_prober: nat_reachability::NatPeerProber::default(),
         timers: acting_manager::HostOutageAndStartupTimers::default(),
     };
     if member_process::has_raft_member_data(&controller.state_dir) {
@@ -216,8 +216,8 @@ impl Controller {
     /// until the next round, and the errors.
     fn reconcile_once(&mut self, mut membership: FabricMembership) -> (Duration, Vec<Error>) {
         if removed_hosts::is_this_host_removed(&self.state_dir) {
-            self.inquirer.pause_polling();
-            (self.view, self.admin) = (None, None);
+            self.removal_poller.pause_polling();
+            (self.caches, self.admin) = (None, None);
             return match self.tear_down_after_removal(&mut membership) {
                 Ok(()) => (
                     IDLE_ROUND_INTERVAL,
@@ -233,7 +233,7 @@ impl Controller {
             etcd_tls_files::copy_renewed_client_certs_if_accepted(
                 &self.state_dir,
                 &membership,
-                &mut self.refused_files,
+                &mut self.rejected_tls_files,
             )
             .err(),
         );
@@ -291,7 +291,7 @@ impl Controller {
             }
         }
 
-        self.seeker.poll_hosts_and_update_managers(
+        self.store_locator.poll_hosts_and_update_managers(
             &self.state_dir,
             membership,
             &addresses,
@@ -314,7 +314,7 @@ impl Controller {
     }
 
     fn has_watched_for(&self, time: Duration) -> bool {
-        let caches = self.view.as_ref();
+        let caches = self.caches.as_ref();
         caches.is_some_and(|caches| caches.started.elapsed() >= time)
     }
 
@@ -327,7 +327,7 @@ impl Controller {
         )?;
         let certificate = FabricFileName::Certificate.read(&self.state_dir)?;
 
-        let reusable = self.view.take().filter(|caches| {
+        let reusable = self.caches.take().filter(|caches| {
             caches.remote.access.endpoints == remote.access.endpoints
                 && caches.certificate == certificate
         });
@@ -345,7 +345,7 @@ impl Controller {
                 agents: None,
             }
         };
-        let cache = self.view.insert(caches).hosts.clone();
+        let cache = self.caches.insert(caches).hosts.clone();
 
         self.sync_removals_and_ca(membership, &cache)?;
         if removed_hosts::is_this_host_removed(&self.state_dir) {
@@ -396,7 +396,7 @@ impl Controller {
         }
 
         let member_fails = self.health.needs_replacement();
-        let reachable_peers = self.hearing.refresh_reachable_hosts(
+        let reachable_peers = self.nat_prober.refresh_reachable_hosts(
             &self.state_dir,
             membership,
             &self.hosts,
@@ -516,7 +516,7 @@ impl Controller {
         }
 
         if !node.manager {
-            if let Some(caches) = &mut self.view {
+            if let Some(caches) = &mut self.caches {
                 caches.agents = None;
             }
             return Ok(if membership.behind_nat {
@@ -557,7 +557,7 @@ impl Controller {
         let remote =
             admin::store_client_config_as_manager(&state_dir, membership, self.etcd.as_ref())?;
         let etcd = Some(&remote);
-        let daily = &mut self.daily;
+        let daily = &mut self.daily_backups;
         if !is_busy
             && let Err(error) =
                 daily.back_up_and_prune(&admin, etcd, &state_dir, membership, &self.hosts)
@@ -575,7 +575,7 @@ impl Controller {
 
     /// Returns the hosts whose agents are running, or `None` while that is unknown.
     fn hosts_with_live_agents(&mut self, name: &str) -> Result<Option<BTreeSet<String>>> {
-        let Some(mut caches) = self.view.take() else {
+        let Some(mut caches) = self.caches.take() else {
             return Ok(None);
         };
         let agents = caches.agents.take().map_or_else(
@@ -595,7 +595,7 @@ impl Controller {
         let live = agents.is_current().then(names);
 
         caches.agents = Some(agents);
-        self.view = Some(caches);
+        self.caches = Some(caches);
         Ok(live)
     }
 }

@@ -19,10 +19,10 @@ pub const PING_INTERVAL: Duration = Duration::from_secs(4);
 #[derive(Default)]
 pub struct NatPeerProber {
     /// When the last round of pings ended.
-    ended: Option<Instant>,
+    last_round: Option<Instant>,
     /// The numbers of the hosts that did not respond in the last round.
     missed: BTreeSet<u16>,
-    hears: BTreeSet<u16>,
+    reachable: BTreeSet<u16>,
 }
 
 impl NatPeerProber {
@@ -38,8 +38,11 @@ impl NatPeerProber {
         if !membership.behind_nat {
             return Ok(BTreeSet::new());
         }
-        if self.ended.is_some_and(|at| at.elapsed() < PING_INTERVAL) {
-            return Ok(self.hears.clone());
+        if self
+            .last_round
+            .is_some_and(|at| at.elapsed() < PING_INTERVAL)
+        {
+            return Ok(self.reachable.clone());
         }
 
         let mut watched = netpipe_tenants::hub::wireguard_peers::build_desired_peers(
@@ -63,9 +66,9 @@ impl NatPeerProber {
         );
         let spared = missed
             .difference(&self.missed)
-            .filter(|number| stored.hears.contains(number));
-        self.hears = spared.copied().chain(responding).collect();
-        (self.missed, self.ended) = (missed, Some(Instant::now()));
-        Ok(self.hears.clone())
+            .filter(|number| stored.reachable_hosts.contains(number));
+        self.reachable = spared.copied().chain(responding).collect();
+        (self.missed, self.last_round) = (missed, Some(Instant::now()));
+        Ok(self.reachable.clone())
     }
 }

@@ -227,7 +227,7 @@ impl ManagerSession {
     fn handle_leave(&self, keeps_records: bool) -> Result<()> {
         let (name, _) = self.find_calling_host()?;
         let delete_records = |registry: &Registry<'_>| {
-            if keeps_records && !self.admin.has_members {
+            if keeps_records && !self.admin.runs_own_store {
                 Ok(())
             } else {
                 self.admin.delete_host_records(registry, &name)
@@ -251,7 +251,7 @@ impl ManagerSession {
                     fabric: self.admin.read_fabric_record()?,
                     ca: self.authority.certificate.clone(),
                     ca_history: self.history.clone(),
-                    seen: observed_address,
+                    observed_address,
                     knows_lists: true,
                     peers: peers
                         .map(|(_, vtep)| (vtep.address, vtep.mtu))
@@ -271,8 +271,8 @@ impl ManagerSession {
 
         let mut undo_log = None;
         let mut admit = || {
-            let etcd =
-                (!self.admin.has_members).then(|| EtcdCredentials::from_store_config(&self.remote));
+            let etcd = (!self.admin.runs_own_store)
+                .then(|| EtcdCredentials::from_store_config(&self.remote));
             let etcd = etcd.transpose()?;
             let certificate = self.authority.issue_host_certificate(&self.caller)?;
             let number = undo_log

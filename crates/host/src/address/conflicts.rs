@@ -20,7 +20,7 @@ pub(super) fn find_owners_and_prune_stale(
     let address_keys = query
         .ips
         .iter()
-        .flat_map(|ip| query.spaces.iter().map(move |space| (space, *ip)));
+        .flat_map(|ip| query.address_spaces.iter().map(move |space| (space, *ip)));
 
     let mut conflicts = Vec::new();
     for conflict in registry.find_address_owners(address_keys)? {
@@ -41,15 +41,15 @@ pub(super) fn reject_or_reclaim_used_ips(
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     let mut conflicts = find_owners_and_prune_stale(ctx, query)?;
-    if let AddressRequesterKind::Link(link, _) = query.taker {
+    if let AddressRequesterKind::Link(link, _) = query.requester {
         conflicts.extend(find_unregistered_ip_users_on_link(ctx, query, link)?);
     }
 
     for conflict in conflicts {
-        match query.taker {
+        match query.requester {
             AddressRequesterKind::Container(annotation)
-                if conflict.held.note.as_deref() == Some(annotation) => {}
-            AddressRequesterKind::Reservation if conflict.held.holder.is_some() => {}
+                if conflict.existing.note.as_deref() == Some(annotation) => {}
+            AddressRequesterKind::Reservation if conflict.existing.host_link.is_some() => {}
             AddressRequesterKind::Attachment(_)
             | AddressRequesterKind::Container(_)
             | AddressRequesterKind::Reservation
@@ -103,7 +103,7 @@ fn find_unregistered_ip_users_on_link(
     let address_keys = query
         .networks
         .iter()
-        .filter(|(name, _)| !query.spaces.contains(name))
+        .filter(|(name, _)| !query.address_spaces.contains(name))
         .flat_map(|(name, spec)| {
             query
                 .ips
@@ -113,7 +113,7 @@ fn find_unregistered_ip_users_on_link(
                 .map(move |ip| (name, ip))
         });
     for conflict in registry.find_address_owners(address_keys)? {
-        if let Some(owner) = &conflict.held.owner
+        if let Some(owner) = &conflict.existing.owner
             && registry
                 .attachment(owner)?
                 .as_ref()
@@ -167,8 +167,8 @@ fn detect_conflict_or_reclaim(
     link: &HostLinkId,
     stage: HostLinkIpAssignmentStage,
 ) -> Result<bool> {
-    let address_record = &conflict.held;
-    match (&address_record.holder, &address_record.owner) {
+    let address_record = &conflict.existing;
+    match (&address_record.host_link, &address_record.owner) {
         // A link being restored keeps its recorded address, unless a running container uses that
         // address.
         (_, Some(owner)) if stage == HostLinkIpAssignmentStage::Restoring => {
@@ -201,7 +201,7 @@ fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
         host,
         target,
         ifname,
-    }) = &conflict.held.owner
+    }) = &conflict.existing.owner
     else {
         return conflict.into();
     };
@@ -228,7 +228,7 @@ fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
 fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()> {
     let AddressConflict {
         ip,
-        held: address_record,
+        existing: address_record,
         ..
     } = conflict;
     let is_engine_or_service =

@@ -17,7 +17,7 @@ use netpipe_sys::link::Link;
 pub struct DuplicateAddress {
     pub segment: Segment,
     pub ip: IpAddr,
-    pub holders: [AddressRecord; 2],
+    pub owners: [AddressRecord; 2],
 }
 
 /// The address owners on this host, by segment and IP address.
@@ -41,7 +41,7 @@ pub fn find(ctx: &Context, records: &[&AttachmentRecord]) -> Result<Vec<Duplicat
             recorded_owners
                 .entry(conflict.ip)
                 .or_default()
-                .push(conflict.held);
+                .push(conflict.existing);
         }
 
         for (ip, local_owners) in &local_owners_by_ip {
@@ -62,7 +62,7 @@ pub fn find(ctx: &Context, records: &[&AttachmentRecord]) -> Result<Vec<Duplicat
                     duplicates.push(DuplicateAddress {
                         segment: segment.clone(),
                         ip: *ip,
-                        holders: [local_owner.clone(), other_owner.clone()],
+                        owners: [local_owner.clone(), other_owner.clone()],
                     });
                 }
             }
@@ -87,7 +87,7 @@ fn collect_local_ip_owners_by_segment(
         .chain(
             host_addresses
                 .iter()
-                .map(|host_address| &host_address.holder.link),
+                .map(|host_address| &host_address.owner.link),
         )
         .collect();
     let mut host_links: Vec<Link> = Vec::new();
@@ -112,7 +112,7 @@ fn collect_local_ip_owners_by_segment(
         for address in record.static_and_leased_addresses() {
             let owners = owners_by_ip.entry(address.ip()).or_default();
             owners.push(AddressRecord::new_owned_by(&record.owner));
-            if !record.leasing.unprobed {
+            if !record.leasing.no_probe {
                 probed_addresses.insert((segment.clone(), address.ip()));
             }
         }
@@ -133,18 +133,15 @@ fn collect_local_ip_owners_by_segment(
         let ip = address.ip.ip();
         let is_recorded = host_addresses
             .iter()
-            .any(|host_address| host_address.ip == ip && host_address.holder.link == name);
+            .any(|host_address| host_address.ip == ip && host_address.owner.link == name);
         if !is_recorded && probed_addresses.contains(&(link_id.segment(), ip)) {
-            host_addresses.push(HostAddress {
-                holder: link_id,
-                ip,
-            });
+            host_addresses.push(HostAddress { owner: link_id, ip });
         }
     }
 
     for host_address in host_addresses {
         let owners_by_ip =
-            owners_by_segment.entry(registry.canonical_segment(&host_address.holder.segment()));
+            owners_by_segment.entry(registry.canonical_segment(&host_address.owner.segment()));
         let owners = owners_by_ip
             .or_default()
             .entry(host_address.ip)
@@ -163,7 +160,7 @@ fn are_conflicting_owners(
     other: &AddressRecord,
 ) -> Result<bool> {
     let registry = ctx.registry()?;
-    let are_distinct = match (&local.holder, &other.holder) {
+    let are_distinct = match (&local.host_link, &other.host_link) {
         (Some(local_link), Some(other_link)) => {
             local_link.host != other_link.host
                 && registry.are_connected_by_tunnel(local_link, other_link)?
@@ -176,10 +173,10 @@ fn are_conflicting_owners(
         return Ok(false);
     }
 
-    if let Some(other_link) = other.holder.clone().filter(|link| link.host != ctx.host)
+    if let Some(other_link) = other.host_link.clone().filter(|link| link.host != ctx.host)
         && registry.find_or_free_stale_address(
             &HostAddress {
-                holder: other_link,
+                owner: other_link,
                 ip,
             },
             false,

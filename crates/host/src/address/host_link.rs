@@ -48,7 +48,7 @@ pub fn reclaim_and_check_addresses(
         ctx,
         &mut netlink,
         &AddressConflictQuery {
-            asked_by: &probe_links,
+            probe_links: &probe_links,
             ..query
         },
     )
@@ -61,7 +61,7 @@ pub fn free_stale_claims_and_check_link_ips(
     addresses: &[HostAddress],
     stage: HostLinkIpAssignmentStage,
 ) -> Result<()> {
-    let Some(HostAddress { holder: link, .. }) = addresses.first() else {
+    let Some(HostAddress { owner: link, .. }) = addresses.first() else {
         return Ok(());
     };
     let ips: Vec<_> = addresses.iter().map(|address| address.ip).collect();
@@ -98,12 +98,12 @@ fn find_links_to_probe_for_duplicates(
             .iter()
             .any(|conflict| {
                 conflict
-                    .held
-                    .holder
+                    .existing
+                    .host_link
                     .iter()
                     .any(|link| is_other_host(&link.host))
                     || conflict
-                        .held
+                        .existing
                         .owner
                         .iter()
                         .any(|owner| is_other_host(&owner.host))

@@ -40,7 +40,7 @@ pub fn list_host_and_gateway_ips<'c>(
     ctx: &'c Context,
     netlink: &mut NetlinkSocket,
 ) -> Result<&'c [IpAddr]> {
-    if let Some(cached_ips) = ctx.probes.host.get() {
+    if let Some(cached_ips) = ctx.probes.host_ips.get() {
         return Ok(cached_ips);
     }
 
@@ -52,7 +52,7 @@ pub fn list_host_and_gateway_ips<'c>(
         .map(|address| address.ip.ip())
         .chain(gateways)
         .collect();
-    Ok(ctx.probes.host.get_or_init(|| ips))
+    Ok(ctx.probes.host_ips.get_or_init(|| ips))
 }
 
 /// Fails if a requested address belongs to the host, or to the host's default router on the
@@ -62,7 +62,7 @@ pub(super) fn reject_host_or_gateway_ip(
     netlink: &mut NetlinkSocket,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    let Some(segment_link) = query.near else {
+    let Some(segment_link) = query.segment_link else {
         return Ok(());
     };
 
@@ -70,7 +70,7 @@ pub(super) fn reject_host_or_gateway_ip(
     // addresses in that list.
     let may_be_host_ip = |ip: &&IpAddr| {
         ctx.probes
-            .host
+            .host_ips
             .get()
             .is_none_or(|host_ips| host_ips.contains(ip))
     };
@@ -79,7 +79,7 @@ pub(super) fn reject_host_or_gateway_ip(
         let Ok(route) = route_get::lookup_route_to_ip(netlink, *ip, None) else {
             continue;
         };
-        let owner_description = match route.is_own {
+        let owner_description = match route.is_local {
             true => "of this host itself".to_owned(),
             // Dump the routes only if the address is routed over this link.
             false
@@ -92,7 +92,7 @@ pub(super) fn reject_host_or_gateway_ip(
         };
 
         let error = Error::conflict(format!("{ip} is an address {owner_description}"));
-        if !matches!(query.taker, AddressRequesterKind::Attachment(_)) {
+        if !matches!(query.requester, AddressRequesterKind::Attachment(_)) {
             return Err(error.with_hint("specify another address"));
         }
 
@@ -100,7 +100,7 @@ pub(super) fn reject_host_or_gateway_ip(
         let conflicts = conflicts::find_owners_and_prune_stale(ctx, query)?.into_iter();
         let mut conflicts_for_ip = conflicts.filter(|conflict| conflict.ip == *ip);
         return Err(
-            match conflicts_for_ip.find_map(|conflict| conflict.held.holder) {
+            match conflicts_for_ip.find_map(|conflict| conflict.existing.host_link) {
                 Some(host_link) => error.with_hint(format!("it belongs to {host_link}")),
                 None => error.with_hint("to use it anyway, pass --no-probe"),
             },
@@ -236,7 +236,7 @@ fn find_mac_conflict_in_fdb(
         entry.mac == record.mac
             && (entry.vlan.is_none() || entry.vlan == vlan)
             && entry
-                .ago
+                .age_secs
                 .is_none_or(|seconds| seconds < MAX_FDB_ENTRY_AGE_SECS)
     };
 
@@ -255,7 +255,7 @@ fn find_mac_conflict_in_fdb(
             let error = mac_in_use_error(record.mac, &format!("a host behind `{}`", port.name));
             let retry_hint =
                 format!("if it has just moved here, try again in {MAX_FDB_ENTRY_AGE_SECS} seconds");
-            return Ok(Some(match entry.ago {
+            return Ok(Some(match entry.age_secs {
                 Some(_) => error.with_hint(retry_hint),
                 None => error,
             }));

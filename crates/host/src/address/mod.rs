@@ -59,16 +59,16 @@ pub enum HostLinkIpAssignmentStage {
 
 /// The IP addresses to check for conflicts, who requests them, and where to look.
 pub struct AddressConflictQuery<'a> {
-    pub taker: AddressRequesterKind<'a>,
+    pub requester: AddressRequesterKind<'a>,
     pub ips: &'a [IpAddr],
     /// The address spaces in which an existing owner would be recorded.
-    pub spaces: &'a [NetworkName],
+    pub address_spaces: &'a [NetworkName],
     pub networks: &'a NamedNetworkSpecs,
     /// The host's link on the segment. If `None`, the host's own addresses and routers are not
     /// checked.
-    pub near: Option<&'a Link>,
+    pub segment_link: Option<&'a Link>,
     /// The links on which to send ARP or neighbour discovery probes.
-    pub asked_by: &'a [Link],
+    pub probe_links: &'a [Link],
 }
 
 impl<'a> AddressConflictQuery<'a> {
@@ -79,12 +79,12 @@ impl<'a> AddressConflictQuery<'a> {
         spaces: &'a [NetworkName],
     ) -> Self {
         Self {
-            taker: requester,
+            requester,
             ips,
-            spaces,
+            address_spaces: spaces,
             networks: &[],
-            near: None,
-            asked_by: &[],
+            segment_link: None,
+            probe_links: &[],
         }
     }
 
@@ -92,7 +92,7 @@ impl<'a> AddressConflictQuery<'a> {
     pub fn segment_gateways(&self) -> impl Iterator<Item = (&NetworkName, IpAddr)> {
         self.networks
             .iter()
-            .filter(|(name, _)| self.spaces.contains(name))
+            .filter(|(name, _)| self.address_spaces.contains(name))
             .flat_map(|(name, spec)| spec.gateways.iter().map(move |ip| (name, *ip)))
     }
 }
@@ -129,7 +129,7 @@ pub fn reclaim_check_and_queue_probes(
 
     migration::backfill_host_addresses_once(ctx)?;
     // An attachment skips this read, because its store transaction checks the registry anyway.
-    if !matches!(query.taker, AddressRequesterKind::Attachment(_)) {
+    if !matches!(query.requester, AddressRequesterKind::Attachment(_)) {
         conflicts::reject_or_reclaim_used_ips(ctx, query)?;
     }
     ip_and_mac_in_use::reject_host_or_gateway_ip(ctx, netlink, query)?;
@@ -183,11 +183,11 @@ pub fn check_attachment_ips_for_dry_run(
     );
 
     for conflict in conflicts::find_owners_and_prune_stale(ctx, &query)? {
-        let address_record = &conflict.held;
+        let address_record = &conflict.existing;
         let is_free = match &address_record.owner {
             Some(owner) => *owner == record.owner || conflicts::is_owner_gone(ctx, owner)?,
             None => {
-                address_record.holder.is_none()
+                address_record.host_link.is_none()
                     && !address_record.is_engine_reservation()
                     && address_record.service_name().is_none()
                     && record.reserved.contains(&conflict.ip)
@@ -201,7 +201,7 @@ pub fn check_attachment_ips_for_dry_run(
 }
 
 fn reject_gateway_addresses(query: &AddressConflictQuery<'_>) -> Result<()> {
-    let allowed_ips: &[IpAddr] = match query.taker {
+    let allowed_ips: &[IpAddr] = match query.requester {
         AddressRequesterKind::Attachment(reserved) => reserved,
         AddressRequesterKind::Container(_) => &[],
         AddressRequesterKind::Reservation
@@ -219,7 +219,7 @@ fn reject_gateway_addresses(query: &AddressConflictQuery<'_>) -> Result<()> {
 
     let error = Error::conflict(format!("{ip} is the gateway of network `{network}`"))
         .with_hint("specify another address");
-    Err(match query.taker {
+    Err(match query.requester {
         AddressRequesterKind::Attachment(_) => error.with_hint(
             "if this is the network's router, pass --reserved, or `reserved: true` in a topology",
         ),

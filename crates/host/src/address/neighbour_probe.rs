@@ -30,17 +30,17 @@ const MAX_IN_USE_ADDRESSES: usize = 512;
 
 /// Sends the queued probes, in one batch per link. Returns whether any were queued.
 pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
-    ctx.probes.open.take();
-    let mut pending = ctx.probes.due.take();
+    ctx.probes.requested.take();
+    let mut pending = ctx.probes.scheduled.take();
     let had_probes = !pending.is_empty();
 
     while let Some(first) = pending.first() {
-        let link_index = first.by.index;
+        let link_index = first.link.index;
         let mac = first.mac;
-        let name = first.by.name.parse()?;
+        let name = first.link.name.parse()?;
         let (batch, remaining): (Vec<_>, _) = pending
             .into_iter()
-            .partition(|probe| probe.by.index == link_index);
+            .partition(|probe| probe.link.index == link_index);
         pending = remaining;
         let ips: Vec<IpAddr> = batch.iter().map(|probe| probe.ip).collect();
 
@@ -67,7 +67,7 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
 
         let mut answers = ctx.probes.answers.borrow_mut();
         answers.extend(ips.iter().map(|ip| ((link_index, *ip), None)));
-        let responders = replies.from.iter().zip(&replies.macs);
+        let responders = replies.responders.iter().zip(&replies.macs);
         answers.extend(responders.map(|(ip, mac)| ((link_index, *ip), Some(*mac))));
 
         let used_count = answers.values().flatten().count();
@@ -95,8 +95,8 @@ fn probe_with_retries(
     let mut replies = arp_probe::NeighbourReplies::default();
     for _ in 0..MAX_PROBE_ROUNDS {
         replies = arp_probe::probe_addresses_in_use(source, &probed_ips, &ctx.interrupt)?;
-        process::close_sockets_in_background(std::mem::take(&mut replies.spent));
-        if router.is_none() || !replies.from.is_empty() {
+        process::close_sockets_in_background(std::mem::take(&mut replies.used_sockets));
+        if router.is_none() || !replies.responders.is_empty() {
             break;
         }
     }
@@ -119,7 +119,7 @@ pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<boo
         .wait_for_link_running(NetnsSide::Host, link)?;
     let source = ProbeSourceInterface::new(probe_link.index, mac);
     Ok(!probe_with_retries(ctx, source, &[ip], None)?
-        .from
+        .responders
         .is_empty())
 }
 
@@ -167,24 +167,27 @@ pub(super) fn reject_used_or_queue_probes(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    let running_links = query.asked_by.iter().filter(|link| link.up && link.carrier);
+    let running_links = query
+        .probe_links
+        .iter()
+        .filter(|link| link.up && link.carrier);
     for (link, mac) in running_links.filter_map(|link| Some((link, link.mac?))) {
         for ip in query.ips {
             let Some(owner_mac) = ctx.probes.owner_mac_or_queue_probe(*ip, link, mac) else {
                 continue;
             };
             let error = address_in_use_error(*ip, owner_mac, link);
-            let AddressRequesterKind::Attachment(reserved) = query.taker else {
+            let AddressRequesterKind::Attachment(reserved) = query.requester else {
                 return Err(error.with_hint("specify another address"));
             };
 
             // If the address has a recorded owner, do not fail here: the reservation fails later,
             // with a message that names the owner instead of a MAC.
             let blocks_reservation = |conflict: &AddressConflict| {
-                let address_record = &conflict.held;
+                let address_record = &conflict.existing;
                 conflict.ip == *ip
                     && (address_record.owner.is_some()
-                        || address_record.holder.is_some()
+                        || address_record.host_link.is_some()
                         || !reserved.contains(ip))
             };
             if !conflicts::find_owners_and_prune_stale(ctx, query)?
@@ -210,7 +213,7 @@ pub fn reject_ips_taken_before_restore(
     ips: impl Iterator<Item = IpAddr>,
 ) -> Result<()> {
     let mut ips = ips.peekable();
-    if record.leasing.unprobed || ips.peek().is_none() {
+    if record.leasing.no_probe || ips.peek().is_none() {
         return Ok(());
     }
 
@@ -296,7 +299,7 @@ pub fn has_ports_to_unrecorded_hosts(
     netlink: &mut NetlinkSocket,
     bridge: &Link,
 ) -> Result<bool> {
-    if let Some(cached) = ctx.probes.bridges.borrow().get(&bridge.index) {
+    if let Some(cached) = ctx.probes.has_unrecorded_hosts.borrow().get(&bridge.index) {
         return Ok(*cached);
     }
 
@@ -318,7 +321,7 @@ pub fn has_ports_to_unrecorded_hosts(
     };
 
     let has_unrecorded_hosts = !ports.iter().all(leads_to_recorded_hosts);
-    let mut cache = ctx.probes.bridges.borrow_mut();
+    let mut cache = ctx.probes.has_unrecorded_hosts.borrow_mut();
     cache.insert(bridge.index, has_unrecorded_hosts);
     Ok(has_unrecorded_hosts)
 }

@@ -35,7 +35,7 @@ pub(super) fn find_new_addresses(
         return Ok(Vec::new());
     }
 
-    let config = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.made);
+    let config = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.config);
     let recorded = config.map(|config| config.addresses).unwrap_or_default();
     let is_new = |ip: &&IpNetwork| {
         !recorded.contains(ip)

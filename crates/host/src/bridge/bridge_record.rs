@@ -22,7 +22,7 @@ pub fn record_then_create<T>(
     let before = find(ctx, &desired.name)?;
     let mut record = clone_or_build_bridge_record(ctx, &desired.name, is_new, before.as_ref());
     let requested = desired_to_recorded_config(ctx, desired)?;
-    record.made = Some(match record.made.filter(|_| !is_new) {
+    record.config = Some(match record.config.filter(|_| !is_new) {
         Some(recorded) => recorded.merged_with(requested),
         None => requested,
     });
@@ -39,7 +39,7 @@ pub fn unrecord_then_remove_addresses(
 ) -> Result<()> {
     let before = find(ctx, name)?;
     let mut record = clone_or_build_bridge_record(ctx, name, false, before.as_ref());
-    if let Some(config) = &mut record.made {
+    if let Some(config) = &mut record.config {
         config.addresses.retain(|ip| !to_remove.contains(ip));
     }
     write_record_then_apply(ctx, before.as_ref(), &record, remove)
@@ -122,7 +122,7 @@ pub fn update_recorded_options(
     };
 
     let mut after = before.clone();
-    if let Some(config) = &mut after.made {
+    if let Some(config) = &mut after.config {
         change(config);
     }
 
@@ -151,7 +151,7 @@ pub fn delete_record_then_bridge(
         registry.roll_back_record(&record, Some(&record))?;
         return Err(error);
     }
-    Ok(record.made.is_some())
+    Ok(record.config.is_some())
 }
 
 /// Deletes the record of a bridge that no longer exists. Returns whether the record had options,
@@ -182,7 +182,7 @@ pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<
     {
         let mut after = record.clone();
         let claim = after.bridge.as_mut();
-        let Some(claim) = claim.filter(|claim| claim.made && claim.name == *name) else {
+        let Some(claim) = claim.filter(|claim| claim.created && claim.name == *name) else {
             continue;
         };
         if ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {

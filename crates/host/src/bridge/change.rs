@@ -65,7 +65,7 @@ pub fn create_or_reconfigure_bridge_then(
         .is_none_or(|record| !record.records_bridge_itself());
     let mut record =
         bridge_record::clone_or_build_bridge_record(ctx, name, is_new, change.before.as_ref());
-    record.made = Some(change.after.clone());
+    record.config = Some(change.after.clone());
     let new_addresses = addresses::find_new_addresses(ctx, desired, &change.steps)?;
     ctx.registry()?
         .upsert_record(change.before.as_ref(), &record)?;
@@ -131,7 +131,7 @@ pub fn create_or_reconfigure_bridge_then(
         collector.check_bridge(name.as_str(), &[])
     });
     Ok(BridgeAddOutcome {
-        made: false,
+        created: false,
         changes: change.commands,
     })
 }
@@ -209,7 +209,7 @@ pub fn reclaim_ips_and_plan_change(
 
 /// Warns about options that the bridge kept because `bridge add` without `--exact` omitted them.
 pub fn warn_of_kept_options(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<()> {
-    let Some(recorded) = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.made)
+    let Some(recorded) = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.config)
     else {
         return Ok(());
     };
@@ -281,7 +281,7 @@ fn read_recorded_settings_and_stp(
         return Ok(None);
     };
 
-    let mut current = match record.and_then(|record| record.made.clone()) {
+    let mut current = match record.and_then(|record| record.config.clone()) {
         Some(recorded) => recorded,
         None => RecordedBridgeConfig {
             compose: desired.compose,
@@ -490,7 +490,7 @@ fn dry_run_attachment_mtu_changes(
             "`{name}` has the MTU of the NIC whose addresses it has taken"
         ));
     } else {
-        bridge_mtus.chosen = after.mtu;
+        bridge_mtus.configured_mtu = after.mtu;
     }
     for nic in after.replaces.iter().flat_map(|replaced| &replaced.ports) {
         bridge_mtus.ports.retain(|port| port.name != nic.as_str());
@@ -515,7 +515,10 @@ fn dry_run_attachment_mtu_changes(
 impl PlannedBridgeChange {
     /// Probes for a loop if the change adds a port, or turns STP off and so may unblock a port.
     fn check_no_bridge_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
-        let before = self.before.as_ref().and_then(|record| record.made.as_ref());
+        let before = self
+            .before
+            .as_ref()
+            .and_then(|record| record.config.as_ref());
         let is_new = |nic| before.is_none_or(|recorded| !recorded.ports.contains(nic));
         if self.after.ports.iter().any(is_new)
             || before.is_some_and(|recorded| recorded.stp && !self.after.stp)

@@ -21,7 +21,7 @@ use netpipe_spec::{IfName, Mac};
 use netpipe_sys::ovsdb::OvsBridgeSetting;
 
 pub(super) fn is_change_in_progress(record: &BridgeRecord) -> bool {
-    record.made.iter().any(|config| config.replaces.is_some())
+    record.config.iter().any(|config| config.replaces.is_some())
 }
 
 /// Plans the changes to the bridge itself and its NICs. Returns no steps if the bridge is missing.
@@ -60,10 +60,10 @@ pub(super) fn plan_bridge_reconfiguration(
     }
 
     let target = DesiredBridge {
-        parts: &add_options,
-        made: config,
+        add_options: &add_options,
+        config,
         replaced: &replaced,
-        macs: mac.zip(link.mac),
+        new_and_old_mac: mac.zip(link.mac),
     };
     let mut steps = if config.ovs {
         plan_ovs_bridge_change(ctx, &target)?
@@ -114,19 +114,17 @@ pub(super) fn plan_bridge_reconfiguration(
 /// The target state of a Linux or Open vSwitch bridge that is being changed.
 struct DesiredBridge<'a> {
     /// The options that `bridge add` without `--exact` can apply.
-    parts: &'a DesiredBridgeConfig,
-    made: &'a RecordedBridgeConfig,
+    add_options: &'a DesiredBridgeConfig,
+    config: &'a RecordedBridgeConfig,
     replaced: &'a BridgeSettingsPendingRemoval,
     /// The new MAC and the current MAC. `None` if the MAC does not change.
-    macs: Option<(Mac, Mac)>,
+    new_and_old_mac: Option<(Mac, Mac)>,
 }
 
 fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
-    let name = &target.parts.name;
+    let name = &target.add_options.name;
     let DesiredBridge {
-        made: config,
-        replaced,
-        ..
+        config, replaced, ..
     } = target;
     let mut bridge = linux_bridge::require_bridge(ctx, name)?;
     let mut steps = Vec::new();
@@ -150,7 +148,7 @@ fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result
             on: config.stp,
         });
     }
-    if let Some((mac, before)) = target.macs {
+    if let Some((mac, before)) = target.new_and_old_mac {
         steps.push(Step::Lan(HostIpConfigStep::SetMac {
             name: name.clone(),
             mac,
@@ -164,7 +162,7 @@ fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result
         && !port::bridge_has_nic_addresses(ctx, name)?
         && let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, name)?
     {
-        bridge_mtus.chosen = config.mtu;
+        bridge_mtus.configured_mtu = config.mtu;
         steps.extend(mtu::plan_bridge_mtu(
             name,
             bridge_mtus.default_attachment_mtu(),
@@ -186,17 +184,19 @@ fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result
         steps.extend(vlan_filtering::plan_disable_if_unused(ctx, name)?);
     }
 
-    steps.extend(plan_linux_bridge_add(ctx, Some(&bridge), target.parts)?);
+    steps.extend(plan_linux_bridge_add(
+        ctx,
+        Some(&bridge),
+        target.add_options,
+    )?);
     Ok(steps)
 }
 
 fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
     use OvsBridgeSetting::{Mac, Mtu, Stp};
-    let name = &target.parts.name;
+    let name = &target.add_options.name;
     let DesiredBridge {
-        made: config,
-        replaced,
-        ..
+        config, replaced, ..
     } = target;
     let Some(ovs_state) = ovs_bridge::find(ctx, name)? else {
         return Ok(Vec::new());
@@ -228,12 +228,12 @@ fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<V
     if config.stp != ovs_state.bridge.stp {
         push_setting(Stp(config.stp), Stp(ovs_state.bridge.stp));
     }
-    if let Some((mac, before)) = target.macs {
+    if let Some((mac, before)) = target.new_and_old_mac {
         push_setting(Mac(mac), Mac(before));
     }
 
     if replaced.mtu.is_some() {
-        let recorded_mtu = bridge_record::find(ctx, name)?.and_then(|record| record.made?.mtu);
+        let recorded_mtu = bridge_record::find(ctx, name)?.and_then(|record| record.config?.mtu);
         // Without `mtu_request`, Open vSwitch keeps the last MTU until a port changes. So both the
         // change and its undo first set the smallest MTU of the ports.
         let mut before = recorded_mtu;
@@ -249,7 +249,11 @@ fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<V
         push_setting(Mtu(config.mtu), Mtu(before));
     }
 
-    steps.extend(ovs_bridge::plan_add(ctx, Some(&ovs_state), target.parts)?);
+    steps.extend(ovs_bridge::plan_add(
+        ctx,
+        Some(&ovs_state),
+        target.add_options,
+    )?);
     Ok(steps)
 }
 
@@ -262,7 +266,7 @@ pub(super) fn resume_interrupted_change(
     let _lock = ctx.lock_bridge(name)?;
     let Some(config) = bridge_record::find(ctx, name)?
         .filter(is_change_in_progress)
-        .and_then(|record| record.made)
+        .and_then(|record| record.config)
     else {
         return Ok(None);
     };

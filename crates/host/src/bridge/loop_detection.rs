@@ -161,7 +161,7 @@ impl LiveBridge {
                 is_isolated: port.flags.contains(&BridgeOrPortFlag::Isolated),
                 // A peer in another namespace is not enough: if the host is itself a container, its
                 // NIC is a veth too.
-                is_container: port.peer_elsewhere
+                is_container: port.peer_in_other_netns
                     && (links::has_owner_mark(&port) || port.name.starts_with("veth")),
                 link: Some(port),
             }

@@ -62,14 +62,14 @@ pub struct DesiredBridgeConfig {
 impl From<&BridgeItem> for DesiredBridgeConfig {
     /// Converts a topology's bridge, leaving out the ports that need `bridge port add`.
     fn from(item: &BridgeItem) -> Self {
-        let plain_ports = item.ports.iter().filter(|port| port.take.is_none());
+        let plain_ports = item.ports.iter().filter(|port| port.take_address.is_none());
         Self {
             name: item.name.clone(),
             addresses: item.addresses.clone(),
             mtu: item.mtu.map(|mtu| mtu.0),
             mac: item.mac.as_ref().map(|mac| mac.0),
             stp: item.stp,
-            vlans: item.vlans,
+            vlans: item.vlan_protocol,
             ports: plain_ports.map(|port| port.name.clone()).collect(),
             ovs: item.ovs,
             datapath: item.datapath,
@@ -100,7 +100,7 @@ impl DesiredBridgeConfig {
 #[derive(Debug)]
 pub struct BridgeAddOutcome {
     /// Whether the bridge was created. False if it already existed.
-    pub made: bool,
+    pub created: bool,
     /// The shell commands for the changes made to an existing bridge. Empty for a new bridge.
     pub changes: Vec<String>,
 }
@@ -148,7 +148,7 @@ pub fn add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutc
         });
 
         Ok(BridgeAddOutcome {
-            made: existing_mark.is_none(),
+            created: existing_mark.is_none(),
             changes: existing_mark.map_or_else(Vec::new, |_| steps_to_shell_commands(&steps, "")),
         })
     })
@@ -376,7 +376,7 @@ fn plan_creation_and_settings(
             mac,
             mtu: None,
             stp: desired.stp,
-            birth: None,
+            creation_mark: None,
         }),
     }
 
@@ -583,7 +583,7 @@ fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Res
     let container_port = bridge
         .ports
         .iter()
-        .find(|port| port.peer_elsewhere && links::has_owner_mark(port));
+        .find(|port| port.peer_in_other_netns && links::has_owner_mark(port));
     let Some(port) = container_port else {
         return Ok(());
     };

@@ -29,7 +29,7 @@ pub(crate) struct BridgeAndPortMtus {
     name: IfName,
     link: Link,
     /// The MTU that the user has set on the bridge. `None` if the MTU follows the ports.
-    pub chosen: Option<u32>,
+    pub configured_mtu: Option<u32>,
     pub ports: Vec<Link>,
     pub tunnels: Vec<TunnelRecord>,
 }
@@ -67,7 +67,7 @@ pub fn disable_accept_ra_again(ctx: &Context, bridge: &IfName, old_limit: u32) -
     let is_netpipe_bridge = links::find(netlink, bridge)?
         .is_some_and(|link| is_created_by_netpipe(&link))
         || bridge_record::find(ctx, bridge)?
-            .and_then(|record| record.made)
+            .and_then(|record| record.config)
             .is_some_and(|config| config.ovs);
     if !is_netpipe_bridge || port::bridge_has_nic_addresses(ctx, bridge)? {
         return Ok(());
@@ -113,7 +113,7 @@ pub fn recompute_and_set_kernel_bridge_mtu(ctx: &Context, bridge: &IfName) -> Re
 
     let min_port_mtu = bridge_mtus.ports.iter().map(|port| port.mtu).min();
     let mtu = min_port_mtu
-        .filter(|_| bridge_mtus.chosen.is_none())
+        .filter(|_| bridge_mtus.configured_mtu.is_none())
         .unwrap_or_else(|| bridge_mtus.default_attachment_mtu());
     run_steps_or_roll_back(
         ctx,
@@ -166,21 +166,21 @@ impl BridgeAndPortMtus {
         let mut tunnels = ctx.registry()?.tunnels()?;
         tunnels.retain(|tunnel| tunnel.bridge.as_ref() == Some(name) && !tunnel.removing);
 
-        let configured_mtu = match bridge_record::find(ctx, name)?.and_then(|record| record.made) {
-            Some(_) if port::bridge_has_nic_addresses(ctx, name)? => None,
-            Some(config) => config.mtu,
-            None if is_created_by_netpipe(&link) => None,
-            // On a foreign bridge, an MTU other than the smallest port MTU must have been set by
-            // the administrator.
-            None => {
-                Some(link.mtu).filter(|mtu| ports.iter().map(|port| port.mtu).min() != Some(*mtu))
-            }
-        };
+        let configured_mtu =
+            match bridge_record::find(ctx, name)?.and_then(|record| record.config) {
+                Some(_) if port::bridge_has_nic_addresses(ctx, name)? => None,
+                Some(config) => config.mtu,
+                None if is_created_by_netpipe(&link) => None,
+                // On a foreign bridge, an MTU other than the smallest port MTU must have been set by
+                // the administrator.
+                None => Some(link.mtu)
+                    .filter(|mtu| ports.iter().map(|port| port.mtu).min() != Some(*mtu)),
+            };
 
         Ok(Some(Self {
             name: name.clone(),
             link,
-            chosen: configured_mtu,
+            configured_mtu,
             ports,
             tunnels,
         }))
@@ -196,7 +196,9 @@ impl BridgeAndPortMtus {
             .ports
             .iter()
             .filter(|port| !links::has_owner_mark(port));
-        let bridge_limit = self.chosen.or_else(|| nics.map(|nic| nic.mtu).min());
+        let bridge_limit = self
+            .configured_mtu
+            .or_else(|| nics.map(|nic| nic.mtu).min());
         // Without an MTU or NICs, only a Linux bridge rises to the MTU of its tunnels. Open vSwitch
         // stays at the default.
         let bridge_limit = bridge_limit.or((!self.link.is_bridge()).then_some(DEFAULT_MTU));
@@ -444,13 +446,13 @@ fn plan_veth_pair_mtu(
     };
 
     let dev = &record.owner.ifname;
-    let target_link = open_target.inside.link(dev);
+    let target_link = open_target.netns_state.link(dev);
     let mut steps = Vec::from_iter(
         target_link
             .and_then(|link| plan_end(NetnsSide::Target, dev, record.target_side_mtu(), link)),
     );
     if let Some(name) = &record.host_ifname
-        && let Some(link) = links::find(&mut open_target.host, name)?
+        && let Some(link) = links::find(&mut open_target.host_netlink, name)?
     {
         steps.extend(plan_end(NetnsSide::Host, name, record.port_mtu(), &link));
     }

@@ -95,8 +95,8 @@ pub(crate) fn plan_port_vlans(
         if desired != before {
             steps.push(Step::Vlan(VlanStep::SetPortVlans {
                 port,
-                own: is_bridge_itself,
-                wanted: desired,
+                is_bridge_itself,
+                desired,
                 before,
             }));
         }

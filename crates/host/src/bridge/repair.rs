@@ -28,7 +28,7 @@ struct BridgeRepairPlan {
     steps: Vec<Step>,
     /// Descriptions of the problems that no step repairs, such as a former port that cannot be
     /// added again.
-    lost: Vec<String>,
+    unrepairable: Vec<String>,
 }
 
 /// Describes how the kernel's bridge differs from its record.
@@ -65,7 +65,7 @@ fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
 /// Returns the shell commands that [`repair_bridge`] would run.
 pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     if let Some(config) = record
-        .made
+        .config
         .as_ref()
         .filter(|config| config.replaces.is_some())
     {
@@ -114,11 +114,11 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     drop(lock);
 
     crate::direct_route::enable_forwarding_on_new_link(ctx, name);
-    if repair_plan.is_bridge_missing() && record.made.is_some_and(|config| config.compose) {
+    if repair_plan.is_bridge_missing() && record.config.is_some_and(|config| config.compose) {
         bridge_record::point_compose_claims_at_new_link(ctx, name)?;
     }
 
-    match repair_plan.lost.first() {
+    match repair_plan.unrepairable.first() {
         None => Ok(()),
         Some(problem) => Err(Error::failed(problem.clone())),
     }
@@ -130,7 +130,7 @@ pub fn recreate_if_missing(ctx: &Context, name: &IfName) -> Result<bool> {
     if links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
         return Ok(false);
     }
-    if bridge_record::find(ctx, name)?.is_none_or(|record| record.made.is_none()) {
+    if bridge_record::find(ctx, name)?.is_none_or(|record| record.config.is_none()) {
         return Ok(false);
     }
 
@@ -166,7 +166,7 @@ impl BridgeRepairPlan {
             match check_free(&[ip]) {
                 Err(error) if error.kind() == ErrorKind::Conflict => {
                     self.steps.retain(|step| ip_added_by_step(step) != Some(ip));
-                    self.lost
+                    self.unrepairable
                         .push(format!("it does not get {ip} back: {error}"));
                 }
                 result => result?,
@@ -196,14 +196,14 @@ impl BridgeRepairPlan {
             .iter()
             .take(step_count)
             .map(describe_drift_fixed_by_step)
-            .chain(self.lost.clone())
+            .chain(self.unrepairable.clone())
             .collect()
     }
 }
 
 fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan> {
     let name = &record.name;
-    let Some(config) = &record.made else {
+    let Some(config) = &record.config else {
         return Ok(BridgeRepairPlan::default());
     };
     require_same_host_netns(ctx, &config.boot_id, config.host_cookie)?;
@@ -252,7 +252,7 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
     steps.extend(link_up_steps);
     Ok(BridgeRepairPlan {
         steps,
-        lost: unrepairable,
+        unrepairable,
     })
 }
 

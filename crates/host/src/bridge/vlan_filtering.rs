@@ -35,7 +35,7 @@ pub fn plan_enable(
     }
 
     // Skip the check on a kernel without VLAN filtering: the step itself reports that error.
-    if let Some(link) = link.filter(|link| link.knows_vlans) {
+    if let Some(link) = link.filter(|link| link.supports_vlan_filtering) {
         let memberships = list_vlan_memberships(netlink)?;
         check_no_port_cut_off(link, ports, &memberships)?;
     }
@@ -125,7 +125,7 @@ pub fn check_can_enable(
         .with_hint("pass --vlan-filtering to turn it on: ports that need tags then need VLANs"));
     }
 
-    if link.knows_vlans {
+    if link.supports_vlan_filtering {
         let ports = link::list_bridge_ports(netlink, link.index)
             .or_fail_with(|| format!("cannot look up the ports of `{}`", link.name))?;
         check_no_port_cut_off(link, &ports, &list_vlan_memberships(netlink)?)?;
@@ -152,7 +152,7 @@ pub fn is_enabled_only_for_attachments(
 
     let filtering_attachments = ctx
         .registry()?
-        .find_attachments_on_link(&request.link.name, |other| other.filters)?;
+        .find_attachments_on_link(&request.link.name, |other| other.enabled_vlan_filtering)?;
     Ok(!filtering_attachments.is_empty())
 }
 
@@ -186,7 +186,7 @@ pub fn plan_disable_after_detach(
     record: &AttachmentRecord,
     detached: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
-    if !record.filters {
+    if !record.enabled_vlan_filtering {
         return Ok(Vec::new());
     }
 
@@ -206,7 +206,7 @@ pub fn plan_disable_after_detach(
     ));
     let needs_filtering =
         |other: &AttachmentRecord| other.vlan.is_some() && other.link == record.link;
-    if !attachments.broken.is_empty() || candidates.any(needs_filtering) {
+    if !attachments.unreadable.is_empty() || candidates.any(needs_filtering) {
         return Ok(Vec::new());
     }
 

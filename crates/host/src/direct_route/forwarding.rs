@@ -27,7 +27,7 @@ pub struct ForwardingPlanner<'a> {
     /// owner mark in the kernel.
     pub bridges: &'a [IfName],
     /// Reads a sysctl by key. Returns `None` if the sysctl does not exist.
-    pub get: &'a dyn Fn(&str) -> Option<String>,
+    pub read_sysctl: &'a dyn Fn(&str) -> Option<String>,
 }
 
 /// The parts of a direct route that determine which forwarding sysctls it needs.
@@ -61,11 +61,11 @@ fn link_ipv6_forwarding_sysctl_key(link: &str) -> String {
 
 impl ForwardingPlanner<'_> {
     fn sysctl_equals(&self, key: &str, value: &str) -> bool {
-        (self.get)(key).as_deref() == Some(value)
+        (self.read_sysctl)(key).as_deref() == Some(value)
     }
 
     fn plan_sysctl_change(&self, key: &str, value: &str) -> Option<Step> {
-        let current = (self.get)(key).filter(|current| current != value)?;
+        let current = (self.read_sysctl)(key).filter(|current| current != value)?;
         Some(set_host_sysctl_step(key, value, &current))
     }
 
@@ -74,7 +74,7 @@ impl ForwardingPlanner<'_> {
     }
 
     fn supports_per_link_forwarding(&self) -> bool {
-        (self.get)(&link_sysctl_key(self.ipv6, DEFAULT_CONF_INTERFACE)).is_some()
+        (self.read_sysctl)(&link_sysctl_key(self.ipv6, DEFAULT_CONF_INTERFACE)).is_some()
     }
 
     /// Returns the names of the interfaces whose sysctls matter, plus `default` for new interfaces.
@@ -173,7 +173,7 @@ impl ForwardingPlanner<'_> {
 
     /// Returns the sysctl values to save before the first direct route is added.
     pub fn sysctls_to_save(&self) -> Vec<Sysctl> {
-        let read = |key: String| Some(Sysctl::new(&key, (self.get)(&key)?));
+        let read = |key: String| Some(Sysctl::new(&key, (self.read_sysctl)(&key)?));
         if self.supports_per_link_forwarding() {
             let keys = self
                 .sysctl_link_names()
@@ -217,7 +217,7 @@ impl ForwardingPlanner<'_> {
             && self.are_saved_values_current(&saved)
         {
             let key = link_sysctl_key(self.ipv6, uplink);
-            saved.extend((self.get)(&key).map(|value| Sysctl::new(&key, value)));
+            saved.extend((self.read_sysctl)(&key).map(|value| Sysctl::new(&key, value)));
         }
 
         let mut seen_keys = BTreeSet::new();
@@ -377,7 +377,7 @@ impl ForwardingPlanner<'_> {
             Some(set_host_sysctl_step(
                 &setting.key,
                 &setting.value,
-                &(self.get)(&setting.key)?,
+                &(self.read_sysctl)(&setting.key)?,
             ))
         };
         saved.iter().filter_map(restore_step).collect()
@@ -417,7 +417,7 @@ mod tests {
             links: &links,
             addresses: &[],
             bridges: &[],
-            get: &get,
+            read_sysctl: &get,
         });
 
         let settings = steps.iter().map(|step| match step {

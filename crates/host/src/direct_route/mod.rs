@@ -232,7 +232,7 @@ fn plan_delete(
 
     let nat_state = NatUndoState::read(ctx)?.unwrap_or_default();
     let is_needed_by_nat = |step: &Step| {
-        matches!(step, Step::SetSysctl { setting, .. } if nat_state.switches.contains_key(&setting.key))
+        matches!(step, Step::SetSysctl { setting, .. } if nat_state.enabled_sysctls.contains_key(&setting.key))
             || (record.subnet.is_ipv6() && !nat_state.ipv6.is_empty())
     };
     steps.extend(

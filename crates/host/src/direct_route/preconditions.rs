@@ -42,7 +42,7 @@ impl HostRoutingSnapshot {
         let bridges = bridges
             .into_iter()
             .flatten()
-            .filter(|bridge| bridge.made.is_some());
+            .filter(|bridge| bridge.config.is_some());
 
         Ok(Self {
             bridges: bridges.map(|bridge| bridge.name).collect(),
@@ -64,7 +64,7 @@ impl HostRoutingSnapshot {
             links: &self.links,
             addresses: &self.addresses,
             bridges: &self.bridges,
-            get: &sysctl::get,
+            read_sysctl: &sysctl::get,
         }
     }
 

@@ -222,8 +222,8 @@ pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord
         })
     };
     let result = ResolvConf::edit_file(&file, |conf| {
-        if conf.listed.is_some() {
-            conf.is_alone = needs_only_netpipe().unwrap_or(conf.is_alone);
+        if conf.netpipe_server.is_some() {
+            conf.is_only_server = needs_only_netpipe().unwrap_or(conf.is_only_server);
         }
     });
 

@@ -117,7 +117,7 @@ impl FallbackDnsBlockSymlinkDir {
 
         let edit = |conf: &mut ResolvConf| {
             conf.hides_fallback =
-                file.and(conf.listed).is_some() && !conf.has_only_docker_nameserver();
+                file.and(conf.netpipe_server).is_some() && !conf.has_only_docker_nameserver();
         };
         // Ignore errors: the container may no longer exist, or may have replaced the file.
         let _ = fs::read_link(&symlink_path).and_then(|file| ResolvConf::edit_file(&file, edit));

@@ -58,7 +58,7 @@ impl UpstreamDnsConfig {
         let mut is_remote = |ip| {
             let netlink = netlink.as_mut();
             netlink.is_some_and(|netlink| {
-                !route_get::lookup_route_to_ip(netlink, ip, None).is_ok_and(|route| route.is_own)
+                !route_get::lookup_route_to_ip(netlink, ip, None).is_ok_and(|route| route.is_local)
             })
         };
         config.servers.retain(|server| match server.ip() {

@@ -27,7 +27,7 @@ pub struct IfupdownLinkFiles {
     paths: Vec<PathBuf>,
     /// Whether the link's stanzas have only addressing options, so that they can be moved to the
     /// bridge unchanged.
-    pub(super) is_plain: bool,
+    pub(super) has_only_addressing: bool,
 }
 
 /// The configuration of one link in one interfaces file.
@@ -37,7 +37,7 @@ struct ParsedLinkConfig {
     is_started: bool,
     gives_addresses: bool,
     /// Whether the link has more than addressing: another option, a template or an alias.
-    has_more: bool,
+    has_other_settings: bool,
     /// The path patterns of the files that this file includes.
     sources: Vec<String>,
 }
@@ -46,7 +46,7 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     // The state file exists once `ifup` has run, even if only for the loopback.
     let state_file = Path::new("/run/network/ifstate");
     if !state_file.exists() {
-        return LinkManagementState::Free;
+        return LinkManagementState::Unmanaged;
     }
 
     let is_line_of_link = |line: &str| line.split('=').next() == Some(&link.name);
@@ -77,19 +77,19 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
         }
 
         is_started |= parsed.is_started;
-        has_only_addressing &= !parsed.has_more;
+        has_only_addressing &= !parsed.has_other_settings;
         if parsed.gives_addresses {
             paths.push(path);
         }
     }
 
     if is_started && !paths.is_empty() {
-        LinkManagementState::Addressed(LinkManagerConfig::Ifupdown(IfupdownLinkFiles {
+        LinkManagementState::WithAddresses(LinkManagerConfig::Ifupdown(IfupdownLinkFiles {
             paths,
-            is_plain: has_only_addressing,
+            has_only_addressing,
         }))
     } else {
-        LinkManagementState::Free
+        LinkManagementState::Unmanaged
     }
 }
 
@@ -106,8 +106,9 @@ fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
                 parsed.gives_addresses |=
                     is_in_link_stanza && rest.get(1).is_some_and(|method| *method != "manual");
                 let has_usual_method = matches!(rest, [_, "static" | "dhcp" | "auto" | "manual"]);
-                parsed.has_more |= is_in_link_stanza && !has_usual_method;
-                parsed.has_more |= iface.split_once(':').is_some_and(|(link, _)| link == name);
+                parsed.has_other_settings |= is_in_link_stanza && !has_usual_method;
+                parsed.has_other_settings |=
+                    iface.split_once(':').is_some_and(|(link, _)| link == name);
             }
             ["source", pattern] => parsed.sources.push(pattern.into()),
             ["source-directory", directory] => parsed.sources.push(format!("{directory}/*")),
@@ -115,7 +116,7 @@ fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
                 let is_harmless = ["#", "dns-", "allow-"]
                     .iter()
                     .any(|prefix| option.starts_with(prefix));
-                parsed.has_more |= !is_harmless
+                parsed.has_other_settings |= !is_harmless
                     && !ADDRESSING_OPTIONS
                         .split(' ')
                         .any(|known_option| known_option == option);
@@ -210,7 +211,7 @@ mod tests {
                 &format!("iface eth0 inet static\n{lines}"),
                 "eth0",
             );
-            assert_eq!(parsed.has_more, has_other_settings, "{lines}");
+            assert_eq!(parsed.has_other_settings, has_other_settings, "{lines}");
         }
     }
 
@@ -225,7 +226,7 @@ mod tests {
             let paths = vec!["/etc/network/interfaces.d/a".into()];
             let manager = LinkManagerConfig::Ifupdown(IfupdownLinkFiles {
                 paths,
-                is_plain: has_only_addressing,
+                has_only_addressing,
             });
             format_commands_for_fixture_br0(|bridge_config| {
                 manager.format_bridge_commands(&link, bridge_config)
@@ -246,7 +247,7 @@ mod tests {
         let expected = |is_started, gives_addresses| ParsedLinkConfig {
             is_started,
             gives_addresses,
-            has_more: false,
+            has_other_settings: false,
             sources: vec!["d/*".into(), "e/*".into()],
         };
         assert_eq!(

@@ -57,13 +57,13 @@ impl std::fmt::Display for NetworkManagerAdvice {
 pub enum LinkManagementState {
     /// No manager configures the link.
     #[default]
-    Free,
+    Unmanaged,
     /// A manager is running and may still configure the link.
     Undecided,
     /// A manager configures the link, but as a bridge port or without addresses.
-    Plain,
+    WithoutAddresses,
     /// A manager configures the link's addresses.
-    Addressed(LinkManagerConfig),
+    WithAddresses(LinkManagerConfig),
 }
 
 /// A network manager, with its configuration of one link.
@@ -85,14 +85,14 @@ pub struct ProposedManagerBridgeConfig<'a> {
 
 pub fn detect_link_manager(link: &Link) -> LinkManagementState {
     if !config_files::is_in_init_netns() {
-        return LinkManagementState::Free;
+        return LinkManagementState::Unmanaged;
     }
 
     let rank = |state: &LinkManagementState| match state {
-        LinkManagementState::Free => 0,
+        LinkManagementState::Unmanaged => 0,
         LinkManagementState::Undecided => 1,
-        LinkManagementState::Plain => 2,
-        LinkManagementState::Addressed(_) => 3,
+        LinkManagementState::WithoutAddresses => 2,
+        LinkManagementState::WithAddresses(_) => 3,
     };
     let detectors = [
         ifupdown::detect_management,
@@ -120,7 +120,7 @@ fn is_ethernet(link: &Link) -> bool {
 impl LinkManagementState {
     pub fn manager(&self) -> Option<&LinkManagerConfig> {
         match self {
-            Self::Addressed(manager) => Some(manager),
+            Self::WithAddresses(manager) => Some(manager),
             _ => None,
         }
     }
@@ -160,7 +160,7 @@ impl LinkManagerConfig {
                 netplan_id.is_none_or(|id| is_ethernet(link) && !netplan::uses_802_1x(id))
             }
             Self::NetworkManager(profile) => is_ethernet(link) && profile.is_plain_ethernet(),
-            Self::Ifupdown(stanza) => is_ethernet(link) && stanza.is_plain,
+            Self::Ifupdown(stanza) => is_ethernet(link) && stanza.has_only_addressing,
         }
     }
 

@@ -32,14 +32,14 @@ pub struct NetworkdConfig {
 
 pub fn detect_management(link: &Link) -> LinkManagementState {
     if !config_files::is_systemd_service_running(SERVICE_NAME) {
-        return LinkManagementState::Free;
+        return LinkManagementState::Unmanaged;
     }
 
     let state = IniFile::read(format!("/run/systemd/netif/links/{}", link.index));
     let admin_state = state.get("", "ADMIN_STATE");
     let Some(path) = state.get("", "NETWORK_FILE").map(PathBuf::from) else {
         return match admin_state {
-            Some("unmanaged") => LinkManagementState::Free,
+            Some("unmanaged") => LinkManagementState::Unmanaged,
             _ => LinkManagementState::Undecided,
         };
     };
@@ -51,9 +51,9 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     }
 
     match admin_state {
-        Some("unmanaged") => LinkManagementState::Free,
-        _ if !has_address_config(&settings) => LinkManagementState::Plain,
-        _ => LinkManagementState::Addressed(LinkManagerConfig::Networkd(NetworkdConfig {
+        Some("unmanaged") => LinkManagementState::Unmanaged,
+        _ if !has_address_config(&settings) => LinkManagementState::WithoutAddresses,
+        _ => LinkManagementState::WithAddresses(LinkManagerConfig::Networkd(NetworkdConfig {
             path,
             is_busy: !matches!(admin_state, Some("configured" | "failed")),
             settings,

@@ -18,7 +18,7 @@ pub struct NmProfile {
 
 pub fn detect_management(link: &Link) -> LinkManagementState {
     if !config_files::is_systemd_service_running("NetworkManager") {
-        return LinkManagementState::Free;
+        return LinkManagementState::Unmanaged;
     }
 
     let state = IniFile::read(format!("/run/NetworkManager/devices/{}", link.index));
@@ -37,14 +37,14 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     let profiles = read_profiles();
     let bridge_profile = profiles.iter().find(|profile| is_bridge_profile(profile));
     match bridge_profile.or_else(|| profiles.iter().find(|profile| is_active(profile))) {
-        None if uuid.is_some() => {
-            LinkManagementState::Addressed(LinkManagerConfig::NetworkManager(NmProfile::default()))
-        }
+        None if uuid.is_some() => LinkManagementState::WithAddresses(
+            LinkManagerConfig::NetworkManager(NmProfile::default()),
+        ),
         None => LinkManagementState::Undecided,
         Some(profile) if profile.is_external() => LinkManagementState::Undecided,
-        Some(profile) if !profile.configures_addresses() => LinkManagementState::Plain,
+        Some(profile) if !profile.configures_addresses() => LinkManagementState::WithoutAddresses,
         Some(profile) => {
-            LinkManagementState::Addressed(LinkManagerConfig::NetworkManager(profile.clone()))
+            LinkManagementState::WithAddresses(LinkManagerConfig::NetworkManager(profile.clone()))
         }
     }
 }

@@ -16,7 +16,7 @@ type VersionedKeyValues = BTreeMap<Vec<u8>, (Revision, Vec<u8>)>;
 pub struct ImportUndoLog {
     before: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// For each overwritten record that other hosts also write, the revision of the import's write.
-    merged: BTreeMap<Vec<u8>, Revision>,
+    shared_write_revisions: BTreeMap<Vec<u8>, Revision>,
 }
 
 impl ImportUndoLog {
@@ -58,7 +58,7 @@ impl ImportUndoLog {
             // Restore a shared record only if it is unchanged, or the previous value would erase
             // another host's update.
             let unchanged = self
-                .merged
+                .shared_write_revisions
                 .get(key)
                 .map(|revision| Compare::mod_revision_equals(key.clone(), *revision));
             kv.txn(&Txn::when(network_is_unused.into_iter().chain(unchanged)).then([op]))?;
@@ -149,7 +149,7 @@ pub fn import_records(
                 let is_shared =
                     keys::parse_network_name(key).is_some() || *key == keys::fabric_ports_key();
                 if is_shared && before.is_some() {
-                    log.merged.insert(key.clone(), revision);
+                    log.shared_write_revisions.insert(key.clone(), revision);
                 }
                 log.before.push((key.clone(), before));
             }

@@ -166,9 +166,9 @@ fn merge_network_into_list(
         existing.users.extend(record.users);
 
         record
-            .kept_off
-            .retain(|entry| !existing.kept_off.contains(entry));
-        existing.kept_off.extend(record.kept_off);
+            .engine_exclusions
+            .retain(|entry| !existing.engine_exclusions.contains(entry));
+        existing.engine_exclusions.extend(record.engine_exclusions);
 
         // Keep the network's original definition, or members recorded by earlier releases that
         // still use it would never be updated.

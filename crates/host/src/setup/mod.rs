@@ -112,7 +112,7 @@ impl SetupFileStep {
 pub fn describe_engine_cdi_support(engine: &EngineInfo) -> (String, Option<&'static str>) {
     let name = engine.name_with_version();
     match engine.cdi_support() {
-        CdiSupport::In(_) => (format!("{name} takes `--device netpipe/net=NETWORK`"), None),
+        CdiSupport::EnabledIn(_) => (format!("{name} takes `--device netpipe/net=NETWORK`"), None),
         CdiSupport::Off => (
             format!("{name} takes devices only if its settings say so"),
             Some(

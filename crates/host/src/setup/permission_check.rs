@@ -9,7 +9,7 @@ use super::SetupPaths;
 use netpipe_context::settings_file::SettingsFile;
 
 pub struct InsecureFileWarning {
-    pub what: String,
+    pub problem: String,
     pub fix: String,
 }
 
@@ -50,7 +50,7 @@ pub fn find_readable_keys_and_writable_paths(
     let readable_secrets = secret_paths
         .filter(|path| non_root_has_permission(path, 0o4))
         .map(|path| InsecureFileWarning {
-            what: format!("other users can read the secret `{}`", path.display()),
+            problem: format!("other users can read the secret `{}`", path.display()),
             fix: format!("chmod go-rwx {}", path.display()),
         });
 
@@ -68,7 +68,7 @@ pub fn find_readable_keys_and_writable_paths(
         .chain([program, &file.path])
         .filter(|path| non_root_has_permission(path, 0o2))
         .map(|path| InsecureFileWarning {
-            what: format!(
+            problem: format!(
                 "other users can write `{}`, and so become root",
                 path.display()
             ),

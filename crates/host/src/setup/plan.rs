@@ -28,14 +28,14 @@ pub struct SetupPlan {
     /// The context with the settings that the host will have after the setup.
     pub ctx: Context,
     pub steps: Vec<SetupFileStep>,
-    pub places: SetupPaths,
+    pub paths: SetupPaths,
     is_undo: bool,
     /// Whether the host runs a member of the built-in store (`kv serve`).
     pub has_member: bool,
     /// Whether the store has networks, for which Podman may need files.
     pub has_networks: bool,
     /// The systemd units that must be restarted because their settings change.
-    outdated: Vec<&'static str>,
+    units_to_restart: Vec<&'static str>,
     store_move: Option<StoreMove>,
 }
 
@@ -137,7 +137,7 @@ impl SetupPlan {
         for warning in
             permission_check::find_readable_keys_and_writable_paths(&new_settings, &paths, &program)
         {
-            ctx.warn(format!("{}: {}", warning.what, warning.fix));
+            ctx.warn(format!("{}: {}", warning.problem, warning.fix));
         }
 
         let mut units_to_restart = Vec::new();
@@ -151,11 +151,11 @@ impl SetupPlan {
         Ok(Self {
             ctx,
             steps,
-            places: paths,
+            paths,
             is_undo: false,
             has_member,
             has_networks,
-            outdated: units_to_restart,
+            units_to_restart,
             store_move,
         })
     }
@@ -226,11 +226,11 @@ impl SetupPlan {
         Ok(Self {
             ctx,
             steps,
-            places: paths,
+            paths,
             is_undo: true,
             has_member: true,
             has_networks: false,
-            outdated: Vec::new(),
+            units_to_restart: Vec::new(),
             store_move: None,
         })
     }
@@ -243,8 +243,8 @@ impl SetupPlan {
         interrupt: Interrupt,
     ) -> Result<Self> {
         let mut plan = Self::plan_undo(cli_options, paths, interrupt)?;
-        let setup_paths = &plan.places;
-        let podman = PodmanNetworkDirs::detect_under_root(&plan.places.root);
+        let setup_paths = &plan.paths;
+        let podman = PodmanNetworkDirs::detect_under_root(&plan.paths.root);
         let mut removed_paths = vec![setup_paths.root.join(settings_file::SETTINGS_FILE)];
         removed_paths.extend(podman.read_netpipe_networks().into_keys());
         removed_paths.extend(
@@ -277,7 +277,7 @@ impl SetupPlan {
     /// A failure rolls everything back.
     pub fn run(&self, use_systemd: bool) -> Result<Vec<&'static str>> {
         let state_dir = &self.ctx.state_dir;
-        let is_host = self.places.is_host;
+        let is_host = self.paths.is_host;
         let fallbacks = FallbackDnsBlockSymlinkDir::new(state_dir);
         let had_dns = fallbacks.is_active();
         if is_host && !self.is_undo && agent::is_old_agent_serving_dns(state_dir) {
@@ -306,7 +306,7 @@ impl SetupPlan {
     /// Stops netpipe's DNS server. This must happen before systemd is reloaded without the unit's
     /// file, after which systemd would never close the server's sockets.
     fn stop_dns_server(&self, stops_unit: bool) {
-        if self.places.is_host {
+        if self.paths.is_host {
             fallback::stop_dns_and_unblock_fallbacks(&self.ctx.state_dir);
             if stops_unit {
                 let _ = systemd::run_systemctl(&["stop"], &[DNS_UNIT]);
@@ -332,7 +332,8 @@ impl SetupPlan {
         let old_spec_link = fs::read_link(cdi_devices::spec_symlink_path(&self.ctx.state_dir)).ok();
         let had_member = is_taken_over_by_member(&self.ctx.state_dir);
         let needs_restart = |unit: &str| {
-            self.outdated.contains(&unit) || changing_steps().any(|step| step.path.ends_with(unit))
+            self.units_to_restart.contains(&unit)
+                || changing_steps().any(|step| step.path.ends_with(unit))
         };
 
         let result = match (use_systemd, self.is_undo) {
@@ -353,14 +354,14 @@ impl SetupPlan {
                     .unwrap_or_else(|error_cause| self.ctx.warn(error_cause.to_string()));
             }
             if changing_steps().any(|step| step.path.ends_with("plugins/netpipe.json")) {
-                let _ = fs::remove_dir(self.places.root.join("etc/docker/plugins"));
+                let _ = fs::remove_dir(self.paths.root.join("etc/docker/plugins"));
             }
             if self.is_undo {
                 // This fails, as intended, if the directory still has keys or settings.
-                let _ = fs::remove_dir(self.places.root.join("etc/netpipe"));
+                let _ = fs::remove_dir(self.paths.root.join("etc/netpipe"));
                 for drop_in in [
-                    self.places.podman_scopes_drop_in(),
-                    self.places.log_format_drop_in(),
+                    self.paths.podman_scopes_drop_in(),
+                    self.paths.log_format_drop_in(),
                 ] {
                     let _ = drop_in.parent().map(fs::remove_dir);
                 }
@@ -391,8 +392,8 @@ impl SetupPlan {
                     .warn(format!("`{path}` is not as it was: {error_cause}"));
             }
         }
-        if old_spec_link.is_none_or(|path| path == self.places.cdi_spec_file()) {
-            let _ = cdi_devices::update_spec_symlink_and_copy(&self.ctx, &self.places);
+        if old_spec_link.is_none_or(|path| path == self.paths.cdi_spec_file()) {
+            let _ = cdi_devices::update_spec_symlink_and_copy(&self.ctx, &self.paths);
         }
         // Remove the directories that the setup created, except those that are no longer empty.
         for path in &missing_dirs {
@@ -446,7 +447,7 @@ impl SetupPlan {
         for step in &self.steps {
             step.apply()?;
         }
-        cdi_devices::update_spec_symlink_and_copy(&self.ctx, &self.places)
+        cdi_devices::update_spec_symlink_and_copy(&self.ctx, &self.paths)
     }
 }
 
@@ -560,7 +561,7 @@ pub fn ensure_settings_file_and_cdi_symlink(
 
     // Without options there is nothing to save, and the file may only be missing because an editor
     // is replacing it.
-    if file.text.is_some() || file.places.keys().all(|key| key == "state-dir") {
+    if file.text.is_some() || file.option_sources.keys().all(|key| key == "state-dir") {
         return Ok(());
     }
 

@@ -14,11 +14,11 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::settings_file;
 
 pub struct SetupRollbackSnapshot {
-    places: SetupPaths,
+    paths: SetupPaths,
     /// Each file's path and contents. The contents are `None` if the file did not exist.
     files: Vec<(PathBuf, Option<Vec<u8>>)>,
     /// The directories that did not exist, the deepest first.
-    missing: Vec<PathBuf>,
+    missing_dirs: Vec<PathBuf>,
     units: Vec<UnitStatus>,
 }
 
@@ -69,8 +69,8 @@ impl SetupRollbackSnapshot {
             units: templates
                 .map(|(name, _)| UnitStatus::query(name))
                 .collect::<Result<_>>()?,
-            missing: missing_dirs,
-            places: setup_paths,
+            missing_dirs,
+            paths: setup_paths,
         })
     }
 
@@ -83,7 +83,7 @@ impl SetupRollbackSnapshot {
         }
 
         let mut outcome = restore_programs();
-        let _ = ManPagesAndCompletions::default().install(&self.places, false);
+        let _ = ManPagesAndCompletions::default().install(&self.paths, false);
 
         let mut changed_paths = Vec::new();
         for (path, contents) in &self.files {
@@ -96,7 +96,7 @@ impl SetupRollbackSnapshot {
             }
         }
 
-        for directory in &self.missing {
+        for directory in &self.missing_dirs {
             let _ = fs::remove_dir(directory);
         }
         if self.units.is_empty() {

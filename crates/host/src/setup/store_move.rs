@@ -29,7 +29,7 @@ pub(super) struct StoreMove {
     records: KeyValueMap,
     /// The stale records that the host left in the new store when it moved out of that store
     /// earlier.
-    outdated: Vec<KeyValue>,
+    stale_records: Vec<KeyValue>,
 }
 
 /// Returns a context for the store in the saved settings, if that differs from the store of `ctx`.
@@ -154,7 +154,7 @@ impl StoreMove {
         let store_move = Self {
             former,
             records,
-            outdated: stale_records,
+            stale_records,
         };
         store_move
             .check_no_conflicts(ctx, kv)
@@ -193,7 +193,7 @@ impl StoreMove {
         if ctx.records.store_exists() {
             stored = read_destination_records(kv, &self.records)?;
         }
-        for pair in &self.outdated {
+        for pair in &self.stale_records {
             stored.remove(&pair.key);
         }
         plan_merge(&ctx.host, &self.records, &stored, NEW_STORE_LABEL).map(drop)
@@ -221,7 +221,11 @@ impl StoreMove {
     /// left it. They belong to all users of a shared store, so they reappear even if the host has
     /// deleted them since.
     fn warn_of_reappearing_records(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
-        let Some(departure) = self.outdated.last().filter(|_| ctx.records.is_shared()) else {
+        let Some(departure) = self
+            .stale_records
+            .last()
+            .filter(|_| ctx.records.is_shared())
+        else {
             return Ok(());
         };
         let mut pairs = kv.get_prefix(&keys::networks_prefix())?;
@@ -252,7 +256,7 @@ impl StoreMove {
     /// move.
     pub fn adjust_network_name_list(&self, networks: &mut Vec<NetworkName>) {
         networks.retain(|name| {
-            self.outdated
+            self.stale_records
                 .iter()
                 .all(|pair| pair.key != keys::network_key(name))
         });
@@ -299,7 +303,7 @@ impl StoreMove {
     }
 
     fn write_records(&self, ctx: &Context, kv: &dyn Kv, log: &mut ImportUndoLog) -> Result<()> {
-        for pair in &self.outdated {
+        for pair in &self.stale_records {
             log.delete_key(kv, pair)?;
         }
         import_records(kv, &ctx.host, &self.records, NEW_STORE_LABEL, log)?;
@@ -350,8 +354,9 @@ fn describe_network_or_reservation(pair: &KeyValue) -> Option<String> {
 
     let (network, ip) = keys::parse_network_and_ip(&pair.key)?;
     let record: AddressRecord = decode(&pair.key, &pair.value).ok()?;
-    let is_reservation =
-        record.owner_host().is_none() && record.of.is_none() && record.service_name().is_none();
+    let is_reservation = record.owner_host().is_none()
+        && record.actual_network.is_none()
+        && record.service_name().is_none();
     is_reservation.then(|| format!("{ip} in {network}"))
 }
 

@@ -20,9 +20,9 @@ pub fn is_init_system() -> bool {
 #[derive(Debug, Clone, Default)]
 pub struct UnitStatus {
     pub name: &'static str,
-    pub load: String,
-    pub active: String,
-    pub file: String,
+    pub load_state: String,
+    pub active_state: String,
+    pub unit_file_state: String,
     /// Whether the unit's file has changed since systemd read it.
     pub needs_reload: bool,
     /// Whether the unit's program has been replaced, or its socket file deleted, since the unit
@@ -47,24 +47,24 @@ impl UnitStatus {
         let is_listening = name == AGENT_SOCKET_UNIT && property("ActiveState") == "active";
         Ok(Self {
             name,
-            load: property("LoadState"),
-            active: property("ActiveState"),
-            file: property("UnitFileState"),
+            load_state: property("LoadState"),
+            active_state: property("ActiveState"),
+            unit_file_state: property("UnitFileState"),
             needs_reload: property("NeedDaemonReload") == "yes",
             is_outdated: is_replaced || is_listening && !Path::new(DOCKER_PLUGIN_SOCKET).exists(),
         })
     }
 
     pub fn is_active(&self) -> bool {
-        self.active == "active"
+        self.active_state == "active"
     }
 
     pub fn is_enabled(&self) -> bool {
-        self.file == "enabled"
+        self.unit_file_state == "enabled"
     }
 
     pub fn is_masked(&self) -> bool {
-        self.load == "masked"
+        self.load_state == "masked"
     }
 }
 
@@ -167,7 +167,7 @@ fn start_failed_error(unit: &str) -> Error {
 pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
     run_systemctl(
         &["stop"],
-        &filter_unit_names(units, |unit| unit.load == "loaded"),
+        &filter_unit_names(units, |unit| unit.load_state == "loaded"),
     )?;
     run_systemctl(
         &["disable"],
@@ -175,7 +175,7 @@ pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
     )?;
     let _ = run_systemctl(
         &["reset-failed"],
-        &filter_unit_names(units, |unit| unit.active == "failed"),
+        &filter_unit_names(units, |unit| unit.active_state == "failed"),
     );
     Ok(())
 }
@@ -183,7 +183,7 @@ pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
 /// Disables a unit that is enabled and has been stopped.
 pub(super) fn disable_if_stopped(name: &'static str) -> Result<()> {
     let status = [UnitStatus::query(name)?];
-    let is_stopped = |unit: &UnitStatus| unit.is_enabled() && unit.active == "inactive";
+    let is_stopped = |unit: &UnitStatus| unit.is_enabled() && unit.active_state == "inactive";
     run_systemctl(&["disable"], &filter_unit_names(&status, is_stopped)).map(drop)
 }
 

@@ -168,7 +168,7 @@ impl PeerAndVlanChange {
         }
         Ok(TunnelAddOutcome {
             record: self.after,
-            made: changed,
+            changed,
         })
     }
 }

@@ -69,7 +69,10 @@ pub fn create_or_reconfigure_tunnel(
         ctx.warn(warning);
     }
     super::warn_of_firewall_and_networkd(ctx, spec, &record);
-    Ok(TunnelAddOutcome { record, made: true })
+    Ok(TunnelAddOutcome {
+        record,
+        changed: true,
+    })
 }
 
 /// Plans [`create_or_reconfigure_tunnel`] for a recorded tunnel. Returns `None` if the tunnel

@@ -16,12 +16,12 @@ use netpipe_sys::boot;
 /// A link of the old or the new tunnel record, with its state in the kernel.
 struct TunnelLinkState {
     record: TunnelRecord,
-    have: TunnelKernelState,
+    kernel_state: TunnelKernelState,
 }
 
 impl TunnelLinkState {
     fn remote(&self) -> Option<IpAddr> {
-        self.have.tunnel.as_ref()?.encap.remote
+        self.kernel_state.tunnel.as_ref()?.encap.remote
     }
 }
 
@@ -166,7 +166,7 @@ fn read_old_and_new_link_states(
         let kernel_state = underlay::read_first_tunnel_link_state(netlink, &record)?;
         link_states.push(TunnelLinkState {
             record,
-            have: kernel_state,
+            kernel_state,
         });
     }
     Ok(link_states)
@@ -217,7 +217,7 @@ fn plan_gre_link_taking_over_peer(
         .find(|link| link.remote() == Some(remote))?;
 
     let is_usable = |link: &TunnelLinkState| {
-        link.have.vlans.is_some() && is_link_reusable(before, after, &link.have)
+        link.kernel_state.vlans.is_some() && is_link_reusable(before, after, &link.kernel_state)
     };
     if !after.encap.kind.is_gre()
         || after.encap.local.is_none()
@@ -228,8 +228,8 @@ fn plan_gre_link_taking_over_peer(
         return None;
     }
 
-    first.have.tunnel.as_mut()?.encap.remote = Some(remote);
-    promoted.have.tunnel = None;
+    first.kernel_state.tunnel.as_mut()?.encap.remote = Some(remote);
+    promoted.kernel_state.tunnel = None;
     let take_over = TunnelStep::TakeOverPeer {
         name: after.name.clone(),
         kind: after.encap.link_kind(),
@@ -254,11 +254,11 @@ fn plan_kernel_tunnel_link_changes(
     let mut states = Vec::from_iter(existing_links.iter().take(desired_links.len()).map(|link| {
         TunnelKernelState {
             tunnel: None,
-            ..link.have.clone()
+            ..link.kernel_state.clone()
         }
     }));
 
-    existing_links.retain(|link| link.have.tunnel.is_some());
+    existing_links.retain(|link| link.kernel_state.tunnel.is_some());
     let has_first_remote = existing_links
         .iter()
         .any(|link| link.remote() == after.encap.remote);
@@ -266,7 +266,7 @@ fn plan_kernel_tunnel_link_changes(
     let mut steps = Vec::new();
     let mut edits = Vec::new();
     for mut link in existing_links {
-        let is_reusable = is_link_reusable(before, after, &link.have);
+        let is_reusable = is_link_reusable(before, after, &link.kernel_state);
         let find_desired_index = |link: &TunnelLinkState| {
             desired_links
                 .iter()
@@ -277,13 +277,13 @@ fn plan_kernel_tunnel_link_changes(
             && link.record.name == after.name
             && find_desired_index(&link).is_none()
         {
-            edits.extend(plan_remote_address_change(&mut link.have, after));
+            edits.extend(plan_remote_address_change(&mut link.kernel_state, after));
         }
 
         match find_desired_index(&link).filter(|_| is_reusable) {
             Some(index) => {
                 edits.extend(plan_mesh_link_rename(&mut link, &desired_links[index]));
-                states[index] = link.have;
+                states[index] = link.kernel_state;
             }
             None => steps.push(plan::delete_link_step(&link.record)),
         }
@@ -384,7 +384,7 @@ fn plan_remote_address_change(
 /// Plans giving a mesh link the name, alias and MAC of `desired`, and updates the alias and MAC in
 /// `link` to match.
 fn plan_mesh_link_rename(link: &mut TunnelLinkState, desired: &TunnelRecord) -> Option<Step> {
-    let kernel_link = &mut link.have.tunnel.as_mut()?.link;
+    let kernel_link = &mut link.kernel_state.tunnel.as_mut()?.link;
     if link.record.name == desired.name {
         return None;
     }
@@ -402,7 +402,10 @@ fn plan_mesh_link_rename(link: &mut TunnelLinkState, desired: &TunnelRecord) -> 
         alias: desired.owner_mark(),
         mac: desired.mac,
     };
-    Some(Step::Tunnel(TunnelStep::Rename { wanted, before }))
+    Some(Step::Tunnel(TunnelStep::Rename {
+        desired: wanted,
+        before,
+    }))
 }
 
 #[cfg(test)]
@@ -446,7 +449,7 @@ mod tests {
             };
             TunnelLinkState {
                 record,
-                have: kernel_state,
+                kernel_state,
             }
         };
 

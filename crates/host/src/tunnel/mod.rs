@@ -58,7 +58,7 @@ impl ExistingTunnelPolicy {
 pub struct TunnelAddOutcome {
     pub record: TunnelRecord,
     /// Whether the tunnel was created or changed. False if it already matched the request.
-    pub made: bool,
+    pub changed: bool,
 }
 
 /// One row of `tunnel list`: a tunnel's record, its live state, or both.
@@ -68,14 +68,14 @@ pub struct TunnelListEntry {
     pub record: Option<TunnelRecord>,
     /// The tunnel's kernel link. `None` for Open vSwitch, or if one of the recorded links is
     /// missing.
-    pub found: Option<KernelTunnel>,
+    pub kernel_tunnel: Option<KernelTunnel>,
     /// The port of an Open vSwitch tunnel, which has no kernel link. `None` for a kernel tunnel.
-    pub port: Option<OvsTunnelPort>,
+    pub ovs_port: Option<OvsTunnelPort>,
 }
 
 impl TunnelListEntry {
     pub fn name(&self) -> &str {
-        match (&self.record, &self.found, &self.port) {
+        match (&self.record, &self.kernel_tunnel, &self.ovs_port) {
             (Some(record), ..) => record.name.as_str(),
             (None, Some(kernel_tunnel), _) => &kernel_tunnel.link.name,
             (None, None, Some(port)) => &port.name,
@@ -220,7 +220,10 @@ fn lock_and_add(
     for warning in tunnel_draft.warnings {
         ctx.warn(warning);
     }
-    Ok(TunnelAddOutcome { record, made: true })
+    Ok(TunnelAddOutcome {
+        record,
+        changed: true,
+    })
 }
 
 /// Returns the shell commands that [`add`] would run.
@@ -443,10 +446,10 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
 
                 let has_all_links = matching_tunnels.len() + matching_ports.len() == links.len();
                 entries.push(TunnelListEntry {
-                    found: matching_tunnels.into_iter().find(|kernel_tunnel| {
+                    kernel_tunnel: matching_tunnels.into_iter().find(|kernel_tunnel| {
                         has_all_links && kernel_tunnel.link.alias == Some(record.owner_mark())
                     }),
-                    port: matching_ports
+                    ovs_port: matching_ports
                         .into_iter()
                         .find(|port| has_all_links && port.name == record.name.as_str()),
                     record: Some(record),
@@ -461,12 +464,12 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
         kernel_tunnels
             .into_iter()
             .map(|kernel_tunnel| TunnelListEntry {
-                found: Some(kernel_tunnel),
+                kernel_tunnel: Some(kernel_tunnel),
                 ..TunnelListEntry::default()
             }),
     );
     entries.extend(ports.into_iter().map(|port| TunnelListEntry {
-        port: Some(port),
+        ovs_port: Some(port),
         ..TunnelListEntry::default()
     }));
 

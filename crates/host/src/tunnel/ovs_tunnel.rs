@@ -69,7 +69,7 @@ pub(super) fn plan_create_or_update_ports(
     let bridge = resolve_ovs_bridge_by_name(ctx, name)?;
 
     let mut steps = Vec::new();
-    if bridge.found.is_none() {
+    if bridge.row.is_none() {
         let store = Some(ctx.store_id()?);
         let mac = linux_bridge::default_mac(ctx, &bridge.name);
         let accept_ra = linux_bridge::read_default_accept_ra();
@@ -183,7 +183,7 @@ fn desired_port_vlan(
 /// Plans finishing an automatically created bridge that a killed command left down.
 fn plan_finishing_auto_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
     let auto_bridge_mark = auto_bridge_owner_mark(Some(ctx.store_id()?));
-    let (Some(bridge_row), Some(link)) = (&bridge.found, &bridge.link) else {
+    let (Some(bridge_row), Some(link)) = (&bridge.row, &bridge.link) else {
         return Ok(Vec::new());
     };
     if bridge_row.owner_mark() != Some(&auto_bridge_mark) || link.up {

@@ -19,7 +19,7 @@ pub struct TunnelPeer {
     /// Whether this peer is the tunnel's `--remote` or `--group`.
     pub is_default: bool,
     /// Whether the kernel or Open vSwitch currently sends to this peer.
-    pub is_there: bool,
+    pub is_live: bool,
 }
 
 /// Adds a peer, and returns whether it is new.
@@ -52,7 +52,7 @@ pub fn add(
         crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
             collector.check_tunnel(name.as_str(), &outcome.record.encap, &[host])
         });
-        Ok(outcome.made)
+        Ok(outcome.changed)
     })
 }
 
@@ -124,7 +124,7 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<TunnelPeer>> {
     let peers = record.remotes().chain(unrecorded).map(|host| TunnelPeer {
         host,
         is_default: Some(host) == record.encap.remote,
-        is_there: live_peers.contains(&host),
+        is_live: live_peers.contains(&host),
     });
     Ok(peers.collect())
 }

@@ -27,7 +27,7 @@ struct TunnelTransition<'a> {
     before: &'a TunnelRecord,
     after: &'a TunnelRecord,
     write_guards: WriteFirewallGuardsFn,
-    run: TransitionMode,
+    mode: TransitionMode,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub(super) fn change_tunnel(
         before: &before,
         after: &after,
         write_guards,
-        run: TransitionMode::First,
+        mode: TransitionMode::First,
     };
     transition.write_record(&before)?;
     transition.finish_or_undo(lock)?;
@@ -112,7 +112,7 @@ fn finish_killed_change(
             before: &before,
             after: &after,
             write_guards,
-            run: TransitionMode::Resumed,
+            mode: TransitionMode::Resumed,
         }
         .finish_or_undo(lock)?;
     }
@@ -163,7 +163,7 @@ impl TunnelTransition<'_> {
             return Ok(());
         };
 
-        if self.run == TransitionMode::Resumed {
+        if self.mode == TransitionMode::Resumed {
             self.ctx.interrupt.fail_if_interrupted()?;
         }
 
@@ -184,7 +184,7 @@ impl TunnelTransition<'_> {
         let reverse = Self {
             before: self.after,
             after: self.before,
-            run: TransitionMode::Undo,
+            mode: TransitionMode::Undo,
             ..self
         };
         reverse.write_record(&self.read_record()?.ok_or_else(concurrent_change_error)?)?;
@@ -219,7 +219,7 @@ impl TunnelTransition<'_> {
 
         // The firewall guards cover both the old and the new record, so an undo need not rewrite
         // them.
-        if self.run != TransitionMode::Undo {
+        if self.mode != TransitionMode::Undo {
             if before.addresses != after.addresses {
                 host_link::free_stale_claims_and_check_link_ips(
                     ctx,
@@ -230,13 +230,13 @@ impl TunnelTransition<'_> {
             (self.write_guards)(ctx)?;
         }
 
-        let may_close_loop = self.run != TransitionMode::Undo
+        let may_close_loop = self.mode != TransitionMode::Undo
             && (before.bridge != after.bridge
                 || before.encap.id != after.encap.id
                 || before.port_vlans() != after.port_vlans()
                 || after.remotes().any(|host| !before.has_remote(host)));
         let mut steps = link_changes::plan_links_from_old_to_new_record(ctx, before, after)?;
-        if self.run == TransitionMode::Resumed && !after.ovs {
+        if self.mode == TransitionMode::Resumed && !after.ovs {
             steps.extend(addresses::plan_promote_secondaries_reset(
                 &after.name,
                 &before.addresses,
@@ -302,7 +302,7 @@ impl TunnelTransition<'_> {
         if let Some(bridge) = &before.bridge {
             let mut steps = Vec::new();
             let requested_filtering =
-                bridge_record::find(ctx, bridge)?.and_then(|record| record.made?.vlans);
+                bridge_record::find(ctx, bridge)?.and_then(|record| record.config?.vlans);
             if before.port_vlans().is_some() && requested_filtering.is_none() {
                 steps.extend(vlan_filtering::plan_disable_if_unused(ctx, bridge)?);
             }

@@ -134,7 +134,7 @@ fn check_bridge_vlan_and_mesh_support(
             &super::context_with_tunnel_ovs_db(ctx, record),
             name,
         )?
-        .found
+        .row
         .is_some_and(|bridge_row| bridge_row.stp)
     } else if let Some(bridge) = linux_bridge::find(ctx, name)? {
         if record.port_vlans().is_some() {

@@ -449,10 +449,7 @@ pub fn list_unrecorded_port_vlans(ctx: &Context) -> Result<Vec<(IfName, IfName, 
             .map(|record| (record.bridge, record.nic)),
     );
     let bridges = registry.list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
-    for BridgeRecord {
-        name, made: config, ..
-    } in bridges.into_iter().flatten()
-    {
+    for BridgeRecord { name, config, .. } in bridges.into_iter().flatten() {
         let bridge_ports = config
             .iter()
             .flat_map(|config| config.ports.iter().chain([&name]));

@@ -320,7 +320,7 @@ impl FabricAddCommand<'_> {
             method,
             token: Some(token.to_string()),
             advertise: self.advertise,
-            patience: JOIN_TIMEOUT + COMMIT_TIMEOUT_MARGIN,
+            commit_timeout: JOIN_TIMEOUT + COMMIT_TIMEOUT_MARGIN,
         };
         let joined = session.send_and_expect_done(&request).and_then(|()| {
             print(&format!("{}: checking that packets pass", session.label));

@@ -26,7 +26,7 @@ use netpipe_sys::signal::Interrupt;
 const LOCK_FILE: &str = "/run/netpipe-install.lock";
 
 struct InstallLock {
-    _held: Flock<fs::File>,
+    _lock: Flock<fs::File>,
 }
 
 impl InstallLock {
@@ -43,7 +43,7 @@ impl InstallLock {
             Error::conflict("another `fabric add` or `fabric upgrade` is changing it")
                 .with_hint("run the command again when that one has finished; after a lost connection, it stops within a few minutes")
         });
-        lock.map(|flock| Self { _held: flock })
+        lock.map(|flock| Self { _lock: flock })
     }
 }
 
@@ -109,7 +109,7 @@ pub fn serve_stdin_requests(options: &HostGlobalOptions, write: &dyn Fn(&str)) -
                 method,
                 token,
                 advertise,
-                patience: commit_timeout,
+                commit_timeout,
             } => {
                 read_timeout = Some(commit_timeout);
                 installer

@@ -36,7 +36,8 @@ pub enum InstallerRequest {
         token: Option<String>,
         advertise: Option<IpAddr>,
         /// How long the installer waits for `Commit` before rolling back.
-        patience: Duration,
+        #[serde(rename = "patience")]
+        commit_timeout: Duration,
     },
     Commit,
     Undo,

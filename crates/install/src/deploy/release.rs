@@ -26,8 +26,8 @@ pub(super) struct ReleaseBinaries {
 /// The binaries available for upload: this host's own, and those passed with `--from`, by
 /// architecture.
 pub struct AvailableReleases {
-    own: ReleaseBinaries,
-    given: BTreeMap<&'static str, ReleaseBinaries>,
+    local: ReleaseBinaries,
+    from_files: BTreeMap<&'static str, ReleaseBinaries>,
 }
 
 /// Converts a `uname -m` machine name to the architecture name used in release file names.
@@ -166,18 +166,15 @@ impl AvailableReleases {
             package: Vec::new(),
             is_package: false,
         };
-        Ok(Self {
-            own: local,
-            given: from_files,
-        })
+        Ok(Self { local, from_files })
     }
 
     /// Returns the binaries for a host whose `uname -m` is `machine`.
     pub(super) fn for_architecture(&self, machine: &str) -> Result<&ReleaseBinaries> {
         let architecture = uname_to_release_arch(machine);
         let local_architecture = uname_to_release_arch(std::env::consts::ARCH);
-        let from_file = self.given.get(architecture);
-        from_file.or((architecture == local_architecture).then_some(&self.own)).ok_or_else(|| {
+        let from_file = self.from_files.get(architecture);
+        from_file.or((architecture == local_architecture).then_some(&self.local)).ok_or_else(|| {
             let architecture = escape_and_truncate(architecture);
             let hint = match &*architecture {
                 "amd64" | "arm64" => format!(
@@ -218,15 +215,12 @@ mod tests {
     fn a_given_file_comes_before_the_own_programs() {
         let local = sample_release("own", false);
         let from_files = BTreeMap::new();
-        let mut releases = AvailableReleases {
-            own: local,
-            given: from_files,
-        };
+        let mut releases = AvailableReleases { local, from_files };
         let machine = std::env::consts::ARCH;
         assert_eq!(releases.for_architecture(machine).unwrap().source, "own");
         assert!(releases.for_architecture("armv7l").is_err());
 
-        releases.given.insert(
+        releases.from_files.insert(
             uname_to_release_arch(machine),
             sample_release("file", false),
         );

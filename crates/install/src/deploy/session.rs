@@ -100,7 +100,7 @@ struct RemoteShell {
     last_line: String,
     /// How long to wait for output. `None` until login completes, because ssh may be prompting the
     /// user.
-    patience: Option<Duration>,
+    read_timeout: Option<Duration>,
     interrupt: Interrupt,
 }
 
@@ -120,7 +120,7 @@ impl RemoteShell {
             output: InterruptibleLineReader::new(output),
             child,
             last_line: String::new(),
-            patience: None,
+            read_timeout: None,
             interrupt: interrupt.clone(),
         })
     }
@@ -144,12 +144,12 @@ impl RemoteShell {
     /// replies.
     fn close_input(&mut self) {
         self.input = None;
-        self.patience = self.patience.and(Some(Duration::ZERO));
+        self.read_timeout = self.read_timeout.and(Some(Duration::ZERO));
     }
 
     /// Reads output up to the next marker line, and returns the text after the marker.
     fn receive_message(&mut self) -> Result<String> {
-        while let Some(line) = self.output.read_line(&self.interrupt, self.patience)? {
+        while let Some(line) = self.output.read_line(&self.interrupt, self.read_timeout)? {
             match line.split_once(MESSAGE_PREFIX) {
                 Some((_, message)) => return Ok(message.trim_end().into()),
                 None if line.trim().is_empty() => {}
@@ -158,17 +158,21 @@ impl RemoteShell {
         }
 
         self.close_input();
-        Err(match (self.patience.is_some(), self.last_line.as_str()) {
-            (false, "") => Error::unreachable("ssh has failed").with_hint(SSH_LOGIN_HINT),
-            (false, line) => {
-                Error::unreachable(format!("ssh has failed, and the host says: {line}"))
-                    .with_hint(SSH_LOGIN_HINT)
-            }
-            (true, "") => {
-                Error::unreachable("the connection was lost, or the host is not responding")
-            }
-            (true, line) => Error::unreachable(format!("the connection has ended after: {line}")),
-        })
+        Err(
+            match (self.read_timeout.is_some(), self.last_line.as_str()) {
+                (false, "") => Error::unreachable("ssh has failed").with_hint(SSH_LOGIN_HINT),
+                (false, line) => {
+                    Error::unreachable(format!("ssh has failed, and the host says: {line}"))
+                        .with_hint(SSH_LOGIN_HINT)
+                }
+                (true, "") => {
+                    Error::unreachable("the connection was lost, or the host is not responding")
+                }
+                (true, line) => {
+                    Error::unreachable(format!("the connection has ended after: {line}"))
+                }
+            },
+        )
     }
 
     fn expect_message(&mut self, keyword: &str) -> Result<String> {
@@ -186,7 +190,7 @@ impl RemoteShell {
         let connection = self.expect_message("connected")?;
         let addresses = [0, 2].map(|field| connection.split(' ').nth(field)?.parse().ok());
 
-        self.patience = Some(IDLE_TIMEOUT);
+        self.read_timeout = Some(IDLE_TIMEOUT);
         self.last_line.clear();
 
         let mut prompt = format!("Password for sudo on {label}: ");
@@ -283,7 +287,7 @@ impl Drop for RemoteShell {
         self.input = None;
         let timer = Interrupt::default().retry_timer(CLEANUP_TIMEOUT, Duration::from_millis(10));
         while matches!(self.child.try_wait(), Ok(None)) {
-            if self.patience.is_none() || !timer.sleep_before_retry().unwrap_or(false) {
+            if self.read_timeout.is_none() || !timer.sleep_before_retry().unwrap_or(false) {
                 // Use SIGTERM rather than SIGKILL, so that ssh can restore the terminal after a
                 // prompt.
                 let _ = kill(
@@ -399,7 +403,7 @@ impl InstallerSession {
     /// leave the outcome unknown.
     pub fn commit(&mut self) -> Result<()> {
         let interrupt = std::mem::take(&mut self.shell.interrupt);
-        self.shell.patience = Some(COMMIT_TIMEOUT);
+        self.shell.read_timeout = Some(COMMIT_TIMEOUT);
         let result = self.send_and_expect_done(&InstallerRequest::Commit);
         self.shell.interrupt = interrupt;
 

@@ -227,7 +227,7 @@ impl FabricUpgradeCommand<'_> {
             method,
             token: None,
             advertise: None,
-            patience: self.timeout + COMMIT_TIMEOUT_MARGIN,
+            commit_timeout: self.timeout + COMMIT_TIMEOUT_MARGIN,
         };
         let healthy = session.send_and_expect_done(&request).and_then(|()| {
             print(&format!(

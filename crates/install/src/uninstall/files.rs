@@ -37,7 +37,7 @@ pub(super) fn remove_state_and_journals(
     }
 
     let warn_kept = |path: &Path, reason: &str| {
-        warn(&format!("`{}` is kept, because {reason}", path.display()))
+        warn(&format!("`{}` is kept, because {reason}", path.display()));
     };
     let Ok(state_dir_metadata) = fs::metadata(state_dir) else {
         return Ok(());

@@ -31,7 +31,7 @@ const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Uninstaller {
     /// The command's options, with defaults from the host's settings file.
     options: HostGlobalOptions,
-    places: SetupPaths,
+    paths: SetupPaths,
 }
 
 impl Uninstaller {
@@ -53,10 +53,7 @@ impl Uninstaller {
             );
         }
 
-        Ok(Self {
-            options,
-            places: paths,
-        })
+        Ok(Self { options, paths })
     }
 
     fn open_context(&self, access_mode: StoreAccessMode, interrupt: &Interrupt) -> Result<Context> {
@@ -66,7 +63,7 @@ impl Uninstaller {
     }
 
     fn plan_setup_undo(&self, interrupt: &Interrupt) -> Result<SetupPlan> {
-        SetupPlan::plan_undo_all(&self.options, self.places.clone(), interrupt.clone())
+        SetupPlan::plan_undo_all(&self.options, self.paths.clone(), interrupt.clone())
     }
 
     /// Describes everything that [`Self::run`] would remove, without changing anything.
@@ -153,10 +150,10 @@ impl Uninstaller {
         drop(ctx);
 
         // Keep the settings file until the end, because a second attempt would need it.
-        let settings = self.places.root.join(settings_file::SETTINGS_FILE);
+        let settings = self.paths.root.join(settings_file::SETTINGS_FILE);
         let mut plan = self.plan_setup_undo(interrupt)?;
         plan.steps.retain(|step| step.path != settings);
-        let undone = plan.run(self.places.is_host && systemd::is_init_system());
+        let undone = plan.run(self.paths.is_host && systemd::is_init_system());
         let stopped = undone.and_then(|_| sigterm_non_systemd_agent(&state_dir, interrupt));
         report(&plan.ctx, stopped)?;
 

@@ -126,13 +126,13 @@ async fn join_rendezvous_and_wait(
 ) -> Result<()> {
     let mut session = LeaseSession::start(&remote, ttl).await?;
     let barrier = RendezvousBarrier {
-        here: [&name, &b"/here/"[..]].concat(),
-        gone: [&name, &b"/gone"[..]].concat(),
+        waiters_prefix: [&name, &b"/here/"[..]].concat(),
+        released_key: [&name, &b"/gone"[..]].concat(),
         count: count as usize,
     };
 
     let own_id = format!("{:016x}", session.lease_id());
-    let own_key = [&barrier.here, own_id.as_bytes()].concat();
+    let own_key = [&barrier.waiters_prefix, own_id.as_bytes()].concat();
     let request = pb::PutRequest {
         key: own_key.clone(),
         lease: session.lease_id(),
@@ -141,7 +141,10 @@ async fn join_rendezvous_and_wait(
 
     let wait = async {
         call_rpc!(remote.call_with_failover(kv.put(request)))?;
-        let range = (barrier.gone.clone(), prefix_range_end(&barrier.here));
+        let range = (
+            barrier.released_key.clone(),
+            prefix_range_end(&barrier.waiters_prefix),
+        );
         let mut changes = KeyRangeWatcher::new(&remote, range);
         loop {
             let snapshot = changes.next_snapshot().await?;
@@ -170,8 +173,8 @@ async fn join_rendezvous_and_wait(
 }
 
 struct RendezvousBarrier {
-    here: Vec<u8>,
-    gone: Vec<u8>,
+    waiters_prefix: Vec<u8>,
+    released_key: Vec<u8>,
     count: usize,
 }
 
@@ -181,7 +184,7 @@ impl RendezvousBarrier {
     /// Returns the revision up to which waiters have been released, and the revision at which that
     /// value was written.
     fn last_release_revisions(&self, kvs: &KeyValueSlice) -> (i64, i64) {
-        let released = kvs.iter().find(|kv| kv.key == self.gone);
+        let released = kvs.iter().find(|kv| kv.key == self.released_key);
         let revision = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
         released.map_or((0, 0), |kv| {
             (revision(&kv.value).unwrap_or(0), kv.mod_revision)
@@ -201,15 +204,15 @@ impl RendezvousBarrier {
         let (released_up_to, written_at) = self.last_release_revisions(kvs);
         let mut waiting: Vec<i64> = kvs
             .iter()
-            .filter(|kv| kv.key.starts_with(&self.here))
+            .filter(|kv| kv.key.starts_with(&self.waiters_prefix))
             .map(|kv| kv.create_revision)
             .filter(|revision| *revision > released_up_to)
             .collect();
         waiting.sort_unstable();
         let last = waiting.get(self.count - 1)?;
 
-        let is_unchanged = Compare::mod_revision_equals(self.gone.clone(), written_at);
-        let release = Op::put(self.gone.clone(), last.to_string());
+        let is_unchanged = Compare::mod_revision_equals(self.released_key.clone(), written_at);
+        let release = Op::put(self.released_key.clone(), last.to_string());
         Some(Txn::when([is_unchanged]).then([release]).into())
     }
 }

@@ -117,7 +117,7 @@ impl CheckPerfArgs {
             return Err(Error::interrupted(nix::libc::SIGINT));
         }
         cleanup?;
-        results.print_report(rate, limiter.begin.elapsed(), printer)
+        results.print_report(rate, limiter.start.elapsed(), printer)
     }
 
     async fn require_empty_prefix(&self, remote: &KvServerConnection) -> Result<()> {
@@ -198,10 +198,10 @@ impl CheckPerfArgs {
 
 /// Limits the rate of requests, without bursts.
 struct RateLimiter {
-    begin: Instant,
+    start: Instant,
     end: Instant,
-    gap: Duration,
-    next: Cell<Instant>,
+    interval: Duration,
+    next_slot: Cell<Instant>,
     count: Cell<u64>,
 }
 
@@ -209,10 +209,10 @@ impl RateLimiter {
     fn new(rate: u32, duration: Duration) -> Self {
         let start = Instant::now();
         Self {
-            begin: start,
+            start,
             end: start + duration,
-            gap: Duration::from_secs(1) / rate,
-            next: Cell::new(start),
+            interval: Duration::from_secs(1) / rate,
+            next_slot: Cell::new(start),
             count: Cell::new(0),
         }
     }
@@ -220,11 +220,11 @@ impl RateLimiter {
     /// Waits until the next request is due, and returns its number. Returns `None` once the check
     /// is over.
     async fn wait_for_next_slot(&self) -> Option<u64> {
-        let slot = self.next.get().max(Instant::now());
+        let slot = self.next_slot.get().max(Instant::now());
         if slot >= self.end {
             return None;
         }
-        self.next.set(slot + self.gap);
+        self.next_slot.set(slot + self.interval);
         let number = self.count.replace(self.count.get() + 1);
         tokio::time::sleep_until(slot.into()).await;
         Some(number)
@@ -234,14 +234,14 @@ impl RateLimiter {
 /// The latency in seconds of each successful put, and the number of times each error occurred.
 #[derive(Default)]
 struct PutResults {
-    took: RefCell<Vec<f64>>,
+    latencies: RefCell<Vec<f64>>,
     errors: RefCell<std::collections::BTreeMap<String, u64>>,
 }
 
 impl PutResults {
     fn record_result(&self, duration: Duration, error: Option<Error>) {
         match error {
-            None => self.took.borrow_mut().push(duration.as_secs_f64()),
+            None => self.latencies.borrow_mut().push(duration.as_secs_f64()),
             Some(error) => {
                 let mut errors = self.errors.borrow_mut();
                 *errors.entry(error.to_string()).or_default() += 1;
@@ -255,7 +255,7 @@ impl PutResults {
         duration: Duration,
         printer: ResponsePrinter<'_>,
     ) -> Result<()> {
-        let latencies = self.took.into_inner();
+        let latencies = self.latencies.into_inner();
         let errors = self.errors.into_inner();
         let actual_rate = latencies.len() as f64 / duration.as_secs_f64();
         let slowest = latencies.iter().copied().fold(0.0, f64::max);

@@ -18,7 +18,7 @@ use netpipe_spec::escape_and_truncate;
 #[derive(Debug)]
 pub struct SpawnedCommand {
     name: String,
-    id: Pid,
+    pid: Pid,
     child: Child,
 }
 
@@ -41,11 +41,7 @@ impl SpawnedCommand {
         })?;
 
         let pid = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
-        Ok(Self {
-            name,
-            id: pid,
-            child,
-        })
+        Ok(Self { name, pid, child })
     }
 
     /// Waits for the program to exit, without blocking other async tasks.
@@ -78,11 +74,11 @@ const SIGNAL_HANDLER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A child program that can be signalled while its caller waits for it to exit, among other events.
 pub struct SignalableChild {
-    id: Pid,
+    pid: Pid,
     /// Whether a SIGINT has already been received. The first is not forwarded on a terminal,
     /// because the terminal sends it to the program too.
-    heard: Cell<bool>,
-    end: Pin<Box<dyn Future<Output = Result<ExitStatus>>>>,
+    got_sigint: Cell<bool>,
+    exit: Pin<Box<dyn Future<Output = Result<ExitStatus>>>>,
 }
 
 impl SignalableChild {
@@ -92,18 +88,18 @@ impl SignalableChild {
     ) -> Result<Self> {
         let running = SpawnedCommand::start(command, variables)?;
         Ok(Self {
-            id: running.id,
-            heard: Cell::new(false),
-            end: Box::pin(running.wait_for_exit()),
+            pid: running.pid,
+            got_sigint: Cell::new(false),
+            exit: Box::pin(running.wait_for_exit()),
         })
     }
 
     /// Forwards a signal that this process has received to the child.
     pub fn forward_signal(&self, signal: Signal) {
-        let is_first_sigint = signal == Signal::SIGINT && !self.heard.replace(true);
+        let is_first_sigint = signal == Signal::SIGINT && !self.got_sigint.replace(true);
         if !(is_first_sigint && io::stdin().is_terminal()) {
             // Ignore errors: the child may have just exited.
-            let _ = kill(self.id, signal);
+            let _ = kill(self.pid, signal);
         }
     }
 
@@ -114,13 +110,13 @@ impl SignalableChild {
         while !self.has_signal_handler(signal) && start.elapsed() < SIGNAL_HANDLER_TIMEOUT {
             tokio::time::sleep(SIGNAL_HANDLER_POLL_INTERVAL).await;
         }
-        let _ = kill(self.id, signal);
+        let _ = kill(self.pid, signal);
     }
 
     /// Returns whether the child has a handler for `signal` (proc(5), `SigCgt`). Also true if the
     /// child has exited.
     fn has_signal_handler(&self, signal: Signal) -> bool {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.id));
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid));
         let status = status.unwrap_or_default();
         let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
         let caught = caught.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
@@ -129,7 +125,7 @@ impl SignalableChild {
 
     /// Waits for the program to exit, and returns its status as a shell reports it.
     pub async fn wait_for_exit(&mut self) -> Result<u8> {
-        self.end.as_mut().await.map(exit_status_to_shell_code)
+        self.exit.as_mut().await.map(exit_status_to_shell_code)
     }
 
     /// Like `wait_for_exit`, but waits forever if `program` is `None`.

@@ -107,7 +107,7 @@ impl KvConnectionArgs {
 
         // Use only the given endpoints: some subcommands query one specific member, and no other
         // member may answer instead.
-        config.directory = None;
+        config.member_provider = None;
         let files = [
             (&self.cacert, &mut config.tls.ca),
             (&self.cert, &mut config.tls.cert),

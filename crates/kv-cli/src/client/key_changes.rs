@@ -59,9 +59,9 @@ impl<'a> KeyRangeWatcher<'a> {
 
     fn start_watch_cache(&self) -> Result<(KvCache, Arc<Notify>)> {
         let location = StoreLocation::Shared {
-            access: Box::new(self.remote.client_config().clone()),
+            client_config: Box::new(self.remote.client_config().clone()),
             prefix: String::new(),
-            mark: WRITE_MARKER_PREFIX.to_vec(),
+            marker_key: WRITE_MARKER_PREFIX.to_vec(),
         };
         let range = KeyRange::new(self.request.key.clone(), self.request.range_end.clone());
         let cache = KvCache::start(location, [range])?;

@@ -112,11 +112,7 @@ impl MemberSubcommand {
         };
 
         let list = pb::MemberListResponse { header, members };
-        printer.print(&MemberChangeOutput {
-            id,
-            what: action,
-            list,
-        })
+        printer.print(&MemberChangeOutput { id, action, list })
     }
 }
 
@@ -219,14 +215,14 @@ fn member_to_netpipe_json(member: &pb::Member) -> OrderedJson {
 /// A changed member, and the current list of members.
 struct MemberChangeOutput {
     id: u64,
-    what: &'static str,
+    action: &'static str,
     list: pb::MemberListResponse,
 }
 
 impl PrintableResponse for MemberChangeOutput {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         let id = self.id;
-        let action = self.what;
+        let action = self.action;
         let cluster = header_cluster_id(self.list.header);
         output.push_line(format!("Member {id:16x} {action} cluster {cluster:16x}"));
     }

@@ -145,7 +145,7 @@ impl KvClientCommand {
     ) -> Result<()> {
         let printer = ResponsePrinter {
             out,
-            form: connect.write_out,
+            format: connect.write_out,
             hex: connect.hex,
             value_only: false,
         };

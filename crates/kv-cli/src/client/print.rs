@@ -31,7 +31,7 @@ pub trait PrintableResponse {
     /// Writes the response in etcdctl's `fields` format. By default, marks that format as
     /// unsupported.
     fn write_fields_format(&self, output: &mut OutputBuffer) {
-        output.has_no_form = true;
+        output.is_format_unsupported = true;
     }
 
     /// Returns the response in etcdctl's `table` format, or `None` if that format is unsupported.
@@ -61,7 +61,7 @@ pub struct OutputBuffer {
     /// Whether only values are printed, without their keys.
     pub value_only: bool,
     /// Whether the response does not support the requested format.
-    has_no_form: bool,
+    is_format_unsupported: bool,
 }
 
 impl OutputBuffer {
@@ -131,7 +131,7 @@ impl OutputBuffer {
 pub struct ResponsePrinter<'a> {
     pub out: &'a ConsolePrinter,
     /// The format, unless --json was given.
-    pub form: WriteOutFormat,
+    pub format: WriteOutFormat,
     /// Whether keys, values and ids are in hexadecimal.
     pub hex: bool,
     /// Whether the `simple` format prints only values, without their keys.
@@ -168,7 +168,7 @@ impl ResponsePrinter<'_> {
     /// Returns whether the output is in the `simple` format for people, and not JSON, fields or a
     /// table.
     pub fn is_simple_format(&self) -> bool {
-        self.form == WriteOutFormat::Simple && !self.out.is_json()
+        self.format == WriteOutFormat::Simple && !self.out.is_json()
     }
 
     fn print_etcdctl_format(&self, response: &dyn PrintableResponse) -> Result<()> {
@@ -178,7 +178,7 @@ impl ResponsePrinter<'_> {
             ..OutputBuffer::default()
         };
 
-        match self.form {
+        match self.format {
             WriteOutFormat::Simple => response.write_simple_format(&mut output),
             WriteOutFormat::Fields => response.write_fields_format(&mut output),
             WriteOutFormat::Json => {
@@ -189,12 +189,12 @@ impl ResponsePrinter<'_> {
                     let header: Vec<_> = header.split('|').collect();
                     self.out.print_boxed_table(&header, rows);
                 }
-                None => output.has_no_form = true,
+                None => output.is_format_unsupported = true,
             },
         }
 
-        if output.has_no_form {
-            let format = format!("{:?}", self.form).to_lowercase();
+        if output.is_format_unsupported {
+            let format = format!("{:?}", self.format).to_lowercase();
             return Err(
                 Error::usage(format!("this subcommand has no output format `{format}`"))
                     .with_hint("use `--write-out simple`, `--write-out json` or `--json`"),

@@ -31,17 +31,17 @@ pub(super) use call_rpc;
 /// A server's endpoints and the client's credentials, before connecting.
 #[derive(Debug, Clone)]
 pub struct KvServerConnector {
-    access: KvClientConfig,
-    patience: Option<Duration>,
+    client_config: KvClientConfig,
+    command_timeout: Option<Duration>,
     runtime: Rc<Runtime>,
 }
 
 /// A connection to a server.
 #[derive(Clone)]
 pub struct KvServerConnection {
-    access: KvClientConfig,
+    client_config: KvClientConfig,
     /// The value of `--command-timeout`, if it was given.
-    patience: Option<Duration>,
+    command_timeout: Option<Duration>,
     connection: EtcdConnection,
 }
 
@@ -69,14 +69,14 @@ impl KvServerConnector {
     /// Creates a connector. `command_timeout` is the value of `--command-timeout`, if it was given.
     pub fn new(client_config: KvClientConfig, command_timeout: Option<Duration>) -> Result<Self> {
         Ok(Self {
-            access: client_config,
-            patience: command_timeout,
+            client_config,
+            command_timeout,
             runtime: Rc::new(watch::new_current_thread_runtime()?),
         })
     }
 
     pub fn client_config(&self) -> &KvClientConfig {
-        &self.access
+        &self.client_config
     }
 
     /// Connects to the server, and runs `work` with the connection.
@@ -84,7 +84,7 @@ impl KvServerConnector {
     where
         F: Future<Output = Result<T>>,
     {
-        let connected = KvServerConnection::connect(self.access, self.patience);
+        let connected = KvServerConnection::connect(self.client_config, self.command_timeout);
         self.runtime
             .block_on(async { work(connected.await?).await })
     }
@@ -99,7 +99,7 @@ impl KvServerConnector {
     where
         F: Future<Output = Result<T>>,
     {
-        let endpoints = connect_all_endpoints(self.access, self.patience, cluster);
+        let endpoints = connect_all_endpoints(self.client_config, self.command_timeout, cluster);
         self.runtime
             .block_on(async { work(endpoints.await?).await })
     }
@@ -113,7 +113,7 @@ impl KvServerConnector {
     where
         F: Future<Output = Result<T>>,
     {
-        let endpoints = connect_to_each_url(self.access, self.patience, names);
+        let endpoints = connect_to_each_url(self.client_config, self.command_timeout, names);
         self.runtime.block_on(async { work(endpoints.await).await })
     }
 }
@@ -175,23 +175,23 @@ impl KvServerConnection {
     ) -> Result<Self> {
         let connection = client_config.connect().await?;
         Ok(Self {
-            access: client_config,
-            patience: command_timeout,
+            client_config,
+            command_timeout,
             connection,
         })
     }
 
     pub fn client_config(&self) -> &KvClientConfig {
-        &self.access
+        &self.client_config
     }
 
     /// Opens another connection to the same endpoints.
     pub async fn open_new_connection(&self) -> Result<Self> {
-        Self::connect(self.access.clone(), self.patience).await
+        Self::connect(self.client_config.clone(), self.command_timeout).await
     }
 
     pub async fn connect_each_endpoint(&self) -> Result<Vec<EndpointConnectResult>> {
-        connect_all_endpoints(self.access.clone(), self.patience, false).await
+        connect_all_endpoints(self.client_config.clone(), self.command_timeout, false).await
     }
 
     /// Sends a request that must not be applied twice. It is retried only if it cannot have reached
@@ -245,12 +245,12 @@ impl KvServerConnection {
 
     /// Returns the timeout for one response.
     pub fn request_timeout(&self) -> Duration {
-        self.access.request_timeout
+        self.client_config.request_timeout
     }
 
     /// Returns whether the client logs in as a user, whose auth token may need renewing.
     pub fn has_user(&self) -> bool {
-        self.access.user.is_some()
+        self.client_config.user.is_some()
     }
 
     /// Runs `work` with the timeout for one response.
@@ -258,7 +258,7 @@ impl KvServerConnection {
         &self,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        run_with_timeout(self.access.request_timeout, work).await
+        run_with_timeout(self.client_config.request_timeout, work).await
     }
 
     /// Runs `work` with `--command-timeout` if that was given, and otherwise without a timeout.
@@ -266,7 +266,7 @@ impl KvServerConnection {
         &self,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        match self.patience {
+        match self.command_timeout {
             Some(command_timeout) => run_with_timeout(command_timeout, work).await,
             None => work.await,
         }

@@ -242,7 +242,7 @@ impl ServiceSubcommand {
             Self::List(list) => list.run(connect, global, printer, tenants),
             Self::Show { name, tenant } => {
                 let as_json =
-                    (printer.form == WriteOutFormat::Json).then(|| ConsolePrinter::new(true));
+                    (printer.format == WriteOutFormat::Json).then(|| ConsolePrinter::new(true));
                 let out = as_json.as_ref().unwrap_or(printer.out);
                 let ctx = global.build_context(StoreAccessMode::Report, Interrupt::default())?;
                 run_and_print_warnings(ctx, out, |ctx| {
@@ -338,7 +338,7 @@ impl ServiceListArgs {
         let entries = Vec::from_iter(announced_json.chain(services.json));
         if out.is_json() {
             out.print_json(&entries);
-        } else if printer.form == WriteOutFormat::Json {
+        } else if printer.format == WriteOutFormat::Json {
             ConsolePrinter::new(true).print_json_line(&entries);
         } else {
             if !announced_addresses.is_empty() {

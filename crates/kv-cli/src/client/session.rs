@@ -42,8 +42,8 @@ impl TerminationSignals {
 pub struct LeaseSession<'a> {
     remote: &'a KvServerConnection,
     lease: i64,
-    alive: Pin<Box<dyn Future<Output = Result<()>> + 'a>>,
-    lost: bool,
+    keep_alive: Pin<Box<dyn Future<Output = Result<()>> + 'a>>,
+    is_lost: bool,
     signals: TerminationSignals,
 }
 
@@ -64,8 +64,8 @@ impl<'a> LeaseSession<'a> {
         Ok(Self {
             remote,
             lease,
-            alive: Box::pin(run_keep_alive_loop(remote, lease, |_| Ok(()))),
-            lost: false,
+            keep_alive: Box::pin(run_keep_alive_loop(remote, lease, |_| Ok(()))),
+            is_lost: false,
             signals,
         })
     }
@@ -136,8 +136,8 @@ impl<'a> LeaseSession<'a> {
     pub async fn keep_alive_until_stopped(&mut self) -> SessionStopReason {
         tokio::select! {
             signal = self.signals.wait_for_signal() => SessionStopReason::Signal(signal),
-            result = &mut self.alive, if !self.lost => {
-                self.lost = true;
+            result = &mut self.keep_alive, if !self.is_lost => {
+                self.is_lost = true;
                 SessionStopReason::Lost(match result {
                     Ok(()) => Error::failed("the session expired"),
                     Err(error) => error,

@@ -33,14 +33,14 @@ const DEFRAG_ADVICE_THRESHOLD_BYTES: i64 = 100 << 20;
 /// A cluster member, and its status or the reason why it has none.
 struct MemberStatusRow {
     member: pb::Member,
-    told: Result<pb::StatusResponse, StatusQueryError>,
+    status: Result<pb::StatusResponse, StatusQueryError>,
 }
 
 enum StatusQueryError {
     /// The member is running, but refuses this client. Some etcd releases give their status only to
     /// root.
     Refused(String),
-    Silent(String),
+    Unreachable(String),
 }
 
 impl From<Error> for StatusQueryError {
@@ -54,7 +54,7 @@ impl From<Error> for StatusQueryError {
         if is_answer && error.kind() != ErrorKind::Unreachable {
             Self::Refused(text)
         } else {
-            Self::Silent(text)
+            Self::Unreachable(text)
         }
     }
 }
@@ -62,7 +62,7 @@ impl From<Error> for StatusQueryError {
 struct ClusterHealthReport {
     rows: Vec<MemberStatusRow>,
     /// The problems found, each with its remedy.
-    wrong: Vec<String>,
+    problems: Vec<String>,
     /// Suggestions that do not count as problems.
     advice: Vec<String>,
 }
@@ -72,7 +72,7 @@ impl KvStatusArgs {
         let ClusterOverview {
             members,
             has_majority,
-            own: first_member_status,
+            first_member_status,
             alarms,
         } = server.clone().connect_and_run(fetch_cluster_overview)?;
 
@@ -103,20 +103,21 @@ impl KvStatusArgs {
             answers.sort_by_key(|answer| {
                 (
                     answer.is_err(),
-                    matches!(answer, Err(StatusQueryError::Silent(_))),
+                    matches!(answer, Err(StatusQueryError::Unreachable(_))),
                 )
             });
-            let not_started = || Err(StatusQueryError::Silent("it has not started yet".into()));
+            let not_started = || {
+                Err(StatusQueryError::Unreachable(
+                    "it has not started yet".into(),
+                ))
+            };
             let status = answers.into_iter().next().unwrap_or_else(not_started);
-            MemberStatusRow {
-                member,
-                told: status,
-            }
+            MemberStatusRow { member, status }
         });
 
         let report = ClusterHealthReport::from_statuses(rows.collect(), has_majority, &alarms);
         report.print(printer)?;
-        match report.wrong.len() {
+        match report.problems.len() {
             0 => Ok(()),
             _ => Err(Error::failed("the store needs attention")),
         }
@@ -129,7 +130,7 @@ struct ClusterOverview {
     has_majority: bool,
     /// The status of the member that answered. It is kept because that member may have been reached
     /// through a Unix socket, and may refuse this client at its URLs.
-    own: Option<pb::StatusResponse>,
+    first_member_status: Option<pb::StatusResponse>,
     alarms: pb::AlarmResponse,
 }
 
@@ -165,7 +166,7 @@ async fn fetch_cluster_overview(remote: KvServerConnection) -> Result<ClusterOve
     Ok(ClusterOverview {
         members,
         has_majority: has_majority && has_leader,
-        own: status.ok(),
+        first_member_status: status.ok(),
         alarms: alarms.unwrap_or_default(),
     })
 }
@@ -182,7 +183,7 @@ async fn fetch_endpoint_status(
 
 impl MemberStatusRow {
     fn is_reachable(&self) -> bool {
-        !matches!(self.told, Err(StatusQueryError::Silent(_)))
+        !matches!(self.status, Err(StatusQueryError::Unreachable(_)))
     }
 
     fn name_or_id(&self) -> String {
@@ -193,7 +194,7 @@ impl MemberStatusRow {
     }
 
     fn raft_role(&self) -> &'static str {
-        match &self.told {
+        match &self.status {
             _ if self.member.is_learner => "learner",
             Ok(status) if status.leader == self.member.id => "leader",
             Ok(_) => "follower",
@@ -203,13 +204,13 @@ impl MemberStatusRow {
 
     /// Returns how many Raft entries this member has yet to apply to reach `max_index`.
     fn entries_behind(&self, max_index: u64) -> Option<u64> {
-        let status = self.told.as_ref().ok()?;
+        let status = self.status.as_ref().ok()?;
         Some(max_index.saturating_sub(status.raft_applied_index))
     }
 
     fn to_table_row(&self, max_index: u64) -> Vec<String> {
         let status_cell =
-            |cell: fn(&pb::StatusResponse) -> String| self.told.as_ref().map_or("-".into(), cell);
+            |cell: fn(&pb::StatusResponse) -> String| self.status.as_ref().map_or("-".into(), cell);
         let behind = self
             .entries_behind(max_index)
             .map_or("-".into(), |count| count.to_string());
@@ -235,7 +236,7 @@ impl ClusterHealthReport {
     ) -> Self {
         let mut report = Self {
             rows,
-            wrong: Vec::new(),
+            problems: Vec::new(),
             advice: Vec::new(),
         };
 
@@ -255,7 +256,7 @@ impl ClusterHealthReport {
     }
 
     fn max_applied_index(&self) -> u64 {
-        let statuses = self.rows.iter().filter_map(|row| row.told.as_ref().ok());
+        let statuses = self.rows.iter().filter_map(|row| row.status.as_ref().ok());
         statuses
             .map(|status| status.raft_applied_index)
             .max()
@@ -273,14 +274,14 @@ impl ClusterHealthReport {
         let (reachable, voters) = self.reachable_and_total_voters();
         let needed = voters / 2 + 1;
         let knows_leader =
-            |row: &MemberStatusRow| row.told.as_ref().is_ok_and(|status| status.leader != 0);
+            |row: &MemberStatusRow| row.status.as_ref().is_ok_and(|status| status.leader != 0);
 
         if reachable < needed {
-            self.wrong.push(format!(
+            self.problems.push(format!(
                 "only {reachable} of {voters} voting members answer: nothing can be changed until {needed} do"
             ));
         } else if !has_majority && !self.rows.iter().any(knows_leader) {
-            self.wrong
+            self.problems
                 .push("there is no leader: look at the members' logs".into());
         } else if voters == 2 {
             let text = "two members survive no loss: add a third with `netpipe kv member add`";
@@ -293,17 +294,17 @@ impl ClusterHealthReport {
         for row in &self.rows {
             let name = row.name_or_id();
             let id = row.member.id;
-            match &row.told {
-                Err(_) if row.member.name.is_empty() => self.wrong.push(format!(
+            match &row.status {
+                Err(_) if row.member.name.is_empty() => self.problems.push(format!(
                     "member {name} has not started: start it as `member add` printed, or `netpipe kv member remove {id:x}`"
                 )),
                 Err(StatusQueryError::Refused(reason)) => self.advice.push(format!(
                     "{name} does not give this client its status: try --user root ({reason})"
                 )),
-                Err(StatusQueryError::Silent(reason)) => {
+                Err(StatusQueryError::Unreachable(reason)) => {
                     let start = "start it; if its disk is lost, remove it and add it again";
                     let remedy = hint_for_tls_error_text(reason).unwrap_or(start);
-                    self.wrong.push(format!("{name} does not answer: {remedy} ({reason})"));
+                    self.problems.push(format!("{name} does not answer: {remedy} ({reason})"));
                 }
                 Ok(status) => {
                     if let Some(behind) = row.entries_behind(max_index).filter(|behind| *behind > LAG_ADVICE_THRESHOLD_ENTRIES) {
@@ -322,7 +323,7 @@ impl ClusterHealthReport {
     }
 
     fn add_alarm_findings(&mut self, alarm_response: &pb::AlarmResponse) {
-        let statuses = self.rows.iter().filter_map(|row| row.told.as_ref().ok());
+        let statuses = self.rows.iter().filter_map(|row| row.status.as_ref().ok());
         let headers = statuses
             .clone()
             .flat_map(|status| &status.header)
@@ -344,16 +345,16 @@ impl ClusterHealthReport {
 
         for error in errors {
             if error.contains("NOSPACE") {
-                self.wrong.push(format!(
+                self.problems.push(format!(
                     "the store is full: {}",
                     format_free_space_commands(revision)
                 ));
             } else if error.contains("CORRUPT") {
                 let text = "a member has other data than the rest: find it with `netpipe kv endpoint hashkv --cluster`, remove it and add it again";
-                self.wrong.push(text.into());
+                self.problems.push(text.into());
             }
         }
-        self.wrong.dedup();
+        self.problems.dedup();
     }
 
     fn print(&self, printer: ResponsePrinter<'_>) -> Result<()> {
@@ -367,7 +368,7 @@ impl ClusterHealthReport {
             .out
             .print_table(&Vec::from_iter(TABLE_HEADER.split('|')), rows);
 
-        for text in &self.wrong {
+        for text in &self.problems {
             printer.out.print_line(&format!("wrong: {text}"));
         }
         for text in &self.advice {
@@ -389,7 +390,7 @@ impl PrintableResponse for ClusterHealthReport {
     fn to_json(&self) -> OrderedJson {
         let max_index = self.max_applied_index();
         let members = self.rows.iter().map(|row| {
-            let status = row.told.as_ref().ok();
+            let status = row.status.as_ref().ok();
             let behind = row.entries_behind(max_index).and_then(|count| i64::try_from(count).ok());
             json_object! {
                 "name": row.name_or_id(), "id": json::id_to_hex_json(row.member.id), "role": row.raft_role(),
@@ -401,7 +402,7 @@ impl PrintableResponse for ClusterHealthReport {
             }
         });
         json_object! {
-            "members": OrderedJson::from_items(members), "wrong": OrderedJson::from_items(&self.wrong),
+            "members": OrderedJson::from_items(members), "wrong": OrderedJson::from_items(&self.problems),
             "advice": OrderedJson::from_items(&self.advice),
         }
     }

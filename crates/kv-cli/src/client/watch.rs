@@ -240,7 +240,7 @@ async fn watch_with_reconnect(
         )
         .await?;
         let cause = match end_reason {
-            StreamEndReason::Unreached(error) if !has_connected => return Err(error),
+            StreamEndReason::ConnectFailed(error) if !has_connected => return Err(error),
             StreamEndReason::Refused(error) if token_refreshes == MAX_TOKEN_REFRESHES => {
                 return Err(error);
             }
@@ -248,7 +248,7 @@ async fn watch_with_reconnect(
                 token_refreshes += 1;
                 error
             }
-            StreamEndReason::Unreached(error) | StreamEndReason::Lost(error) => error,
+            StreamEndReason::ConnectFailed(error) | StreamEndReason::Lost(error) => error,
         };
 
         has_connected = true;
@@ -268,7 +268,7 @@ async fn watch_with_reconnect(
 /// Why a watch stream ended, in the cases where a new stream can replace it.
 enum StreamEndReason {
     /// The connection could not be established.
-    Unreached(Error),
+    ConnectFailed(Error),
     /// The connection was lost.
     Lost(Error),
     /// The auth token is no longer valid.
@@ -343,7 +343,7 @@ async fn watch_until_disconnected(
     let mut events_to_skip = printed.count_at_revision(request.start_revision);
     let (sender, mut responses) = match open_watch_stream(remote, request).await {
         Ok(opened) => opened,
-        Err(error) => return Ok(StreamEndReason::Unreached(error)),
+        Err(error) => return Ok(StreamEndReason::ConnectFailed(error)),
     };
 
     loop {

@@ -219,12 +219,12 @@ impl KvProxyArgs {
         let sync_interval = self.endpoints_auto_sync_interval;
 
         Ok(ProxyConfig {
-            access: client_config,
-            sync: sync_interval
+            client_config,
+            sync_interval: sync_interval
                 .filter(|interval| !interval.is_zero())
                 .unwrap_or(DEFAULT_SYNC_INTERVAL),
             listen: proxy::parse_listen_addresses("--listen-addr", &self.listen_addr, &tls)?,
-            monitors: match &self.metrics_addr {
+            listen_metrics: match &self.metrics_addr {
                 Some(text) => proxy::parse_listen_addresses("--metrics-addr", text, &tls)?,
                 None => Vec::new(),
             },
@@ -236,10 +236,10 @@ impl KvProxyArgs {
             resolver: resolver.map(|(prefix, ttl)| ProxyRegistrar { prefix, ttl }),
             advertise: self.advertise_client_url,
             tls,
-            terms: tls_policy,
+            tls_policy,
             directory: self.data_dir.join("fixtures/proxy"),
             insecure: self.insecure,
-            most: self.max_send_bytes as usize,
+            max_request_bytes: self.max_send_bytes as usize,
             max_streams: self.max_concurrent_streams,
             keepalive: (self.grpc_keepalive_interval, self.grpc_keepalive_timeout),
         })
@@ -253,7 +253,7 @@ impl KvProxyArgs {
             client_auth: self.trusted_ca_file.is_some(),
             ca: self.trusted_ca_file.clone(),
             crl: self.client_crl_file.clone(),
-            auto: self.auto_tls.then_some(days),
+            self_signed_days: self.auto_tls.then_some(days),
             ..MemberTlsConfig::default()
         };
         let min_version = &self.tls_min_version;

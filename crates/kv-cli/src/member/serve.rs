@@ -35,7 +35,7 @@ const VERSION_TEXT: &str = concat!(
 /// `netpipe kv serve`; its flags come from the table [`FLAGS`], not from fields.
 #[derive(Debug)]
 pub struct KvServeArgs {
-    given: RawFlags,
+    flags: RawFlags,
     as_etcd: bool,
     version: bool,
 }
@@ -48,7 +48,7 @@ impl KvServeArgs {
         }
 
         let mut flags = read_flags_from_env(out);
-        flags.extend(self.given);
+        flags.extend(self.flags);
         let defaults = if self.as_etcd {
             FlagDefaultsProfile::Etcd
         } else {
@@ -64,7 +64,7 @@ impl KvServeArgs {
         let config = MemberConfig::load_and_discover(&flags, &defaults)?;
         // Reject an empty `--data-dir`: an unset variable in a script must not make this member
         // take over the host's own store.
-        if config.local.is_some() && flags.contains_key("data-dir") {
+        if config.local_state_dir.is_some() && flags.contains_key("data-dir") {
             let error = Error::usage("--data-dir is empty, or has no effect beside --config-file");
             return Err(error
                 .with_hint("specify a directory, or omit the option to share this host's store"));
@@ -73,7 +73,7 @@ impl KvServeArgs {
         if let Some(level) = config.log_level {
             logging::init_server_log(level, ConsolePrinter::print_json_log_line);
         }
-        for note in &config.notes {
+        for note in &config.warnings {
             out.print_warning(note);
         }
 
@@ -133,7 +133,7 @@ fn read_flags_from_env(out: &ConsolePrinter) -> RawFlags {
 /// Converts a flag definition to a clap argument.
 fn flag_to_clap_arg(flag: &ServerFlagDefinition) -> Arg {
     let mut argument = Arg::new(flag.name).long(flag.display_name());
-    if flag.own.is_some() {
+    if flag.alias.is_some() {
         argument = argument.visible_alias(flag.name);
     }
     match flag.kind {
@@ -224,7 +224,7 @@ impl FromArgMatches for KvServeArgs {
             }
         }
         Ok(Self {
-            given: flags,
+            flags,
             as_etcd: matches.get_flag(AS_ETCD_FLAG),
             version: matches.get_flag(VERSION_FLAG),
         })
@@ -248,7 +248,7 @@ pub fn parse_args_to_raw_flags(options: &[String]) -> Result<RawFlags> {
     let matches =
         KvServeArgs::augment_args(clap::Command::new("serve")).try_get_matches_from(&args[2..]);
     let serve = matches.and_then(|matches| KvServeArgs::from_arg_matches(&matches));
-    serve.map(|serve| serve.given).map_err(|error| {
+    serve.map(|serve| serve.flags).map_err(|error| {
         Error::usage(netpipe_spec::options::format_clap_error(&error))
             .with_hint("see `netpipe kv serve --help`")
     })

@@ -76,7 +76,7 @@ impl AuthState {
             return Ok(());
         }
 
-        let permissions = self.rights.get(&identity.user);
+        let permissions = self.permitted_ranges.get(&identity.user);
         let allowed = permissions.is_some_and(|permissions| {
             (!access.includes_read() || permissions.read.contains_range(key, range_end))
                 && (!access.includes_write() || permissions.write.contains_range(key, range_end))

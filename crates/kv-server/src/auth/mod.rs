@@ -95,10 +95,10 @@ pub struct AuthStore {
     tokens: Mutex<SimpleTokens>,
     signer: Option<Arc<JwtTokenProvider>>,
     /// The log index of the last applied command.
-    applied: watch::Sender<u64>,
+    applied_index: watch::Sender<u64>,
     passwords: PasswordHasher,
     client_cert_auth: bool,
-    token_wait: Duration,
+    token_timeout: Duration,
 }
 
 impl AuthStore {
@@ -108,10 +108,10 @@ impl AuthStore {
             state: RwLock::new(state),
             tokens: Mutex::new(SimpleTokens::new(config.token_ttl)),
             signer: config.signer.clone(),
-            applied: watch::Sender::new(0),
+            applied_index: watch::Sender::new(0),
             passwords: PasswordHasher::new(config.bcrypt_cost),
             client_cert_auth: config.client_cert_auth,
-            token_wait: TOKEN_REPLICATION_TIMEOUT,
+            token_timeout: TOKEN_REPLICATION_TIMEOUT,
         }
     }
 
@@ -168,7 +168,7 @@ impl AuthStore {
     /// Records that the log has been applied up to `index`. A token from that part of the log that
     /// is still unknown is invalid.
     pub fn set_applied_index(&self, index: u64) {
-        self.applied.send_if_modified(|applied_index| {
+        self.applied_index.send_if_modified(|applied_index| {
             let advanced = index > *applied_index;
             *applied_index = index.max(*applied_index);
             advanced
@@ -216,10 +216,10 @@ impl AuthStore {
             return Ok(user);
         }
 
-        let mut applied_index = self.applied.subscribe();
+        let mut applied_index = self.applied_index.subscribe();
         let caught_up = applied_index.wait_for(|applied_index| *applied_index >= index);
         // A timeout needs no error of its own: the lookup below then rejects the token.
-        let _ = tokio::time::timeout(self.token_wait, caught_up).await;
+        let _ = tokio::time::timeout(self.token_timeout, caught_up).await;
         look_up_user().ok_or(EtcdError::InvalidAuthToken)
     }
 

@@ -18,7 +18,7 @@ const BCRYPT_COST_RANGE: std::ops::RangeInclusive<u32> = 4..=31;
 #[derive(Debug)]
 pub(super) struct PasswordHasher {
     cost: u32,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl PasswordHasher {
@@ -35,7 +35,7 @@ impl PasswordHasher {
 
         Self {
             cost,
-            turns: Arc::new(Semaphore::new((cpus / 2).max(1))),
+            permits: Arc::new(Semaphore::new((cpus / 2).max(1))),
         }
     }
 
@@ -65,7 +65,7 @@ impl PasswordHasher {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> EtcdResult<T> {
-        let permits = Arc::clone(&self.turns);
+        let permits = Arc::clone(&self.permits);
         let permit = permits.acquire_owned().await.map_err(hash_failed_error)?;
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;

@@ -49,7 +49,7 @@ pub struct AuthState {
     pub(super) users: BTreeMap<String, AuthUser>,
     pub(super) roles: BTreeMap<String, Vec<Permission>>,
     /// Each user's permitted key ranges, derived from `users` and `roles`.
-    pub(super) rights: HashMap<String, UserPermittedRanges>,
+    pub(super) permitted_ranges: HashMap<String, UserPermittedRanges>,
 }
 
 impl Default for AuthState {
@@ -61,7 +61,7 @@ impl Default for AuthState {
             revision: 1,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
-            rights: HashMap::new(),
+            permitted_ranges: HashMap::new(),
         }
     }
 }
@@ -339,7 +339,7 @@ impl AuthState {
 
     pub(super) fn rebuild_user_permissions(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else {
-            self.rights.remove(name);
+            self.permitted_ranges.remove(name);
             return;
         };
 
@@ -361,6 +361,6 @@ impl AuthState {
             read: ranges_with(|permission| permission.access.includes_read()),
             write: ranges_with(|permission| permission.access.includes_write()),
         };
-        self.rights.insert(name.to_owned(), ranges);
+        self.permitted_ranges.insert(name.to_owned(), ranges);
     }
 }

@@ -147,7 +147,7 @@ impl RawFlagValueParser<'_> {
 
 /// A client for one cluster's keys in the discovery store.
 struct ClusterDiscoveryClient {
-    access: KvClientConfig,
+    client_config: KvClientConfig,
     kv: EtcdKv,
     token: String,
 }
@@ -156,7 +156,7 @@ impl ClusterDiscoveryClient {
     fn new(client_config: KvClientConfig, token: &str) -> Result<Self> {
         Ok(Self {
             kv: EtcdKv::open(&client_config)?,
-            access: client_config,
+            client_config,
             token: token.into(),
         })
     }
@@ -243,7 +243,7 @@ impl ClusterDiscoveryClient {
             .or_fail_with(|| "cannot start a runtime".into())?;
 
         runtime.block_on(async {
-            let connection = self.access.connect().await;
+            let connection = self.client_config.connect().await;
             let changed = match &connection {
                 Ok(connection) => {
                     let changed = wait_for_prefix_event(connection, prefix, revision);

@@ -33,14 +33,14 @@ pub fn parse_etcd_yaml_to_flags(text: &str) -> Result<RawFlags> {
             .handle_yaml_event(&event)
             .map_err(|error| error.with_prefix(&format!("line {}", span.start.line())))?;
     }
-    Ok(parser.given)
+    Ok(parser.flags)
 }
 
 #[derive(Default)]
 struct ConfigFileParser {
-    given: RawFlags,
+    flags: RawFlags,
     /// The names of the open YAML mappings; the top level has the empty name.
-    groups: Vec<String>,
+    sections: Vec<String>,
     key: Option<String>,
     /// The items so far of the YAML sequence being parsed; `None` outside a sequence.
     list: Option<Vec<String>>,
@@ -51,15 +51,15 @@ impl ConfigFileParser {
         match event {
             Event::MappingStart(..) => {
                 let section = self.key.take().unwrap_or_default();
-                if self.groups.len() > 1 || self.list.is_some() {
+                if self.sections.len() > 1 || self.list.is_some() {
                     return Err(Error::usage(format!(
                         "`{}` has no sections",
                         escape_and_truncate(&section)
                     )));
                 }
-                self.groups.push(section);
+                self.sections.push(section);
             }
-            Event::MappingEnd => drop(self.groups.pop()),
+            Event::MappingEnd => drop(self.sections.pop()),
             Event::SequenceStart(..) => self.list = Some(Vec::new()),
             Event::SequenceEnd => {
                 let list = self.list.take().unwrap_or_default();
@@ -78,7 +78,7 @@ impl ConfigFileParser {
 
     fn set_flag_value(&mut self, value: &str) -> Result<()> {
         let key = self.key.take().unwrap_or_default();
-        let section = self.groups.last().map_or("", String::as_str);
+        let section = self.sections.last().map_or("", String::as_str);
         let name = match (section, key.as_str()) {
             ("client-transport-security", "allowed-hostname") => {
                 "client-cert-allowed-hostname".into()
@@ -108,7 +108,7 @@ impl ConfigFileParser {
             value => value,
         };
 
-        self.given.insert(flag.name, value.to_owned());
+        self.flags.insert(flag.name, value.to_owned());
         Ok(())
     }
 }

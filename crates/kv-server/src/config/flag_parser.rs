@@ -15,12 +15,12 @@ use netpipe_store::server_flags;
 
 /// Parses flag values, using the flag's default where no value was set.
 pub(super) struct RawFlagValueParser<'a> {
-    pub(super) given: &'a RawFlags,
+    pub(super) flags: &'a RawFlags,
 }
 
 impl RawFlagValueParser<'_> {
     fn explicit_value(&self, name: &str) -> Option<&str> {
-        self.given
+        self.flags
             .get(name)
             .map(String::as_str)
             .filter(|value| !value.is_empty())
@@ -196,7 +196,7 @@ impl RawFlagValueParser<'_> {
                 _ => self.parse_list("peer-cert-allowed-cn"),
             },
             allowed_hosts: self.parse_list(hosts_flag),
-            auto: self
+            self_signed_days: self
                 .parse_bool(&format!("{flag_prefix}auto-tls"))?
                 .then_some(self_signed_days),
         })
@@ -314,7 +314,7 @@ impl RawFlagValueParser<'_> {
         };
         server_flags::FLAGS
             .iter()
-            .filter(|flag| flag.meaning == server_flags::EtcdFlagSupport::Ignored)
+            .filter(|flag| flag.support == server_flags::EtcdFlagSupport::Ignored)
             .filter(is_overridden)
             .map(|flag| format!("--{} has no effect here", flag.name))
             .collect()

@@ -62,7 +62,7 @@ pub struct MemberTlsConfig {
     pub allowed_hosts: Vec<String>,
     /// The validity in days of a self-signed certificate created at startup; `None` without
     /// `--auto-tls`.
-    pub auto: Option<u32>,
+    pub self_signed_days: Option<u32>,
 }
 
 #[derive(Debug, Clone)]
@@ -72,7 +72,7 @@ pub struct MemberConfig {
     pub log_dir: Option<PathBuf>,
     /// The host's state directory, whose embedded store the server imports, and where netpipe on
     /// this host finds the server. `None` if `--data-dir` is set, or when running as etcd.
-    pub local: Option<PathBuf>,
+    pub local_state_dir: Option<PathBuf>,
     /// The host's state directory, even if `--data-dir` is set; `None` when running as etcd.
     pub state_dir: Option<PathBuf>,
     pub listen_client: Vec<MemberUrl>,
@@ -83,7 +83,7 @@ pub struct MemberConfig {
     pub initial_cluster: BTreeMap<String, Vec<MemberUrl>>,
     /// Whether `initial_cluster` came from DNS SRV records, which have the members' URLs but not
     /// their names.
-    pub by_srv: bool,
+    pub discovered_by_srv: bool,
     /// The initial cluster token, from which the member and cluster ids are derived.
     pub token: String,
     pub bootstrap: InitialClusterState,
@@ -92,23 +92,23 @@ pub struct MemberConfig {
     pub force_new_cluster: bool,
     pub client_tls: MemberTlsConfig,
     pub peer_tls: MemberTlsConfig,
-    pub tls_terms: TlsVersionsAndCiphers,
+    pub tls_policy: TlsVersionsAndCiphers,
     /// The web origins allowed by CORS; `*` allows all.
-    pub origins: Vec<String>,
+    pub cors_origins: Vec<String>,
     /// The `Host` header values accepted on connections without TLS; `*` allows all.
-    pub hosts: Vec<String>,
-    pub heartbeat: Duration,
+    pub host_whitelist: Vec<String>,
+    pub heartbeat_interval: Duration,
     /// The minimum time without a heartbeat before a follower starts an election.
-    pub election: Duration,
+    pub election_timeout: Duration,
     pub pre_vote: bool,
     /// The number of entries after which a snapshot is taken and the log is purged.
     pub snapshot_count: u64,
     /// The number of entries kept after a purge, so that slightly lagging members need no snapshot.
-    pub catch_up: u64,
+    pub snapshot_catchup_entries: u64,
     /// The maximum database size in bytes; 0 means etcd's default of 2 GiB.
     pub quota: u64,
     pub max_txn_ops: usize,
-    pub max_request: usize,
+    pub max_request_bytes: usize,
     pub max_streams: u32,
     /// How often an idle client is pinged; zero disables pings.
     pub keepalive: Duration,
@@ -135,7 +135,7 @@ pub struct MemberConfig {
     pub log_level: Option<&'static str>,
     pub as_etcd: bool,
     /// One warning line for each flag that was set but has no effect.
-    pub notes: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// The largest allowed `--max-request-bytes`. A request is held in memory several times over.
@@ -164,7 +164,7 @@ impl MemberConfig {
     }
 
     fn parse_flags_and_discover(flags: &RawFlags, profile: &FlagDefaultsProfile) -> Result<Self> {
-        let parser = RawFlagValueParser { given: flags };
+        let parser = RawFlagValueParser { flags };
         let self_signed_days = parser.self_signed_validity_days()?;
         let client_tls = parser.parse_tls_config("", self_signed_days)?;
         let peer_tls = parser.parse_tls_config("peer-", self_signed_days)?;
@@ -179,7 +179,7 @@ impl MemberConfig {
             data_dir: parser.data_dir(&name, profile),
             log_dir: parser.parse_path("wal-dir"),
             advertise_client: parser.advertised_client_urls(&listen_client, &client_tls)?,
-            by_srv: !parser.value_or_default("discovery-srv").is_empty(),
+            discovered_by_srv: !parser.value_or_default("discovery-srv").is_empty(),
             initial_cluster: match parser.register_and_discover_members(
                 &name,
                 &advertise_peer,
@@ -199,17 +199,17 @@ impl MemberConfig {
             force_new_cluster: parser.parse_bool("force-new-cluster")?,
             client_tls,
             peer_tls,
-            tls_terms: parser.parse_tls_policy()?,
-            origins: parser.cors_origins(profile),
-            hosts: parser.parse_list("host-whitelist"),
-            heartbeat: Duration::from_millis(parser.parse_number("heartbeat-interval")?),
-            election: Duration::from_millis(parser.parse_number("election-timeout")?),
+            tls_policy: parser.parse_tls_policy()?,
+            cors_origins: parser.cors_origins(profile),
+            host_whitelist: parser.parse_list("host-whitelist"),
+            heartbeat_interval: Duration::from_millis(parser.parse_number("heartbeat-interval")?),
+            election_timeout: Duration::from_millis(parser.parse_number("election-timeout")?),
             pre_vote: parser.parse_bool("pre-vote")?,
             snapshot_count: parser.parse_number("snapshot-count")?,
-            catch_up: parser.parse_number("snapshot-catchup-entries")?,
+            snapshot_catchup_entries: parser.parse_number("snapshot-catchup-entries")?,
             quota: parser.parse_quota()?,
             max_txn_ops: parser.parse_number("max-txn-ops")?,
-            max_request: parser.parse_number("max-request-bytes")?,
+            max_request_bytes: parser.parse_number("max-request-bytes")?,
             max_streams: parser.parse_number("max-concurrent-streams")?,
             keepalive: parser.parse_duration("grpc-keepalive-interval")?,
             keepalive_timeout: parser.parse_duration("grpc-keepalive-timeout")?,
@@ -226,7 +226,7 @@ impl MemberConfig {
             max_segment: parser.parse_number("max-segment-size")?,
             log_level: parser.log_level()?,
             as_etcd: *profile == FlagDefaultsProfile::Etcd,
-            local: match profile {
+            local_state_dir: match profile {
                 FlagDefaultsProfile::Own { state_dir, .. }
                     if parser.parse_path("data-dir").is_none() =>
                 {
@@ -238,7 +238,7 @@ impl MemberConfig {
                 FlagDefaultsProfile::Own { state_dir, .. } => Some(state_dir.clone()),
                 FlagDefaultsProfile::Etcd => None,
             },
-            notes: parser.ignored_flag_warnings(),
+            warnings: parser.ignored_flag_warnings(),
         };
 
         config.validate()
@@ -263,8 +263,8 @@ impl MemberConfig {
     }
 
     fn validate(self) -> Result<Self> {
-        let heartbeat = self.heartbeat.as_millis();
-        let election = self.election.as_millis();
+        let heartbeat = self.heartbeat_interval.as_millis();
+        let election = self.election_timeout.as_millis();
         // These bounds are etcd's (`Config.Validate`): the election timeout must span five
         // heartbeats.
         if heartbeat == 0 || election < 5 * heartbeat || election > 50_000 {
@@ -277,7 +277,7 @@ impl MemberConfig {
         if self.snapshot_count == 0 {
             return Err(Error::usage("--snapshot-count has to be at least 1"));
         }
-        if self.max_request > MAX_REQUEST_LIMIT_BYTES {
+        if self.max_request_bytes > MAX_REQUEST_LIMIT_BYTES {
             return Err(Error::usage(format!(
                 "--max-request-bytes has to be at most {MAX_REQUEST_LIMIT_BYTES}"
             )));
@@ -296,6 +296,6 @@ impl MemberConfig {
 impl MemberTlsConfig {
     /// Returns whether a certificate is configured, or a self-signed certificate will be created.
     pub fn is_enabled(&self) -> bool {
-        self.cert.is_some() || self.auto.is_some()
+        self.cert.is_some() || self.self_signed_days.is_some()
     }
 }

@@ -23,7 +23,7 @@ struct SegmentWrite {
     offset: u64,
     bytes: Vec<u8>,
     /// The spare file's name if this write starts a new segment; `None` for an existing segment.
-    spare: Option<String>,
+    spare_name: Option<String>,
 }
 
 /// Queues records for appending to the log.
@@ -36,21 +36,21 @@ pub(super) struct Appender {
     pub(super) spares: Vec<PreallocatedSegment>,
     queue: Vec<SegmentWrite>,
     /// The checksum of the last record written.
-    chain: u64,
+    last_checksum: u64,
     /// The log position up to which all records are synced.
-    pub(super) durable: u64,
+    pub(super) durable_position: u64,
     /// The log position up to which all records are written, though perhaps not synced.
-    pub(super) written: u64,
-    size: u64,
+    pub(super) written_position: u64,
+    segment_size: u64,
 }
 
 /// The queued records that one flush writes.
 #[derive(Debug)]
 pub(super) struct LogWriteBatch {
-    pieces: Vec<SegmentWrite>,
-    chain: u64,
-    durable: u64,
-    end: u64,
+    writes: Vec<SegmentWrite>,
+    last_checksum: u64,
+    durable_position: u64,
+    end_position: u64,
 }
 
 impl Appender {
@@ -70,10 +70,10 @@ impl Appender {
             tail,
             spares: Vec::new(),
             queue: Vec::new(),
-            chain: last_checksum,
-            durable: end,
-            written: end,
-            size: segment_size,
+            last_checksum,
+            durable_position: end,
+            written_position: end,
+            segment_size,
         }
     }
 
@@ -94,7 +94,7 @@ impl Appender {
                     |size: &u64| FIRST_RECORD_OFFSET + MAX_METADATA_RECORD_BYTES + len <= *size;
                 let Some(index) = spare_sizes.iter().position(fits) else {
                     return Some(
-                        self.size
+                        self.segment_size
                             .max(FIRST_RECORD_OFFSET + MAX_METADATA_RECORD_BYTES + len),
                     );
                 };
@@ -143,7 +143,7 @@ impl Appender {
                 segment: self.current.clone(),
                 offset: self.tail,
                 bytes: Vec::new(),
-                spare: None,
+                spare_name: None,
             });
         }
 
@@ -173,7 +173,7 @@ impl Appender {
         ));
 
         let bytes =
-            record::encode_without_checksum(LogRecordKind::Known, &metadata.with_new_salt())?;
+            record::encode_without_checksum(LogRecordKind::Metadata, &metadata.with_new_salt())?;
         self.tail = FIRST_RECORD_OFFSET + bytes.len() as u64;
         self.segments.insert(segment.number, segment.clone());
         self.current = segment.clone();
@@ -182,7 +182,7 @@ impl Appender {
             segment,
             offset: FIRST_RECORD_OFFSET,
             bytes,
-            spare: Some(name),
+            spare_name: Some(name),
         });
         Ok(())
     }
@@ -195,24 +195,24 @@ impl Appender {
 
     /// Returns whether the queued writes start a new segment, which takes three syncs.
     pub(super) fn has_queued_new_segment(&self) -> bool {
-        self.queue.iter().any(|write| write.spare.is_some())
+        self.queue.iter().any(|write| write.spare_name.is_some())
     }
 
     pub(super) fn take_batch(&mut self) -> LogWriteBatch {
         LogWriteBatch {
-            pieces: std::mem::take(&mut self.queue),
-            chain: self.chain,
-            durable: self.durable,
-            end: pack_segment_and_offset(self.current.number, self.tail),
+            writes: std::mem::take(&mut self.queue),
+            last_checksum: self.last_checksum,
+            durable_position: self.durable_position,
+            end_position: pack_segment_and_offset(self.current.number, self.tail),
         }
     }
 
     /// Records that `batch` has been written, and that it is durable if `synced`.
     pub(super) fn mark_written(&mut self, batch: &LogWriteBatch, synced: bool) {
-        self.chain = batch.chain;
-        self.written = batch.end;
+        self.last_checksum = batch.last_checksum;
+        self.written_position = batch.end_position;
         if synced {
-            self.durable = batch.end;
+            self.durable_position = batch.end_position;
         }
     }
 
@@ -249,7 +249,7 @@ impl Appender {
     }
 
     pub(super) fn segment_size(&self) -> u64 {
-        self.size
+        self.segment_size
     }
 }
 
@@ -271,23 +271,23 @@ impl LogWriteBatch {
     ) -> io::Result<()> {
         let sync = sync || self.has_new_segment();
 
-        for write in &mut self.pieces {
-            self.chain = write.fill_checksums(self.chain, self.durable)?;
+        for write in &mut self.writes {
+            self.last_checksum = write.fill_checksums(self.last_checksum, self.durable_position)?;
             let segment = &write.segment;
-            if write.spare.is_some() {
+            if write.spare_name.is_some() {
                 segment.write_header(owner)?;
             }
             segment.disk.write(write.offset, &write.bytes)?;
 
             if sync {
                 segment.disk.sync()?;
-                self.durable = pack_segment_and_offset(
+                self.durable_position = pack_segment_and_offset(
                     segment.number,
                     write.offset + write.bytes.len() as u64,
                 );
             }
 
-            if let Some(spare) = &write.spare {
+            if let Some(spare) = &write.spare_name {
                 files.rename(spare, &LogSegment::file_name(segment.number))?;
                 files.sync()?;
             }
@@ -297,15 +297,15 @@ impl LogWriteBatch {
 
     /// Returns whether the batch starts a new segment, and so must be synced.
     pub(super) fn has_new_segment(&self) -> bool {
-        self.pieces.iter().any(|write| write.spare.is_some())
+        self.writes.iter().any(|write| write.spare_name.is_some())
     }
 
     /// After a failed write, zeroes the batch's first record header, so that recovery does not
     /// replay the batch. Best effort.
     pub(super) fn zero_first_record_header(&self) {
         let extends_existing_segment =
-            |write: &&SegmentWrite| write.spare.is_none() && !write.bytes.is_empty();
-        if let Some(write) = self.pieces.first().filter(extends_existing_segment) {
+            |write: &&SegmentWrite| write.spare_name.is_none() && !write.bytes.is_empty();
+        if let Some(write) = self.writes.first().filter(extends_existing_segment) {
             let result = write
                 .segment
                 .disk

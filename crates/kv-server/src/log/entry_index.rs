@@ -26,40 +26,40 @@ impl RecordLocation {
 /// The index of all entries in the log. Their indexes are consecutive.
 #[derive(Debug, Default)]
 pub(super) struct EntryIndex {
-    first: u64,
-    places: VecDeque<RecordLocation>,
-    last: Option<LogId>,
+    first_index: u64,
+    locations: VecDeque<RecordLocation>,
+    last_log_id: Option<LogId>,
     /// The newest entries. Entries that are not written yet are always cached.
     cache: VecDeque<Entry>,
     /// The total size of the cached entries' records.
-    cached: u64,
+    cached_bytes: u64,
 }
 
 impl EntryIndex {
     pub(super) fn first_index(&self) -> Option<u64> {
-        (!self.places.is_empty()).then_some(self.first)
+        (!self.locations.is_empty()).then_some(self.first_index)
     }
 
     pub(super) fn last_log_id(&self) -> Option<LogId> {
-        self.last
+        self.last_log_id
     }
 
     pub(super) fn len(&self) -> usize {
-        self.places.len()
+        self.locations.len()
     }
 
     pub(super) fn next_index(&self) -> u64 {
-        self.first + self.places.len() as u64
+        self.first_index + self.locations.len() as u64
     }
 
     pub(super) fn oldest_location(&self) -> Option<RecordLocation> {
-        self.places.front().copied()
+        self.locations.front().copied()
     }
 
     /// Returns whether an entry with `index` may be appended next.
     pub(super) fn is_next_index(&self, index: u64, purged: Option<LogId>) -> bool {
         match purged {
-            _ if !self.places.is_empty() => index == self.next_index(),
+            _ if !self.locations.is_empty() => index == self.next_index(),
             Some(purged) => index == purged.index + 1,
             None => true,
         }
@@ -68,16 +68,16 @@ impl EntryIndex {
     /// Appends an entry's location. `entry` is `None` during recovery, when the entry is already on
     /// disk and is not cached.
     pub(super) fn push(&mut self, id: LogId, location: RecordLocation, entry: Option<Entry>) {
-        if self.places.is_empty() {
-            self.first = id.index;
+        if self.locations.is_empty() {
+            self.first_index = id.index;
         }
-        self.places.push_back(location);
-        self.last = Some(id);
+        self.locations.push_back(location);
+        self.last_log_id = Some(id);
 
         match entry {
             Some(entry) => {
                 self.cache.push_back(entry);
-                self.cached += u64::from(location.len);
+                self.cached_bytes += u64::from(location.len);
             }
             None => self.clear_cache(),
         }
@@ -85,70 +85,72 @@ impl EntryIndex {
 
     fn clear_cache(&mut self) {
         self.cache.clear();
-        self.cached = 0;
+        self.cached_bytes = 0;
     }
 
     /// Removes the entries from index `end` on. `last` is the id of the last remaining entry.
     pub(super) fn truncate(&mut self, end: u64, last: Option<LogId>) {
         while self.next_index() > end && self.pop().is_some() {}
-        self.last = last.filter(|_| !self.places.is_empty());
+        self.last_log_id = last.filter(|_| !self.locations.is_empty());
     }
 
     /// Removes the entries whose records are at or after `position`, and returns whether there were
     /// any. The caller must then set the last log id.
     pub(super) fn truncate_from_position(&mut self, position: u64) -> bool {
-        let len_before = self.places.len();
+        let len_before = self.locations.len();
         while self
-            .places
+            .locations
             .back()
             .is_some_and(|location| location.position() >= position)
         {
             self.pop();
         }
-        self.places.len() < len_before
+        self.locations.len() < len_before
     }
 
     pub(super) fn set_last_log_id(&mut self, last: Option<LogId>) {
-        self.last = last;
+        self.last_log_id = last;
     }
 
     fn pop(&mut self) -> Option<RecordLocation> {
-        let location = self.places.pop_back()?;
+        let location = self.locations.pop_back()?;
         if self.cache.pop_back().is_some() {
-            self.cached -= u64::from(location.len);
+            self.cached_bytes -= u64::from(location.len);
         }
         Some(location)
     }
 
     pub(super) fn purge(&mut self, until: LogId) {
-        while self.first <= until.index && !self.places.is_empty() {
+        while self.first_index <= until.index && !self.locations.is_empty() {
             self.evict_first_if_cached();
-            self.places.pop_front();
-            self.first += 1;
+            self.locations.pop_front();
+            self.first_index += 1;
         }
-        if self.places.is_empty() {
-            self.last = None;
+        if self.locations.is_empty() {
+            self.last_log_id = None;
             self.clear_cache();
         }
     }
 
     fn evict_first_if_cached(&mut self) {
-        if self.cache.len() == self.places.len() {
+        if self.cache.len() == self.locations.len() {
             self.evict_oldest_cached();
         }
     }
 
     fn evict_oldest_cached(&mut self) -> Option<()> {
-        let location = self.places.get(self.places.len() - self.cache.len())?;
-        self.cached -= u64::from(location.len);
+        let location = self
+            .locations
+            .get(self.locations.len() - self.cache.len())?;
+        self.cached_bytes -= u64::from(location.len);
         self.cache.pop_front().map(drop)
     }
 
     /// Evicts the oldest entries until the cache fits `budget` bytes. Entries at or after the
     /// position `written` stay, because they are not on disk yet.
     pub(super) fn shrink_cache(&mut self, budget: u64, written: u64) {
-        while self.cached > budget {
-            let oldest = self.places.get(self.places.len() - self.cache.len());
+        while self.cached_bytes > budget {
+            let oldest = self.locations.get(self.locations.len() - self.cache.len());
             if oldest.is_none_or(|location| location.position() >= written) {
                 return;
             }
@@ -164,29 +166,29 @@ impl EntryIndex {
         range: &Range<u64>,
         limit: u64,
     ) -> (Vec<RecordLocation>, Vec<Entry>) {
-        let start = range.start.max(self.first);
+        let start = range.start.max(self.first_index);
         let mut end = range.end.min(self.next_index());
         if start >= end {
             return (Vec::new(), Vec::new());
         }
 
-        let slot = |index: u64| usize::try_from(index - self.first).unwrap_or(usize::MAX);
+        let slot = |index: u64| usize::try_from(index - self.first_index).unwrap_or(usize::MAX);
         if limit < u64::MAX {
             let mut bytes = 0;
-            let within_limit = self
-                .places
-                .range(slot(start)..slot(end))
-                .take_while(|location| {
-                    bytes += u64::from(location.len);
-                    bytes <= limit
-                });
+            let within_limit =
+                self.locations
+                    .range(slot(start)..slot(end))
+                    .take_while(|location| {
+                        bytes += u64::from(location.len);
+                        bytes <= limit
+                    });
             end = start + (within_limit.count() as u64).max(1);
         }
 
         let cached_from = self.next_index() - self.cache.len() as u64;
         let split = cached_from.clamp(start, end);
         let locations = self
-            .places
+            .locations
             .range(slot(start)..slot(split))
             .copied()
             .collect();

@@ -61,7 +61,7 @@ impl RaftLog {
                 let mut state = self.0.lock_state();
                 state.check_not_failed()?;
                 let needed_size = state.appender.needed_preallocation_size(
-                    LogRecordKind::Known,
+                    LogRecordKind::Metadata,
                     [MAX_NON_ENTRY_RECORD_BYTES, MAX_NON_ENTRY_RECORD_BYTES],
                 );
                 if needed_size.is_none() {
@@ -86,14 +86,14 @@ impl RaftLogInner {
     pub(super) fn schedule_flush(self: &Arc<Self>) {
         {
             let mut state = self.lock_state();
-            if state.flushing || state.scheduled {
+            if state.flushing || state.flush_scheduled {
                 return;
             }
-            state.scheduled = true;
+            state.flush_scheduled = true;
         }
 
         match Handle::try_current() {
-            Ok(handle) if !self.settings.alone => {
+            Ok(handle) if !self.settings.run_inline => {
                 drop(handle.spawn(yield_then_flush(self.flush_on_drop_guard())));
             }
             _ => self.flush_all_blocking(),
@@ -107,9 +107,9 @@ impl RaftLogInner {
     /// Returns whether flushing inline is cheaper than handing the flush to another thread.
     fn can_flush_inline(&self) -> bool {
         let state = self.lock_state();
-        let sync_is_fast =
-            state.pace <= MAX_INLINE_SYNC_LATENCY && !state.appender.has_queued_new_segment();
-        state.queued <= MAX_INLINE_SYNC_ENTRIES && sync_is_fast
+        let sync_is_fast = state.average_sync_time <= MAX_INLINE_SYNC_LATENCY
+            && !state.appender.has_queued_new_segment();
+        state.queued_entries <= MAX_INLINE_SYNC_ENTRIES && sync_is_fast
     }
 
     /// Flushes until the queue is empty. Only the caller that scheduled or started the flush may
@@ -117,7 +117,7 @@ impl RaftLogInner {
     fn flush_all_blocking(self: &Arc<Self>) {
         {
             let mut state = self.lock_state();
-            state.scheduled = false;
+            state.flush_scheduled = false;
             state.flushing = true;
         }
 
@@ -130,7 +130,7 @@ impl RaftLogInner {
         let mut flush = self.lock_state().take_pending_flush();
         let sync = sync || flush.needs_sync();
         let start = Instant::now();
-        let result = flush.batch.write(&*self.files, flush.known.owner, sync);
+        let result = flush.batch.write(&*self.files, flush.metadata.owner, sync);
         let sync_duration = (sync || flush.batch.has_new_segment()).then(|| start.elapsed());
         if let Some(duration) = sync_duration {
             stats::LOG_SYNC_LATENCY.observe(duration);
@@ -140,7 +140,7 @@ impl RaftLogInner {
         let result = match result {
             Ok(()) => {
                 self.lock_state()
-                    .mark_written(&flush, sync_duration, self.settings.cache);
+                    .mark_written(&flush, sync_duration, self.settings.cache_bytes);
                 Ok(())
             }
             Err(error) => {
@@ -199,13 +199,15 @@ impl RaftLogInner {
 
     /// Starts a timer that writes the commit hint, unless another flush writes it first.
     pub(super) fn schedule_commit_hint(self: &Arc<Self>) {
-        if self.settings.alone || std::mem::replace(&mut self.lock_state().timer, true) {
+        if self.settings.run_inline
+            || std::mem::replace(&mut self.lock_state().commit_hint_timer_running, true)
+        {
             return;
         }
 
         match Handle::try_current() {
             Ok(handle) => drop(handle.spawn(write_commit_hint_after_delay(Arc::downgrade(self)))),
-            Err(_) => self.lock_state().timer = false,
+            Err(_) => self.lock_state().commit_hint_timer_running = false,
         }
     }
 
@@ -214,15 +216,15 @@ impl RaftLogInner {
     fn try_write_commit_hint(self: &Arc<Self>) -> bool {
         {
             let mut state = self.lock_state();
-            if !state.hint || state.failed.is_some() {
-                state.timer = false;
+            if !state.commit_hint_pending || state.failed.is_some() {
+                state.commit_hint_timer_running = false;
                 return true;
             }
-            if state.flushing || state.scheduled {
+            if state.flushing || state.flush_scheduled {
                 return false;
             }
             state.flushing = true;
-            state.timer = false;
+            state.commit_hint_timer_running = false;
         }
 
         // The hint is not synced: losing it in a power cut is acceptable.
@@ -274,7 +276,7 @@ impl Drop for RaftLogInner {
     fn drop(&mut self) {
         let has_unwritten = {
             let state = self.lock_state();
-            state.failed.is_none() && (state.dirty || state.hint)
+            state.failed.is_none() && (state.dirty || state.commit_hint_pending)
         };
 
         if has_unwritten {

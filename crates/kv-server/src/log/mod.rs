@@ -66,24 +66,24 @@ pub struct ClusterAndMemberId {
 #[derive(Debug, Clone, Copy)]
 pub struct RaftLogSizeConfig {
     /// The size of a segment. The log uses up to two segments more than its entries need.
-    pub segment: u64,
+    pub segment_bytes: u64,
     /// The size of the first segment; smaller, because a new member waits for its allocation.
-    pub first: u64,
+    pub first_segment_bytes: u64,
     /// How many bytes of the newest entries are cached in memory, for replication to lagging
     /// members.
-    pub cache: u64,
+    pub cache_bytes: u64,
     /// Whether all work is done inline, without other threads or timers, so that no runtime is
     /// needed.
-    pub alone: bool,
+    pub run_inline: bool,
 }
 
 impl Default for RaftLogSizeConfig {
     fn default() -> Self {
         Self {
-            segment: 16 << 20,
-            first: 4 << 20,
-            cache: 8 << 20,
-            alone: false,
+            segment_bytes: 16 << 20,
+            first_segment_bytes: 4 << 20,
+            cache_bytes: 8 << 20,
+            run_inline: false,
         }
     }
 }
@@ -161,7 +161,7 @@ impl RaftLog {
     }
 
     pub fn owner(&self) -> Option<ClusterAndMemberId> {
-        self.0.lock_state().known.owner
+        self.0.lock_state().metadata.owner
     }
 
     /// Durably records the member and cluster that own the log. Does nothing if `owner` is already
@@ -174,9 +174,9 @@ impl RaftLog {
         }
 
         let synced = self.update_and_sync(|state| {
-            state.known.owner = Some(owner);
-            let metadata = state.known.with_new_salt();
-            state.queue_record(LogRecordKind::Known, &metadata)
+            state.metadata.owner = Some(owner);
+            let metadata = state.metadata.with_new_salt();
+            state.queue_record(LogRecordKind::Metadata, &metadata)
         });
         synced
             .await
@@ -204,7 +204,7 @@ impl RaftLog {
     /// directory was wiped.
     pub fn is_new(&self) -> bool {
         let state = self.0.lock_state();
-        let metadata = &state.known;
+        let metadata = &state.metadata;
         state.entries.len() == 0 && metadata.purged.is_none() && metadata.vote.is_none()
     }
 
@@ -216,7 +216,7 @@ impl RaftLog {
             segments,
             bytes,
             syncs: state.syncs,
-            full: state.full.clone(),
+            full: state.allocation_error.clone(),
             failed: state.failed.as_ref().map(ToString::to_string),
         }
     }
@@ -224,7 +224,10 @@ impl RaftLog {
     /// Returns the bytes left for records if the disk is full, and otherwise `None`.
     pub fn bytes_left_if_disk_full(&self) -> Option<u64> {
         let state = self.0.lock_state();
-        state.full.is_some().then(|| state.appender.free_bytes())
+        state
+            .allocation_error
+            .is_some()
+            .then(|| state.appender.free_bytes())
     }
 
     /// Retries allocating a segment, to find out whether a full disk has space again.

@@ -28,7 +28,7 @@ impl RaftLogInner {
     /// Retries while too many files are open or the disk is full: both are temporary, whereas a
     /// failed log stops the member, including its reads.
     pub(super) async fn preallocate_with_retries(self: &Arc<Self>, size: u64) -> io::Result<()> {
-        if self.settings.alone {
+        if self.settings.run_inline {
             return self.preallocate_segment(size);
         }
 
@@ -54,8 +54,8 @@ impl RaftLogInner {
     fn preallocate_segment(&self, size: u64) -> io::Result<()> {
         let name = {
             let mut state = self.lock_state();
-            state.spare += 1;
-            preallocated_file_name(state.spare)
+            state.last_spare_number += 1;
+            preallocated_file_name(state.last_spare_number)
         };
         let result = PreallocatedSegment::create(&*self.files, name, size);
 
@@ -67,10 +67,10 @@ impl RaftLogInner {
             }
             Err(error) => {
                 let error = self.cannot_write_error(&error);
-                if state.full.is_none() {
+                if state.allocation_error.is_none() {
                     tracing::error!("{error}");
                 }
-                state.full = Some(error.to_string());
+                state.allocation_error = Some(error.to_string());
                 Err(error)
             }
         }
@@ -81,23 +81,23 @@ impl RaftLogInner {
     pub(super) fn schedule_segment_maintenance(self: &Arc<Self>) {
         {
             let mut state = self.lock_state();
-            let durable = state.appender.durable;
+            let durable = state.appender.durable_position;
             let has_retired = state
                 .retired
                 .front()
                 .is_some_and(|(position, _)| *position <= durable);
-            if state.upkeep
+            if state.maintenance_running
                 || !(has_retired || state.appender.needs_preallocation())
                 || state.failed.is_some()
             {
                 return;
             }
-            state.upkeep = true;
+            state.maintenance_running = true;
         }
 
         let maintenance_guard = RunOnDrop(self.clone(), Self::recycle_and_preallocate);
         match Handle::try_current() {
-            Ok(handle) if !self.settings.alone => {
+            Ok(handle) if !self.settings.run_inline => {
                 handle.spawn_blocking(move || drop(maintenance_guard));
             }
             _ => drop(maintenance_guard),
@@ -115,7 +115,7 @@ impl RaftLogInner {
                 // Later segments must stay too until the log is reopened, or the log would have a
                 // gap.
                 let mut state = self.lock_state();
-                state.kept = true;
+                state.deletion_failed = true;
                 state.retired.clear();
             }
         }
@@ -132,12 +132,12 @@ impl RaftLogInner {
         if let Some(size) = needed_size {
             let _ = self.preallocate_segment(size);
         }
-        self.lock_state().upkeep = false;
+        self.lock_state().maintenance_running = false;
     }
 
     fn pop_retired_segment(&self) -> Option<Arc<LogSegment>> {
         let mut state = self.lock_state();
-        let durable = state.appender.durable;
+        let durable = state.appender.durable_position;
         state
             .retired
             .pop_front_if(|(position, _)| *position <= durable)
@@ -153,8 +153,8 @@ impl RaftLogInner {
             let mut state = self.lock_state();
             let is_reusable =
                 state.appender.spares.is_empty() && segment.size == state.appender.segment_size();
-            state.spare += u64::from(is_reusable);
-            is_reusable.then(|| preallocated_file_name(state.spare))
+            state.last_spare_number += u64::from(is_reusable);
+            is_reusable.then(|| preallocated_file_name(state.last_spare_number))
         };
 
         let recyclable = spare.and_then(|name| Some((name, Arc::into_inner(segment)?)));

@@ -17,7 +17,7 @@ const MAX_READ_BYTES: u32 = 256 << 10;
 
 struct SegmentReadSpan {
     segment: Arc<LogSegment>,
-    places: Vec<RecordLocation>,
+    locations: Vec<RecordLocation>,
 }
 
 impl RaftLogInner {
@@ -41,7 +41,7 @@ impl RaftLogInner {
             )
         };
 
-        let mut entries = Vec::with_capacity(spans.iter().map(|span| span.places.len()).sum());
+        let mut entries = Vec::with_capacity(spans.iter().map(|span| span.locations.len()).sum());
         for span in &spans {
             span.read_entries(&*self.files, &mut entries)?;
         }
@@ -75,16 +75,16 @@ fn group_into_read_spans(
         match spans.last_mut() {
             Some(span)
                 if span
-                    .places
+                    .locations
                     .first()
                     .is_some_and(|first| fits_in_span(first, location)) =>
             {
-                span.places.push(*location);
+                span.locations.push(*location);
             }
             _ => spans.push(SegmentReadSpan {
                 segment: find_segment(location.segment)
                     .ok_or_else(|| io::Error::other("a segment of the Raft log is missing"))?,
-                places: vec![*location],
+                locations: vec![*location],
             }),
         }
     }
@@ -93,7 +93,7 @@ fn group_into_read_spans(
 
 impl SegmentReadSpan {
     fn read_entries(&self, files: &dyn LogFileSystem, entries: &mut Vec<Entry>) -> io::Result<()> {
-        let (Some(first), Some(last)) = (self.places.first(), self.places.last()) else {
+        let (Some(first), Some(last)) = (self.locations.first(), self.locations.last()) else {
             return Ok(());
         };
 
@@ -101,7 +101,7 @@ impl SegmentReadSpan {
         let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
         self.segment.disk.read(first.offset.into(), &mut bytes)?;
 
-        for location in &self.places {
+        for location in &self.locations {
             let offset =
                 usize::try_from(location.offset - first.offset).map_err(io::Error::other)?;
             let seed = self.segment.checksum_seed(location.offset.into());

@@ -25,7 +25,7 @@ const MAX_BODY_BYTES: usize = 128 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LogRecordKind {
     /// The log's metadata. Written at the start of each segment, and first after the log is opened.
-    Known = 1,
+    Metadata = 1,
     Entry = 2,
     Vote = 3,
     /// The committed index, as a hint.
@@ -42,7 +42,7 @@ impl LogRecordKind {
     fn from_number(number: u32) -> Option<Self> {
         Some(match number {
             0 => return None,
-            1 => Self::Known,
+            1 => Self::Metadata,
             2 => Self::Entry,
             3 => Self::Vote,
             4 => Self::Committed,
@@ -55,11 +55,11 @@ impl LogRecordKind {
 
 #[derive(Debug)]
 pub(super) struct LogRecord<'b> {
-    pub(super) sum: u64,
+    pub(super) checksum: u64,
     /// The checksum of the previous record.
-    pub(super) before: u64,
+    pub(super) previous_checksum: u64,
     /// How far the log was synced when this record was written.
-    pub(super) durable: u64,
+    pub(super) durable_position: u64,
     pub(super) kind: LogRecordKind,
     pub(super) body: &'b [u8],
     pub(super) len: usize,
@@ -141,9 +141,9 @@ pub(super) fn parse_and_verify_checksum(
     }
 
     Some(LogRecord {
-        sum: checksum,
-        before: read_u64(8)?,
-        durable: read_u64(16)?,
+        checksum,
+        previous_checksum: read_u64(8)?,
+        durable_position: read_u64(16)?,
         kind,
         body: record.get(HEADER_BYTES..)?,
         len,
@@ -171,7 +171,11 @@ mod tests {
 
         let record = parse_and_verify_checksum(&bytes, 9, 10).unwrap();
         assert_eq!(
-            (record.sum, record.before, record.durable),
+            (
+                record.checksum,
+                record.previous_checksum,
+                record.durable_position
+            ),
             (checksum, 7, 8)
         );
         assert_eq!((record.kind, record.len), (LogRecordKind::Vote, len));

@@ -37,8 +37,12 @@ pub(super) fn replay_or_create_log(
         .unwrap_or(0);
     if numbers.is_empty() {
         spare_number += 1;
-        create_first_segment(files, preallocated_file_name(spare_number), settings.first)
-            .map_err(|error| cannot_write_error(files, error))?;
+        create_first_segment(
+            files,
+            preallocated_file_name(spare_number),
+            settings.first_segment_bytes,
+        )
+        .map_err(|error| cannot_write_error(files, error))?;
         numbers.push(1);
     }
 
@@ -46,26 +50,31 @@ pub(super) fn replay_or_create_log(
     for number in numbers {
         replay.replay_segment(number)?;
     }
-    let mut state = replay.verify_sync_and_finish(settings.segment, spare_number)?;
-    state.appender.spares = reuse_or_delete_preallocated(files, &names, settings.segment);
+    let mut state = replay.verify_sync_and_finish(settings.segment_bytes, spare_number)?;
+    state.appender.spares = reuse_or_delete_preallocated(files, &names, settings.segment_bytes);
 
     // Queue a metadata record with a new salt, so that stale records beyond the log's end, which
     // may have valid checksums, can never chain onto new records.
     let write_error = |error| cannot_write_error(files, error);
-    let bytes = record::encode_without_checksum(LogRecordKind::Known, &state.known.with_new_salt())
-        .map_err(write_error)?;
+    let bytes =
+        record::encode_without_checksum(LogRecordKind::Metadata, &state.metadata.with_new_salt())
+            .map_err(write_error)?;
     if let Some(size) = state
         .appender
-        .needed_preallocation_size(LogRecordKind::Known, [bytes.len()])
+        .needed_preallocation_size(LogRecordKind::Metadata, [bytes.len()])
     {
-        state.spare += 1;
-        let spare = PreallocatedSegment::create(files, preallocated_file_name(state.spare), size)
-            .map_err(write_error)?;
+        state.last_spare_number += 1;
+        let spare = PreallocatedSegment::create(
+            files,
+            preallocated_file_name(state.last_spare_number),
+            size,
+        )
+        .map_err(write_error)?;
         state.appender.spares.push(spare);
     }
     state
         .appender
-        .queue_record(LogRecordKind::Known, &bytes, &state.known)
+        .queue_record(LogRecordKind::Metadata, &bytes, &state.metadata)
         .map_err(write_error)?;
 
     state.retire_unused_segments();
@@ -77,7 +86,7 @@ fn create_first_segment(files: &dyn LogFileSystem, spare: String, size: u64) -> 
     let segment =
         LogSegment::from_preallocated(PreallocatedSegment::create(files, spare, size)?, 1);
     let mut metadata_record = record::encode_without_checksum(
-        LogRecordKind::Known,
+        LogRecordKind::Metadata,
         &LogMetadata::default().with_new_salt(),
     )?;
 
@@ -140,10 +149,10 @@ fn reuse_or_delete_preallocated(
 struct ReplayState<'f> {
     files: &'f dyn LogFileSystem,
     segments: BTreeMap<u32, Arc<LogSegment>>,
-    known: LogMetadata,
+    metadata: LogMetadata,
     entries: EntryIndex,
     /// The checksum of the last replayed record; `None` before the first segment.
-    chain: Option<u64>,
+    last_checksum: Option<u64>,
     bytes: Vec<u8>,
     tail: usize,
 }
@@ -153,9 +162,9 @@ impl<'f> ReplayState<'f> {
         Self {
             files,
             segments: BTreeMap::new(),
-            known: LogMetadata::default(),
+            metadata: LogMetadata::default(),
             entries: EntryIndex::default(),
-            chain: None,
+            last_checksum: None,
             bytes: Vec::new(),
             tail: 0,
         }
@@ -186,7 +195,8 @@ impl<'f> ReplayState<'f> {
         segment.disk.read(0, &mut bytes).map_err(read_error)?;
 
         let first_record = parse_record_at(&bytes, &segment, FIRST_RECORD_OFFSET as usize);
-        let Some(first_record) = first_record.filter(|record| record.kind == LogRecordKind::Known)
+        let Some(first_record) =
+            first_record.filter(|record| record.kind == LogRecordKind::Metadata)
         else {
             return Err(self.corrupt_log_error(
                 number,
@@ -197,13 +207,13 @@ impl<'f> ReplayState<'f> {
 
         // The previous segment was complete and synced before this segment started, so a break in
         // the checksum chain is corruption, not a torn write.
-        if let (Some(previous), Some(last_checksum)) = (previous, self.chain)
-            && first_record.before != last_checksum
+        if let (Some(previous), Some(last_checksum)) = (previous, self.last_checksum)
+            && first_record.previous_checksum != last_checksum
         {
             return Err(self.corrupt_log_error(previous, self.tail, BAD_CHECKSUM_MESSAGE));
         }
 
-        self.chain = Some(first_record.before);
+        self.last_checksum = Some(first_record.previous_checksum);
         self.replay_records(&segment, &bytes)?;
         self.bytes = bytes;
         self.segments.insert(number, segment);
@@ -215,7 +225,7 @@ impl<'f> ReplayState<'f> {
     fn replay_records(&mut self, segment: &LogSegment, bytes: &[u8]) -> netpipe_base::Result<()> {
         self.tail = FIRST_RECORD_OFFSET as usize;
         while let Some(record) = parse_record_at(bytes, segment, self.tail)
-            && self.chain == Some(record.before)
+            && self.last_checksum == Some(record.previous_checksum)
         {
             let location = RecordLocation {
                 segment: segment.number,
@@ -232,7 +242,7 @@ impl<'f> ReplayState<'f> {
             self.apply_record(&record, location).ok_or_else(|| {
                 self.corrupt_log_error(segment.number, self.tail, "a record is invalid there")
             })?;
-            self.chain = Some(record.sum);
+            self.last_checksum = Some(record.checksum);
             self.tail += record.len;
         }
         Ok(())
@@ -243,9 +253,9 @@ impl<'f> ReplayState<'f> {
     fn apply_record(&mut self, record: &LogRecord<'_>, location: RecordLocation) -> Option<()> {
         let body = record.body;
         match record.kind {
-            LogRecordKind::Known => {
-                self.known = postcard::from_bytes(body).ok()?;
-                if let Some(purged) = self.known.purged {
+            LogRecordKind::Metadata => {
+                self.metadata = postcard::from_bytes(body).ok()?;
+                if let Some(purged) = self.metadata.purged {
                     self.entries.purge(purged);
                 }
             }
@@ -257,8 +267,10 @@ impl<'f> ReplayState<'f> {
                 }
                 self.entries.push(id, location, None);
             }
-            LogRecordKind::Vote => self.known.vote = Some(postcard::from_bytes(body).ok()?),
-            LogRecordKind::Committed => self.known.committed = postcard::from_bytes(body).ok()?,
+            LogRecordKind::Vote => self.metadata.vote = Some(postcard::from_bytes(body).ok()?),
+            LogRecordKind::Committed => {
+                self.metadata.committed = postcard::from_bytes(body).ok()?;
+            }
             LogRecordKind::Truncated => {
                 let last: Option<LogId> = postcard::from_bytes(body).ok()?;
                 self.entries
@@ -266,7 +278,7 @@ impl<'f> ReplayState<'f> {
             }
             LogRecordKind::Purged => {
                 let until = postcard::from_bytes(body).ok()?;
-                self.known.purged = Some(until);
+                self.metadata.purged = Some(until);
                 self.entries.purge(until);
             }
             LogRecordKind::Unknown => return None,
@@ -299,14 +311,14 @@ impl<'f> ReplayState<'f> {
             .and_then(|()| self.files.sync())
             .map_err(|error| cannot_read_error(self.files, &name, error))?;
 
-        let last_id = self.entries.last_log_id().or(self.known.purged);
-        if self.known.committed > last_id {
-            self.known.committed = last_id;
+        let last_id = self.entries.last_log_id().or(self.metadata.purged);
+        if self.metadata.committed > last_id {
+            self.metadata.committed = last_id;
         }
 
         let last_segment = last_segment.clone();
         let tail = self.tail as u64;
-        let last_checksum = self.chain.unwrap_or_default();
+        let last_checksum = self.last_checksum.unwrap_or_default();
         let appender = Appender::new(
             self.segments,
             last_segment,
@@ -315,7 +327,7 @@ impl<'f> ReplayState<'f> {
             segment_size,
         );
         Ok(RaftLogState::new(
-            self.known,
+            self.metadata,
             self.entries,
             appender,
             spare_number,
@@ -323,7 +335,7 @@ impl<'f> ReplayState<'f> {
     }
 
     fn check_first_segment_present(&self) -> netpipe_base::Result<()> {
-        let expected = self.known.purged.map_or(0, |id| id.index + 1);
+        let expected = self.metadata.purged.map_or(0, |id| id.index + 1);
         let oldest = self.segments.keys().next().copied().unwrap_or(1);
         let first_index = self.entries.first_index().unwrap_or(expected);
         if first_index > expected && oldest > 1 {
@@ -362,7 +374,7 @@ fn was_synced_beyond_offset(bytes: &[u8], segment: &LogSegment, offset: usize) -
             (start.max(offset.next_multiple_of(8))..start + block.len()).step_by(8)
         })
         .filter_map(|start| parse_record_at(bytes, segment, start))
-        .any(|record| record.durable > end)
+        .any(|record| record.durable_position > end)
 }
 
 static ZERO_BLOCK: [u8; 4096] = [0; 4096];

@@ -17,41 +17,41 @@ use super::{Entry, FsyncStats, LogId, LogMetadata, TypeConfig, clone_io_error};
 
 #[derive(Debug)]
 pub(super) struct RaftLogState {
-    pub(super) known: LogMetadata,
+    pub(super) metadata: LogMetadata,
     /// The metadata as of the last successful write; restored if a write fails.
-    written: LogMetadata,
+    written_metadata: LogMetadata,
     pub(super) entries: EntryIndex,
     pub(super) appender: Appender,
     /// The callbacks to run once the records queued so far are durable.
     pub(super) waiters: FlushWaiters,
     /// The number of entries that are queued but not yet written.
-    pub(super) queued: u64,
+    pub(super) queued_entries: u64,
     /// Whether a flush is running. It continues until the queue is empty.
     pub(super) flushing: bool,
     /// Whether a flush task has been scheduled but has not started.
-    pub(super) scheduled: bool,
+    pub(super) flush_scheduled: bool,
     /// Whether there are queued records, with or without waiters.
     pub(super) dirty: bool,
     /// Whether the committed index has changed since it was written.
-    pub(super) hint: bool,
+    pub(super) commit_hint_pending: bool,
     /// Whether the timer that writes the commit hint is running.
-    pub(super) timer: bool,
+    pub(super) commit_hint_timer_running: bool,
     /// Purged segments, each with the position up to which the log must be durable before the
     /// segment may be deleted.
     pub(super) retired: VecDeque<(u64, Arc<LogSegment>)>,
     /// Whether deleting a retired segment failed. Later segments must then stay too, or the log
     /// would have a gap.
-    pub(super) kept: bool,
+    pub(super) deletion_failed: bool,
     /// Whether a background task is allocating a spare or deleting retired segments.
-    pub(super) upkeep: bool,
-    pub(super) spare: u64,
-    pub(super) full: Option<String>,
+    pub(super) maintenance_running: bool,
+    pub(super) last_spare_number: u64,
+    pub(super) allocation_error: Option<String>,
     /// Whether the member is shutting down, so that writes no longer wait for disk space.
     pub(super) stopped: bool,
     pub(super) failed: Option<io::Error>,
     pub(super) syncs: FsyncStats,
     /// The moving average of recent sync times.
-    pub(super) pace: Duration,
+    pub(super) average_sync_time: Duration,
 }
 
 #[derive(Default)]
@@ -76,13 +76,13 @@ impl FlushWaiters {
 pub(super) struct FlushBatchWithWaiters {
     pub(super) batch: LogWriteBatch,
     pub(super) waiters: FlushWaiters,
-    pub(super) known: LogMetadata,
-    pub(super) entries: u64,
+    pub(super) metadata: LogMetadata,
+    pub(super) entry_count: u64,
 }
 
 impl FlushBatchWithWaiters {
     pub(super) fn needs_sync(&self) -> bool {
-        self.entries > 0 || !self.waiters.0.is_empty()
+        self.entry_count > 0 || !self.waiters.0.is_empty()
     }
 }
 
@@ -94,26 +94,26 @@ impl RaftLogState {
         spare_number: u64,
     ) -> Self {
         Self {
-            written: metadata.clone(),
-            known: metadata,
+            written_metadata: metadata.clone(),
+            metadata,
             entries,
             appender,
             waiters: FlushWaiters::default(),
-            queued: 0,
+            queued_entries: 0,
             flushing: false,
-            scheduled: false,
+            flush_scheduled: false,
             dirty: false,
-            hint: false,
-            timer: false,
+            commit_hint_pending: false,
+            commit_hint_timer_running: false,
             retired: VecDeque::new(),
-            kept: false,
-            upkeep: false,
-            spare: spare_number,
-            full: None,
+            deletion_failed: false,
+            maintenance_running: false,
+            last_spare_number: spare_number,
+            allocation_error: None,
             stopped: false,
             failed: None,
             syncs: FsyncStats::default(),
-            pace: Duration::ZERO,
+            average_sync_time: Duration::ZERO,
         }
     }
 
@@ -126,7 +126,7 @@ impl RaftLogState {
     /// Adds a spare segment, and clears the disk-full error.
     pub(super) fn add_preallocated_segment(&mut self, spare: PreallocatedSegment) {
         self.appender.spares.push(spare);
-        if self.full.take().is_some() {
+        if self.allocation_error.take().is_some() {
             tracing::warn!("the Raft log has disk space again");
         }
     }
@@ -140,7 +140,7 @@ impl RaftLogState {
         let bytes = record::encode_without_checksum(kind, value)?;
         self.dirty = true;
         self.appender
-            .queue_record(kind, &bytes, &self.known)
+            .queue_record(kind, &bytes, &self.metadata)
             .map(drop)
     }
 
@@ -148,7 +148,7 @@ impl RaftLogState {
     pub(super) fn queue_entries(&mut self, entries: Vec<(Entry, Vec<u8>)>) -> io::Result<()> {
         for (entry, bytes) in entries {
             let id = entry.log_id();
-            if !self.entries.is_next_index(id.index, self.known.purged) {
+            if !self.entries.is_next_index(id.index, self.metadata.purged) {
                 let text = format!(
                     "entry {} does not follow the last one of the Raft log, {}",
                     id.index,
@@ -157,11 +157,11 @@ impl RaftLogState {
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
             }
 
-            let location = self
-                .appender
-                .queue_record(LogRecordKind::Entry, &bytes, &self.known)?;
+            let location =
+                self.appender
+                    .queue_record(LogRecordKind::Entry, &bytes, &self.metadata)?;
             self.entries.push(id, location, Some(entry));
-            self.queued += 1;
+            self.queued_entries += 1;
             self.dirty = true;
         }
         Ok(())
@@ -182,12 +182,12 @@ impl RaftLogState {
 
     /// Deletes the entries up to and including `until`. Returns false if they were already purged.
     pub(super) fn purge(&mut self, until: LogId) -> io::Result<bool> {
-        if self.known.purged.is_some_and(|purged| purged >= until) {
+        if self.metadata.purged.is_some_and(|purged| purged >= until) {
             return Ok(false);
         }
 
         self.queue_record(LogRecordKind::Purged, &until)?;
-        self.known.purged = Some(until);
+        self.metadata.purged = Some(until);
         self.entries.purge(until);
         self.retire_unused_segments();
         Ok(true)
@@ -196,7 +196,7 @@ impl RaftLogState {
     /// Retires the segments that hold no live entries. They are deleted once the records queued so
     /// far are durable.
     pub(super) fn retire_unused_segments(&mut self) {
-        if self.kept {
+        if self.deletion_failed {
             return;
         }
 
@@ -213,8 +213,8 @@ impl RaftLogState {
     /// Takes the queued records and their waiters for a flush, and adds the commit hint if it is
     /// pending.
     pub(super) fn take_pending_flush(&mut self) -> FlushBatchWithWaiters {
-        if std::mem::take(&mut self.hint) {
-            let committed = self.known.committed;
+        if std::mem::take(&mut self.commit_hint_pending) {
+            let committed = self.metadata.committed;
             if let Ok(bytes) = record::encode_without_checksum(LogRecordKind::Committed, &committed)
                 && self
                     .appender
@@ -223,9 +223,9 @@ impl RaftLogState {
             {
                 // Without space the hint is skipped: the next segment's metadata record includes
                 // the committed index.
-                let _ = self
-                    .appender
-                    .queue_record(LogRecordKind::Committed, &bytes, &self.known);
+                let _ =
+                    self.appender
+                        .queue_record(LogRecordKind::Committed, &bytes, &self.metadata);
             }
         }
 
@@ -233,8 +233,8 @@ impl RaftLogState {
         FlushBatchWithWaiters {
             batch: self.appender.take_batch(),
             waiters: std::mem::take(&mut self.waiters),
-            known: self.known.clone(),
-            entries: std::mem::take(&mut self.queued),
+            metadata: self.metadata.clone(),
+            entry_count: std::mem::take(&mut self.queued_entries),
         }
     }
 
@@ -248,16 +248,16 @@ impl RaftLogState {
     ) {
         self.appender
             .mark_written(&flush.batch, sync_duration.is_some());
-        self.written = flush.known.clone();
+        self.written_metadata = flush.metadata.clone();
         self.entries
-            .shrink_cache(cache_bytes, self.appender.written);
+            .shrink_cache(cache_bytes, self.appender.written_position);
 
         let Some(sync_duration) = sync_duration else {
             return;
         };
-        self.pace = (self.pace * 7 + sync_duration) / 8;
+        self.average_sync_time = (self.average_sync_time * 7 + sync_duration) / 8;
         self.syncs.count += 1;
-        self.syncs.entries += flush.entries;
+        self.syncs.entries += flush.entry_count;
         self.syncs.time += sync_duration;
 
         let bucket = (0..14).find(|power| sync_duration <= Duration::from_millis(1 << power));
@@ -273,13 +273,13 @@ impl RaftLogState {
         let pending = self.take_pending_flush();
         drop(pending.batch);
 
-        let purged = self.known.purged;
-        self.known = LogMetadata {
+        let purged = self.metadata.purged;
+        self.metadata = LogMetadata {
             purged,
-            ..self.written.clone()
+            ..self.written_metadata.clone()
         };
 
-        let durable = self.appender.durable;
+        let durable = self.appender.durable_position;
         if self.entries.truncate_from_position(durable) {
             self.entries
                 .set_last_log_id(self.entries.last_cached_log_id());

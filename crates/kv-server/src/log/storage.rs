@@ -26,7 +26,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.0.lock_state().known.vote)
+        Ok(self.0.lock_state().metadata.vote)
     }
 }
 
@@ -49,7 +49,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let state = self.0.lock_state();
-        let purged = state.known.purged;
+        let purged = state.metadata.purged;
         Ok(LogState {
             last_purged_log_id: purged,
             last_log_id: state.entries.last_log_id().or(purged),
@@ -63,7 +63,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.update_and_sync(|state| {
             state.queue_record(LogRecordKind::Vote, vote)?;
-            state.known.vote = Some(*vote);
+            state.metadata.vote = Some(*vote);
             Ok(())
         })
         .await
@@ -71,15 +71,15 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut state = self.0.lock_state();
-        state.known.committed = committed;
-        state.hint = true;
+        state.metadata.committed = committed;
+        state.commit_hint_pending = true;
         drop(state);
         self.0.schedule_commit_hint();
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.0.lock_state().known.committed)
+        Ok(self.0.lock_state().metadata.committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>

@@ -34,7 +34,7 @@ impl RaftNode {
 
         loop {
             ticker.tick().await;
-            let machine = &self.inner.machine;
+            let machine = &self.inner.state_machine;
             let revisions =
                 machine.with_reader(|reader| Ok((reader.revision(), reader.compacted_revision())));
             let Ok((revision, compacted)) = revisions else {
@@ -56,7 +56,7 @@ impl RaftNode {
             match result.and_then(|outcome| outcome.result) {
                 Ok(_) | Err(EtcdError::Compacted) => {
                     tracing::info!("compacted up to revision {due_revision}");
-                    history.compacted = Some(Instant::now());
+                    history.last_compaction = Some(Instant::now());
                 }
                 Err(error) => {
                     tracing::warn!("cannot compact up to revision {due_revision}: {error}");
@@ -79,19 +79,19 @@ fn revision_sample_interval(policy: AutoCompactionPolicy) -> Option<Duration> {
 }
 
 struct RevisionHistory {
-    keep: AutoCompactionPolicy,
+    policy: AutoCompactionPolicy,
     /// The sampled revisions with their times, starting with the newest sample that is older than
     /// the retention.
-    seen: VecDeque<(Instant, Revision)>,
-    compacted: Option<Instant>,
+    samples: VecDeque<(Instant, Revision)>,
+    last_compaction: Option<Instant>,
 }
 
 impl RevisionHistory {
     fn new(policy: AutoCompactionPolicy) -> Self {
         Self {
-            keep: policy,
-            seen: VecDeque::new(),
-            compacted: None,
+            policy,
+            samples: VecDeque::new(),
+            last_compaction: None,
         }
     }
 
@@ -102,7 +102,7 @@ impl RevisionHistory {
         now: Instant,
         revision: Revision,
     ) -> Option<Revision> {
-        let retention = match self.keep {
+        let retention = match self.policy {
             AutoCompactionPolicy::Off => return None,
             AutoCompactionPolicy::Revisions(count) => {
                 return Some(revision - count).filter(|due_revision| *due_revision > 0);
@@ -110,16 +110,16 @@ impl RevisionHistory {
             AutoCompactionPolicy::Periodic(retention) => retention,
         };
 
-        self.seen.push_back((now, revision));
+        self.samples.push_back((now, revision));
         let is_old = |(time, _): &(Instant, Revision)| now.duration_since(*time) >= retention;
-        while self.seen.get(1).is_some_and(is_old) {
-            self.seen.pop_front();
+        while self.samples.get(1).is_some_and(is_old) {
+            self.samples.pop_front();
         }
 
         let interval_elapsed =
             |time| now.duration_since(time) >= retention.min(MAX_COMPACTION_INTERVAL);
-        let oldest = self.seen.front().filter(|sample| is_old(sample))?;
-        self.compacted
+        let oldest = self.samples.front().filter(|sample| is_old(sample))?;
+        self.last_compaction
             .is_none_or(interval_elapsed)
             .then_some(oldest.1)
     }
@@ -147,7 +147,7 @@ mod tests {
             }
             let now = start + elapsed;
             if let Some(due_revision) = history.record_and_get_due_revision(now, minute.into()) {
-                history.compacted = Some(now);
+                history.last_compaction = Some(now);
                 compactions.push((minute, due_revision));
             }
         }

@@ -38,7 +38,7 @@ impl RaftNode {
                 let node = node.clone();
                 async move { node.revoke_expired_lease(id).await }
             };
-            node.inner.machine.run_lease_expiry_loop(revoke).await;
+            node.inner.state_machine.run_lease_expiry_loop(revoke).await;
         });
     }
 
@@ -67,7 +67,7 @@ impl RaftNode {
             };
 
             for (id, member) in self.members() {
-                self.inner.links.set_peer_urls(id, &member.peer_urls);
+                self.inner.peers.set_peer_urls(id, &member.peer_urls);
             }
 
             let is_leader = state == ServerState::Leader;
@@ -76,7 +76,7 @@ impl RaftNode {
             let leader = leader.filter(|id| {
                 *id == self.inner.id
                     || self.has_heard_leader_within(
-                        MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election,
+                        MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election_timeout,
                     )
             });
 
@@ -87,7 +87,7 @@ impl RaftNode {
                 leader_term = term;
             } else if !is_leader && leader_term != 0 {
                 leader_term = 0;
-                self.inner.machine.stop_lease_timers();
+                self.inner.state_machine.stop_lease_timers();
             }
 
             self.inner.leader.send_if_modified(|published| {
@@ -113,7 +113,7 @@ impl RaftNode {
         let acked = metrics.last_quorum_acked.as_ref();
         is_sole_voter
             || acked.is_none_or(|time| {
-                time.elapsed() < MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election
+                time.elapsed() < MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election_timeout
             })
     }
 
@@ -124,8 +124,8 @@ impl RaftNode {
             let read = raft.ensure_linearizable(openraft::ReadPolicy::ReadIndex);
             if read.await.is_ok() && self.is_leader() && self.term() == term {
                 self.inner
-                    .machine
-                    .start_lease_timers(self.inner.config.election);
+                    .state_machine
+                    .start_lease_timers(self.inner.config.election_timeout);
                 return;
             }
             // No majority has responded yet.
@@ -180,7 +180,7 @@ impl RaftNode {
 
             let rejected_by_peers = !self
                 .inner
-                .links
+                .peers
                 .recently_rejecting_peers(REMOVAL_CHECK_DELAY)
                 .is_empty()
                 && !self.is_leader();
@@ -199,7 +199,7 @@ impl RaftNode {
         tokio::spawn(async move {
             for _ in 0..REMOVAL_NOTICE_ATTEMPTS {
                 node.stop_if_removed().await;
-                if node.inner.ending.borrow().is_some() {
+                if node.inner.stop_reason.borrow().is_some() {
                     return;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -219,7 +219,7 @@ impl RaftNode {
             for url in member.peer_urls.iter().filter_map(|url| url.parse().ok()) {
                 if let Ok(PeerResponse::Members(cluster, members)) =
                     fetch_member_list(&self.inner.connector, &url).await
-                    && cluster == self.inner.cluster
+                    && cluster == self.inner.cluster_id
                     // A peer that is still bootstrapping has an empty member list.
                     && !members.is_empty()
                 {
@@ -244,7 +244,7 @@ impl RaftNode {
         let node = self.clone();
         tokio::spawn(async move {
             for _ in 0..REMOVAL_NOTICE_ATTEMPTS {
-                let request = node.inner.links.send_request(
+                let request = node.inner.peers.send_request(
                     id,
                     &PeerRequest::Removed,
                     Duration::from_secs(2),

@@ -33,7 +33,7 @@ impl RaftNode {
 
     async fn raise_alarm_on_hash_mismatch(&self) -> EtcdResult {
         let machine = self.wait_for_linearizable_state().await?;
-        let peers = &self.inner.links;
+        let peers = &self.inner.peers;
         let own_id = self.inner.id;
         let revision = machine.revision();
 

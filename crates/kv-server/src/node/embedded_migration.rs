@@ -27,7 +27,7 @@ pub(super) fn migrate_store_to_first_member(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
 ) -> Result<()> {
-    let Some(state_dir) = &config.local else {
+    let Some(state_dir) = &config.local_state_dir else {
         return Ok(());
     };
 
@@ -38,7 +38,7 @@ pub(super) fn migrate_store_to_first_member(
 
     if !is_taken_over_by_member(state_dir) {
         let is_sole_founder =
-            config.bootstrap == InitialClusterState::New && identity.begins.len() == 1;
+            config.bootstrap == InitialClusterState::New && identity.initial_members.len() == 1;
         replace_store_with_marker(state_dir, &swap_path, is_sole_founder)?;
     }
     if swap_path.exists() {
@@ -56,7 +56,7 @@ pub(super) fn migrate_store_to_first_member(
     state_machine::import_embedded_store(
         &store,
         &config.data_dir,
-        &recover::initial_applied_position(&identity.begins),
+        &recover::initial_applied_position(&identity.initial_members),
     )
 }
 

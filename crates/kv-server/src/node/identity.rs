@@ -26,7 +26,8 @@ pub(crate) struct MemberBootstrapRecord {
     /// The member's peer URLs at bootstrap.
     pub(crate) peer_urls: Vec<String>,
     /// The cluster's founding members; empty if this member joined an existing cluster.
-    pub(crate) begins: BTreeMap<MemberId, RaftMember>,
+    #[serde(rename = "begins")]
+    pub(crate) initial_members: BTreeMap<MemberId, RaftMember>,
 }
 
 impl MemberBootstrapRecord {
@@ -46,7 +47,7 @@ impl MemberBootstrapRecord {
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            begins: initial_members,
+            initial_members,
         }
     }
 

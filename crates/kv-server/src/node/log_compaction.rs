@@ -37,8 +37,8 @@ impl RaftNode {
     /// Rejects a change that a full disk has no space for (etcd: `quotaAlarmer`). Requests that
     /// free space are accepted while the preallocated log still has room.
     pub(super) fn check_disk_space(&self, change: &StateMachineOperation) -> EtcdResult {
-        let disk_full =
-            self.inner.log.bytes_left_if_disk_full().is_some() || self.inner.machine.is_disk_full();
+        let disk_full = self.inner.log.bytes_left_if_disk_full().is_some()
+            || self.inner.state_machine.is_disk_full();
         if disk_full && needs_storage_space(change) || self.is_log_full() {
             return Err(EtcdError::NoSpace);
         }
@@ -69,7 +69,7 @@ impl RaftNode {
     /// data outgrow this member's quota (etcd: `applierV3Capped`). A disarmed alarm stays off until
     /// the data grows again.
     async fn compact_or_raise_quota_alarm(&self, checked_revision: &mut Revision) {
-        let machine = &self.inner.machine;
+        let machine = &self.inner.state_machine;
         let revision = machine.last_growth_revision();
         if revision != *checked_revision {
             *checked_revision = revision;
@@ -90,7 +90,7 @@ impl RaftNode {
         let mut last_snapshot = Instant::now();
         let mut purged_index = 0;
         let mut last_space_check = Instant::now();
-        let mut checked_revision = self.inner.machine.last_growth_revision();
+        let mut checked_revision = self.inner.state_machine.last_growth_revision();
 
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -112,7 +112,7 @@ impl RaftNode {
             };
             let trigger = self.inner.raft.trigger();
             let log_status = self.inner.log.status();
-            let lag = &self.inner.links.lag;
+            let lag = &self.inner.peers.catch_up;
             let urgent = log_status.bytes > LOG_HARD_LIMIT_BYTES || log_status.full.is_some();
 
             if lag.is_sending_snapshot() && !urgent {

@@ -37,7 +37,7 @@ impl RaftNode {
     }
 
     pub(super) async fn apply_membership_change(&self, change: MemberChange) -> PeerResponse {
-        let _guard = self.inner.changes.lock().await;
+        let _guard = self.inner.membership_change_lock.lock().await;
         let result = match change {
             MemberChange::Add { peer_urls, learner } => self.add_member(peer_urls, learner).await,
             MemberChange::Promote(id) => self.promote_learner(id).await,
@@ -234,7 +234,7 @@ impl RaftNode {
                 && self.is_connected(id)
                 && matched_index + MAX_NEW_VOTER_LAG_ENTRIES >= last_index
             {
-                let _guard = self.inner.changes.lock().await;
+                let _guard = self.inner.membership_change_lock.lock().await;
                 // The member may have been changed or removed while this task waited for the lock.
                 let current = self
                     .members()
@@ -287,7 +287,7 @@ impl RaftNode {
             .and_then(|by_member| by_member.get(&id));
         heartbeat
             .and_then(Option::as_ref)
-            .is_some_and(|time| time.elapsed() < 2 * self.inner.config.election)
+            .is_some_and(|time| time.elapsed() < 2 * self.inner.config.election_timeout)
     }
 
     fn count_connected(&self, members: &MemberList) -> usize {

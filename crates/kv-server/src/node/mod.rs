@@ -51,26 +51,26 @@ pub struct RaftNode {
 
 struct RaftNodeInner {
     raft: Raft<TypeConfig, StateMachine>,
-    machine: StateMachine,
+    state_machine: StateMachine,
     log: RaftLog,
     id: MemberId,
-    cluster: u64,
+    cluster_id: u64,
     config: MemberConfig,
     connector: PeerConnector,
-    links: Arc<PeerConnectionPool>,
-    reads: ReadIndexQueue,
+    peers: Arc<PeerConnectionPool>,
+    read_index_queue: ReadIndexQueue,
     /// Serialises membership changes.
-    changes: tokio::sync::Mutex<()>,
+    membership_change_lock: tokio::sync::Mutex<()>,
     /// Read-locked by each request from choosing a leader until the response, so that a write lock
     /// waits for all requests in flight.
-    asking: tokio::sync::RwLock<()>,
+    requests_in_flight: tokio::sync::RwLock<()>,
     /// The lowest database use, in bytes, since the last compaction forced by the quota. Locked
     /// during such a compaction.
-    lowest_use: tokio::sync::Mutex<u64>,
+    lowest_used_bytes: tokio::sync::Mutex<u64>,
     /// When this member last received a message from a leader.
-    heard: Mutex<Option<Instant>>,
+    last_leader_contact: Mutex<Option<Instant>>,
     leader: watch::Sender<Option<MemberId>>,
-    ending: watch::Sender<Option<NodeStopReason>>,
+    stop_reason: watch::Sender<Option<NodeStopReason>>,
     /// Keeps other processes from opening the data directory.
     _lock: DataDirLock,
 }
@@ -101,7 +101,7 @@ pub struct RaftStatus {
     pub term: u64,
     /// The index of the last entry that this member knows to be committed.
     pub committed: u64,
-    pub last: u64,
+    pub last_index: u64,
     /// The index of the last entry applied to the state machine.
     pub applied: u64,
     pub learner: bool,
@@ -136,14 +136,14 @@ impl RaftNode {
     /// this call, and returns the state machine.
     pub async fn wait_for_linearizable_state(&self) -> EtcdResult<&StateMachine> {
         if !self.is_sole_voter_and_leader() {
-            self.inner.reads.wait_until_current().await?;
+            self.inner.read_index_queue.wait_until_current().await?;
         }
-        Ok(&self.inner.machine)
+        Ok(&self.inner.state_machine)
     }
 
     /// Returns the local state machine, which may lag behind the leader's.
     pub fn state_machine(&self) -> &StateMachine {
-        &self.inner.machine
+        &self.inner.state_machine
     }
 
     /// Renews a lease on the leader. Returns its TTL in seconds, or 0 if the lease does not exist.
@@ -171,7 +171,7 @@ impl RaftNode {
     }
 
     pub fn cluster_id(&self) -> u64 {
-        self.inner.cluster
+        self.inner.cluster_id
     }
 
     pub fn term(&self) -> u64 {
@@ -223,7 +223,7 @@ impl RaftNode {
             leader: self.leader(),
             term: metrics.current_term,
             committed: index_of(&metrics.local_committed),
-            last: metrics.last_log_index.unwrap_or_default(),
+            last_index: metrics.last_log_index.unwrap_or_default(),
             applied: index_of(&metrics.last_applied),
             learner: metrics.state == ServerState::Learner,
         }
@@ -257,7 +257,7 @@ impl RaftNode {
     }
 
     pub async fn wait_until_stopped(&self) -> NodeStopReason {
-        let mut stop_reason = self.inner.ending.subscribe();
+        let mut stop_reason = self.inner.stop_reason.subscribe();
         loop {
             if let Some(reason) = stop_reason.borrow_and_update().clone() {
                 return reason;
@@ -270,7 +270,7 @@ impl RaftNode {
 
     async fn wait_until_applied(&self, index: u64) -> EtcdResult {
         // Fast path: on the leader, the entry has normally been applied already.
-        if self.inner.machine.applied_index() >= index {
+        if self.inner.state_machine.applied_index() >= index {
             return Ok(());
         }
 
@@ -286,7 +286,7 @@ impl RaftNode {
 
     /// Returns the timeout for a request (etcd: `ServerConfig.ReqTimeout`).
     fn request_timeout(&self) -> Duration {
-        Duration::from_secs(5) + 2 * self.inner.config.election
+        Duration::from_secs(5) + 2 * self.inner.config.election_timeout
     }
 
     /// Sends a request to the leader, which may be this member, and retries until there is a
@@ -296,7 +296,7 @@ impl RaftNode {
         let mut leader_changes = self.inner.leader.subscribe();
 
         loop {
-            let in_flight = self.inner.asking.read().await;
+            let in_flight = self.inner.requests_in_flight.read().await;
             let leader = *leader_changes.borrow_and_update();
             let remaining = deadline.saturating_duration_since(Instant::now());
 
@@ -307,7 +307,7 @@ impl RaftNode {
                     response.unwrap_or(PeerResponse::Refused(EtcdError::Timeout))
                 }
                 Some(id) => {
-                    let call = self.inner.links.send_request(id, &request, remaining);
+                    let call = self.inner.peers.send_request(id, &request, remaining);
                     let response = tokio::select! {
                         response = call => response,
                         // The old leader may never respond, so retry with the new leader at once.
@@ -359,11 +359,12 @@ impl RaftNode {
     }
 
     fn has_heard_leader_within(&self, duration: Duration) -> bool {
-        lock_ignoring_poison(&self.inner.heard).is_some_and(|contact| contact.elapsed() < duration)
+        lock_ignoring_poison(&self.inner.last_leader_contact)
+            .is_some_and(|contact| contact.elapsed() < duration)
     }
 
     fn signal_stop(&self, reason: NodeStopReason) {
-        self.inner.ending.send_if_modified(|current| {
+        self.inner.stop_reason.send_if_modified(|current| {
             let is_first = current.is_none();
             if is_first {
                 *current = Some(reason);

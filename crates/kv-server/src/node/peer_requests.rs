@@ -16,11 +16,11 @@ impl PeerRequestHandler for RaftNode {
     }
 
     fn state_machine(&self) -> &StateMachine {
-        &self.inner.machine
+        &self.inner.state_machine
     }
 
     fn member_and_cluster_id(&self) -> (MemberId, u64) {
-        (self.inner.id, self.inner.cluster)
+        (self.inner.id, self.inner.cluster_id)
     }
 
     fn is_peer_allowed(&self, id: MemberId) -> bool {
@@ -38,7 +38,7 @@ impl PeerRequestHandler for RaftNode {
         // An unknown peer may be a newly added leader, so reject it only while another leader is
         // active.
         let is_leader = self.leader() == Some(self.inner.id);
-        is_known || !(is_leader || self.has_heard_leader_within(self.inner.config.election))
+        is_known || !(is_leader || self.has_heard_leader_within(self.inner.config.election_timeout))
     }
 
     fn has_log_space(&self) -> bool {
@@ -46,18 +46,20 @@ impl PeerRequestHandler for RaftNode {
     }
 
     fn record_leader_contact(&self) {
-        *lock_ignoring_poison(&self.inner.heard) = Some(tokio::time::Instant::now());
+        *lock_ignoring_poison(&self.inner.last_leader_contact) = Some(tokio::time::Instant::now());
     }
 
     async fn handle_request(&self, from: MemberId, request: PeerRequest) -> PeerResponse {
         match request {
-            PeerRequest::Who => PeerResponse::Members(self.inner.cluster, self.members()),
+            PeerRequest::ListMembers => {
+                PeerResponse::Members(self.inner.cluster_id, self.members())
+            }
             PeerRequest::Removed => {
                 tracing::info!("the member {from:x} says that this one was removed");
                 self.spawn_removal_check();
                 PeerResponse::Done
             }
-            PeerRequest::Hash(revision) => match self.inner.machine.hash_kv(revision).await {
+            PeerRequest::Hash(revision) => match self.inner.state_machine.hash_kv(revision).await {
                 Ok(hash) => PeerResponse::Hash(hash.hash, hash.compacted),
                 Err(error) => PeerResponse::Refused(error),
             },
@@ -88,13 +90,13 @@ impl RaftNode {
             metrics.state == ServerState::Leader
                 && metrics.membership_config.voter_ids().eq([self.inner.id])
         };
-        is_sole_voter && self.inner.machine.is_primary_lessor()
+        is_sole_voter && self.inner.state_machine.is_primary_lessor()
     }
 
     /// Handles a request that needs the leader. Responds `NotLeader` if this member is not the
     /// leader.
     pub(super) async fn handle_as_leader(&self, request: PeerRequest) -> PeerResponse {
-        let machine = &self.inner.machine;
+        let machine = &self.inner.state_machine;
         match request {
             PeerRequest::Propose(command) => match self.check_disk_space(&command.change) {
                 Ok(()) => self.propose_as_leader(command).await,
@@ -115,7 +117,7 @@ impl RaftNode {
             }
             PeerRequest::Change(change) => self.apply_membership_change(change).await,
             PeerRequest::MoveLeader(target) => self.transfer_leadership_to(target).await,
-            PeerRequest::Who
+            PeerRequest::ListMembers
             | PeerRequest::Removed
             | PeerRequest::Hash(_)
             | PeerRequest::Leaving => PeerResponse::NotLeader,

@@ -14,10 +14,10 @@ impl RaftNode {
     /// Compacts early if another `bytes` would exceed the quota. Does nothing before that, because
     /// clients may rely on the retention.
     pub async fn compact_if_over_quota(&self, bytes: usize) {
-        let machine = &self.inner.machine;
+        let machine = &self.inner.state_machine;
         // Track the lowest use: data written since then may have become history that compaction can
         // free.
-        if let Ok(mut lowest_used) = self.inner.lowest_use.try_lock() {
+        if let Ok(mut lowest_used) = self.inner.lowest_used_bytes.try_lock() {
             *lowest_used = machine.count_used_bytes().min(*lowest_used);
         }
 
@@ -34,8 +34,8 @@ impl RaftNode {
 
     /// Compacts the oldest history in steps, until a quarter of the quota is free.
     async fn compact_to_free_quota(&self, bytes: usize) {
-        let machine = &self.inner.machine;
-        let mut lowest_used = self.inner.lowest_use.lock().await;
+        let machine = &self.inner.state_machine;
+        let mut lowest_used = self.inner.lowest_used_bytes.lock().await;
 
         // An earlier compaction may not have freed its space yet.
         if machine.delete_compacted_rows().await.is_err() {

@@ -51,7 +51,8 @@ impl RaftNode {
             tokio::spawn(peer::serve_peers(node.clone(), listener));
         }
 
-        node.bootstrap_cluster_if_new(identity.begins).await?;
+        node.bootstrap_cluster_if_new(identity.initial_members)
+            .await?;
         tokio::spawn(read_index::run_read_index_rounds(
             node.clone(),
             read_waiters,
@@ -85,20 +86,20 @@ impl RaftNode {
         Ok(Self {
             inner: Arc::new(RaftNodeInner {
                 raft,
-                machine,
+                state_machine: machine,
                 log,
                 id,
-                cluster,
+                cluster_id: cluster,
                 config: config.clone(),
                 connector,
-                links: peers,
-                reads: read_index_queue,
-                changes: tokio::sync::Mutex::default(),
-                asking: tokio::sync::RwLock::default(),
-                lowest_use: tokio::sync::Mutex::default(),
-                heard: Mutex::new(None),
+                peers,
+                read_index_queue,
+                membership_change_lock: tokio::sync::Mutex::default(),
+                requests_in_flight: tokio::sync::RwLock::default(),
+                lowest_used_bytes: tokio::sync::Mutex::default(),
+                last_leader_contact: Mutex::new(None),
                 leader: watch::Sender::new(None),
-                ending: watch::Sender::new(None),
+                stop_reason: watch::Sender::new(None),
                 _lock: lock,
             }),
         })
@@ -151,7 +152,7 @@ impl RaftNode {
     async fn trigger_first_election(self) {
         let raft = &self.inner.raft;
         loop {
-            tokio::time::sleep(self.inner.config.heartbeat).await;
+            tokio::time::sleep(self.inner.config.heartbeat_interval).await;
             let vote = raft.with_raft_state(|state| *state.vote_ref()).await;
             let is_split = vote.is_ok_and(|vote| vote.leader_id.term == 1 && !vote.committed);
             if !is_split || raft.trigger().elect(true).await.is_err() {
@@ -227,7 +228,7 @@ pub(super) fn own_id_and_initial_members(
     let members = build_initial_members(config);
     let urls = urls_to_sorted_strings(&config.advertise_peer);
     let is_own = |member: &RaftMember| {
-        if config.by_srv {
+        if config.discovered_by_srv {
             member.peer_urls == urls
         } else {
             member.name == config.name
@@ -264,7 +265,7 @@ fn build_initial_members(config: &MemberConfig) -> BTreeMap<MemberId, RaftMember
         let member = RaftMember {
             // All founders must start from an identical member list, but DNS has no names. Each
             // member publishes its name later.
-            name: if config.by_srv {
+            name: if config.discovered_by_srv {
                 String::new()
             } else {
                 name.clone()
@@ -451,18 +452,18 @@ fn build_raft_config(config: &MemberConfig) -> Result<openraft::Config> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let raft_config = openraft::Config {
         cluster_name: "netpipe".into(),
-        heartbeat_interval: millis(config.heartbeat),
+        heartbeat_interval: millis(config.heartbeat_interval),
         // After contact with a leader, a member rejects votes for `election_timeout_max`, and
         // campaigns one random timeout later: after 1.4 to 1.6 times `--election-timeout` in total.
         // The minimum is also the timeout for a vote, which includes a disk sync.
-        election_timeout_min: millis(config.election) * 3 / 5,
-        election_timeout_max: millis(config.election) * 4 / 5,
+        election_timeout_min: millis(config.election_timeout) * 3 / 5,
+        election_timeout_max: millis(config.election_timeout) * 4 / 5,
         install_snapshot_timeout: 60_000,
         max_payload_entries: MAX_ENTRIES_PER_APPEND,
         // `run_log_compaction` triggers snapshots instead.
         snapshot_policy: openraft::SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: config.catch_up,
-        replication_lag_threshold: config.snapshot_count + config.catch_up,
+        max_in_snapshot_log_to_keep: config.snapshot_catchup_entries,
+        replication_lag_threshold: config.snapshot_count + config.snapshot_catchup_entries,
         enable_pre_vote: Some(config.pre_vote),
         // A killed leader may have replicated entries that its own disk lacks. If it resumed its
         // old term, it would send different entries for those indexes, and members would diverge.
@@ -470,7 +471,7 @@ fn build_raft_config(config: &MemberConfig) -> Result<openraft::Config> {
         // Resend entries to a member whose disk was restored from an older image. Otherwise the
         // leader would count entries that the member no longer has, and never repair it.
         allow_log_reversion: Some(true),
-        removed_leader_step_down: StepDownPolicy::After(millis(config.heartbeat)),
+        removed_leader_step_down: StepDownPolicy::After(millis(config.heartbeat_interval)),
         backoff: "50ms 100ms 200ms ..500ms".into(),
         ..openraft::Config::default()
     };

@@ -78,7 +78,12 @@ impl RaftNode {
     async fn transfer_leadership_to_any(&self) -> bool {
         let candidates = self.leader_candidates();
         // Give up after an election timeout, when a normal election would be as fast.
-        let deadline = Instant::now() + self.inner.config.election.min(SHUTDOWN_HANDOVER_TIMEOUT);
+        let deadline = Instant::now()
+            + self
+                .inner
+                .config
+                .election_timeout
+                .min(SHUTDOWN_HANDOVER_TIMEOUT);
         for (attempt, candidate) in candidates.iter().cycle().enumerate() {
             if attempt >= candidates.len() && Instant::now() >= deadline {
                 break;
@@ -101,7 +106,13 @@ impl RaftNode {
             .wait_for_matching_leader(SHUTDOWN_HANDOVER_TIMEOUT, |id| id != leaving)
             .await
         {
-            drop(tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, self.inner.asking.write()).await);
+            drop(
+                tokio::time::timeout(
+                    SHUTDOWN_HANDOVER_TIMEOUT,
+                    self.inner.requests_in_flight.write(),
+                )
+                .await,
+            );
         }
         PeerResponse::Done
     }
@@ -115,7 +126,7 @@ impl RaftNode {
                 self.members().into_iter().map(|(id, _)| id).collect();
             connected_peers.retain(|id| *id != self.inner.id && self.is_connected(*id));
             if self.transfer_leadership_to_any().await {
-                let peers = &self.inner.links;
+                let peers = &self.inner.peers;
                 let leaving = PeerRequest::Leaving;
                 let requests = connected_peers
                     .iter()
@@ -126,7 +137,7 @@ impl RaftNode {
 
         // Writes that wait for disk space would block the shutdown.
         self.inner.log.stop_waiting_for_space();
-        self.inner.machine.stop_waiting_for_space();
+        self.inner.state_machine.stop_waiting_for_space();
         let _ = self.inner.raft.shutdown().await;
     }
 

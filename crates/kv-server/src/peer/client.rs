@@ -36,15 +36,15 @@ const MAX_QUEUED_FRAMES: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct PeerConnection {
-    out: mpsc::Sender<Vec<u8>>,
-    waiting: Arc<PendingResponses>,
-    next: AtomicU32,
+    outgoing: mpsc::Sender<Vec<u8>>,
+    pending: Arc<PendingResponses>,
+    next_id: AtomicU32,
     tasks: [AbortHandle; 2],
 }
 
 impl Drop for PeerConnection {
     fn drop(&mut self) {
-        self.waiting.close();
+        self.pending.close();
         for task in &self.tasks {
             task.abort();
         }
@@ -54,11 +54,11 @@ impl Drop for PeerConnection {
 /// The channels on which callers wait for response frames, keyed by request or stream id.
 #[derive(Debug, Default)]
 struct PendingResponses {
-    sinks: Mutex<HashMap<u32, ResponseSender>>,
+    senders: Mutex<HashMap<u32, ResponseSender>>,
     closed: AtomicBool,
     /// When the first request since the last received frame was sent; `None` if there has been no
     /// such request.
-    asked: Mutex<Option<Instant>>,
+    unanswered_since: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -69,13 +69,13 @@ enum ResponseSender {
 
 impl PendingResponses {
     fn start_stale_timer(&self) {
-        lock_ignoring_poison(&self.asked).get_or_insert_with(Instant::now);
+        lock_ignoring_poison(&self.unanswered_since).get_or_insert_with(Instant::now);
     }
 
     fn deliver_response(&self, frame: PeerFrame) {
-        *lock_ignoring_poison(&self.asked) = None;
+        *lock_ignoring_poison(&self.unanswered_since) = None;
 
-        let mut senders = lock_ignoring_poison(&self.sinks);
+        let mut senders = lock_ignoring_poison(&self.senders);
         match senders.remove(&frame.id) {
             Some(ResponseSender::Once(sender)) => drop(sender.send(frame)),
             Some(ResponseSender::Many(sender)) => {
@@ -91,16 +91,16 @@ impl PendingResponses {
 
     fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
-        lock_ignoring_poison(&self.sinks).clear();
+        lock_ignoring_poison(&self.senders).clear();
     }
 }
 
 #[derive(Debug)]
 pub(super) struct MultiplexedRequestStream {
     id: u32,
-    out: mpsc::Sender<Vec<u8>>,
-    answers: mpsc::UnboundedReceiver<PeerFrame>,
-    waiting: Arc<PendingResponses>,
+    outgoing: mpsc::Sender<Vec<u8>>,
+    responses: mpsc::UnboundedReceiver<PeerFrame>,
+    pending: Arc<PendingResponses>,
 }
 
 impl MultiplexedRequestStream {
@@ -114,28 +114,28 @@ impl MultiplexedRequestStream {
     }
 
     async fn queue_frame(&self, bytes: Vec<u8>) -> io::Result<()> {
-        self.waiting.start_stale_timer();
-        self.out
+        self.pending.start_stale_timer();
+        self.outgoing
             .send(bytes)
             .await
             .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        let frame = self.answers.recv().await;
+        let frame = self.responses.recv().await;
         decode_response(&frame.ok_or(io::ErrorKind::ConnectionReset)?)
     }
 }
 
 impl Drop for MultiplexedRequestStream {
     fn drop(&mut self) {
-        lock_ignoring_poison(&self.waiting.sinks).remove(&self.id);
+        lock_ignoring_poison(&self.pending.senders).remove(&self.id);
     }
 }
 
 fn decode_response<T: DeserializeOwned>(frame: &PeerFrame) -> io::Result<T> {
     match frame.kind {
-        PeerFrameKind::Answer => frame.decode_body(),
+        PeerFrameKind::Response => frame.decode_body(),
         PeerFrameKind::Failed => Err(io::Error::other(
             String::from_utf8_lossy(&frame.body).into_owned(),
         )),
@@ -183,34 +183,34 @@ impl PeerConnection {
 
         let receive_task = tokio::spawn(dispatch_incoming_frames(reader, Arc::clone(&pending)));
         Ok(Self {
-            out,
-            waiting: pending,
-            next: AtomicU32::new(1),
+            outgoing: out,
+            pending,
+            next_id: AtomicU32::new(1),
             tasks: [send_task.abort_handle(), receive_task.abort_handle()],
         })
     }
 
     fn is_closed_or_stale(&self) -> bool {
-        let stale = lock_ignoring_poison(&self.waiting.asked)
+        let stale = lock_ignoring_poison(&self.pending.unanswered_since)
             .is_some_and(|since| since.elapsed() > STALE_CONNECTION_TIMEOUT);
-        stale || self.waiting.closed.load(Ordering::Relaxed)
+        stale || self.pending.closed.load(Ordering::Relaxed)
     }
 
     pub(super) fn open_stream(&self) -> MultiplexedRequestStream {
         let (sender, responses) = mpsc::unbounded_channel();
         MultiplexedRequestStream {
             id: self.register_response_sender(ResponseSender::Many(sender)),
-            out: self.out.clone(),
-            answers: responses,
-            waiting: Arc::clone(&self.waiting),
+            outgoing: self.outgoing.clone(),
+            responses,
+            pending: Arc::clone(&self.pending),
         }
     }
 
     fn register_response_sender(&self, sender: ResponseSender) -> u32 {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        lock_ignoring_poison(&self.waiting.sinks).insert(id, sender);
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        lock_ignoring_poison(&self.pending.senders).insert(id, sender);
         if self.is_closed_or_stale() {
-            lock_ignoring_poison(&self.waiting.sinks).clear();
+            lock_ignoring_poison(&self.pending.senders).clear();
         }
         id
     }
@@ -225,11 +225,11 @@ impl PeerConnection {
         let id = self.register_response_sender(ResponseSender::Once(sender));
         let bytes = frame::encode(kind, id, request);
         let bytes = bytes.map_err(|error| PeerCallError::NotSent(error.to_string()))?;
-        self.waiting.start_stale_timer();
+        self.pending.start_stale_timer();
 
         let exchange = async {
             let connection_lost = || PeerCallError::Unknown("the connection was lost".into());
-            if let Err(unsent) = self.out.send(bytes).await {
+            if let Err(unsent) = self.outgoing.send(bytes).await {
                 drop(unsent);
                 return Err(PeerCallError::NotSent("the connection was lost".into()));
             }
@@ -239,7 +239,7 @@ impl PeerConnection {
 
         let result = timeout(limit, exchange).await;
         result.unwrap_or_else(|_| {
-            lock_ignoring_poison(&self.waiting.sinks).remove(&id);
+            lock_ignoring_poison(&self.pending.senders).remove(&id);
             Err(PeerCallError::Unknown(format!(
                 "no answer within {limit:?}"
             )))
@@ -289,7 +289,7 @@ type ConnectionSlotMutex = tokio::sync::Mutex<ConnectionSlot>;
 #[derive(Debug, Default)]
 struct ConnectionSlot {
     connection: Option<Arc<PeerConnection>>,
-    failed: Option<(Instant, ConnectError)>,
+    last_failure: Option<(Instant, ConnectError)>,
 }
 
 impl ConnectionSlot {
@@ -308,13 +308,13 @@ impl ConnectionSlot {
             Ok(connection) => {
                 let connection = Arc::new(connection);
                 self.connection = Some(Arc::clone(&connection));
-                self.failed = None;
+                self.last_failure = None;
                 Ok(connection)
             }
             Err(error) => {
                 let message = error.to_string();
                 self.connection = None;
-                self.failed = Some((Instant::now(), error));
+                self.last_failure = Some((Instant::now(), error));
                 Err(PeerCallError::NotSent(message))
             }
         }
@@ -324,32 +324,32 @@ impl ConnectionSlot {
 #[derive(Debug)]
 pub(in super::super) struct PeerConnectionPool {
     connector: PeerConnector,
-    cluster: u64,
-    own: MemberId,
-    links: Mutex<HashMap<(MemberId, PeerConnectionPurpose), Arc<ConnectionSlotMutex>>>,
+    cluster_id: u64,
+    own_id: MemberId,
+    slots: Mutex<HashMap<(MemberId, PeerConnectionPurpose), Arc<ConnectionSlotMutex>>>,
     /// The known peer URLs of each member.
-    book: Mutex<HashMap<MemberId, Vec<String>>>,
+    peer_urls: Mutex<HashMap<MemberId, Vec<String>>>,
     /// The peers that rejected this member as unknown, with the time of the rejection.
-    estranged: Mutex<HashMap<MemberId, Instant>>,
-    pub(in super::super) lag: CatchUpLogRetention,
+    rejected_by: Mutex<HashMap<MemberId, Instant>>,
+    pub(in super::super) catch_up: CatchUpLogRetention,
 }
 
 impl PeerConnectionPool {
     pub(in super::super) fn new(connector: PeerConnector, cluster: u64, own_id: MemberId) -> Self {
         Self {
             connector,
-            cluster,
-            own: own_id,
-            links: Mutex::default(),
-            book: Mutex::default(),
-            estranged: Mutex::default(),
-            lag: CatchUpLogRetention::default(),
+            cluster_id: cluster,
+            own_id,
+            slots: Mutex::default(),
+            peer_urls: Mutex::default(),
+            rejected_by: Mutex::default(),
+            catch_up: CatchUpLogRetention::default(),
         }
     }
 
     /// Records a member's peer URLs. Open connections are not affected.
     pub(in super::super) fn set_peer_urls(&self, id: MemberId, urls: &[String]) {
-        let mut peer_urls = lock_ignoring_poison(&self.book);
+        let mut peer_urls = lock_ignoring_poison(&self.peer_urls);
         if peer_urls.get(&id).is_none_or(|current| current != urls) {
             peer_urls.insert(id, urls.to_vec());
         }
@@ -358,7 +358,7 @@ impl PeerConnectionPool {
     /// Returns the peers that rejected this member as unknown to their cluster within the last
     /// `period`.
     pub(in super::super) fn recently_rejecting_peers(&self, period: Duration) -> Vec<MemberId> {
-        lock_ignoring_poison(&self.estranged)
+        lock_ignoring_poison(&self.rejected_by)
             .iter()
             .filter(|(_, time)| time.elapsed() < period)
             .map(|(id, _)| *id)
@@ -373,7 +373,7 @@ impl PeerConnectionPool {
         purpose: PeerConnectionPurpose,
     ) -> Result<Arc<PeerConnection>, PeerCallError> {
         let slot_mutex = {
-            let mut slots = lock_ignoring_poison(&self.links);
+            let mut slots = lock_ignoring_poison(&self.slots);
             Arc::clone(slots.entry((to, purpose)).or_default())
         };
 
@@ -391,7 +391,7 @@ impl PeerConnectionPool {
             }
 
             let recent_failure = slot
-                .failed
+                .last_failure
                 .as_ref()
                 .filter(|(time, _)| time.elapsed() < RECONNECT_DELAY);
             if let Some((_, error)) = recent_failure {
@@ -406,10 +406,10 @@ impl PeerConnectionPool {
 
     async fn connect_to_member(&self, to: MemberId) -> Result<PeerConnection, ConnectError> {
         let urls = {
-            let peer_urls = lock_ignoring_poison(&self.book);
+            let peer_urls = lock_ignoring_poison(&self.peer_urls);
             peer_urls.get(&to).cloned().unwrap_or_default()
         };
-        let hello = PeerHello::new(self.cluster, self.own, to);
+        let hello = PeerHello::new(self.cluster_id, self.own_id, to);
         let mut last_error =
             ConnectError::Failed(format!("the address of member {to:x} is unknown"));
 
@@ -431,7 +431,7 @@ impl PeerConnectionPool {
     }
 
     fn set_rejected_by_peer(&self, peer: MemberId, rejected: bool) {
-        let mut rejections = lock_ignoring_poison(&self.estranged);
+        let mut rejections = lock_ignoring_poison(&self.rejected_by);
         if rejected {
             rejections.insert(peer, Instant::now());
         } else {
@@ -448,7 +448,9 @@ impl PeerConnectionPool {
         let connection = self
             .get_or_connect(to, PeerConnectionPurpose::Control)
             .await?;
-        connection.call(PeerFrameKind::Ask, request, limit).await
+        connection
+            .call(PeerFrameKind::Request, request, limit)
+            .await
     }
 }
 
@@ -475,8 +477,8 @@ pub(in super::super) async fn fetch_member_list(
     let connection = result.map_err(|error| PeerCallError::NotSent(error.to_string()))?;
     connection
         .call(
-            PeerFrameKind::Ask,
-            &super::PeerRequest::Who,
+            PeerFrameKind::Request,
+            &super::PeerRequest::ListMembers,
             CONNECT_TIMEOUT,
         )
         .await

@@ -45,9 +45,9 @@ pub(super) enum PeerFrameKind {
     /// A chunk of a snapshot; an empty chunk ends the snapshot.
     Chunk,
     /// A `PeerRequest`, that is, any request other than openraft's.
-    Ask,
+    Request,
     /// The response to the request frame that has this frame's id.
-    Answer,
+    Response,
     /// An error message, sent instead of a response.
     Failed,
 }
@@ -61,8 +61,8 @@ impl PeerFrameKind {
         Self::Transfer,
         Self::Snapshot,
         Self::Chunk,
-        Self::Ask,
-        Self::Answer,
+        Self::Request,
+        Self::Response,
         Self::Failed,
     ];
 
@@ -189,9 +189,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_frame_comes_as_it_went() {
-        let bytes = encode(PeerFrameKind::Ask, 7, &("what", 5_u64)).unwrap();
+        let bytes = encode(PeerFrameKind::Request, 7, &("what", 5_u64)).unwrap();
         let frame = receive_from_bytes(&bytes).await.unwrap().unwrap();
-        assert_eq!((frame.kind, frame.id), (PeerFrameKind::Ask, 7));
+        assert_eq!((frame.kind, frame.id), (PeerFrameKind::Request, 7));
         assert_eq!(
             frame.decode_body::<(String, u64)>().unwrap(),
             ("what".into(), 5)

@@ -7,30 +7,30 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub(in super::super) struct CatchUpLogRetention {
     /// Cloned for each snapshot transfer in progress, so that the reference count tracks them.
-    states: Arc<()>,
-    floor: AtomicU64,
+    snapshot_transfers: Arc<()>,
+    min_replicated_index: AtomicU64,
 }
 
 impl CatchUpLogRetention {
     /// Returns whether a snapshot is being sent to any member, which will then need the entries
     /// after it.
     pub(in super::super) fn is_sending_snapshot(&self) -> bool {
-        Arc::strong_count(&self.states) > 1
+        Arc::strong_count(&self.snapshot_transfers) > 1
     }
 
     /// Returns a guard that marks a snapshot transfer as in progress until it is dropped.
     pub(super) fn track_snapshot_transfer(&self) -> Arc<()> {
-        Arc::clone(&self.states)
+        Arc::clone(&self.snapshot_transfers)
     }
 
     /// Stops sending entries to members that lag behind `index`, so that the log can be purged up
     /// to there. Those members then get a snapshot.
     pub(in super::super) fn force_snapshot_below(&self, index: u64) {
-        self.floor.store(index, Ordering::Relaxed);
+        self.min_replicated_index.store(index, Ordering::Relaxed);
     }
 
     /// Returns whether a member whose log ends at `index` must get a snapshot instead of entries.
     pub(super) fn needs_snapshot(&self, index: u64) -> bool {
-        index < self.floor.load(Ordering::Relaxed)
+        index < self.min_replicated_index.load(Ordering::Relaxed)
     }
 }

@@ -71,7 +71,8 @@ impl std::fmt::Display for HandshakeRejectionReason {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in super::super) enum PeerRequest {
     /// Lists the members. This is the only request allowed before the sender has joined.
-    Who,
+    #[serde(rename = "Who")]
+    ListMembers,
     /// Asks the leader to replicate and apply a command.
     Propose(RaftCommand),
     /// Asks the leader for the log index that a linearizable read must wait for.

@@ -37,7 +37,7 @@ pub(in super::super) struct RaftClientFactory(pub(in super::super) Arc<PeerConne
 
 #[derive(Debug)]
 pub(in super::super) struct RaftPeerClient {
-    links: Arc<PeerConnectionPool>,
+    peers: Arc<PeerConnectionPool>,
     target: MemberId,
     purpose: PeerConnectionPurpose,
 }
@@ -51,7 +51,7 @@ impl RaftClientFactory {
     ) -> RaftPeerClient {
         self.0.set_peer_urls(target, &node.peer_urls);
         RaftPeerClient {
-            links: Arc::clone(&self.0),
+            peers: Arc::clone(&self.0),
             target,
             purpose,
         }
@@ -97,11 +97,11 @@ type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>
 
 /// A pipelined stream of append requests to one member.
 struct AppendPipeline<S> {
-    links: Arc<PeerConnectionPool>,
-    input: Option<S>,
-    channel: MultiplexedRequestStream,
-    pending: usize,
-    last: Instant,
+    peers: Arc<PeerConnectionPool>,
+    requests: Option<S>,
+    stream: MultiplexedRequestStream,
+    in_flight: usize,
+    last_progress: Instant,
     /// The peer's id if this stream carries heartbeats. Only heartbeats measure the round-trip
     /// time, because entries also wait for the peer's disk.
     heartbeat_peer: Option<MemberId>,
@@ -112,40 +112,40 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
     /// requests are sent and answered.
     async fn send_until_next_response(&mut self) -> Option<AppendResult> {
         loop {
-            let can_send = self.input.is_some() && self.pending < MAX_IN_FLIGHT_APPENDS;
-            if self.input.is_none() && self.pending == 0 {
+            let can_send = self.requests.is_some() && self.in_flight < MAX_IN_FLIGHT_APPENDS;
+            if self.requests.is_none() && self.in_flight == 0 {
                 return None;
             }
 
             tokio::select! {
                 biased;
-                response = self.channel.receive(), if self.pending > 0 => {
+                response = self.stream.receive(), if self.in_flight > 0 => {
                     if let Some(peer) = self.heartbeat_peer && response.is_ok() {
-                        stats::record_peer_round_trip(peer, self.last.elapsed());
+                        stats::record_peer_round_trip(peer, self.last_progress.elapsed());
                     }
-                    self.pending -= 1;
-                    self.last = Instant::now();
+                    self.in_flight -= 1;
+                    self.last_progress = Instant::now();
                     return Some(response.map_err(|error| io_error_to_rpc_error(&error)));
                 }
-                request = next_from_optional_stream(&mut self.input), if can_send => match request {
+                request = next_from_optional_stream(&mut self.requests), if can_send => match request {
                     Some(request) => {
-                        if self.pending == 0 {
-                            self.last = Instant::now();
+                        if self.in_flight == 0 {
+                            self.last_progress = Instant::now();
                         }
-                        self.pending += 1;
+                        self.in_flight += 1;
                         let prev_index = request.prev_log_id.as_ref().map_or(0, |id| id.index);
                         // Heartbeats, which have no entries, are still sent to a member that needs
                         // a snapshot.
-                        if !request.entries.is_empty() && self.links.lag.needs_snapshot(prev_index) {
+                        if !request.entries.is_empty() && self.peers.catch_up.needs_snapshot(prev_index) {
                             return Some(Err(io_error_to_rpc_error(&io::ErrorKind::TimedOut.into())));
                         }
-                        if let Err(error) = self.channel.send(PeerFrameKind::Append, &request).await {
+                        if let Err(error) = self.stream.send(PeerFrameKind::Append, &request).await {
                             return Some(Err(io_error_to_rpc_error(&error)));
                         }
                     }
-                    None => self.input = None,
+                    None => self.requests = None,
                 },
-                () = tokio::time::sleep_until(self.last + APPEND_RESPONSE_TIMEOUT), if self.pending > 0 => {
+                () = tokio::time::sleep_until(self.last_progress + APPEND_RESPONSE_TIMEOUT), if self.in_flight > 0 => {
                     return Some(Err(io_error_to_rpc_error(&io::ErrorKind::TimedOut.into())));
                 }
             }
@@ -165,7 +165,7 @@ impl RaftPeerClient {
         timeout: Duration,
     ) -> Result<T, RPCError<TypeConfig>> {
         let connection = self
-            .links
+            .peers
             .get_or_connect(self.target, PeerConnectionPurpose::Control)
             .await?;
         Ok(connection.call(kind, request, timeout).await?)
@@ -197,13 +197,13 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let connection = self.links.get_or_connect(self.target, self.purpose).await?;
+            let connection = self.peers.get_or_connect(self.target, self.purpose).await?;
             let pipeline = AppendPipeline {
-                links: Arc::clone(&self.links),
-                input: Some(input),
-                channel: connection.open_stream(),
-                pending: 0,
-                last: Instant::now(),
+                peers: Arc::clone(&self.peers),
+                requests: Some(input),
+                stream: connection.open_stream(),
+                in_flight: 0,
+                last_progress: Instant::now(),
                 heartbeat_peer: matches!(self.purpose, PeerConnectionPurpose::Control)
                     .then_some(self.target),
             };
@@ -246,9 +246,9 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let _sending = self.links.lag.track_snapshot_transfer();
+        let _sending = self.peers.catch_up.track_snapshot_transfer();
         let connection = self
-            .links
+            .peers
             .get_or_connect(self.target, PeerConnectionPurpose::Snapshot)
             .await
             .map_err(RPCError::from)?;

@@ -134,7 +134,9 @@ async fn tell_joining_peer_no_members_yet(
     .await?;
 
     while let Some(frame) = frame::receive(&mut reader, frame::MAX_HANDSHAKE_BODY_BYTES).await? {
-        if frame.kind != PeerFrameKind::Ask || !matches!(frame.decode_body()?, PeerRequest::Who) {
+        if frame.kind != PeerFrameKind::Request
+            || !matches!(frame.decode_body()?, PeerRequest::ListMembers)
+        {
             break;
         }
         let empty_list = PeerResponse::Members(cluster, Vec::new());
@@ -183,12 +185,12 @@ async fn serve_connection(
         None => {
             let session = PeerSession {
                 handler,
-                from: hello.from,
-                joins: hello.cluster == 0,
-                out,
-                calls: Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS)),
-                entries: None,
-                snapshot: None,
+                peer_id: hello.from,
+                is_joining: hello.cluster == 0,
+                outgoing: out,
+                call_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS)),
+                append_stream: None,
+                incoming_snapshot: None,
             };
             tokio::select! {
                 result = session.handle_frames(&mut reader) => result,
@@ -247,35 +249,35 @@ async fn queue_frame(out: &mpsc::Sender<Vec<u8>>, frame: Vec<u8>) -> io::Result<
 
 struct PeerSession<D> {
     handler: D,
-    from: MemberId,
+    peer_id: MemberId,
     /// Whether the peer is not a member yet, and so may only list the members.
-    joins: bool,
-    out: mpsc::Sender<Vec<u8>>,
-    calls: Arc<Semaphore>,
+    is_joining: bool,
+    outgoing: mpsc::Sender<Vec<u8>>,
+    call_permits: Arc<Semaphore>,
     /// The id of the open append stream, and the channel that feeds its requests to Raft.
-    entries: Option<(u32, mpsc::Sender<AppendEntriesRequest<TypeConfig>>)>,
+    append_stream: Option<(u32, mpsc::Sender<AppendEntriesRequest<TypeConfig>>)>,
     /// The snapshot being received, with its stream id and start message.
-    snapshot: Option<(u32, SnapshotStartMessage, IncomingSnapshot)>,
+    incoming_snapshot: Option<(u32, SnapshotStartMessage, IncomingSnapshot)>,
 }
 
 impl<D: PeerRequestHandler> PeerSession<D> {
     async fn handle_frames(mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
         while let Some(frame) = frame::receive(reader, self.max_body_bytes()).await? {
-            if self.joins && frame.kind != PeerFrameKind::Ask {
+            if self.is_joining && frame.kind != PeerFrameKind::Request {
                 return Ok(());
             }
             match frame.kind {
                 PeerFrameKind::Append => self.handle_append_entries(&frame).await?,
                 PeerFrameKind::Snapshot => {
                     let incoming = self.handler.state_machine().start_receiving_snapshot()?;
-                    self.snapshot = Some((frame.id, frame.decode_body()?, incoming));
+                    self.incoming_snapshot = Some((frame.id, frame.decode_body()?, incoming));
                 }
                 PeerFrameKind::Chunk => self.handle_snapshot_chunk(&frame)?,
                 PeerFrameKind::Vote => self.handle_vote(&frame, false).await?,
                 PeerFrameKind::PreVote => self.handle_vote(&frame, true).await?,
                 PeerFrameKind::Transfer => self.handle_leader_transfer(&frame).await?,
-                PeerFrameKind::Ask => self.handle_request(&frame).await?,
-                PeerFrameKind::Hello | PeerFrameKind::Answer | PeerFrameKind::Failed => {
+                PeerFrameKind::Request => self.handle_request(&frame).await?,
+                PeerFrameKind::Hello | PeerFrameKind::Response | PeerFrameKind::Failed => {
                     return Ok(());
                 }
             }
@@ -284,7 +286,7 @@ impl<D: PeerRequestHandler> PeerSession<D> {
     }
 
     fn max_body_bytes(&self) -> usize {
-        if self.joins {
+        if self.is_joining {
             frame::MAX_HANDSHAKE_BODY_BYTES
         } else {
             frame::MAX_BODY_BYTES
@@ -301,11 +303,11 @@ impl<D: PeerRequestHandler> PeerSession<D> {
         T: Serialize + Send,
         E: std::fmt::Display + Send,
     {
-        let permit = Arc::clone(&self.calls)
+        let permit = Arc::clone(&self.call_permits)
             .acquire_owned()
             .await
             .map_err(io::Error::other)?;
-        let out = self.out.clone();
+        let out = self.outgoing.clone();
         tokio::spawn(async move {
             queue_response_or_error_frame(&out, id, work.await).await;
             drop(permit);
@@ -337,11 +339,11 @@ impl<D: PeerRequestHandler> PeerSession<D> {
 
     async fn handle_request(&self, frame: &PeerFrame) -> io::Result<()> {
         let request: PeerRequest = frame.decode_body()?;
-        if self.joins && !matches!(request, PeerRequest::Who) {
+        if self.is_joining && !matches!(request, PeerRequest::ListMembers) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let handler = self.handler.clone();
-        let from = self.from;
+        let from = self.peer_id;
         self.spawn_and_respond(frame.id, async move {
             Ok::<_, io::Error>(handler.handle_request(from, request).await)
         })
@@ -359,7 +361,7 @@ impl<D: PeerRequestHandler> PeerSession<D> {
             return Err(io::ErrorKind::StorageFull.into());
         }
 
-        let stream = match &self.entries {
+        let stream = match &self.append_stream {
             Some((id, stream)) if *id == frame.id => stream,
             _ => {
                 let (sender, receiver) = mpsc::channel(MAX_QUEUED_APPENDS);
@@ -370,9 +372,9 @@ impl<D: PeerRequestHandler> PeerSession<D> {
                 tokio::spawn(send_append_responses(
                     Box::pin(responses),
                     frame.id,
-                    self.out.clone(),
+                    self.outgoing.clone(),
                 ));
-                &self.entries.insert((frame.id, sender)).1
+                &self.append_stream.insert((frame.id, sender)).1
             }
         };
 
@@ -385,17 +387,20 @@ impl<D: PeerRequestHandler> PeerSession<D> {
     fn handle_snapshot_chunk(&mut self, frame: &PeerFrame) -> io::Result<()> {
         let no_snapshot_error =
             || io::Error::new(io::ErrorKind::InvalidData, "a fragment without a snapshot");
-        let pending_snapshot = self.snapshot.take().filter(|(id, ..)| *id == frame.id);
+        let pending_snapshot = self
+            .incoming_snapshot
+            .take()
+            .filter(|(id, ..)| *id == frame.id);
         let (id, start_message, mut incoming) = pending_snapshot.ok_or_else(no_snapshot_error)?;
 
         if !frame.body.is_empty() {
             incoming.write(&frame.body)?;
-            self.snapshot = Some((id, start_message, incoming));
+            self.incoming_snapshot = Some((id, start_message, incoming));
             return Ok(());
         }
 
         let raft = self.handler.raft().clone();
-        let out = self.out.clone();
+        let out = self.outgoing.clone();
         tokio::spawn(async move {
             let snapshot = Snapshot {
                 meta: start_message.meta,
@@ -431,7 +436,7 @@ async fn queue_response_or_error_frame<T: Serialize, E: std::fmt::Display>(
     outcome: Result<T, E>,
 ) -> bool {
     let frame = match outcome {
-        Ok(response) => frame::encode(PeerFrameKind::Answer, id, &response),
+        Ok(response) => frame::encode(PeerFrameKind::Response, id, &response),
         Err(error) => frame::encode_raw(PeerFrameKind::Failed, id, error.to_string().as_bytes()),
     };
     match frame {

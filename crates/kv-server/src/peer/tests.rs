@@ -25,8 +25,8 @@ const SERVER_MEMBER_ID: MemberId = 2;
 #[derive(Clone)]
 struct CaRotatingHandler {
     tls: Arc<ReloadingTls>,
-    trusted: PathBuf,
-    next: PathBuf,
+    trusted_ca_path: PathBuf,
+    new_ca_path: PathBuf,
 }
 
 impl PeerRequestHandler for CaRotatingHandler {
@@ -56,7 +56,7 @@ impl PeerRequestHandler for CaRotatingHandler {
         // Yield so that the connection is already waiting for its next frame, as during a snapshot
         // installation.
         tokio::task::yield_now().await;
-        std::fs::rename(&self.next, &self.trusted).unwrap();
+        std::fs::rename(&self.new_ca_path, &self.trusted_ca_path).unwrap();
         drop(self.tls.reload_and_get_server_config());
         PeerResponse::Done
     }
@@ -89,8 +89,8 @@ async fn a_connection_ends_when_a_new_ca_keeps_an_answer_back() {
     let new_files = create_peer_certs(new_dir.path());
     let member = CaRotatingHandler {
         tls: ReloadingTls::load(files.clone()).unwrap(),
-        trusted: files.trusted_ca.clone().unwrap(),
-        next: new_files.trusted_ca.unwrap(),
+        trusted_ca_path: files.trusted_ca.clone().unwrap(),
+        new_ca_path: new_files.trusted_ca.unwrap(),
     };
     let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let url = format!("https://{}", tcp.local_addr().unwrap());
@@ -111,7 +111,7 @@ async fn a_connection_ends_when_a_new_ca_keeps_an_answer_back() {
 
     let mut stream = connection.open_stream();
     let send_result = stream
-        .send(frame::PeerFrameKind::Ask, &PeerRequest::Who)
+        .send(frame::PeerFrameKind::Request, &PeerRequest::ListMembers)
         .await;
     send_result.unwrap();
 

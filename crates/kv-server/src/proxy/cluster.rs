@@ -13,14 +13,14 @@ type GrpcResult<T> = Result<Response<T>, Status>;
 /// Forwards membership changes, but answers `MemberList` with this proxy and the registered
 /// proxies.
 pub struct ProxyClusterService {
-    pub way: RequestForwarder,
-    pub own: pb::Member,
+    pub forwarder: RequestForwarder,
+    pub own_member: pb::Member,
     pub resolver: Option<ProxyRegistrar>,
 }
 
 impl ProxyClusterService {
     fn upstream_client(&self) -> ClusterClient<RequestForwarder> {
-        ClusterClient::new(self.way.clone())
+        ClusterClient::new(self.forwarder.clone())
     }
 }
 
@@ -63,7 +63,7 @@ impl Cluster for ProxyClusterService {
         let mut proxies = match &self.resolver {
             // On an error, still list this proxy, which the client can evidently reach.
             Some(resolver) => resolver
-                .list_registered_proxies(&self.way.members)
+                .list_registered_proxies(&self.forwarder.members)
                 .await
                 .unwrap_or_else(|status| {
                     tracing::warn!("cannot list the other proxies: {}", status.message());
@@ -73,9 +73,9 @@ impl Cluster for ProxyClusterService {
         };
         if proxies
             .iter()
-            .all(|proxy| proxy.client_ur_ls != self.own.client_ur_ls)
+            .all(|proxy| proxy.client_ur_ls != self.own_member.client_ur_ls)
         {
-            proxies.push(self.own.clone());
+            proxies.push(self.own_member.clone());
         }
 
         response.get_mut().members = proxies;

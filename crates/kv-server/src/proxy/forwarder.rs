@@ -56,7 +56,7 @@ const FAILOVER_ERROR_MESSAGES: [&str; 3] = [
 #[derive(Clone)]
 pub struct RequestForwarder {
     pub members: Arc<UpstreamMemberPool>,
-    most: usize,
+    max_request_bytes: usize,
 }
 
 impl RequestForwarder {
@@ -65,7 +65,7 @@ impl RequestForwarder {
         let members = Arc::clone(members);
         Self {
             members,
-            most: max_request_bytes,
+            max_request_bytes,
         }
     }
 
@@ -81,19 +81,22 @@ impl RequestForwarder {
                 self.forward_stream(http::Request::from_parts(head, body))
                     .await
             }
-            _ => match Limited::new(body, self.most).collect().await {
+            _ => match Limited::new(body, self.max_request_bytes).collect().await {
                 Ok(body) => self.send_with_failover(&head, &body.to_bytes()).await,
                 Err(_) => Err(Status::resource_exhausted(format!(
                     "a request through this proxy has at most {} bytes",
-                    self.most
+                    self.max_request_bytes
                 ))),
             },
         };
 
         match response {
-            Ok(response) => {
-                response.map(|body| Body::new(ForwardedResponseBody { body, lost: false }))
-            }
+            Ok(response) => response.map(|body| {
+                Body::new(ForwardedResponseBody {
+                    body,
+                    connection_lost: false,
+                })
+            }),
             Err(status) => status.into_http(),
         }
     }
@@ -107,9 +110,9 @@ impl RequestForwarder {
         let is_read = RETRYABLE_READ_METHODS.contains(&path);
         let policy = match is_read {
             true if path == RANGE_METHOD && is_serializable_range(body) => {
-                MemberSelectionPolicy::Same
+                MemberSelectionPolicy::Sticky
             }
-            true => MemberSelectionPolicy::Soonest,
+            true => MemberSelectionPolicy::IdleLeader,
             false => MemberSelectionPolicy::Leader,
         };
 
@@ -199,7 +202,7 @@ impl RequestForwarder {
         let mut tried = Vec::new();
         while let Some(member) = self
             .members
-            .pick_next_member(&tried, MemberSelectionPolicy::Any)
+            .pick_next_member(&tried, MemberSelectionPolicy::RoundRobin)
         {
             if member.transport().ensure_connected().await.is_ok() {
                 return member.transport().call(request).await;
@@ -253,7 +256,7 @@ impl Service<http::Request<Body>> for RequestForwarder {
 /// `Unavailable`, so that clients know that they may retry.
 struct ForwardedResponseBody {
     body: Body,
-    lost: bool,
+    connection_lost: bool,
 }
 
 impl http_body::Body for ForwardedResponseBody {
@@ -264,7 +267,7 @@ impl http_body::Body for ForwardedResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.lost {
+        if self.connection_lost {
             return Poll::Ready(None);
         }
 
@@ -273,12 +276,12 @@ impl http_body::Body for ForwardedResponseBody {
             return Poll::Ready(frame);
         };
 
-        self.lost = true;
+        self.connection_lost = true;
         let status = Status::unavailable("the connection to the member was lost");
         Poll::Ready(Some(status_to_trailers(&status)))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.lost || self.body.is_end_stream()
+        self.connection_lost || self.body.is_end_stream()
     }
 }

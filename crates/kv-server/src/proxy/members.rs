@@ -35,39 +35,39 @@ pub struct UpstreamMember {
     transport: FailoverTransport,
     /// A separate connection for watches, because a client that does not read its response stalls
     /// everything else on its connection.
-    watching: FailoverTransport,
+    watch_transport: FailoverTransport,
     /// The connection for the proxy's own requests, authenticated as the proxy's user.
-    own: EtcdConnection,
+    internal_connection: EtcdConnection,
     /// The member's id; 0 until it has responded to a probe.
     id: AtomicU64,
-    away: AtomicBool,
+    unreachable: AtomicBool,
     /// Cloned by each request in flight, so that the reference count tracks them.
-    asked: Arc<()>,
+    in_flight: Arc<()>,
     /// Whether the endpoint was configured, rather than discovered from the member list.
-    is_given: bool,
+    is_configured: bool,
 }
 
 /// How to choose the member for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberSelectionPolicy {
     /// Round robin over the members.
-    Any,
+    RoundRobin,
     /// The leader if this proxy has no request in flight to it, because a follower must consult the
     /// leader for a read. Otherwise round robin.
-    Soonest,
+    IdleLeader,
     /// Always the first reachable member.
-    Same,
+    Sticky,
     /// The leader, to which a follower would forward the request anyway.
     Leader,
 }
 
 pub struct UpstreamMemberPool {
-    access: KvClientConfig,
-    all: RwLock<Vec<Arc<UpstreamMember>>>,
+    client_config: KvClientConfig,
+    members: RwLock<Vec<Arc<UpstreamMember>>>,
     /// The leader's id as of the last status request; 0 if unknown.
     leader: AtomicU64,
-    turn: AtomicUsize,
-    failed: Notify,
+    round_robin_counter: AtomicUsize,
+    member_failed: Notify,
 }
 
 impl UpstreamMember {
@@ -85,12 +85,12 @@ impl UpstreamMember {
         Ok(Self {
             url: url.clone(),
             transport: config.resolve_and_build_transport()?,
-            watching: config.resolve_and_build_transport()?,
-            own: internal_connection,
+            watch_transport: config.resolve_and_build_transport()?,
+            internal_connection,
             id: AtomicU64::new(0),
-            away: AtomicBool::new(false),
-            asked: Arc::default(),
-            is_given: is_configured,
+            unreachable: AtomicBool::new(false),
+            in_flight: Arc::default(),
+            is_configured,
         })
     }
 
@@ -99,29 +99,31 @@ impl UpstreamMember {
     }
 
     pub fn watch_transport(&self) -> FailoverTransport {
-        self.watching.clone()
+        self.watch_transport.clone()
     }
 
     /// Returns a guard that counts a request as in flight until it is dropped.
     pub fn track_in_flight_request(&self) -> Arc<()> {
-        Arc::clone(&self.asked)
+        Arc::clone(&self.in_flight)
     }
 
     fn is_idle(&self) -> bool {
-        Arc::strong_count(&self.asked) == 1
+        Arc::strong_count(&self.in_flight) == 1
     }
 
     pub fn is_unreachable(&self) -> bool {
-        self.away.load(Ordering::Relaxed)
+        self.unreachable.load(Ordering::Relaxed)
     }
 
     /// Requests a linearizable member list, which only a member with a quorum can return, and
     /// records whether the member is reachable.
     pub async fn probe_and_update_health(&self) -> Option<pb::MemberListResponse> {
         let request = pb::MemberListRequest { linearizable: true };
-        let call = self.own.call_with_reauth(|connection| async move {
-            connection.cluster().member_list(request).await
-        });
+        let call = self
+            .internal_connection
+            .call_with_reauth(|connection| async move {
+                connection.cluster().member_list(request).await
+            });
         let response = timeout(2 * SLOW_MEMBER_TIMEOUT, call).await;
         if response.is_err() {
             // The connection may be dead too, so make the next request reconnect.
@@ -132,7 +134,7 @@ impl UpstreamMember {
         // A member that rejects the request, for example for lack of permission, is still
         // reachable.
         let is_unreachable = matches!(&response, Err(status) if is_member_unavailable(status));
-        if self.away.swap(is_unreachable, Ordering::Relaxed) != is_unreachable {
+        if self.unreachable.swap(is_unreachable, Ordering::Relaxed) != is_unreachable {
             if is_unreachable {
                 tracing::warn!("the store at {} does not answer", self.url);
             } else {
@@ -157,16 +159,16 @@ impl UpstreamMemberPool {
             .iter()
             .map(|url| UpstreamMember::new(client_config, url, true).map(Arc::new));
         Ok(Arc::new(Self {
-            access: client_config.clone(),
-            all: RwLock::new(members.collect::<Result<_>>()?),
+            client_config: client_config.clone(),
+            members: RwLock::new(members.collect::<Result<_>>()?),
             leader: AtomicU64::new(0),
-            turn: AtomicUsize::new(0),
-            failed: Notify::new(),
+            round_robin_counter: AtomicUsize::new(0),
+            member_failed: Notify::new(),
         }))
     }
 
     fn read_members(&self) -> RwLockReadGuard<'_, Vec<Arc<UpstreamMember>>> {
-        self.all.read().unwrap_or_else(PoisonError::into_inner)
+        self.members.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn count(&self) -> usize {
@@ -207,15 +209,15 @@ impl UpstreamMemberPool {
             leader != 0 && member.id.load(Ordering::Relaxed) == leader
         };
         let preferred = match policy {
-            MemberSelectionPolicy::Any => None,
-            MemberSelectionPolicy::Soonest => candidates
+            MemberSelectionPolicy::RoundRobin => None,
+            MemberSelectionPolicy::IdleLeader => candidates
                 .iter()
                 .position(|member| is_leader(member) && member.is_idle()),
-            MemberSelectionPolicy::Same => Some(0),
+            MemberSelectionPolicy::Sticky => Some(0),
             MemberSelectionPolicy::Leader => candidates.iter().position(is_leader),
         };
 
-        let next_in_turn = || self.turn.fetch_add(1, Ordering::Relaxed);
+        let next_in_turn = || self.round_robin_counter.fetch_add(1, Ordering::Relaxed);
         let index = preferred
             .unwrap_or_else(next_in_turn)
             .checked_rem(candidates.len())?;
@@ -224,15 +226,15 @@ impl UpstreamMemberPool {
 
     /// Returns a connection to any member, for the proxy's own requests.
     pub fn pick_internal_connection(&self) -> Result<EtcdConnection, Status> {
-        self.pick_next_member(&[], MemberSelectionPolicy::Any)
-            .map(|member| member.own.clone())
+        self.pick_next_member(&[], MemberSelectionPolicy::RoundRobin)
+            .map(|member| member.internal_connection.clone())
             .ok_or_else(|| Status::unavailable("no member of the store answers"))
     }
 
     /// Marks a member as unreachable, so that requests avoid it until a probe succeeds.
     pub fn mark_unreachable(&self, member: &UpstreamMember) {
-        member.away.store(true, Ordering::Relaxed);
-        self.failed.notify_one();
+        member.unreachable.store(true, Ordering::Relaxed);
+        self.member_failed.notify_one();
     }
 
     /// Probes the members and refreshes the member list every `interval`, or sooner after a
@@ -256,7 +258,7 @@ impl UpstreamMemberPool {
             } else {
                 UNREACHABLE_PROBE_INTERVAL
             };
-            let _ = timeout(delay, self.failed.notified()).await;
+            let _ = timeout(delay, self.member_failed.notified()).await;
             sleep(MIN_PROBE_INTERVAL).await;
         }
     }
@@ -298,7 +300,7 @@ impl UpstreamMemberPool {
                 .iter()
                 .filter_map(|url| url.parse().ok())
             {
-                let Ok(candidate) = UpstreamMember::new(&self.access, &url, false) else {
+                let Ok(candidate) = UpstreamMember::new(&self.client_config, &url, false) else {
                     continue;
                 };
                 let same_cluster = candidate
@@ -314,8 +316,9 @@ impl UpstreamMemberPool {
         }
 
         let is_member = |id| response.members.iter().any(|member| member.id == id);
-        let mut members = self.all.write().unwrap_or_else(PoisonError::into_inner);
-        members.retain(|member| member.is_given || is_member(member.id.load(Ordering::Relaxed)));
+        let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
+        members
+            .retain(|member| member.is_configured || is_member(member.id.load(Ordering::Relaxed)));
         members.extend(discovered);
     }
 }

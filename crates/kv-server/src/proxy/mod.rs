@@ -41,12 +41,12 @@ use netpipe_store::proto::etcdserverpb as pb;
 #[derive(Debug)]
 pub struct ProxyConfig {
     /// The client settings and initial endpoints; further members are discovered.
-    pub access: KvClientConfig,
+    pub client_config: KvClientConfig,
     /// How often the member list is refreshed.
-    pub sync: Duration,
+    pub sync_interval: Duration,
     pub listen: Vec<MemberUrl>,
     /// The addresses that serve only health checks and metrics.
-    pub monitors: Vec<MemberUrl>,
+    pub listen_metrics: Vec<MemberUrl>,
     /// The prefix of all keys that clients see.
     pub namespace: String,
     /// The proxy's name in member lists.
@@ -56,13 +56,13 @@ pub struct ProxyConfig {
     /// real member list.
     pub advertise: Option<String>,
     pub tls: MemberTlsConfig,
-    pub terms: TlsVersionsAndCiphers,
+    pub tls_policy: TlsVersionsAndCiphers,
     /// The directory for the proxy's self-signed certificate.
     pub directory: PathBuf,
     /// Whether the proxy may listen on non-loopback addresses without TLS.
     pub insecure: bool,
     /// The maximum size of a request, in bytes.
-    pub most: usize,
+    pub max_request_bytes: usize,
     pub max_streams: u32,
     /// The interval of pings to an idle client, and their timeout; zero disables pings.
     pub keepalive: (Duration, Duration),
@@ -74,7 +74,7 @@ pub fn parse_listen_addresses(
     text: &str,
     tls: &MemberTlsConfig,
 ) -> Result<Vec<MemberUrl>> {
-    let is_encrypted = tls.cert.is_some() || tls.auto.is_some();
+    let is_encrypted = tls.cert.is_some() || tls.self_signed_days.is_some();
     let urls = parse_tcp_and_unix_urls(text, is_encrypted).ok();
     urls.filter(|urls| !urls.is_empty()).ok_or_else(|| {
         Error::usage(format!(
@@ -108,7 +108,7 @@ impl ProxyConfig {
         let tls = tls::load_or_create_from_flags(
             TlsListenerKind::Client,
             &self.tls,
-            &self.terms,
+            &self.tls_policy,
             &self.directory,
             &hosts,
         )?;
@@ -117,7 +117,7 @@ impl ProxyConfig {
         let client_listeners =
             bind_listeners("--listen-addr", &mut self.listen, tls.clone(), insecure).await?;
         let metrics_listeners =
-            bind_listeners("--metrics-addr", &mut self.monitors, tls, insecure).await?;
+            bind_listeners("--metrics-addr", &mut self.listen_metrics, tls, insecure).await?;
         Ok([
             with_shared_connection_limit(client_listeners, fd_limit::raise_fd_limit_for_clients()?),
             with_shared_connection_limit(metrics_listeners, MAX_METRICS_CONNECTIONS),
@@ -141,7 +141,7 @@ impl ProxyConfig {
                 resolver.keep_registered(members, &own_member).await;
             }
         };
-        tokio::join!(members.run_member_sync(self.sync), registration);
+        tokio::join!(members.run_member_sync(self.sync_interval), registration);
     }
 }
 
@@ -149,7 +149,7 @@ impl ProxyConfig {
 pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
     let [client_listeners, metrics_listeners] = config.bind_listeners().await?;
     let shutdown = install_shutdown_signals()?;
-    let members = UpstreamMemberPool::new(&config.access)?;
+    let members = UpstreamMemberPool::new(&config.client_config)?;
     let dispatcher = ProxyServiceDispatcher::new(&members, &config)?;
 
     let mut servers = JoinSet::new();
@@ -186,7 +186,7 @@ pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
 #[allow(clippy::print_stderr)]
 fn print_ready_message(config: &ProxyConfig) {
     let members: Vec<_> = config
-        .access
+        .client_config
         .endpoints
         .iter()
         .map(ToString::to_string)

@@ -39,7 +39,7 @@ pub fn is_namespaced_method(path: &str) -> bool {
 #[derive(Clone)]
 pub struct NamespacedCall<S> {
     pub namespace: KeyNamespace,
-    pub whole: S,
+    pub inner: S,
     pub method: MethodDescriptor,
     pub path: PathAndQuery,
 }
@@ -55,8 +55,10 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         max_request_bytes: usize,
     ) -> RouterHttpResponse {
         let input_type = self.method.input();
-        let mut grpc = server::Grpc::new(DynamicCodec { reads: input_type })
-            .max_decoding_message_size(max_request_bytes);
+        let mut grpc = server::Grpc::new(DynamicCodec {
+            decode_type: input_type,
+        })
+        .max_decoding_message_size(max_request_bytes);
         grpc.streaming(self, request).await
     }
 
@@ -82,9 +84,15 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         };
 
         let request = Request::from_parts(metadata, extensions, requests);
-        let mut grpc = client::Grpc::new(self.whole).max_decoding_message_size(usize::MAX);
+        let mut grpc = client::Grpc::new(self.inner).max_decoding_message_size(usize::MAX);
         let output_type = self.method.output();
-        let responses = grpc.streaming(request, self.path, DynamicCodec { reads: output_type });
+        let responses = grpc.streaming(
+            request,
+            self.path,
+            DynamicCodec {
+                decode_type: output_type,
+            },
+        );
         let responses = responses.await?.into_inner().map_ok(move |mut response| {
             strip_key_prefix(self.namespace.prefix(), &mut response);
             response

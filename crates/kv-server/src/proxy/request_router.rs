@@ -29,69 +29,64 @@ use pb::watch_server::WatchServer;
 /// The proxy's top-level HTTP service. Clones share the underlying services.
 #[derive(Clone)]
 pub struct ProxyServiceDispatcher {
-    parts: Arc<RouterServices>,
-    serves: ServingMode,
+    services: Arc<RouterServices>,
+    mode: ServingMode,
 }
 
 #[derive(Clone)]
 enum ServingMode {
     All,
-    Within(KeyNamespace),
+    Namespaced(KeyNamespace),
     /// Serves only health checks and metrics.
-    Monitors,
+    MetricsOnly,
 }
 
 struct RouterServices {
-    way: RequestForwarder,
-    feeds: Arc<SharedUpstreamWatches>,
+    forwarder: RequestForwarder,
+    upstream_watches: Arc<SharedUpstreamWatches>,
     watch: WatchServer<ProxyWatchService>,
     cluster: Option<ClusterServer<ProxyClusterService>>,
     gateway: JsonGateway,
-    most: usize,
+    max_request_bytes: usize,
 }
 
 impl ProxyServiceDispatcher {
     pub fn new(members: &Arc<UpstreamMemberPool>, config: &ProxyConfig) -> Result<Self> {
-        let forwarder = RequestForwarder::new(members, config.most);
+        let forwarder = RequestForwarder::new(members, config.max_request_bytes);
         let upstream_watches = SharedUpstreamWatches::new(forwarder.clone());
-        let watch_service = ProxyWatchService::new(&upstream_watches, config.most);
+        let watch_service = ProxyWatchService::new(&upstream_watches, config.max_request_bytes);
         let cluster_service = config
             .advertised_member()
             .map(|own_member| ProxyClusterService {
-                way: forwarder.clone(),
-                own: own_member,
+                forwarder: forwarder.clone(),
+                own_member,
                 resolver: config.resolver.clone(),
             });
 
         let services = Arc::new(RouterServices {
-            way: forwarder,
-            feeds: upstream_watches,
-            watch: WatchServer::new(watch_service).max_decoding_message_size(config.most),
+            forwarder,
+            upstream_watches,
+            watch: WatchServer::new(watch_service)
+                .max_decoding_message_size(config.max_request_bytes),
             cluster: cluster_service.map(ClusterServer::new),
             gateway: JsonGateway::new()?,
-            most: config.most,
+            max_request_bytes: config.max_request_bytes,
         });
 
         let mode = match config.namespace.as_str() {
             "" => ServingMode::All,
-            prefix => ServingMode::Within(KeyNamespace::new(prefix.into())),
+            prefix => ServingMode::Namespaced(KeyNamespace::new(prefix.into())),
         };
-        Ok(Self {
-            parts: services,
-            serves: mode,
-        })
+        Ok(Self { services, mode })
     }
 
     pub fn clone_for_metrics_port(&self) -> Self {
-        self.clone_with_mode(ServingMode::Monitors)
+        self.clone_with_mode(ServingMode::MetricsOnly)
     }
 
     fn clone_with_mode(&self, mode: ServingMode) -> Self {
-        let services = Arc::clone(&self.parts);
-        Self {
-            parts: services,
-            serves: mode,
-        }
+        let services = Arc::clone(&self.services);
+        Self { services, mode }
     }
 
     async fn handle_namespaced_call(
@@ -99,7 +94,7 @@ impl ProxyServiceDispatcher {
         namespace: KeyNamespace,
         request: http::Request<Body>,
     ) -> RouterHttpResponse {
-        let method = self.parts.gateway.find_method(request.uri().path());
+        let method = self.services.gateway.find_method(request.uri().path());
         let path = request.uri().path_and_query().cloned();
         // Reject unknown methods: their keys could not be rewritten, and would escape the
         // namespace.
@@ -115,11 +110,12 @@ impl ProxyServiceDispatcher {
 
         let call = NamespacedCall {
             namespace,
-            whole: inner,
+            inner,
             method,
             path,
         };
-        call.handle_request(request, self.parts.most).await
+        call.handle_request(request, self.services.max_request_bytes)
+            .await
     }
 
     async fn handle_plain_http(self, request: http::Request<Body>) -> RouterHttpResponse {
@@ -134,10 +130,10 @@ impl ProxyServiceDispatcher {
         match path {
             "/health" | "/proxy/health" => self.handle_health_check().await,
             "/metrics" | "/proxy/metrics" => text_response(StatusCode::OK, self.format_metrics()),
-            _ if path.starts_with("/v3/") && !matches!(self.serves, ServingMode::Monitors) => {
-                let gateway = &self.parts.gateway;
+            _ if path.starts_with("/v3/") && !matches!(self.mode, ServingMode::MetricsOnly) => {
+                let gateway = &self.services.gateway;
                 gateway
-                    .handle_request(&self, self.parts.most, request)
+                    .handle_request(&self, self.services.max_request_bytes, request)
                     .await
             }
             _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
@@ -145,7 +141,7 @@ impl ProxyServiceDispatcher {
     }
 
     async fn handle_health_check(&self) -> RouterHttpResponse {
-        let mut client = KvClient::new(self.parts.way.clone());
+        let mut client = KvClient::new(self.services.forwarder.clone());
         let request = pb::RangeRequest {
             key: b"health".to_vec(),
             ..pb::RangeRequest::default()
@@ -161,8 +157,11 @@ impl ProxyServiceDispatcher {
     }
 
     fn format_metrics(&self) -> String {
-        let members = &self.parts.way.members;
-        let (upstream_watches, watches) = self.parts.feeds.count_watches_and_subscribers();
+        let members = &self.services.forwarder.members;
+        let (upstream_watches, watches) = self
+            .services
+            .upstream_watches
+            .count_watches_and_subscribers();
         let rows = [
             (
                 "members",
@@ -200,12 +199,12 @@ impl Service<http::Request<Body>> for ProxyServiceDispatcher {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        if !is_grpc_request(&request) || matches!(self.serves, ServingMode::Monitors) {
+        if !is_grpc_request(&request) || matches!(self.mode, ServingMode::MetricsOnly) {
             let dispatcher = self.clone();
             return Box::pin(async move { Ok(dispatcher.handle_plain_http(request).await) });
         }
 
-        if let ServingMode::Within(namespace) = &self.serves
+        if let ServingMode::Namespaced(namespace) = &self.mode
             && !request.uri().path().starts_with("/grpc.health.")
         {
             let response = self
@@ -214,14 +213,14 @@ impl Service<http::Request<Body>> for ProxyServiceDispatcher {
             return Box::pin(async move { Ok(response.await) });
         }
 
-        let services = &*self.parts;
+        let services = &*self.services;
         let path = request.uri().path();
         match &services.cluster {
             _ if path.starts_with("/etcdserverpb.Watch/") => services.watch.clone().call(request),
             Some(cluster) if path.starts_with("/etcdserverpb.Cluster/") => {
                 cluster.clone().call(request)
             }
-            _ => services.way.clone().call(request),
+            _ => services.forwarder.clone().call(request),
         }
     }
 }

@@ -67,7 +67,7 @@ pub struct UpstreamWatchSpec {
     pub range_end: Vec<u8>,
     pub filters: Vec<i32>,
     pub prev_kv: bool,
-    pub who: AuthHeaders,
+    pub auth: AuthHeaders,
 }
 
 /// An update that an upstream watch sends to its subscribers.
@@ -84,66 +84,66 @@ pub enum UpstreamWatchUpdate {
 }
 
 struct UpstreamWatch {
-    number: u64,
+    id: u64,
     /// The first revision that has not been sent to the subscribers.
-    next: Revision,
+    next_revision: Revision,
     /// Whether the watch has caught up with the current revision, and is no longer replaying
     /// history.
     is_live: bool,
-    followers: Vec<(u64, mpsc::Sender<UpstreamWatchUpdate>)>,
-    asked: Arc<Notify>,
+    subscribers: Vec<(u64, mpsc::Sender<UpstreamWatchUpdate>)>,
+    progress_requested: Arc<Notify>,
     task: AbortHandle,
 }
 
 pub struct SharedUpstreamWatches {
-    way: RequestForwarder,
-    all: Mutex<HashMap<Arc<UpstreamWatchSpec>, Vec<UpstreamWatch>>>,
-    last: AtomicU64,
+    forwarder: RequestForwarder,
+    watches: Mutex<HashMap<Arc<UpstreamWatchSpec>, Vec<UpstreamWatch>>>,
+    next_id: AtomicU64,
 }
 
 /// A client's subscription to an upstream watch. Dropping the last subscription ends that watch.
 pub struct WatchSubscription {
-    feeds: Arc<SharedUpstreamWatches>,
-    wish: Arc<UpstreamWatchSpec>,
-    number: u64,
-    items: mpsc::Receiver<UpstreamWatchUpdate>,
+    upstream_watches: Arc<SharedUpstreamWatches>,
+    spec: Arc<UpstreamWatchSpec>,
+    id: u64,
+    updates: mpsc::Receiver<UpstreamWatchUpdate>,
 }
 
 impl WatchSubscription {
     /// Returns the next update, or `None` if the client fell behind and must subscribe again.
     pub async fn next_update(&mut self) -> Option<UpstreamWatchUpdate> {
-        self.items.recv().await
+        self.updates.recv().await
     }
 
     /// Asks the member for a progress notification on this subscription's upstream watch.
     pub fn request_progress(&self) {
-        let watches_by_spec = lock_ignoring_poison(&self.feeds.all);
-        let watches = watches_by_spec.get(&self.wish).into_iter().flatten();
+        let watches_by_spec = lock_ignoring_poison(&self.upstream_watches.watches);
+        let watches = watches_by_spec.get(&self.spec).into_iter().flatten();
         let is_own =
-            |watch: &&UpstreamWatch| watch.followers.iter().any(|(id, _)| *id == self.number);
+            |watch: &&UpstreamWatch| watch.subscribers.iter().any(|(id, _)| *id == self.id);
         for watch in watches.filter(is_own) {
-            watch.asked.notify_one();
+            watch.progress_requested.notify_one();
         }
     }
 }
 
 impl Drop for WatchSubscription {
     fn drop(&mut self) {
-        let mut watches_by_spec = lock_ignoring_poison(&self.feeds.all);
-        let Some(watches) = watches_by_spec.get_mut(&self.wish) else {
+        let mut watches_by_spec = lock_ignoring_poison(&self.upstream_watches.watches);
+        let Some(watches) = watches_by_spec.get_mut(&self.spec) else {
             return;
         };
 
         watches.retain_mut(|watch| {
-            watch.followers.retain(|(id, _)| *id != self.number);
-            let has_subscribers = !watch.followers.is_empty();
+            watch.subscribers.retain(|(id, _)| *id != self.id);
+            let has_subscribers = !watch.subscribers.is_empty();
             if !has_subscribers {
                 watch.task.abort();
             }
             has_subscribers
         });
         if watches.is_empty() {
-            watches_by_spec.remove(&self.wish);
+            watches_by_spec.remove(&self.spec);
         }
     }
 }
@@ -151,7 +151,7 @@ impl Drop for WatchSubscription {
 /// The consecutive failures of an upstream watch.
 #[derive(Default)]
 struct ConsecutiveFailures {
-    times: usize,
+    count: usize,
     since: Option<Instant>,
 }
 
@@ -165,21 +165,23 @@ enum WatchEndReason {
 impl SharedUpstreamWatches {
     pub fn new(forwarder: RequestForwarder) -> Arc<Self> {
         Arc::new(Self {
-            way: forwarder,
-            all: Mutex::default(),
-            last: AtomicU64::new(0),
+            forwarder,
+            watches: Mutex::default(),
+            next_id: AtomicU64::new(0),
         })
     }
 
     pub fn forwarder(&self) -> RequestForwarder {
-        self.way.clone()
+        self.forwarder.clone()
     }
 
     /// Returns the number of upstream watches, and their total number of subscribers.
     pub fn count_watches_and_subscribers(&self) -> (usize, usize) {
-        let watches_by_spec = lock_ignoring_poison(&self.all);
+        let watches_by_spec = lock_ignoring_poison(&self.watches);
         let upstream_watches = watches_by_spec.values().flatten();
-        let subscriber_counts = upstream_watches.clone().map(|watch| watch.followers.len());
+        let subscriber_counts = upstream_watches
+            .clone()
+            .map(|watch| watch.subscribers.len());
         (upstream_watches.clone().count(), subscriber_counts.sum())
     }
 
@@ -191,37 +193,37 @@ impl SharedUpstreamWatches {
         start: Revision,
         is_live: bool,
     ) -> WatchSubscription {
-        let id = self.last.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, updates) = mpsc::channel(MAX_QUEUED_UPDATES);
 
-        let mut watches_by_spec = lock_ignoring_poison(&self.all);
+        let mut watches_by_spec = lock_ignoring_poison(&self.watches);
         let watches = watches_by_spec.entry(Arc::clone(spec)).or_default();
         let can_join = |watch: &&mut UpstreamWatch| {
-            watch.next == start || watch.is_live && watch.next <= start
+            watch.next_revision == start || watch.is_live && watch.next_revision <= start
         };
         let latest = watches
             .iter_mut()
             .filter(can_join)
-            .max_by_key(|watch| watch.next);
+            .max_by_key(|watch| watch.next_revision);
         if let Some(watch) = latest {
-            watch.followers.push((id, sender));
+            watch.subscribers.push((id, sender));
         } else {
             let task = tokio::spawn(Arc::clone(self).watch_with_failover(Arc::clone(spec), id));
             watches.push(UpstreamWatch {
-                number: id,
-                next: start,
+                id,
+                next_revision: start,
                 is_live,
-                followers: vec![(id, sender)],
-                asked: Arc::default(),
+                subscribers: vec![(id, sender)],
+                progress_requested: Arc::default(),
                 task: task.abort_handle(),
             });
         }
 
         WatchSubscription {
-            feeds: Arc::clone(self),
-            wish: Arc::clone(spec),
-            number: id,
-            items: updates,
+            upstream_watches: Arc::clone(self),
+            spec: Arc::clone(spec),
+            id,
+            updates,
         }
     }
 
@@ -231,11 +233,15 @@ impl SharedUpstreamWatches {
         let mut delay = MIN_RECONNECT_DELAY;
         let mut failures = ConsecutiveFailures::default();
         loop {
-            let position = lock_ignoring_poison(&self.all)
+            let position = lock_ignoring_poison(&self.watches)
                 .get(&spec)
                 .and_then(|watches| {
-                    let watch = watches.iter().find(|candidate| candidate.number == id)?;
-                    Some((watch.next, watch.is_live, Arc::clone(&watch.asked)))
+                    let watch = watches.iter().find(|candidate| candidate.id == id)?;
+                    Some((
+                        watch.next_revision,
+                        watch.is_live,
+                        Arc::clone(&watch.progress_requested),
+                    ))
                 });
             let Some(position) = position else {
                 return;
@@ -259,10 +265,10 @@ impl SharedUpstreamWatches {
             };
 
             tracing::debug!("a watch is lost: {status}");
-            if failures.times == 0 {
+            if failures.count == 0 {
                 delay = MIN_RECONNECT_DELAY;
             }
-            failures.times += 1;
+            failures.count += 1;
             let since = failures.since.get_or_insert_with(Instant::now);
             let timed_out = since.elapsed() > NO_LEADER_TIMEOUT;
 
@@ -286,14 +292,14 @@ impl SharedUpstreamWatches {
         failures: &mut ConsecutiveFailures,
     ) -> WatchEndReason {
         let Some(member) = self
-            .way
+            .forwarder
             .members
-            .pick_next_member(&[], MemberSelectionPolicy::Any)
+            .pick_next_member(&[], MemberSelectionPolicy::RoundRobin)
         else {
             return WatchEndReason::Lost(Status::unavailable("no member of the store is known"));
         };
         let member_failed = |status| {
-            self.way.members.mark_unreachable(&member);
+            self.forwarder.members.mark_unreachable(&member);
             WatchEndReason::Lost(status)
         };
 
@@ -315,14 +321,14 @@ impl SharedUpstreamWatches {
 
         if response.canceled
             && is_canceled_for_auth_token(&response)
-            && failures.times < self.way.members.count()
+            && failures.count < self.forwarder.members.count()
         {
             // This member may not have replicated a token yet that another member issued, so try
             // the other members.
             return WatchEndReason::Lost(Status::unavailable(response.cancel_reason));
         }
 
-        if failures.times > 0 {
+        if failures.count > 0 {
             // Repeat any progress request, which may have been lost with the previous member.
             progress_requested.notify_one();
         }
@@ -390,31 +396,34 @@ impl SharedUpstreamWatches {
         update: &UpstreamWatchUpdate,
         next: Option<(Revision, bool)>,
     ) -> bool {
-        let mut watches_by_spec = lock_ignoring_poison(&self.all);
+        let mut watches_by_spec = lock_ignoring_poison(&self.watches);
         let Some(watches) = watches_by_spec.get_mut(spec) else {
             return false;
         };
-        let Some(index) = watches.iter().position(|watch| watch.number == id) else {
+        let Some(index) = watches.iter().position(|watch| watch.id == id) else {
             return false;
         };
 
         let mut watch = watches.swap_remove(index);
         // Drop a subscriber whose queue is full. It sees its channel close, and subscribes again.
         watch
-            .followers
+            .subscribers
             .retain(|(_, sender)| sender.try_send(update.clone()).is_ok());
 
         let is_over =
-            matches!(update, UpstreamWatchUpdate::Refused(_)) || watch.followers.is_empty();
+            matches!(update, UpstreamWatchUpdate::Refused(_)) || watch.subscribers.is_empty();
         if let Some((next, is_live)) = next {
-            watch.next = watch.next.max(next);
+            watch.next_revision = watch.next_revision.max(next);
             watch.is_live |= is_live;
-            if let Some(same_revision_watch) =
-                watches.iter_mut().find(|other| other.next == watch.next)
+            if let Some(same_revision_watch) = watches
+                .iter_mut()
+                .find(|other| other.next_revision == watch.next_revision)
             {
                 same_revision_watch.is_live |= watch.is_live;
-                same_revision_watch.followers.append(&mut watch.followers);
-                same_revision_watch.asked.notify_one();
+                same_revision_watch
+                    .subscribers
+                    .append(&mut watch.subscribers);
+                same_revision_watch.progress_requested.notify_one();
                 return false;
             }
         }
@@ -473,7 +482,7 @@ async fn open_watch_stream(
     });
 
     let (sender, requests) = new_channel_with_first_request(wrap_oneof_in_watch_request(create));
-    let mut request = spec.who.build_request(requests);
+    let mut request = spec.auth.build_request(requests);
     let true_value = AsciiMetadataValue::from_static("true");
     request.metadata_mut().insert("hasleader", true_value);
 

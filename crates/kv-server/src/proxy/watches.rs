@@ -44,17 +44,17 @@ type ResponseSender = mpsc::Sender<Vec<WatchResult>>;
 const MAX_WATCHES_PER_STREAM: usize = 1 << 16;
 
 pub struct ProxyWatchService {
-    feeds: Arc<SharedUpstreamWatches>,
+    upstream_watches: Arc<SharedUpstreamWatches>,
     /// The maximum size in bytes of a response fragment, for clients that accept fragments.
-    most: usize,
+    max_fragment_bytes: usize,
 }
 
 impl ProxyWatchService {
     pub fn new(upstream_watches: &Arc<SharedUpstreamWatches>, max_fragment_bytes: usize) -> Self {
         let upstream_watches = Arc::clone(upstream_watches);
         Self {
-            feeds: upstream_watches,
-            most: max_fragment_bytes,
+            upstream_watches,
+            max_fragment_bytes,
         }
     }
 }
@@ -70,17 +70,17 @@ impl Watch for ProxyWatchService {
         let (sender, responses) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let metadata = request.metadata();
         let client = ClientWatchStream {
-            feeds: Arc::clone(&self.feeds),
-            most: self.most,
-            who: AuthHeaders::from_metadata(metadata),
+            upstream_watches: Arc::clone(&self.upstream_watches),
+            max_fragment_bytes: self.max_fragment_bytes,
+            auth: AuthHeaders::from_metadata(metadata),
             needs_leader: metadata
                 .get("hasleader")
                 .is_some_and(|value| value == "true"),
-            out: sender,
+            responses: sender,
             watches: HashMap::new(),
             next_id: 0,
             tasks: JoinSet::new(),
-            round: Arc::default(),
+            pending_progress: Arc::default(),
         };
         tokio::spawn(client.serve_requests(request.into_inner()));
         let responses = ReceiverStream::new(responses).flat_map(stream::iter);
@@ -90,25 +90,25 @@ impl Watch for ProxyWatchService {
 
 /// A client's stream of watches.
 struct ClientWatchStream {
-    feeds: Arc<SharedUpstreamWatches>,
-    most: usize,
-    who: AuthHeaders,
+    upstream_watches: Arc<SharedUpstreamWatches>,
+    max_fragment_bytes: usize,
+    auth: AuthHeaders,
     needs_leader: bool,
-    out: ResponseSender,
+    responses: ResponseSender,
     /// By watch id: the handle that aborts the watch's task, and the signal that requests its
     /// progress.
     watches: HashMap<i64, (AbortHandle, Arc<Notify>)>,
     next_id: i64,
     tasks: JoinSet<i64>,
-    round: Arc<Mutex<PendingProgressRequest>>,
+    pending_progress: Arc<Mutex<PendingProgressRequest>>,
 }
 
 /// A client's request for the progress of all watches on its stream.
 #[derive(Default)]
 struct PendingProgressRequest {
     /// The ids of the watches that have not reported their progress yet.
-    left: BTreeSet<i64>,
-    least: Option<pb::ResponseHeader>,
+    waiting_for: BTreeSet<i64>,
+    lowest_header: Option<pb::ResponseHeader>,
 }
 
 impl PendingProgressRequest {
@@ -119,12 +119,14 @@ impl PendingProgressRequest {
         id: i64,
         header: Option<pb::ResponseHeader>,
     ) -> Option<pb::WatchResponse> {
-        if !self.left.remove(&id) {
+        if !self.waiting_for.remove(&id) {
             return None;
         }
-        let headers = self.least.take().into_iter().chain(header);
-        self.least = headers.min_by_key(|header| header.revision);
-        let header = self.least.take_if(|_| self.left.is_empty())?;
+        let headers = self.lowest_header.take().into_iter().chain(header);
+        self.lowest_header = headers.min_by_key(|header| header.revision);
+        let header = self
+            .lowest_header
+            .take_if(|_| self.waiting_for.is_empty())?;
         Some(pb::WatchResponse {
             header: Some(header),
             watch_id: INVALID_WATCH_ID,
@@ -139,7 +141,7 @@ impl ClientWatchStream {
     async fn serve_requests(mut self, mut requests: Streaming<pb::WatchRequest>) {
         let mut requests_open = true;
         loop {
-            let sender = self.out.clone();
+            let sender = self.responses.clone();
             let result = tokio::select! {
                 () = sender.closed() => return,
                 request = requests.message(), if requests_open => match request {
@@ -187,9 +189,9 @@ impl ClientWatchStream {
                 .await;
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                *lock_ignoring_poison(&self.round) = PendingProgressRequest {
-                    left: self.watches.keys().copied().collect(),
-                    least: None,
+                *lock_ignoring_poison(&self.pending_progress) = PendingProgressRequest {
+                    waiting_for: self.watches.keys().copied().collect(),
+                    lowest_header: None,
                 };
                 for (_, progress_requested) in self.watches.values() {
                     progress_requested.notify_one();
@@ -202,7 +204,7 @@ impl ClientWatchStream {
 
     async fn remove_watch(&mut self, id: i64) {
         self.watches.remove(&id);
-        let response = lock_ignoring_poison(&self.round).record_watch_progress(id, None);
+        let response = lock_ignoring_poison(&self.pending_progress).record_watch_progress(id, None);
         if let Some(response) = response {
             self.send_response(response).await;
         }
@@ -212,7 +214,7 @@ impl ClientWatchStream {
     /// a header.
     async fn send_response(&self, mut response: pb::WatchResponse) {
         response.header.get_or_insert_default();
-        let _ = self.out.send(vec![Ok(response)]).await;
+        let _ = self.responses.send(vec![Ok(response)]).await;
     }
 
     async fn send_create_rejection(&self, cancel_reason: String) {
@@ -240,7 +242,7 @@ impl ClientWatchStream {
             range_end: create.range_end.clone(),
             filters,
             prev_kv: create.prev_kv,
-            who: self.who.clone(),
+            auth: self.auth.clone(),
         };
 
         let header = match self.fetch_current_revision(&spec).await? {
@@ -288,23 +290,23 @@ impl ClientWatchStream {
             start => start,
         };
         let watcher = ClientWatcher {
-            feeds: Arc::clone(&self.feeds),
-            wish: Arc::new(spec),
+            upstream_watches: Arc::clone(&self.upstream_watches),
+            spec: Arc::new(spec),
             id,
-            next: next_revision,
-            tells_progress: create.progress_notify,
-            pieces: create.fragment.then_some(self.most),
+            next_revision,
+            progress_notify: create.progress_notify,
+            max_fragment_bytes: create.fragment.then_some(self.max_fragment_bytes),
             needs_leader: self.needs_leader,
             is_live: next_revision > current_revision,
-            out: self.out.clone(),
-            asked: Arc::clone(&progress_requested),
-            round: Arc::clone(&self.round),
+            responses: self.responses.clone(),
+            progress_requested: Arc::clone(&progress_requested),
+            pending_progress: Arc::clone(&self.pending_progress),
         };
 
         let task = self.tasks.spawn(watcher.forward_updates());
-        let mut pending_progress = lock_ignoring_poison(&self.round);
-        if !pending_progress.left.is_empty() {
-            pending_progress.left.insert(id);
+        let mut pending_progress = lock_ignoring_poison(&self.pending_progress);
+        if !pending_progress.waiting_for.is_empty() {
+            pending_progress.waiting_for.insert(id);
             progress_requested.notify_one();
         }
         drop(pending_progress);
@@ -343,7 +345,7 @@ impl ClientWatchStream {
         let request = pb::RangeRequest {
             key: first_key(&spec.key),
             // Without a token, access is all or nothing, so reading one key is enough.
-            range_end: if self.who.is_anonymous() {
+            range_end: if self.auth.is_anonymous() {
                 Vec::new()
             } else {
                 spec.range_end.clone()
@@ -353,10 +355,10 @@ impl ClientWatchStream {
             ..pb::RangeRequest::default()
         };
 
-        let mut client = KvClient::new(self.feeds.forwarder());
+        let mut client = KvClient::new(self.upstream_watches.forwarder());
         let start = Instant::now();
         loop {
-            match client.range(self.who.build_request(request.clone())).await {
+            match client.range(self.auth.build_request(request.clone())).await {
                 Ok(response) => return Ok(Ok(response.into_inner().header.unwrap_or_default())),
                 Err(status) if !is_member_unavailable(&status) => return Ok(Err(status)),
                 Err(status) if self.needs_leader && start.elapsed() > NO_LEADER_TIMEOUT => {
@@ -371,19 +373,19 @@ impl ClientWatchStream {
 
 /// One watch of a client.
 struct ClientWatcher {
-    feeds: Arc<SharedUpstreamWatches>,
-    wish: Arc<UpstreamWatchSpec>,
+    upstream_watches: Arc<SharedUpstreamWatches>,
+    spec: Arc<UpstreamWatchSpec>,
     id: i64,
     /// The first revision whose events have not been sent to the client.
-    next: Revision,
-    tells_progress: bool,
-    pieces: Option<usize>,
+    next_revision: Revision,
+    progress_notify: bool,
+    max_fragment_bytes: Option<usize>,
     needs_leader: bool,
     /// Whether the client has received all events up to the current revision.
     is_live: bool,
-    out: ResponseSender,
-    asked: Arc<Notify>,
-    round: Arc<Mutex<PendingProgressRequest>>,
+    responses: ResponseSender,
+    progress_requested: Arc<Notify>,
+    pending_progress: Arc<Mutex<PendingProgressRequest>>,
 }
 
 impl ClientWatcher {
@@ -394,7 +396,7 @@ impl ClientWatcher {
         loop {
             let update = tokio::select! {
                 update = subscription.next_update() => update,
-                () = self.asked.notified() => {
+                () = self.progress_requested.notified() => {
                     progress_pending = true;
                     subscription.request_progress();
                     continue;
@@ -410,7 +412,7 @@ impl ClientWatcher {
                 // The shared watch started at a compacted revision for another client. This
                 // client's revision still exists, so subscribe again.
                 UpstreamWatchUpdate::Refused(response)
-                    if (1..self.next).contains(&response.compact_revision) =>
+                    if (1..self.next_revision).contains(&response.compact_revision) =>
                 {
                     subscription = self.subscribe_upstream(progress_pending);
                     continue;
@@ -420,7 +422,7 @@ impl ClientWatcher {
             };
 
             let responses = self.advance_and_build_responses(update);
-            if !responses.is_empty() && self.out.send(responses).await.is_err() {
+            if !responses.is_empty() && self.responses.send(responses).await.is_err() {
                 return self.id;
             }
             if is_over {
@@ -430,7 +432,9 @@ impl ClientWatcher {
     }
 
     fn subscribe_upstream(&self, progress_pending: bool) -> WatchSubscription {
-        let subscription = self.feeds.subscribe(&self.wish, self.next, self.is_live);
+        let subscription =
+            self.upstream_watches
+                .subscribe(&self.spec, self.next_revision, self.is_live);
         if progress_pending {
             subscription.request_progress();
         }
@@ -453,12 +457,13 @@ impl ClientWatcher {
                     .collect();
             }
             UpstreamWatchUpdate::Progress(header, true) => {
-                lock_ignoring_poison(&self.round).record_watch_progress(self.id, Some(header))
+                lock_ignoring_poison(&self.pending_progress)
+                    .record_watch_progress(self.id, Some(header))
             }
             UpstreamWatchUpdate::Progress(header, false) => {
                 // A watch that starts at a future revision gets no progress notifications yet.
-                let is_due = self.tells_progress && header.revision + 1 >= self.next;
-                self.next = self.next.max(header.revision + 1);
+                let is_due = self.progress_notify && header.revision + 1 >= self.next_revision;
+                self.next_revision = self.next_revision.max(header.revision + 1);
                 is_due.then_some(pb::WatchResponse {
                     header: Some(header),
                     ..base_response
@@ -490,14 +495,14 @@ impl ClientWatcher {
         let events: Vec<_> = upstream
             .events
             .iter()
-            .filter(|event| revision_of(event) >= self.next)
+            .filter(|event| revision_of(event) >= self.next_revision)
             .cloned()
             .collect();
         let Some(last_revision) = events.iter().map(revision_of).max() else {
             return Vec::new();
         };
 
-        self.next = last_revision + 1;
+        self.next_revision = last_revision + 1;
         self.is_live = upstream
             .header
             .as_ref()
@@ -509,7 +514,7 @@ impl ClientWatcher {
             events,
             ..pb::WatchResponse::default()
         };
-        match self.pieces {
+        match self.max_fragment_bytes {
             Some(max_fragment_bytes) => split_into_fragments(response, max_fragment_bytes).into(),
             None => vec![response],
         }

@@ -88,20 +88,20 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
     }
 
     let cause = tokio::select! {
-        Some(result) = servers.join_next() => ShutdownCause::Listener(result),
-                reason = node.wait_until_stopped() => ShutdownCause::Within(reason),
-        () = shutdown => ShutdownCause::Told,
+        Some(result) = servers.join_next() => ShutdownCause::ServerExited(result),
+                reason = node.wait_until_stopped() => ShutdownCause::NodeStopped(reason),
+        () = shutdown => ShutdownCause::Signal,
     };
 
     sd_notify::send_stopping();
     node.stop().await;
     match cause {
-        ShutdownCause::Told => Ok(()),
-        ShutdownCause::Listener(Ok(result)) => result,
-        ShutdownCause::Listener(Err(error)) => {
+        ShutdownCause::Signal => Ok(()),
+        ShutdownCause::ServerExited(Ok(result)) => result,
+        ShutdownCause::ServerExited(Err(error)) => {
             Err(Error::failed("cannot serve clients").with_cause(error))
         }
-        ShutdownCause::Within(reason) => print_removal_or_fail(&config, &reason),
+        ShutdownCause::NodeStopped(reason) => print_removal_or_fail(&config, &reason),
     }
 }
 
@@ -132,7 +132,7 @@ fn spawn_client_servers(
 /// it updated. A member with a custom data directory gets a socket only if the state directory
 /// exists and no other such member has bound it.
 fn bind_unix_socket_and_sync_members_file(node: &RaftNode) -> Result<Option<ConnectionListener>> {
-    let (path, listener) = match (&node.config().local, &node.config().state_dir) {
+    let (path, listener) = match (&node.config().local_state_dir, &node.config().state_dir) {
         (Some(state_dir), _) => (
             host_store_socket_path(state_dir),
             bind_unix_socket(&host_store_socket_path(state_dir))?,
@@ -166,9 +166,9 @@ fn print_removal_or_fail(config: &MemberConfig, reason: &NodeStopReason) -> Resu
 }
 
 enum ShutdownCause {
-    Told,
-    Listener(std::result::Result<Result<()>, tokio::task::JoinError>),
-    Within(NodeStopReason),
+    Signal,
+    ServerExited(std::result::Result<Result<()>, tokio::task::JoinError>),
+    NodeStopped(NodeStopReason),
 }
 
 /// Loads the TLS configuration for client or peer listeners; `None` without TLS. A self-signed
@@ -187,7 +187,7 @@ fn load_or_create_tls(
         .filter(|url| url.socket_path().is_none())
         .map(|url| url.host.clone())
         .collect();
-    tls::load_or_create_from_flags(kind, tls_config, &config.tls_terms, &directory, &hosts)
+    tls::load_or_create_from_flags(kind, tls_config, &config.tls_policy, &directory, &hosts)
 }
 
 /// Binds a Unix socket with mode 0600, replacing a stale socket file that no process listens on.

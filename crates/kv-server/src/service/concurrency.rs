@@ -34,7 +34,7 @@ pub struct CandidateKeyGuard {
     services: EtcdServices,
     pub key: Vec<u8>,
     pub revision: Revision,
-    kept: bool,
+    disarmed: bool,
 }
 
 impl CandidateKeyGuard {
@@ -43,20 +43,20 @@ impl CandidateKeyGuard {
             services: services.clone(),
             key,
             revision,
-            kept: false,
+            disarmed: false,
         }
     }
 
     /// Consumes the guard without deleting the key, and returns the key.
     pub fn disarm(mut self) -> Vec<u8> {
-        self.kept = true;
+        self.disarmed = true;
         std::mem::take(&mut self.key)
     }
 }
 
 impl Drop for CandidateKeyGuard {
     fn drop(&mut self) {
-        if self.kept {
+        if self.disarmed {
             return;
         }
 

@@ -38,7 +38,7 @@ impl EtcdServices {
         let peer = request.extensions().get::<RemoteAddrAndTlsInfo>();
         if peer.is_none_or(|peer| !peer.encrypted) {
             let host = extract_host_name(request);
-            if !is_in_allowlist(&config.hosts, &host) {
+            if !is_in_allowlist(&config.host_whitelist, &host) {
                 return ControlFlow::Break(text_response(
                     StatusCode::MISDIRECTED_REQUEST,
                     format_unknown_host_error(&host),
@@ -55,14 +55,14 @@ impl EtcdServices {
         }
 
         let is_from_browser = request.headers().contains_key(header::ORIGIN);
-        if is_from_browser && config.origins.is_empty() && request.method() != Method::GET {
+        if is_from_browser && config.cors_origins.is_empty() && request.method() != Method::GET {
             // Reject the request: omitting the CORS headers would hide the response, but not
             // prevent the write.
             let message = "no page may use this store: name those that may with --cors\n";
             return ControlFlow::Break(text_response(StatusCode::FORBIDDEN, message));
         }
 
-        let origin = AllowedCorsOrigin::from_request(request, &config.origins);
+        let origin = AllowedCorsOrigin::from_request(request, &config.cors_origins);
         if request.method() == Method::OPTIONS {
             return ControlFlow::Break(
                 origin.add_cors_headers(RouterHttpResponse::new(Body::empty())),

@@ -105,11 +105,11 @@ impl pb::election_server::Election for EtcdServices {
         request: Request<pb::LeaderRequest>,
     ) -> GrpcResult<Self::ObserveStream> {
         let observer = ElectionObserver {
-            claim: self.extract_credentials(&request),
+            credentials: self.extract_credentials(&request),
             services: self.clone(),
             name: request.into_inner().name,
-            leader: None,
-            told: VecDeque::new(),
+            leader_watch: None,
+            pending_updates: VecDeque::new(),
         };
 
         let stream = unfold(observer, |mut observer| async {
@@ -169,10 +169,10 @@ impl EtcdServices {
 /// proclaims.
 struct ElectionObserver {
     services: EtcdServices,
-    claim: RequestCredentials,
+    credentials: RequestCredentials,
     name: Vec<u8>,
-    leader: Option<WatchResponseStream>,
-    told: VecDeque<pb::LeaderResponse>,
+    leader_watch: Option<WatchResponseStream>,
+    pending_updates: VecDeque<pb::LeaderResponse>,
 }
 
 impl ElectionObserver {
@@ -180,22 +180,23 @@ impl ElectionObserver {
     /// after an error.
     async fn next_leader_update(&mut self) -> Option<pb::LeaderResponse> {
         loop {
-            if let Some(update) = self.told.pop_front() {
+            if let Some(update) = self.pending_updates.pop_front() {
                 return Some(update);
             }
-            let Some(leader) = &mut self.leader else {
+            let Some(leader) = &mut self.leader_watch else {
                 return self.find_and_watch_leader().await;
             };
 
             let response = watch_response_if_active(leader.next().await)?;
             for event in response.events {
                 if event.r#type() == EventType::Delete {
-                    self.leader = None;
+                    self.leader_watch = None;
                     break;
                 }
                 let header = response.header;
                 let kv = event.kv;
-                self.told.push_back(pb::LeaderResponse { header, kv });
+                self.pending_updates
+                    .push_back(pb::LeaderResponse { header, kv });
             }
         }
     }
@@ -206,7 +207,7 @@ impl ElectionObserver {
         let oldest_key = oldest_or_newest_key_request(&self.name, SortOrder::Ascend);
         let response = self
             .services
-            .read_range_as_user(&self.claim, &oldest_key)
+            .read_range_as_user(&self.credentials, &oldest_key)
             .await
             .ok()?;
         let (revision, kv) = match response.kvs.into_iter().next() {
@@ -215,7 +216,7 @@ impl ElectionObserver {
         };
 
         let watch = WatchResponseStream::watch_key(&self.services, kv.key.clone(), revision + 1);
-        self.leader = Some(watch.ok()?);
+        self.leader_watch = Some(watch.ok()?);
         Some(pb::LeaderResponse {
             header: self.services.response_header(revision),
             kv: Some(kv),

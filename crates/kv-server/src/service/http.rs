@@ -122,7 +122,7 @@ async fn handle_health_request(
     query: &HealthQueryParams<'_>,
 ) -> RouterHttpResponse {
     let outcome = check_alarms_and_readability(services, query).await;
-    services.counts.record_result(outcome.is_ok());
+    services.health_counters.record_result(outcome.is_ok());
     match outcome {
         Ok(()) => text_response(StatusCode::OK, r#"{"health":"true","reason":""}"#),
         Err(reason) => {

@@ -100,7 +100,7 @@ impl pb::kv_server::Kv for EtcdServices {
         let txn = Txn::try_from(request.into_inner()).map_err(EtcdError::from)?;
 
         let (revision, response) = match read_mode {
-            TxnReadMode::Not => {
+            TxnReadMode::Write => {
                 self.check_request_size(size)?;
                 if has_put {
                     self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + size)
@@ -198,7 +198,7 @@ impl EtcdServices {
     }
 
     pub(super) fn check_request_size(&self, bytes: usize) -> EtcdResult {
-        if bytes + RAFT_REQUEST_OVERHEAD_BYTES > self.node.config().max_request {
+        if bytes + RAFT_REQUEST_OVERHEAD_BYTES > self.node.config().max_request_bytes {
             return Err(EtcdError::RequestTooLarge);
         }
         Ok(())
@@ -303,7 +303,7 @@ fn txn_request_has_put(txn: &pb::TxnRequest) -> bool {
 #[derive(PartialEq, Eq, Clone, Copy)]
 enum TxnReadMode {
     /// The transaction may write.
-    Not,
+    Write,
     /// Read-only, and must see all acknowledged changes.
     Linearizable,
     /// Read-only, and may return stale data.
@@ -319,7 +319,7 @@ impl TxnReadMode {
             match &op.request {
                 Some(OpRequest::RequestRange(range)) if range.serializable => {}
                 Some(OpRequest::RequestRange(_)) => mode = Self::Linearizable,
-                _ => return Self::Not,
+                _ => return Self::Write,
             }
         }
         mode

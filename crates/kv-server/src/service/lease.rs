@@ -170,8 +170,8 @@ impl EtcdServices {
     /// election (etcd: `NewServer`, `minTTL`).
     fn min_ttl_secs(&self) -> i64 {
         let config = self.node.config();
-        let heartbeat = config.heartbeat.as_millis().max(1);
-        let ticks = config.election.as_millis() / heartbeat;
+        let heartbeat = config.heartbeat_interval.as_millis().max(1);
+        let ticks = config.election_timeout.as_millis() / heartbeat;
         let min_ttl = (3 * ticks / 2 * heartbeat).div_ceil(1000);
         i64::try_from(min_ttl).unwrap_or(MAX_LEASE_TTL_SECS)
     }

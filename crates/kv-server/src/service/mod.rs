@@ -71,9 +71,9 @@ pub struct EtcdServices(Arc<EtcdServicesInner>);
 
 pub struct EtcdServicesInner {
     node: RaftNode,
-    hub: Arc<WatchDispatcher>,
-    calls: GrpcCallCounters,
-    counts: HealthCheckCounters,
+    watch_dispatcher: Arc<WatchDispatcher>,
+    call_counters: GrpcCallCounters,
+    health_counters: HealthCheckCounters,
 }
 
 impl Deref for EtcdServices {
@@ -96,9 +96,9 @@ impl EtcdServices {
 
         Self(Arc::new(EtcdServicesInner {
             node,
-            hub: watch_dispatcher,
-            calls: call_counters,
-            counts: health_counters,
+            watch_dispatcher,
+            call_counters,
+            health_counters,
         }))
     }
 
@@ -113,7 +113,7 @@ impl EtcdServices {
             node.state_machine()
                 .auth()
                 .state()
-                .has_unrevoked_user(&client.name, &client.revocation)
+                .has_unrevoked_user(&client.name, &client.revocation_role)
         };
 
         let known_users_only = self.node.config().known_users_only;
@@ -181,7 +181,7 @@ impl EtcdServices {
     }
 
     fn max_message_bytes(&self) -> usize {
-        self.node.config().max_request + GRPC_OVERHEAD_BYTES
+        self.node.config().max_request_bytes + GRPC_OVERHEAD_BYTES
     }
 
     fn is_learner(&self) -> bool {

@@ -79,11 +79,13 @@ impl MemberRequestRouter {
 
     pub fn dispatch_grpc(&self, request: http::Request<Body>) -> StatusCountingGrpcCall {
         let routes = &*self.0;
-        let call_counters = &routes.services.calls;
+        let call_counters = &routes.services.call_counters;
         let path = request.uri().path();
         let method = call_counters.find_method(path);
         let service = path.get(1..).unwrap_or_default().split('/').next();
-        let is_streaming = method.as_ref().is_some_and(|method| method.streams);
+        let is_streaming = method
+            .as_ref()
+            .is_some_and(|method| method.is_server_streaming);
         let requires_leader = is_streaming && has_require_leader_header(request.headers());
 
         if let Err(error) = routes
@@ -251,7 +253,7 @@ impl Future for StatusCountingGrpcCall {
         };
 
         match this.method.take() {
-            Some(method) if code == Code::Ok && method.streams => {
+            Some(method) if code == Code::Ok && method.is_server_streaming => {
                 response = response
                     .map(|body| Body::new(GrpcCallCounters::wrap_in_metered_body(body, method)));
             }

@@ -31,12 +31,12 @@ impl EtcdServices {
         &self,
         response: BoxFuture<RouterHttpResponse, E>,
     ) -> Result<RouterHttpResponse, E> {
-        let timeout = MAX_NO_LEADER_ELECTION_TIMEOUTS * self.node.config().election;
+        let timeout = MAX_NO_LEADER_ELECTION_TIMEOUTS * self.node.config().election_timeout;
         let leader_lost = Box::pin(self.node.wait_until_leaderless(timeout));
         let wrap_body = |body| {
             Body::new(RequireLeaderBody {
                 body,
-                lost: Some(leader_lost),
+                leader_lost: Some(leader_lost),
             })
         };
         Ok(response.await?.map(wrap_body))
@@ -54,7 +54,7 @@ pub fn status_to_trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
 struct RequireLeaderBody<F> {
     body: Body,
     /// Completes when the leader has been lost for too long; `None` once the stream has been ended.
-    lost: Option<Pin<Box<F>>>,
+    leader_lost: Option<Pin<Box<F>>>,
 }
 
 impl<F: Future<Output = ()>> http_body::Body for RequireLeaderBody<F> {
@@ -65,19 +65,19 @@ impl<F: Future<Output = ()>> http_body::Body for RequireLeaderBody<F> {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(leader_lost) = &mut self.lost else {
+        let Some(leader_lost) = &mut self.leader_lost else {
             return Poll::Ready(None);
         };
         if leader_lost.as_mut().poll(cx).is_pending() {
             return Pin::new(&mut self.body).poll_frame(cx);
         }
 
-        self.lost = None;
+        self.leader_lost = None;
         self.body = Body::empty();
         Poll::Ready(Some(status_to_trailers(&EtcdError::NoLeader.into())))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.lost.is_none() || self.body.is_end_stream()
+        self.leader_lost.is_none() || self.body.is_end_stream()
     }
 }

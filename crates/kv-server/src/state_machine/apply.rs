@@ -24,7 +24,7 @@ impl AppliedStoreData {
             Ok(result) => result,
             Err(error) => {
                 let reason = error.to_string();
-                self.broken = Some(reason.clone());
+                self.failure = Some(reason.clone());
                 return Err(io::Error::other(reason));
             }
         };
@@ -129,7 +129,7 @@ impl AppliedStoreData {
         let events = writer.take_events();
         self.revision = writer.revision();
         if alarms::needs_storage_space(change) {
-            self.stored = self.revision;
+            self.last_growth_revision = self.revision;
         }
         writer.finish();
 
@@ -154,7 +154,7 @@ impl AppliedStoreData {
                 self.lessor.revoke(*id);
                 self.lease_ended.notify_waiters();
             }
-            (StateMachineOperation::Compact(_), _) => self.unswept = true,
+            (StateMachineOperation::Compact(_), _) => self.needs_sweep = true,
             _ => {}
         }
     }

@@ -13,7 +13,7 @@ use netpipe_store::local::disk::StorageFile;
 struct BackgroundSyncFile {
     file: Arc<File>,
     /// Sends sync requests to the background thread; `false` requests the final sync.
-    asks: SyncSender<bool>,
+    sync_requests: SyncSender<bool>,
 }
 
 /// Runs `write` on the file while a background thread syncs it, and returns once all data is on
@@ -26,7 +26,7 @@ pub(super) fn write_while_syncing<T>(
     let (sync_requests, receiver) = mpsc::sync_channel(1);
     let disk = Arc::new(BackgroundSyncFile {
         file: Arc::clone(&file),
-        asks: sync_requests.clone(),
+        sync_requests: sync_requests.clone(),
     });
 
     let sync_thread = thread::Builder::new().spawn(move || {
@@ -64,7 +64,7 @@ impl StorageFile for BackgroundSyncFile {
     fn sync(&self) -> io::Result<()> {
         // If the channel is full, the pending sync has not started yet, and will cover these bytes
         // too.
-        let _ = self.asks.try_send(true);
+        let _ = self.sync_requests.try_send(true);
         Ok(())
     }
 }

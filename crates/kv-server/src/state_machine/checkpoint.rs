@@ -30,7 +30,7 @@ impl CheckpointJob {
     /// Starts a checkpoint by freezing the pending changes; later changes go to a new layer.
     fn freeze_pending_changes(state: &mut AppliedStoreData) -> Self {
         state.checkpointing = true;
-        state.sweeps = std::mem::take(&mut state.unswept);
+        state.sweep_running = std::mem::take(&mut state.needs_sweep);
         Self {
             view: state.view.clone(),
             frozen: state.tables.freeze_changes(),
@@ -41,23 +41,23 @@ impl CheckpointJob {
     fn run(self, inner: &Weak<StateMachineInner>) {
         let result = self
             .view
-            .image
+            .checkpoint_db
             .write_checkpoint(&self.frozen, &self.position);
         let Some(inner) = inner.upgrade() else {
             return;
         };
 
         let mut state = inner.lock_state();
-        (state.checkpointing, state.sweeps) = (false, false);
+        (state.checkpointing, state.sweep_running) = (false, false);
         let replaced = match result {
             Ok((view, more_to_sweep)) => {
-                state.unswept |= more_to_sweep;
+                state.needs_sweep |= more_to_sweep;
                 let replaced = state.tables.rebase_on_checkpoint(&view.rows);
                 Some((replaced, std::mem::replace(&mut state.view, view)))
             }
             Err(error) => {
                 tracing::error!("cannot write the store's database: {error}");
-                state.broken = Some(error.to_string());
+                state.failure = Some(error.to_string());
                 None
             }
         };
@@ -77,7 +77,9 @@ impl StateMachine {
     /// commands must wait for the running checkpoint.
     pub(super) fn checkpoint_if_due(&self, state: &mut AppliedStoreData) -> bool {
         let pending_bytes = state.tables.unfrozen_bytes();
-        if (pending_bytes >= CHECKPOINT_THRESHOLD_BYTES || state.unswept) && !state.checkpointing {
+        if (pending_bytes >= CHECKPOINT_THRESHOLD_BYTES || state.needs_sweep)
+            && !state.checkpointing
+        {
             self.start_checkpoint(state);
             return false;
         }
@@ -86,17 +88,17 @@ impl StateMachine {
 
     fn start_checkpoint(&self, state: &mut AppliedStoreData) {
         let job = CheckpointJob::freeze_pending_changes(state);
-        let inner = Arc::downgrade(&self.shared);
+        let inner = Arc::downgrade(&self.inner);
         tokio::task::spawn_blocking(move || job.run(&inner));
     }
 
     /// Waits until the database on disk has everything that was applied before this call.
     pub async fn write_checkpoint(&self) -> io::Result<()> {
-        let target = self.shared.lock_state().position.applied;
+        let target = self.inner.lock_state().position.applied;
         loop {
-            let mut checkpoints = self.shared.checkpoints.subscribe();
+            let mut checkpoints = self.inner.checkpoints.subscribe();
             {
-                let mut state = self.shared.lock_state();
+                let mut state = self.inner.lock_state();
                 state.check_not_failed()?;
                 if state.view.position.applied >= target {
                     return Ok(());
@@ -113,11 +115,11 @@ impl StateMachine {
     /// Runs checkpoints until all compacted rows have been deleted from the database.
     pub async fn delete_compacted_rows(&self) -> io::Result<()> {
         loop {
-            let mut checkpoints = self.shared.checkpoints.subscribe();
+            let mut checkpoints = self.inner.checkpoints.subscribe();
             {
-                let mut state = self.shared.lock_state();
+                let mut state = self.inner.lock_state();
                 state.check_not_failed()?;
-                if !state.unswept && !state.sweeps {
+                if !state.needs_sweep && !state.sweep_running {
                     return Ok(());
                 }
                 if !state.checkpointing {
@@ -129,24 +131,24 @@ impl StateMachine {
     }
 
     pub(super) async fn wait_for_running_checkpoint(&self) -> io::Result<()> {
-        let mut checkpoints = self.shared.checkpoints.subscribe();
+        let mut checkpoints = self.inner.checkpoints.subscribe();
         {
-            let state = self.shared.lock_state();
+            let state = self.inner.lock_state();
             state.check_not_failed()?;
             if !state.checkpointing {
                 return Ok(());
             }
         }
         let _ = checkpoints.changed().await;
-        self.shared.lock_state().check_not_failed()
+        self.inner.lock_state().check_not_failed()
     }
 
     /// Waits for exclusive access to the database. No checkpoint runs until the guard is dropped.
     pub(super) async fn lock_checkpoint_db(&self) -> io::Result<CheckpointWriteGuard> {
         loop {
-            let mut checkpoints = self.shared.checkpoints.subscribe();
+            let mut checkpoints = self.inner.checkpoints.subscribe();
             {
-                let mut state = self.shared.lock_state();
+                let mut state = self.inner.lock_state();
                 state.check_not_failed()?;
                 if !state.checkpointing {
                     state.checkpointing = true;
@@ -163,9 +165,9 @@ pub(super) struct CheckpointWriteGuard(StateMachine);
 
 impl Drop for CheckpointWriteGuard {
     fn drop(&mut self) {
-        self.0.shared.lock_state().checkpointing = false;
+        self.0.inner.lock_state().checkpointing = false;
         self.0
-            .shared
+            .inner
             .checkpoints
             .send_modify(|checkpoints| *checkpoints += 1);
     }

@@ -34,27 +34,27 @@ use netpipe_store::{KvError, KvResult};
 #[derive(Clone, Copy)]
 struct CacheAndSyncLimits {
     /// The size of redb's cache, in bytes.
-    cache: usize,
+    cache_bytes: usize,
     /// The number of bytes written between syncs. The log's next sync has to wait for these bytes.
-    unsynced: usize,
+    max_unsynced_bytes: usize,
 }
 
 /// The limits for the live database. Hot pages stay in redb's cache, and the kernel's page cache
 /// holds the rest for free.
 const RUNTIME_LIMITS: CacheAndSyncLimits = CacheAndSyncLimits {
-    cache: 12 << 20,
-    unsynced: 256 << 10,
+    cache_bytes: 12 << 20,
+    max_unsynced_bytes: 256 << 10,
 };
 
 /// The limits for bulk loading, which would take three times as long with the runtime limits.
 const BULK_LOAD_LIMITS: CacheAndSyncLimits = CacheAndSyncLimits {
-    cache: 32 << 20,
-    unsynced: 16 << 20,
+    cache_bytes: 32 << 20,
+    max_unsynced_bytes: 16 << 20,
 };
 
 /// The bytes per commit during bulk loading. A page evicted from the cache before its commit is
 /// written, read back for its checksum, and written again.
-pub(super) const BULK_LOAD_COMMIT_BYTES: usize = BULK_LOAD_LIMITS.cache / 8;
+pub(super) const BULK_LOAD_COMMIT_BYTES: usize = BULK_LOAD_LIMITS.cache_bytes / 8;
 
 /// The maximum number of compacted rows that one checkpoint deletes; this many take about a second.
 const MAX_COMPACTED_ROWS_PER_SWEEP: usize = 100_000;
@@ -80,10 +80,10 @@ pub(super) struct CheckpointDb {
 #[derive(Debug, Clone)]
 pub(super) struct CheckpointView {
     /// Keeps the database open, which `rows` needs.
-    pub(super) image: Arc<CheckpointDb>,
+    pub(super) checkpoint_db: Arc<CheckpointDb>,
     pub(super) rows: Arc<ReadTransaction>,
     pub(super) position: AppliedLogIdAndMembership,
-    pub(super) live: u64,
+    pub(super) live_bytes: u64,
 }
 
 impl CheckpointDb {
@@ -155,10 +155,13 @@ impl CheckpointDb {
         disk_full_flags: &Arc<DiskFullRetryFlags>,
         limits: CacheAndSyncLimits,
     ) -> KvResult<Self> {
-        let checksummed =
-            ChecksummedFile::open(disk.clone(), disk_full_flags.clone(), limits.unsynced)?;
+        let checksummed = ChecksummedFile::open(
+            disk.clone(),
+            disk_full_flags.clone(),
+            limits.max_unsynced_bytes,
+        )?;
         let mut builder = Builder::new();
-        builder.set_cache_size(limits.cache);
+        builder.set_cache_size(limits.cache_bytes);
         let db = builder.create_with_backend(checksummed)?;
         Ok(Self { db, disk })
     }
@@ -178,10 +181,10 @@ impl CheckpointDb {
         let live_bytes = netpipe_store::state::read_meta_row(&rows, LIVE_BYTES_KEY)?;
         let live_bytes = live_bytes.and_then(|row| Some(u64::from_be_bytes(*row.first_chunk()?)));
         Ok(CheckpointView {
-            image: self.clone(),
+            checkpoint_db: self.clone(),
             rows,
             position,
-            live: live_bytes.unwrap_or(0),
+            live_bytes: live_bytes.unwrap_or(0),
         })
     }
 
@@ -192,7 +195,7 @@ impl CheckpointDb {
         frozen: &ChangesToCheckpoint,
         position: &AppliedLogIdAndMembership,
     ) -> KvResult<(CheckpointView, bool)> {
-        let live_before = self.open_read_view()?.live;
+        let live_before = self.open_read_view()?.live_bytes;
         let (_, more_to_sweep) = self.commit_with_position(position, |txn| {
             let added_bytes = frozen.write_checkpoint(txn)?;
             let (swept_bytes, more_to_sweep) =
@@ -215,7 +218,7 @@ impl CheckpointDb {
         load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> netpipe_base::Result<()> {
         let no_retries = Arc::new(DiskFullRetryFlags {
-            ended: AtomicBool::new(true),
+            shutting_down: AtomicBool::new(true),
             ..DiskFullRetryFlags::default()
         });
         let disk_full_flags = retry_flags.unwrap_or(&no_retries);

@@ -41,30 +41,30 @@ const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct ChecksummedFile {
     disk: Arc<dyn StorageFile>,
-    sums: Mutex<BlockChecksums>,
-    waiting: Arc<DiskFullRetryFlags>,
+    checksums: Mutex<BlockChecksums>,
+    disk_full_flags: Arc<DiskFullRetryFlags>,
     /// The number of bytes written between syncs; limited, because the log's next sync has to wait
     /// for them.
-    unsynced: usize,
+    max_unsynced_bytes: usize,
 }
 
 /// The flags that coordinate waiting for space on a full disk.
 #[derive(Debug, Default)]
 pub(super) struct DiskFullRetryFlags {
     /// Whether a write is currently waiting for disk space.
-    pub(super) full: AtomicBool,
+    pub(super) waiting_for_space: AtomicBool,
     /// Whether the member is shutting down, so that writes fail instead of waiting.
-    pub(super) ended: AtomicBool,
+    pub(super) shutting_down: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct BlockChecksums {
     /// The checksum of each block; 0 for a block that was never written and is all zeroes.
-    of: Vec<u64>,
+    by_block: Vec<u64>,
     /// The checksum sectors that have changed since the last sync.
-    dirty: BTreeSet<usize>,
+    dirty_sectors: BTreeSet<usize>,
     /// The number of bytes written since the last sync.
-    unsynced: usize,
+    unsynced_bytes: usize,
 }
 
 /// What a file's header identifies it as: blank, another program's file, or a state file with this
@@ -130,18 +130,21 @@ impl ChecksummedFile {
 
         Ok(Self {
             disk,
-            sums: Mutex::new(BlockChecksums {
-                of: by_block,
+            checksums: Mutex::new(BlockChecksums {
+                by_block,
                 ..BlockChecksums::default()
             }),
-            waiting: disk_full_flags,
-            unsynced: max_unsynced_bytes,
+            disk_full_flags,
+            max_unsynced_bytes,
         })
     }
 
     fn read_block(&self, block: u64, out: &mut [u8]) -> io::Result<()> {
         let index = usize::try_from(block).unwrap_or(usize::MAX);
-        let checksum = lock_ignoring_poison(&self.sums).of.get(index).copied();
+        let checksum = lock_ignoring_poison(&self.checksums)
+            .by_block
+            .get(index)
+            .copied();
         let checksum = checksum.ok_or(io::ErrorKind::UnexpectedEof)?;
 
         self.disk.read(data_block_offset(block), out)?;
@@ -164,17 +167,17 @@ impl ChecksummedFile {
         let index = usize::try_from(block).unwrap_or(usize::MAX);
         self.retry_while_disk_full(|| self.disk.write(data_block_offset(block), data))?;
 
-        let mut checksums = lock_ignoring_poison(&self.sums);
+        let mut checksums = lock_ignoring_poison(&self.checksums);
         *checksums
-            .of
+            .by_block
             .get_mut(index)
             .ok_or(io::ErrorKind::UnexpectedEof)? = checksum;
-        checksums.dirty.insert(index / CHECKSUMS_PER_SECTOR);
-        checksums.unsynced += BLOCK_SIZE;
-        if checksums.unsynced < self.unsynced {
+        checksums.dirty_sectors.insert(index / CHECKSUMS_PER_SECTOR);
+        checksums.unsynced_bytes += BLOCK_SIZE;
+        if checksums.unsynced_bytes < self.max_unsynced_bytes {
             return Ok(());
         }
-        checksums.unsynced = 0;
+        checksums.unsynced_bytes = 0;
         drop(checksums);
         self.disk.sync()
     }
@@ -187,18 +190,22 @@ impl ChecksummedFile {
             match write() {
                 Err(error)
                     if error.kind() == io::ErrorKind::StorageFull
-                        && !self.waiting.ended.load(Ordering::Relaxed) =>
+                        && !self.disk_full_flags.shutting_down.load(Ordering::Relaxed) =>
                 {
                     if !is_waiting {
                         tracing::warn!("the disk is full: writes to the store's database wait");
                         is_waiting = true;
-                        self.waiting.full.store(true, Ordering::Relaxed);
+                        self.disk_full_flags
+                            .waiting_for_space
+                            .store(true, Ordering::Relaxed);
                     }
                     std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
                 }
                 result => {
                     if is_waiting {
-                        self.waiting.full.store(false, Ordering::Relaxed);
+                        self.disk_full_flags
+                            .waiting_for_space
+                            .store(false, Ordering::Relaxed);
                     }
                     return result;
                 }
@@ -245,7 +252,7 @@ fn unexpected_eof_error() -> io::Error {
 
 impl StorageBackend for ChecksummedFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(lock_ignoring_poison(&self.sums).of.len() as u64 * BLOCK_BYTES)
+        Ok(lock_ignoring_poison(&self.checksums).by_block.len() as u64 * BLOCK_BYTES)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -273,19 +280,19 @@ impl StorageBackend for ChecksummedFile {
             .map_or(BLOCK_BYTES, |last| data_block_offset(last) + BLOCK_BYTES);
         self.retry_while_disk_full(|| self.disk.set_len(end))?;
 
-        let mut checksums = lock_ignoring_poison(&self.sums);
-        let old_blocks = checksums.of.len();
+        let mut checksums = lock_ignoring_poison(&self.checksums);
+        let old_blocks = checksums.by_block.len();
         let new_blocks = usize::try_from(blocks).unwrap_or(usize::MAX);
-        checksums.of.resize(new_blocks, 0);
+        checksums.by_block.resize(new_blocks, 0);
         let changed = old_blocks.min(new_blocks) / CHECKSUMS_PER_SECTOR
             ..old_blocks.max(new_blocks).div_ceil(CHECKSUMS_PER_SECTOR);
 
         // Checksum sectors beyond the new end are never read, so they need not be written.
         let sector_count = new_blocks.div_ceil(CHECKSUMS_PER_SECTOR);
         checksums
-            .dirty
+            .dirty_sectors
             .extend(changed.filter(|sector| *sector < sector_count));
-        checksums.dirty = std::mem::take(&mut checksums.dirty)
+        checksums.dirty_sectors = std::mem::take(&mut checksums.dirty_sectors)
             .into_iter()
             .filter(|sector| *sector < sector_count)
             .collect();
@@ -294,12 +301,12 @@ impl StorageBackend for ChecksummedFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let dirty: Vec<_> = {
-            let mut checksums = lock_ignoring_poison(&self.sums);
-            let dirty = std::mem::take(&mut checksums.dirty);
+            let mut checksums = lock_ignoring_poison(&self.checksums);
+            let dirty = std::mem::take(&mut checksums.dirty_sectors);
             let encode_sector = |index: usize| {
                 let first_block = index * CHECKSUMS_PER_SECTOR;
                 let checksums = checksums
-                    .of
+                    .by_block
                     .iter()
                     .skip(first_block)
                     .take(CHECKSUMS_PER_SECTOR);

@@ -49,7 +49,7 @@ impl StateMachine {
                     KeepAliveOutcome::Renewed(ttl) => return Ok(ttl),
                     KeepAliveOutcome::Unknown => return Ok(0),
                     KeepAliveOutcome::NotLeader => return Err(EtcdError::NotLeader),
-                    KeepAliveOutcome::Ending => state.lease_ended.clone().notified_owned(),
+                    KeepAliveOutcome::Expired => state.lease_ended.clone().notified_owned(),
                 }
             };
             revoked.await;

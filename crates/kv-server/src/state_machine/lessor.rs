@@ -29,7 +29,7 @@ pub(super) enum KeepAliveOutcome {
     Renewed(i64),
     Unknown,
     /// The lease has expired, and is about to be revoked.
-    Ending,
+    Expired,
     NotLeader,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct Lessor {
     leases: HashMap<LeaseId, LeaseTimer>,
     /// The leases, ordered by when each is next due for revocation.
     due: BTreeSet<(Instant, LeaseId)>,
-    leads: bool,
+    is_primary: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -71,14 +71,14 @@ impl Lessor {
             .into_iter()
             .map(|(id, ttl)| (id, LeaseTimer::from_ttl(ttl)))
             .collect();
-        if self.leads {
+        if self.is_primary {
             self.start_all_timers(Duration::ZERO, now);
         }
     }
 
     pub(super) fn grant(&mut self, id: LeaseId, ttl: i64, now: Instant) {
         self.leases.insert(id, LeaseTimer::from_ttl(ttl));
-        if self.leads {
+        if self.is_primary {
             self.restart_timer(id, Duration::ZERO, now);
         }
     }
@@ -110,7 +110,7 @@ impl Lessor {
     /// Restarts every lease with its TTL plus `extend`, because its client may need that long to
     /// find the new leader.
     pub(super) fn start_all_timers(&mut self, extend: Duration, now: Instant) {
-        self.leads = true;
+        self.is_primary = true;
         let ids: Vec<_> = self.leases.keys().copied().collect();
         for id in ids {
             self.restart_timer(id, extend, now);
@@ -151,7 +151,7 @@ impl Lessor {
 
     /// Stops all timers, because this member is no longer the leader.
     pub(super) fn stop_all_timers(&mut self) {
-        self.leads = false;
+        self.is_primary = false;
         self.due.clear();
         for lease in self.leases.values_mut() {
             (lease.deadline, lease.due) = (None, None);
@@ -159,14 +159,14 @@ impl Lessor {
     }
 
     pub(super) fn renew(&mut self, id: LeaseId, now: Instant) -> KeepAliveOutcome {
-        if !self.leads {
+        if !self.is_primary {
             return KeepAliveOutcome::NotLeader;
         }
         let Some(lease) = self.leases.get(&id) else {
             return KeepAliveOutcome::Unknown;
         };
         if lease.deadline.is_some_and(|deadline| deadline <= now) {
-            return KeepAliveOutcome::Ending;
+            return KeepAliveOutcome::Expired;
         }
 
         let ttl = lease.ttl;
@@ -190,7 +190,7 @@ impl Lessor {
     }
 
     pub(super) fn is_primary(&self) -> bool {
-        self.leads
+        self.is_primary
     }
 
     /// Returns the expired leases, up to the rate limit for one check. Each is returned again after
@@ -257,7 +257,7 @@ mod tests {
         );
         assert_eq!(lessor.remaining_time(1, now + SECOND * 6), Some(SECOND * 3));
         assert_eq!(lessor.take_expired(now + SECOND * 8), NO_LEASES);
-        assert_eq!(lessor.renew(1, now + SECOND * 9), KeepAliveOutcome::Ending);
+        assert_eq!(lessor.renew(1, now + SECOND * 9), KeepAliveOutcome::Expired);
         assert_eq!(lessor.renew(7, now), KeepAliveOutcome::Unknown);
     }
 

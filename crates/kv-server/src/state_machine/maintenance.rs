@@ -18,19 +18,22 @@ const READ_AHEAD_BATCH_BYTES: usize = 256 << 10;
 
 impl StateMachine {
     pub fn db_size(&self) -> u64 {
-        self.lock_state().view.image.file_size()
+        self.lock_state().view.checkpoint_db.file_size()
     }
 
     /// Returns the approximate bytes of the database file that hold live data.
     pub fn db_size_in_use(&self) -> u64 {
         let state = self.lock_state();
-        state.view.live.min(state.view.image.file_size())
+        state
+            .view
+            .live_bytes
+            .min(state.view.checkpoint_db.file_size())
     }
 
     /// Returns whether another `bytes` fit into the quota. If not, the caller should raise
     /// [`super::AlarmKind::NoSpace`] (etcd: `quotaKVServer`).
     pub fn fits_quota(&self, bytes: usize) -> bool {
-        self.count_used_bytes().saturating_add(bytes as u64) < self.shared.quota
+        self.count_used_bytes().saturating_add(bytes as u64) < self.inner.quota
     }
 
     /// Returns the bytes that count against the quota, including changes that are not checkpointed
@@ -39,17 +42,17 @@ impl StateMachine {
         let state = self.lock_state();
         state
             .view
-            .live
+            .live_bytes
             .saturating_add(state.tables.unfrozen_bytes() as u64)
     }
 
     /// Returns the revision of the last put or lease grant since startup, or 0.
     pub fn last_growth_revision(&self) -> Revision {
-        self.lock_state().stored
+        self.lock_state().last_growth_revision
     }
 
     pub fn quota(&self) -> u64 {
-        self.shared.quota
+        self.inner.quota
     }
 
     /// Hashes the key-value history up to `revision`, or the current revision for 0. All members

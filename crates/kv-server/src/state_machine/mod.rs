@@ -79,7 +79,7 @@ impl Default for QuotaAndAuthConfig {
 /// the services read.
 #[derive(Debug, Clone)]
 pub struct StateMachine {
-    shared: Arc<StateMachineInner>,
+    inner: Arc<StateMachineInner>,
 }
 
 #[derive(Debug)]
@@ -91,7 +91,7 @@ struct StateMachineInner {
     /// The directory of the database and its temporary replacements; `None` if the database is not
     /// on a file system.
     dir: Option<PathBuf>,
-    waiting: Arc<DiskFullRetryFlags>,
+    disk_full_flags: Arc<DiskFullRetryFlags>,
     quota: u64,
 }
 
@@ -103,7 +103,9 @@ impl StateMachineInner {
 
 impl Drop for StateMachineInner {
     fn drop(&mut self) {
-        self.waiting.ended.store(true, Ordering::Relaxed);
+        self.disk_full_flags
+            .shutting_down
+            .store(true, Ordering::Relaxed);
     }
 }
 
@@ -162,23 +164,23 @@ impl StateMachine {
 
         let state = AppliedStoreData::new(view, loaded, auth.clone());
         Ok(Self {
-            shared: Arc::new(StateMachineInner {
+            inner: Arc::new(StateMachineInner {
                 state: Mutex::new(state),
                 auth,
                 checkpoints: watch::Sender::new(0),
                 dir,
-                waiting: disk_full_flags,
+                disk_full_flags,
                 quota: config.quota,
             }),
         })
     }
 
     pub fn auth(&self) -> &Arc<AuthStore> {
-        &self.shared.auth
+        &self.inner.auth
     }
 
     fn lock_state(&self) -> MutexGuard<'_, AppliedStoreData> {
-        self.shared.lock_state()
+        self.inner.lock_state()
     }
 
     /// Runs `read` on a consistent view of the applied state. This holds the state's lock, so use
@@ -233,11 +235,17 @@ impl StateMachine {
 
     /// Marks the member as shutting down, so that database writes stop waiting for disk space.
     pub fn stop_waiting_for_space(&self) {
-        self.shared.waiting.ended.store(true, Ordering::Relaxed);
+        self.inner
+            .disk_full_flags
+            .shutting_down
+            .store(true, Ordering::Relaxed);
     }
 
     /// Returns whether a database write is currently waiting for disk space.
     pub fn is_disk_full(&self) -> bool {
-        self.shared.waiting.full.load(Ordering::Relaxed)
+        self.inner
+            .disk_full_flags
+            .waiting_for_space
+            .load(Ordering::Relaxed)
     }
 }

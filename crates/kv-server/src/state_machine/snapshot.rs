@@ -72,7 +72,7 @@ impl LocalOrReceivedSnapshot {
     pub fn into_chunks(self) -> io::Result<SnapshotChunks> {
         Ok(SnapshotChunks(Some(match self.0 {
             SnapshotSource::View(view) => {
-                ChunkReader::Image(SnapshotEncoder::new(&view).map_err(io::Error::other)?)
+                ChunkReader::Database(SnapshotEncoder::new(&view).map_err(io::Error::other)?)
             }
             SnapshotSource::Received(mut temp_file) => {
                 temp_file.file.rewind()?;
@@ -87,11 +87,11 @@ impl LocalOrReceivedSnapshot {
 pub struct SnapshotChunks(Option<ChunkReader>);
 
 enum ChunkReader {
-    Image(SnapshotEncoder),
+    Database(SnapshotEncoder),
     File(TempSnapshotFile),
     /// A file followed by its SHA-256, which is computed while reading. The context is `None` once
     /// the digest has been returned.
-    Summed(TempSnapshotFile, Option<Context>),
+    FileWithDigest(TempSnapshotFile, Option<Context>),
 }
 
 impl std::fmt::Debug for ChunkReader {
@@ -103,9 +103,9 @@ impl std::fmt::Debug for ChunkReader {
 impl ChunkReader {
     fn read_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         match self {
-            Self::Image(encoder) => encoder.encode_next_chunk().map_err(io::Error::other),
+            Self::Database(encoder) => encoder.encode_next_chunk().map_err(io::Error::other),
             Self::File(temp_file) => temp_file.read_chunk(),
-            Self::Summed(temp_file, digest) => {
+            Self::FileWithDigest(temp_file, digest) => {
                 let chunk = temp_file.read_chunk()?;
                 if let (Some(chunk), Some(digest)) = (&chunk, digest.as_mut()) {
                     digest.update(chunk);
@@ -133,35 +133,35 @@ impl SnapshotChunks {
 
 #[derive(Debug)]
 pub struct IncomingSnapshot {
-    partial: TempSnapshotFile,
+    temp_file: TempSnapshotFile,
     /// How many more bytes are accepted; limits the disk space that a sender can use.
-    left: u64,
+    remaining_bytes: u64,
 }
 
 impl IncomingSnapshot {
     pub fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
-        let remaining = self.left.checked_sub(chunk.len() as u64);
-        self.left = remaining.ok_or(io::ErrorKind::FileTooLarge)?;
-        self.partial.file.write_all(chunk)
+        let remaining = self.remaining_bytes.checked_sub(chunk.len() as u64);
+        self.remaining_bytes = remaining.ok_or(io::ErrorKind::FileTooLarge)?;
+        self.temp_file.file.write_all(chunk)
     }
 
     /// Finishes receiving. The snapshot's integrity is checked when it is installed.
     pub fn into_snapshot_data(self) -> LocalOrReceivedSnapshot {
-        LocalOrReceivedSnapshot(SnapshotSource::Received(self.partial))
+        LocalOrReceivedSnapshot(SnapshotSource::Received(self.temp_file))
     }
 }
 
 /// A snapshot for `snapshot save`: etcd's bbolt database, followed by its SHA-256.
 #[derive(Debug)]
 pub struct EtcdSnapshotReader {
-    pieces: SnapshotChunks,
+    chunks: SnapshotChunks,
     /// The length of the database in bytes.
     pub length: u64,
 }
 
 impl EtcdSnapshotReader {
     pub async fn read_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
-        self.pieces.read_chunk().await
+        self.chunks.read_chunk().await
     }
 }
 
@@ -171,9 +171,9 @@ impl StateMachine {
         // here.
         const MIN_SNAPSHOT_QUOTA_BYTES: u64 = 8 << 30;
         Ok(IncomingSnapshot {
-            partial: TempSnapshotFile::create(self.dir()?)?,
-            left: self
-                .shared
+            temp_file: TempSnapshotFile::create(self.dir()?)?,
+            remaining_bytes: self
+                .inner
                 .quota
                 .max(MIN_SNAPSHOT_QUOTA_BYTES)
                 .saturating_mul(2),
@@ -196,7 +196,7 @@ impl StateMachine {
         .await??;
 
         Ok(EtcdSnapshotReader {
-            pieces: SnapshotChunks(Some(ChunkReader::Summed(
+            chunks: SnapshotChunks(Some(ChunkReader::FileWithDigest(
                 temp_file,
                 Some(Context::new(&SHA256)),
             ))),
@@ -217,7 +217,7 @@ impl StateMachine {
     }
 
     pub(super) fn dir(&self) -> io::Result<&Path> {
-        self.shared
+        self.inner
             .dir
             .as_deref()
             .ok_or_else(|| io::ErrorKind::Unsupported.into())
@@ -281,7 +281,7 @@ impl StateMachine {
         let dir = self.dir()?;
         let to_io_error = |error: netpipe_store::KvError| io::Error::other(error);
         let temp_file = TempSnapshotFile::create(dir)?;
-        let disk_full_flags = &self.shared.waiting;
+        let disk_full_flags = &self.inner.disk_full_flags;
         let retry_flags = wait_for_space.then_some(disk_full_flags);
 
         let mut rows = rows.peekable();
@@ -310,7 +310,7 @@ impl StateMachine {
         if let Err(error) = dir_handle.sync_all() {
             // The old database has been unlinked, so later checkpoints to it would be lost. Stop
             // the state machine.
-            self.lock_state().broken = Some(error.to_string());
+            self.lock_state().failure = Some(error.to_string());
             return Err(error);
         }
         Ok((view, loaded))

@@ -43,9 +43,9 @@ pub struct SnapshotHeader {
 pub(super) struct SnapshotEncoder {
     rows: Arc<ReadTransaction>,
     /// The header; `None` once it has been encoded.
-    head: Option<SnapshotHeader>,
-    place: SnapshotCursor,
-    chain: u64,
+    header: Option<SnapshotHeader>,
+    cursor: SnapshotCursor,
+    last_checksum: u64,
     ended: bool,
 }
 
@@ -54,19 +54,19 @@ impl SnapshotEncoder {
         let (revision, compacted) = netpipe_store::state::read_store_revisions(&view.rows)?;
         Ok(Self {
             rows: view.rows.clone(),
-            head: Some(SnapshotHeader {
+            header: Some(SnapshotHeader {
                 position: view.position.clone(),
                 revision,
                 compacted,
             }),
-            place: SnapshotCursor::default(),
-            chain: 0,
+            cursor: SnapshotCursor::default(),
+            last_checksum: 0,
             ended: false,
         })
     }
 
     pub(super) fn encode_next_chunk(&mut self) -> KvResult<Option<Vec<u8>>> {
-        if let Some(header) = self.head.take() {
+        if let Some(header) = self.header.take() {
             let header = postcard::to_stdvec(&header).map_err(|cause| {
                 KvError::from_storage_error(
                     Error::failed("cannot write a snapshot").with_cause(cause),
@@ -83,7 +83,7 @@ impl SnapshotEncoder {
         let mut rows = Vec::with_capacity(TARGET_BLOCK_BYTES + (TARGET_BLOCK_BYTES >> 3));
         if netpipe_store::state::encode_next_rows(
             &self.rows,
-            &mut self.place,
+            &mut self.cursor,
             TARGET_BLOCK_BYTES,
             &mut rows,
         )? {
@@ -95,30 +95,35 @@ impl SnapshotEncoder {
         if !rows.is_empty() {
             out = self.frame_with_checksum(&rows);
         }
-        let count = self.place.rows.to_be_bytes();
+        let count = self.cursor.rows.to_be_bytes();
         out.extend_from_slice(&0_u32.to_be_bytes());
-        out.extend_from_slice(&xxh3_64_with_seed(&count, self.chain).to_be_bytes());
+        out.extend_from_slice(&xxh3_64_with_seed(&count, self.last_checksum).to_be_bytes());
         out.extend_from_slice(&count);
         Ok(Some(out))
     }
 
     /// Prefixes a block with its length and its chained checksum.
     fn frame_with_checksum(&mut self, block: &[u8]) -> Vec<u8> {
-        self.chain = xxh3_64_with_seed(block, self.chain);
+        self.last_checksum = xxh3_64_with_seed(block, self.last_checksum);
         let len = u32::try_from(block.len()).unwrap_or(u32::MAX);
-        [&len.to_be_bytes()[..], &self.chain.to_be_bytes(), block].concat()
+        [
+            &len.to_be_bytes()[..],
+            &self.last_checksum.to_be_bytes(),
+            block,
+        ]
+        .concat()
     }
 }
 
 #[derive(Debug)]
 pub(super) struct SnapshotDecoder<R> {
-    from: R,
-    head: SnapshotHeader,
+    reader: R,
+    header: SnapshotHeader,
     block: Vec<u8>,
     /// The number of bytes of `block` that have been decoded.
-    done: usize,
-    chain: u64,
-    rows: u64,
+    block_offset: usize,
+    last_checksum: u64,
+    row_count: u64,
     ended: bool,
 }
 
@@ -147,33 +152,33 @@ impl<R: Read> SnapshotDecoder<R> {
         }
 
         let mut decoder = Self {
-            from: reader,
-            head: SnapshotHeader {
+            reader,
+            header: SnapshotHeader {
                 position: AppliedLogIdAndMembership::default(),
                 revision: 1,
                 compacted: 0,
             },
             block: Vec::new(),
-            done: 0,
-            chain: 0,
-            rows: 0,
+            block_offset: 0,
+            last_checksum: 0,
+            row_count: 0,
             ended: false,
         };
 
         decoder.read_block()?;
-        decoder.head =
+        decoder.header =
             postcard::from_bytes(&decoder.block).map_err(|_| corrupt_snapshot_error("its head"))?;
-        decoder.done = decoder.block.len();
+        decoder.block_offset = decoder.block.len();
         Ok(decoder)
     }
 
     pub(super) fn header(&self) -> &SnapshotHeader {
-        &self.head
+        &self.header
     }
 
     fn read_block(&mut self) -> KvResult<()> {
         let mut frame = [0; 12];
-        self.from
+        self.reader
             .read_exact(&mut frame)
             .map_err(eof_to_truncated_error)?;
         let [l0, l1, l2, l3, checksum @ ..] = frame;
@@ -184,11 +189,11 @@ impl<R: Read> SnapshotDecoder<R> {
 
         self.ended = len == 0;
         self.block.clear();
-        self.done = 0;
+        self.block_offset = 0;
         // Grow the buffer as data arrives, so that a bogus length allocates no memory.
         let expected_len = if self.ended { 8 } else { len };
         let bytes_read = self
-            .from
+            .reader
             .by_ref()
             .take(expected_len as u64)
             .read_to_end(&mut self.block);
@@ -196,17 +201,17 @@ impl<R: Read> SnapshotDecoder<R> {
             return Err(eof_to_truncated_error(io::ErrorKind::UnexpectedEof.into()));
         }
 
-        self.chain = xxh3_64_with_seed(&self.block, self.chain);
-        if self.chain != u64::from_be_bytes(checksum) {
+        self.last_checksum = xxh3_64_with_seed(&self.block, self.last_checksum);
+        if self.last_checksum != u64::from_be_bytes(checksum) {
             return Err(corrupt_snapshot_error("a checksum is wrong"));
         }
         Ok(())
     }
 
     fn next_row(&mut self) -> KvResult<Option<SnapshotRow>> {
-        while !self.ended && self.done >= self.block.len() {
+        while !self.ended && self.block_offset >= self.block.len() {
             self.read_block()?;
-            if self.ended && self.block != self.rows.to_be_bytes() {
+            if self.ended && self.block != self.row_count.to_be_bytes() {
                 return Err(corrupt_snapshot_error("rows are missing"));
             }
         }
@@ -214,10 +219,10 @@ impl<R: Read> SnapshotDecoder<R> {
             return Ok(None);
         }
 
-        let mut rest = self.block.get(self.done..).unwrap_or_default();
+        let mut rest = self.block.get(self.block_offset..).unwrap_or_default();
         let row = SnapshotRow::decode_next(&mut rest)?;
-        self.done = self.block.len() - rest.len();
-        self.rows += 1;
+        self.block_offset = self.block.len() - rest.len();
+        self.row_count += 1;
         Ok(Some(row))
     }
 }

@@ -42,13 +42,13 @@ pub(super) struct AppliedStoreData {
     /// Whether a task is writing the database, or building its replacement.
     pub(super) checkpointing: bool,
     /// Whether there are compacted rows that the next checkpoint should delete.
-    pub(super) unswept: bool,
+    pub(super) needs_sweep: bool,
     /// Whether the running checkpoint deletes compacted rows.
-    pub(super) sweeps: bool,
+    pub(super) sweep_running: bool,
     /// The revision of the last put or lease grant since startup.
-    pub(super) stored: Revision,
+    pub(super) last_growth_revision: Revision,
     /// The disk error that has stopped the state machine; `None` while it works.
-    pub(super) broken: Option<String>,
+    pub(super) failure: Option<String>,
 }
 
 /// The data that is loaded into memory from a checkpoint.
@@ -114,10 +114,10 @@ impl AppliedStoreData {
             position: view.position.clone(),
             view,
             checkpointing: false,
-            unswept: false,
-            sweeps: false,
-            stored: 0,
-            broken: None,
+            needs_sweep: false,
+            sweep_running: false,
+            last_growth_revision: 0,
+            failure: None,
         }
     }
 
@@ -154,7 +154,7 @@ impl AppliedStoreData {
 
     /// Fails if a disk error has stopped the state machine.
     pub(super) fn check_not_failed(&self) -> io::Result<()> {
-        match &self.broken {
+        match &self.failure {
             Some(reason) => Err(io::Error::other(reason.clone())),
             None => Ok(()),
         }

@@ -46,8 +46,13 @@ impl TlsFileChangeStamps {
         let paths = [&files.cert, &files.key]
             .into_iter()
             .chain(&files.trusted_ca)
-            .chain(&files.revoked)
-            .chain(files.dialling.iter().flat_map(|(cert, key)| [cert, key]));
+            .chain(&files.crl)
+            .chain(
+                files
+                    .client_cert_and_key
+                    .iter()
+                    .flat_map(|(cert, key)| [cert, key]),
+            );
         Self(paths.map(stamp).collect())
     }
 }
@@ -56,7 +61,7 @@ impl TlsFileChangeStamps {
 pub(super) struct RustlsConfigs {
     pub(super) server: Arc<ServerConfig>,
     /// The verifier of client certificates that `server` uses.
-    pub(super) clients: Arc<dyn ClientCertVerifier>,
+    pub(super) client_verifier: Arc<dyn ClientCertVerifier>,
     /// The configuration for outgoing connections; `None` if there is no CA to verify servers
     /// against.
     pub(super) client: Option<Arc<ClientConfig>>,
@@ -66,21 +71,21 @@ pub(super) struct RustlsConfigs {
 struct CertsAndKeys {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    dialling: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+    client_chain_and_key: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
     roots: Option<Arc<RootCertStore>>,
     /// The trusted CA certificates from which `roots` was built.
-    trusted: Vec<CertificateDer<'static>>,
-    revoked: Vec<CertificateRevocationListDer<'static>>,
+    ca_certs: Vec<CertificateDer<'static>>,
+    crls: Vec<CertificateRevocationListDer<'static>>,
 }
 
 impl RustlsConfigs {
     pub(super) fn read(files: &TlsPathsAndPolicy) -> Result<Self> {
-        let provider = Arc::clone(&files.terms.provider);
+        let provider = Arc::clone(&files.policy.provider);
         let certs = CertsAndKeys::read(files)?;
         let client_verifier = build_client_verifier(files, &certs, &provider)?;
         let server = build_server_config(files, &certs, &provider, Arc::clone(&client_verifier))?;
 
-        let client = if files.unchecked {
+        let client = if files.skip_verification {
             Some(build_client_config(
                 files,
                 &certs,
@@ -92,7 +97,7 @@ impl RustlsConfigs {
                 Arc::clone(roots),
                 Arc::clone(&provider),
             )
-            .with_crls(certs.revoked.clone())
+            .with_crls(certs.crls.clone())
             .only_check_end_entity_revocation()
             .allow_unknown_revocation_status()
             .build()
@@ -108,7 +113,7 @@ impl RustlsConfigs {
 
         Ok(Self {
             server: Arc::new(server),
-            clients: client_verifier,
+            client_verifier,
             client: client.map(Arc::new),
         })
     }
@@ -117,9 +122,9 @@ impl RustlsConfigs {
 impl CertsAndKeys {
     fn read(files: &TlsPathsAndPolicy) -> Result<Self> {
         let chain = read_certificates(&files.cert)?;
-        let provider = &files.terms.provider;
+        let provider = &files.policy.provider;
         let key = read_private_key(&files.key, provider)?;
-        let client_chain_and_key = match &files.dialling {
+        let client_chain_and_key = match &files.client_cert_and_key {
             Some((cert, key)) => Some((read_certificates(cert)?, read_private_key(key, provider)?)),
             None => None,
         };
@@ -133,22 +138,22 @@ impl CertsAndKeys {
             Some(ca_certs) => Some(build_root_store(ca_path_else_cert_path(files), ca_certs)?),
             None => None,
         };
-        let crls = files.revoked.as_deref().map(read_crls).transpose()?;
+        let crls = files.crl.as_deref().map(read_crls).transpose()?;
 
         Ok(Self {
             chain,
             key,
-            dialling: client_chain_and_key,
+            client_chain_and_key,
             roots: roots.map(Arc::new),
-            trusted: ca_certs.unwrap_or_default(),
-            revoked: crls.unwrap_or_default(),
+            ca_certs: ca_certs.unwrap_or_default(),
+            crls: crls.unwrap_or_default(),
         })
     }
 
     /// Returns the CA certificates that are not revoked. A client or member may present these
     /// directly as self-signed certificates.
     fn unrevoked_ca_certs(&self) -> Vec<CertificateDer<'static>> {
-        self.trusted
+        self.ca_certs
             .iter()
             .filter(|ca| !self.is_revoked(ca))
             .cloned()
@@ -159,7 +164,7 @@ impl CertsAndKeys {
         let Ok(certificate) = EndEntityCert::try_from(certificate) else {
             return false;
         };
-        self.revoked.iter().any(|crl| {
+        self.crls.iter().any(|crl| {
             let crl = BorrowedCertRevocationList::from_der(crl).map(CertRevocationList::from);
             crl.is_ok_and(|crl| {
                 let entry = crl.find_serial(certificate.serial());
@@ -180,7 +185,7 @@ fn build_client_verifier(
             let roots = Arc::clone(roots);
             let standard_verifier =
                 WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider))
-                    .with_crls(certs.revoked.clone())
+                    .with_crls(certs.crls.clone())
                     .only_check_end_entity_revocation()
                     .allow_unknown_revocation_status()
                     .build()
@@ -197,7 +202,7 @@ fn build_server_config(
     verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<ServerConfig> {
     let mut config = ServerConfig::builder_with_provider(Arc::clone(provider))
-        .with_protocol_versions(&files.terms.versions)
+        .with_protocol_versions(&files.policy.versions)
         .map_err(|cause| unusable_file_error(&files.cert, cause))?
         .with_client_cert_verifier(verifier)
         .with_single_cert(certs.chain.clone(), certs.key.clone_key())
@@ -212,13 +217,13 @@ fn build_client_config(
     provider: &Arc<CryptoProvider>,
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> Result<ClientConfig> {
-    let (chain, key) = match &certs.dialling {
+    let (chain, key) = match &certs.client_chain_and_key {
         Some((chain, key)) => (chain, key),
         None => (&certs.chain, &certs.key),
     };
 
     let mut config = ClientConfig::builder_with_provider(Arc::clone(provider))
-        .with_protocol_versions(&files.terms.versions)
+        .with_protocol_versions(&files.policy.versions)
         .map_err(|cause| unusable_file_error(&files.cert, cause))?
         .dangerous()
         .with_custom_certificate_verifier(verifier)

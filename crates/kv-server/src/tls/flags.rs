@@ -37,7 +37,7 @@ fn require_ca_for_cert_checks(kind: TlsListenerKind, flags: &MemberTlsConfig) ->
     if flags.ca.is_some() {
         return Ok(());
     }
-    if flags.client_auth && flags.auto.is_none() {
+    if flags.client_auth && flags.self_signed_days.is_none() {
         return kind.missing_flag_error("client-cert-auth", "trusted-ca-file");
     }
     if !flags.allowed_names.is_empty() || !flags.allowed_hosts.is_empty() {
@@ -72,7 +72,7 @@ pub fn load_or_create_from_flags(
     require_ca_for_cert_checks(kind, flags)?;
     let client_cert_and_key = client_cert_and_key_paths(kind, flags)?;
 
-    let (cert, key, skip_verification) = match (&flags.cert, &flags.key, flags.auto) {
+    let (cert, key, skip_verification) = match (&flags.cert, &flags.key, flags.self_signed_days) {
         (Some(cert), Some(key), _) => (cert.clone(), key.clone(), false),
         (Some(_), None, _) => return missing_flag("cert-file", "key-file"),
         (None, Some(_), _) => return missing_flag("key-file", "cert-file"),
@@ -88,13 +88,13 @@ pub fn load_or_create_from_flags(
     ReloadingTls::load(TlsPathsAndPolicy {
         cert,
         key,
-        dialling: client_cert_and_key,
+        client_cert_and_key,
         trusted_ca: flags.ca.clone(),
-        revoked: flags.crl.clone(),
+        crl: flags.crl.clone(),
         allowed_cn: flags.allowed_names.clone(),
         allowed_hostname: flags.allowed_hosts.clone(),
-        terms: policy.clone(),
-        unchecked: skip_verification,
+        policy: policy.clone(),
+        skip_verification,
     })
     .map(Some)
 }

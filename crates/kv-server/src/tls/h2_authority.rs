@@ -42,11 +42,11 @@ const HUFFMAN_FILLER_BYTE: u8 = 0xfc;
 /// changes nothing else.
 #[derive(Debug, Default)]
 pub(super) struct AuthorityRewriter {
-    protocol: FrameScanState,
+    scan_state: FrameScanState,
     /// Bytes not yet passed on: `ready_len` scanned bytes, then the start of an incomplete frame.
-    held: Vec<u8>,
+    buffer: Vec<u8>,
     /// The number of bytes at the start of `buffer` that are scanned and can be passed on.
-    ready: usize,
+    ready_len: usize,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -55,7 +55,7 @@ enum FrameScanState {
     Unknown,
     /// HTTP/2, with this many bytes left of the frame that was last scanned.
     Frames(usize),
-    Other,
+    NotHttp2,
 }
 
 impl AuthorityRewriter {
@@ -66,21 +66,21 @@ impl AuthorityRewriter {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
-            if self.ready > 0 {
-                let count = self.ready.min(buf.remaining());
-                buf.put_slice(&self.held[..count]);
-                self.held.drain(..count);
-                self.ready -= count;
+            if self.ready_len > 0 {
+                let count = self.ready_len.min(buf.remaining());
+                buf.put_slice(&self.buffer[..count]);
+                self.buffer.drain(..count);
+                self.ready_len -= count;
                 return Poll::Ready(Ok(()));
             }
 
-            if self.held.is_empty() {
+            if self.buffer.is_empty() {
                 let filled_before = buf.filled().len();
                 ready!(stream.as_mut().poll_read(cx, buf))?;
                 let received = &mut buf.filled_mut()[filled_before..];
-                let ready_len = self.protocol.rewrite_authority_in_frames(received);
+                let ready_len = self.scan_state.rewrite_authority_in_frames(received);
                 let at_eof = received.is_empty();
-                self.held.extend_from_slice(&received[ready_len..]);
+                self.buffer.extend_from_slice(&received[ready_len..]);
                 buf.set_filled(filled_before + ready_len);
                 if ready_len > 0 || at_eof {
                     return Poll::Ready(Ok(()));
@@ -92,10 +92,12 @@ impl AuthorityRewriter {
             ready!(stream.as_mut().poll_read(cx, &mut chunk))?;
             if chunk.filled().is_empty() {
                 // The stream ended inside a frame. Pass the rest on, and let `h2` report it.
-                self.protocol = FrameScanState::Other;
+                self.scan_state = FrameScanState::NotHttp2;
             }
-            self.held.extend_from_slice(chunk.filled());
-            self.ready = self.protocol.rewrite_authority_in_frames(&mut self.held);
+            self.buffer.extend_from_slice(chunk.filled());
+            self.ready_len = self
+                .scan_state
+                .rewrite_authority_in_frames(&mut self.buffer);
         }
     }
 }
@@ -111,8 +113,8 @@ impl FrameScanState {
                     *self = Self::Frames(HTTP2_PREFACE.len());
                 }
                 Self::Unknown if HTTP2_PREFACE.starts_with(bytes) => return 0,
-                Self::Unknown => *self = Self::Other,
-                Self::Other => return bytes.len(),
+                Self::Unknown => *self = Self::NotHttp2,
+                Self::NotHttp2 => return bytes.len(),
                 Self::Frames(0) => {
                     let Some(&[high, middle, low, frame_type, flags, ..]) =
                         bytes.get(offset..offset + FRAME_HEADER_BYTES)

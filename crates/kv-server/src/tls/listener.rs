@@ -44,8 +44,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct ConnectionListener {
     socket: ListenSocket,
     tls: Option<Arc<ReloadingTls>>,
-    places: Option<Arc<Semaphore>>,
-    welcome: Option<ClientAllowedPredicate>,
+    connection_permits: Option<Arc<Semaphore>>,
+    client_filter: Option<ClientAllowedPredicate>,
 }
 
 #[derive(Debug)]
@@ -60,16 +60,16 @@ pub type IncomingConnections = ReceiverStream<io::Result<IncomingConnection>>;
 pub struct IncomingConnection {
     stream: Box<dyn AsyncByteStream>,
     peer: RemoteAddrAndTlsInfo,
-    requests: AuthorityRewriter,
-    place: ConnectionPermit,
+    authority_rewriter: AuthorityRewriter,
+    permit: ConnectionPermit,
     /// Rechecks the client's certificate on each read and write; `None` if the client has no
     /// certificate.
-    standing: Option<ClientCertRevalidator>,
+    revalidator: Option<ClientCertRevalidator>,
 }
 
 impl IncomingConnection {
     fn revalidate_client_cert(&mut self) -> io::Result<()> {
-        self.standing
+        self.revalidator
             .as_mut()
             .map_or(Ok(()), ClientCertRevalidator::revalidate)
     }
@@ -79,16 +79,16 @@ impl IncomingConnection {
 #[derive(Debug)]
 struct ConnectionPermit {
     /// The connection's share of the listener's connection limit; `None` without a limit.
-    _bounded: Option<OwnedSemaphorePermit>,
+    _limit_permit: Option<OwnedSemaphorePermit>,
     /// Counts the connection towards the load of its runtime.
-    _lane: Arc<()>,
+    _runtime_load: Arc<()>,
     /// Whether this is a client connection, whose bytes are counted in the metrics.
-    is_clients: bool,
+    is_client: bool,
 }
 
 impl ConnectionPermit {
     fn record_bytes_sent(&self, written: &Poll<io::Result<usize>>) {
-        if let (true, Poll::Ready(Ok(bytes))) = (self.is_clients, written) {
+        if let (true, Poll::Ready(Ok(bytes))) = (self.is_client, written) {
             stats::CLIENT_BYTES_SENT.add(*bytes as u64);
         }
     }
@@ -102,9 +102,9 @@ enum AcceptedSocket {
 /// A runtime that serves connections, and the channel that delivers them to it.
 struct RuntimeAcceptQueue {
     runtime: Handle,
-    ready: mpsc::Sender<io::Result<IncomingConnection>>,
+    sender: mpsc::Sender<io::Result<IncomingConnection>>,
     /// Cloned by each open connection, so that the reference count measures the runtime's load.
-    open: Arc<()>,
+    open_connections: Arc<()>,
     is_for_clients: bool,
 }
 
@@ -134,8 +134,8 @@ impl ConnectionListener {
         Self {
             socket: ListenSocket::Tcp(tcp),
             tls,
-            places: None,
-            welcome: None,
+            connection_permits: None,
+            client_filter: None,
         }
     }
 
@@ -143,8 +143,8 @@ impl ConnectionListener {
         Self {
             socket: ListenSocket::Local(socket),
             tls: None,
-            places: None,
-            welcome: None,
+            connection_permits: None,
+            client_filter: None,
         }
     }
 
@@ -152,7 +152,7 @@ impl ConnectionListener {
     pub fn with_connection_limit(self, permits: &Arc<Semaphore>) -> Self {
         let permits = Some(Arc::clone(permits));
         Self {
-            places: permits,
+            connection_permits: permits,
             ..self
         }
     }
@@ -161,7 +161,7 @@ impl ConnectionListener {
     /// allowed.
     pub fn with_client_filter(self, client_filter: Option<ClientAllowedPredicate>) -> Self {
         Self {
-            welcome: client_filter,
+            client_filter,
             ..self
         }
     }
@@ -207,7 +207,7 @@ impl ConnectionListener {
         while let Some(queue) = RuntimeAcceptQueue::least_loaded(&queues) {
             let accepted = tokio::select! {
                 accepted = self.socket.accept() => accepted,
-                () = queue.ready.closed() => return,
+                () = queue.sender.closed() => return,
             };
             let socket = match accepted {
                 Ok(socket) => socket,
@@ -219,15 +219,15 @@ impl ConnectionListener {
             };
 
             let permit = ConnectionPermit {
-                _bounded: self.acquire_connection_permit().await,
-                _lane: Arc::clone(&queue.open),
-                is_clients: queue.is_for_clients,
+                _limit_permit: self.acquire_connection_permit().await,
+                _runtime_load: Arc::clone(&queue.open_connections),
+                is_client: queue.is_for_clients,
             };
-            let sender = queue.ready.clone();
+            let sender = queue.sender.clone();
             let handshake = handshake_and_enqueue(
                 socket,
                 self.tls.clone(),
-                self.welcome.clone(),
+                self.client_filter.clone(),
                 permit,
                 sender,
             );
@@ -244,9 +244,9 @@ impl ConnectionListener {
         let tls = self.tls.clone();
         let (sender, mut connections) = mpsc::channel(1);
         let permit = ConnectionPermit {
-            _bounded: None,
-            _lane: Arc::default(),
-            is_clients: false,
+            _limit_permit: None,
+            _runtime_load: Arc::default(),
+            is_client: false,
         };
 
         Some(async move {
@@ -257,7 +257,7 @@ impl ConnectionListener {
 
     /// Waits for a connection permit. Returns `None` if connections are not limited.
     async fn acquire_connection_permit(&self) -> Option<OwnedSemaphorePermit> {
-        let permits = self.places.as_ref()?;
+        let permits = self.connection_permits.as_ref()?;
         if permits.available_permits() == 0 {
             tracing::warn!("the maximum number of clients is connected: the next one has to wait");
         }
@@ -293,8 +293,8 @@ impl RuntimeAcceptQueue {
         let open = Arc::default();
         let queue = Self {
             runtime,
-            ready: sender,
-            open,
+            sender,
+            open_connections: open,
             is_for_clients,
         };
         (queue, ReceiverStream::new(connections))
@@ -309,7 +309,7 @@ impl RuntimeAcceptQueue {
             } else {
                 MAIN_RUNTIME_EXTRA_CONNECTIONS
             };
-            Arc::strong_count(&queue.open) + handicap
+            Arc::strong_count(&queue.open_connections) + handicap
         };
         queues
             .iter()
@@ -370,17 +370,17 @@ async fn handshake_and_enqueue(
                     }),
                     tls,
                     chain,
-                    since: UnixTime::now(),
-                    edition: generation,
+                    handshake_time: UnixTime::now(),
+                    generation,
                 },
             );
 
             let connection = IncomingConnection {
                 peer,
-                standing: revalidator,
+                revalidator,
                 stream: transport.into_boxed_stream(),
-                requests: AuthorityRewriter::default(),
-                place: permit,
+                authority_rewriter: AuthorityRewriter::default(),
+                permit,
             };
             drop(sender.send(Ok(connection)).await);
         }
@@ -463,8 +463,10 @@ impl AsyncRead for IncomingConnection {
         let this = self.get_mut();
         this.revalidate_client_cert()?;
         let filled_before = buf.filled().len();
-        let result = this.requests.poll_read(Pin::new(&mut this.stream), cx, buf);
-        if this.place.is_clients {
+        let result = this
+            .authority_rewriter
+            .poll_read(Pin::new(&mut this.stream), cx, buf);
+        if this.permit.is_client {
             stats::CLIENT_BYTES_RECEIVED.add((buf.filled().len() - filled_before) as u64);
         }
         result
@@ -480,7 +482,7 @@ impl AsyncWrite for IncomingConnection {
         let this = self.get_mut();
         this.revalidate_client_cert()?;
         let written = Pin::new(&mut this.stream).poll_write(cx, buf);
-        this.place.record_bytes_sent(&written);
+        this.permit.record_bytes_sent(&written);
         written
     }
 
@@ -492,7 +494,7 @@ impl AsyncWrite for IncomingConnection {
         let this = self.get_mut();
         this.revalidate_client_cert()?;
         let written = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
-        this.place.record_bytes_sent(&written);
+        this.permit.record_bytes_sent(&written);
         written
     }
 

@@ -53,22 +53,22 @@ pub struct TlsPathsAndPolicy {
     pub key: PathBuf,
     /// A separate certificate and key for outgoing connections (`--peer-client-cert-file`); `None`
     /// uses `cert` and `key`.
-    pub dialling: Option<(PathBuf, PathBuf)>,
+    pub client_cert_and_key: Option<(PathBuf, PathBuf)>,
     /// The CAs that must have signed the remote side's certificate (`--trusted-ca-file`). If set, a
     /// client certificate is required.
     pub trusted_ca: Option<PathBuf>,
     /// The certificate revocation list (`--client-crl-file`).
-    pub revoked: Option<PathBuf>,
+    pub crl: Option<PathBuf>,
     /// The common names allowed in the remote side's certificate; empty allows any
     /// (`--peer-cert-allowed-cn`).
     pub allowed_cn: Vec<String>,
     /// The host names or addresses, of which the remote side's certificate must match one; empty
     /// allows any (`--peer-cert-allowed-hostname`).
     pub allowed_hostname: Vec<String>,
-    pub terms: TlsVersionsAndCiphers,
+    pub policy: TlsVersionsAndCiphers,
     /// Whether outgoing connections accept any server certificate, because the members'
     /// certificates are self-signed (`--peer-auto-tls`).
-    pub unchecked: bool,
+    pub skip_verification: bool,
 }
 
 /// The TLS configuration for client or peer connections, reloaded when its files change.
@@ -76,18 +76,18 @@ pub struct TlsPathsAndPolicy {
 pub struct ReloadingTls {
     files: TlsPathsAndPolicy,
     current: Mutex<LoadedTlsState>,
-    refused: HandshakeFailureLog,
+    failure_log: HandshakeFailureLog,
     /// Incremented by each successful reload.
-    edition: AtomicU64,
-    loaded: Instant,
+    generation: AtomicU64,
+    created_at: Instant,
     /// The last interval of [`RELOAD_CHECK_INTERVAL_MILLIS`], counted from `created_at`, in which
     /// the files were checked.
-    looked: AtomicU64,
+    last_checked_period: AtomicU64,
 }
 
 #[derive(Debug)]
 struct LoadedTlsState {
-    made: RustlsConfigs,
+    configs: RustlsConfigs,
     /// The files' stamps at the last attempt to read them, even if it failed.
     stamp: TlsFileChangeStamps,
 }
@@ -96,17 +96,14 @@ impl ReloadingTls {
     pub fn load(files: TlsPathsAndPolicy) -> Result<Arc<Self>> {
         let stamp = TlsFileChangeStamps::stat_files(&files);
         let configs = RustlsConfigs::read(&files)?;
-        let current = Mutex::new(LoadedTlsState {
-            made: configs,
-            stamp,
-        });
+        let current = Mutex::new(LoadedTlsState { configs, stamp });
         Ok(Arc::new(Self {
             files,
             current,
-            refused: HandshakeFailureLog::default(),
-            edition: AtomicU64::new(0),
-            loaded: Instant::now(),
-            looked: AtomicU64::new(0),
+            failure_log: HandshakeFailureLog::default(),
+            generation: AtomicU64::new(0),
+            created_at: Instant::now(),
+            last_checked_period: AtomicU64::new(0),
         }))
     }
 
@@ -135,18 +132,21 @@ impl ReloadingTls {
     /// Returns the number of reloads so far. Checks the files at most once per interval, so it is
     /// cheap enough for every read and write.
     fn refresh_and_get_generation(&self) -> u64 {
-        let period = self.loaded.elapsed().as_millis() as u64 / RELOAD_CHECK_INTERVAL_MILLIS;
-        if self.looked.load(Ordering::Relaxed) < period
-            && self.looked.fetch_max(period, Ordering::Relaxed) < period
+        let period = self.created_at.elapsed().as_millis() as u64 / RELOAD_CHECK_INTERVAL_MILLIS;
+        if self.last_checked_period.load(Ordering::Relaxed) < period
+            && self
+                .last_checked_period
+                .fetch_max(period, Ordering::Relaxed)
+                < period
         {
             self.with_reloaded_configs(|_| ());
         }
-        self.edition.load(Ordering::Acquire)
+        self.generation.load(Ordering::Acquire)
     }
 
     /// Returns whether the current files would have accepted a client with this chain at `time`.
     fn is_client_chain_trusted(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
-        let verifier = self.with_reloaded_configs(|configs| Arc::clone(&configs.clients));
+        let verifier = self.with_reloaded_configs(|configs| Arc::clone(&configs.client_verifier));
         let is_verified = |(end_entity, intermediates)| {
             verifier
                 .verify_client_cert(end_entity, intermediates, time)
@@ -157,7 +157,7 @@ impl ReloadingTls {
 
     /// Logs a failed handshake, with rate limiting, and returns the error.
     fn log_handshake_failure(&self, error: Error) -> Error {
-        self.refused.log_rate_limited(&error);
+        self.failure_log.log_rate_limited(&error);
         error
     }
 
@@ -171,8 +171,8 @@ impl ReloadingTls {
             let cert = self.files.cert.display();
             match RustlsConfigs::read(&self.files) {
                 Ok(configs) => {
-                    current.made = configs;
-                    self.edition.fetch_add(1, Ordering::Release);
+                    current.configs = configs;
+                    self.generation.fetch_add(1, Ordering::Release);
                     tracing::info!("reloaded the certificate {cert}");
                 }
                 Err(error) => {
@@ -183,6 +183,6 @@ impl ReloadingTls {
             }
         }
 
-        read(&current.made)
+        read(&current.configs)
     }
 }

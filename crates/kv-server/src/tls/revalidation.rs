@@ -14,7 +14,7 @@ use netpipe_store::local_member::revoked_key_marker_role_name;
 pub struct CertNameAndRevokingAuthRole {
     pub name: Arc<str>,
     /// The name of the marker role that, if it exists, revokes the certificate's key.
-    pub revocation: String,
+    pub revocation_role: String,
 }
 
 impl CertNameAndRevokingAuthRole {
@@ -32,7 +32,7 @@ impl CertNameAndRevokingAuthRole {
 
         Self {
             name,
-            revocation: revoked_key_marker_role_name(&hex.concat()),
+            revocation_role: revoked_key_marker_role_name(&hex.concat()),
         }
     }
 }
@@ -55,9 +55,9 @@ pub(super) struct ClientCertRevalidator {
     pub chain: Vec<CertificateDer<'static>>,
     /// The time of the handshake. The chain is verified as of this time, so that expiry does not
     /// close open connections.
-    pub since: UnixTime,
+    pub handshake_time: UnixTime,
     /// The generation of the TLS files against which the chain was last verified.
-    pub edition: u64,
+    pub generation: u64,
     pub client: Option<(CertNameAndRevokingAuthRole, ClientAllowedPredicate)>,
 }
 
@@ -67,11 +67,14 @@ impl ClientCertRevalidator {
     pub(super) fn revalidate(&mut self) -> io::Result<()> {
         let reject = |reason| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
         let generation = self.tls.refresh_and_get_generation();
-        if generation != self.edition {
-            if !self.tls.is_client_chain_trusted(&self.chain, self.since) {
+        if generation != self.generation {
+            if !self
+                .tls
+                .is_client_chain_trusted(&self.chain, self.handshake_time)
+            {
                 return reject("its certificate is no longer trusted");
             }
-            self.edition = generation;
+            self.generation = generation;
         }
 
         match &self.client {

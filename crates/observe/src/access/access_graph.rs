@@ -182,7 +182,7 @@ impl AccessGraphBuilder {
                     own_node,
                 ),
                 FlowClientOrDestination::Client(client) => {
-                    let is_public = client.known_as.contains(&InboundSource::Internet);
+                    let is_public = client.matching_sources.contains(&InboundSource::Internet);
                     let source = if is_public {
                         InboundSource::Internet
                     } else {
@@ -207,9 +207,9 @@ impl AccessGraphBuilder {
             };
 
             let edge =
-                self.add_or_merge_edge(ends, flow.verdict(), &[flow.pair.traffic.to_string()]);
+                self.add_or_merge_edge(ends, flow.verdict(), &[flow.flow.traffic.to_string()]);
             let packets = edge.packets.get_or_insert_default();
-            *packets = packets.saturating_add(flow.pair.packets);
+            *packets = packets.saturating_add(flow.flow.packets);
         }
     }
 }
@@ -218,8 +218,8 @@ impl CollectedDenyLogs {
     /// Builds the graph of `tenant`, or of each tenant that has access lists.
     pub fn build_access_graphs(&self, tenant: Option<&TenantName>) -> Result<Vec<AccessGraph>> {
         let tenants = match tenant {
-            None => self.members.tenants_with_access_lists(),
-            Some(tenant) if self.members.tenants().contains(tenant) => [tenant].into(),
+            None => self.attachments.tenants_with_access_lists(),
+            Some(tenant) if self.attachments.tenants().contains(tenant) => [tenant].into(),
             Some(tenant) => {
                 let error = Error::not_found(format!("there is no tenant `{tenant}`"));
                 return Err(error.with_hint("see all tenants: netpipe tenant list"));
@@ -242,7 +242,7 @@ impl CollectedDenyLogs {
         let mut builder = AccessGraphBuilder::default();
         let mut services = BTreeMap::<_, Vec<_>>::new();
         for attachment in self
-            .members
+            .attachments
             .all
             .iter()
             .filter(|attachment| attachment.tenant == *tenant)
@@ -268,7 +268,7 @@ impl CollectedDenyLogs {
         for attachment in services.values().flatten() {
             builder.add_allowed_edges(attachment, &nodes_by_source);
         }
-        let tenant_flows = flows.iter().filter(|flow| flow.pair.tenant == *tenant);
+        let tenant_flows = flows.iter().filter(|flow| flow.flow.tenant == *tenant);
         builder.add_denied_edges(&Vec::from_iter(tenant_flows));
 
         let mut edges = Vec::from_iter(builder.edges.into_values());

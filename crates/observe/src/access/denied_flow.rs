@@ -14,7 +14,7 @@ use netpipe_spec::{Target, TenantName};
 
 pub(super) struct DeniedFlowWithContainers<'s> {
     pub host: &'s str,
-    pub pair: &'s LoggedFlow,
+    pub flow: &'s LoggedFlow,
     /// The container whose access list logged the flow, or `None` if it no longer has the address.
     pub owner: Option<&'s AttachmentWithAccessLists>,
     pub owner_name: String,
@@ -23,14 +23,14 @@ pub(super) struct DeniedFlowWithContainers<'s> {
     /// The client, if it is a container of the tenant.
     pub client: Option<&'s AttachmentWithAccessLists>,
     /// Whether the client's address belongs to the tenant, but no container has it any more.
-    pub is_client_gone: bool,
+    pub is_client_removed: bool,
     /// An upper bound of the packets in this flow that `netpipe trace` sent.
-    pub probes: u64,
+    pub probe_packets: u64,
 }
 
 impl DeniedFlowWithContainers<'_> {
     pub fn verdict(&self) -> AccessVerdict {
-        if self.pair.is_watched {
+        if self.flow.is_watched {
             AccessVerdict::Watched
         } else {
             AccessVerdict::Denied
@@ -38,15 +38,17 @@ impl DeniedFlowWithContainers<'_> {
     }
 
     pub fn is_only_trace_probes(&self) -> bool {
-        self.probes > 0 && self.pair.packets <= self.probes
+        self.probe_packets > 0 && self.flow.packets <= self.probe_packets
     }
 
     /// Returns the addresses of the client and the destination. A denied DNS lookup has no
     /// destination address.
     pub fn source_and_destination(&self) -> (IpAddr, Option<IpAddr>) {
         match &self.peer {
-            FlowClientOrDestination::Client(client) => (client.address, Some(self.pair.own)),
-            FlowClientOrDestination::Destination(to) => (self.pair.own, to.address),
+            FlowClientOrDestination::Client(client) => {
+                (client.address, Some(self.flow.container_ip))
+            }
+            FlowClientOrDestination::Destination(to) => (self.flow.container_ip, to.address),
         }
     }
 
@@ -63,20 +65,20 @@ impl CollectedDenyLogs {
     pub(super) fn still_denied_flows(&self) -> Vec<DeniedFlowWithContainers<'_>> {
         let mut probes: BTreeMap<(&TenantName, IpAddr, IpAddr, TrafficProtocolPort), u64> =
             BTreeMap::new();
-        for probe in self.notes.values().flat_map(|log| &log.probes) {
+        for probe in self.logs.values().flat_map(|log| &log.probes) {
             let key = (&probe.tenant, probe.from, probe.to, probe.traffic);
             let sum = probes.entry(key).or_default();
             *sum = sum.saturating_add(probe.packets);
         }
 
         let mut still_denied = Vec::new();
-        for (host, log) in &self.notes {
-            for flow in &log.pairs {
+        for (host, log) in &self.logs {
+            for flow in &log.flows {
                 let mut resolved = self.resolve_flow_names(host, flow);
                 let (from, to) = resolved.source_and_destination();
                 let probe_packets =
                     to.and_then(|to| probes.get(&(&flow.tenant, from, to, flow.traffic)));
-                resolved.probes = probe_packets.copied().unwrap_or_default();
+                resolved.probe_packets = probe_packets.copied().unwrap_or_default();
 
                 let current_verdict = resolved
                     .owner
@@ -94,10 +96,10 @@ impl CollectedDenyLogs {
         host: &'s str,
         flow: &'s LoggedFlow,
     ) -> DeniedFlowWithContainers<'s> {
-        let attachments = &self.members;
+        let attachments = &self.attachments;
         let tenant = &flow.tenant;
         let name_of = |ip: IpAddr| attachments.name_or_address(tenant, ip);
-        let (peer, peer_name) = match flow.other.clone() {
+        let (peer, peer_name) = match flow.peer.clone() {
             LoggedPeer::Member(ip) => (attachments.client_by_address(tenant, ip), name_of(ip)),
             LoggedPeer::Outside(ip, zones) => {
                 let peer = FlowClientOrDestination::external_client(ip, &zones);
@@ -123,21 +125,21 @@ impl CollectedDenyLogs {
             }
         };
 
-        let client_ip = match flow.other {
+        let client_ip = match flow.peer {
             LoggedPeer::Member(ip) => Some(ip),
             _ => None,
         };
         DeniedFlowWithContainers {
             host,
-            pair: flow,
-            owner: attachments.find_by_address(tenant, flow.own),
-            owner_name: name_of(flow.own),
+            flow,
+            owner: attachments.find_by_address(tenant, flow.container_ip),
+            owner_name: name_of(flow.container_ip),
             peer,
             peer_name,
             client: client_ip.and_then(|ip| attachments.find_by_address(tenant, ip)),
-            is_client_gone: client_ip
+            is_client_removed: client_ip
                 .is_some_and(|ip| attachments.name_by_address(tenant, ip).is_none()),
-            probes: 0,
+            probe_packets: 0,
         }
     }
 }

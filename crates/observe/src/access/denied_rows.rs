@@ -50,7 +50,7 @@ pub struct DeniedTrafficRow {
 impl DeniedTrafficRow {
     /// Creates the row that a flow belongs to, with no packets counted yet.
     fn empty_for_flow(flow: &DeniedFlowWithContainers<'_>) -> Self {
-        let traffic = flow.pair.traffic;
+        let traffic = flow.flow.traffic;
         let list = flow.peer.direction();
         let owner = flow.owner_name.clone();
         let peer = flow.peer_name.clone();
@@ -66,7 +66,7 @@ impl DeniedTrafficRow {
             TrafficProtocolPort::Lookup => ("dns".to_owned(), None),
         };
         Self {
-            tenant: flow.pair.tenant.clone(),
+            tenant: flow.flow.tenant.clone(),
             from,
             to,
             protocol,
@@ -88,11 +88,11 @@ impl DeniedTrafficRow {
 
     fn add_flow(&mut self, flow: &DeniedFlowWithContainers<'_>) {
         let (from, to) = flow.source_and_destination();
-        self.packets = self.packets.saturating_add(flow.pair.packets);
+        self.packets = self.packets.saturating_add(flow.flow.packets);
         self.hosts.insert(flow.host.to_owned());
         self.from_addresses.insert(from);
         self.to_addresses.extend(to);
-        self.age = self.age.into_iter().chain(flow.pair.age).min();
+        self.age = self.age.into_iter().chain(flow.flow.age).min();
         self.only_trace &= flow.is_only_trace_probes();
     }
 }
@@ -105,12 +105,12 @@ impl CollectedDenyLogs {
         seconds: u64,
     ) -> Result<Vec<DeniedTrafficRow>> {
         let mut log = HostDenyLog::read(ctx)?;
-        log.pairs.retain(|flow| {
-            matches!(flow.other, LoggedPeer::Member(_))
+        log.flows.retain(|flow| {
+            matches!(flow.peer, LoggedPeer::Member(_))
                 && !flow.is_watched
                 && flow.age < Some(seconds)
         });
-        if log.pairs.is_empty() {
+        if log.flows.is_empty() {
             return Ok(Vec::new());
         }
 

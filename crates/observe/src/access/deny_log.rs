@@ -32,11 +32,13 @@ const MAX_ENDED_ATTACHMENTS: usize = 64;
 #[serde(default)]
 pub(super) struct HostDenyLog {
     version: u32,
-    pub pairs: Vec<LoggedFlow>,
+    #[serde(rename = "pairs")]
+    pub flows: Vec<LoggedFlow>,
     pub probes: Vec<SentTraceProbe>,
     /// Where a logging limit was reached: `None` for a tenant's router that logs no new flows, or
     /// the address of a container whose list is rate-limited.
-    pub full: BTreeSet<(TenantName, Option<IpAddr>)>,
+    #[serde(rename = "full")]
+    pub limit_hits: BTreeSet<(TenantName, Option<IpAddr>)>,
     /// The number of flows that did not fit into the response.
     pub left_out: usize,
     /// The records of exited containers that last had a now free address, in tenants with access
@@ -49,8 +51,10 @@ pub(super) struct HostDenyLog {
 pub(super) struct LoggedFlow {
     pub tenant: TenantName,
     /// The address of the container whose access list logged the flow.
-    pub own: IpAddr,
-    pub other: LoggedPeer,
+    #[serde(rename = "own")]
+    pub container_ip: IpAddr,
+    #[serde(rename = "other")]
+    pub peer: LoggedPeer,
     pub traffic: TrafficProtocolPort,
     pub packets: u64,
     pub is_watched: bool,
@@ -78,7 +82,7 @@ pub(super) enum LoggedPeer {
 
 impl LoggedFlow {
     fn destination_names(&self) -> &[DnsAlias] {
-        match &self.other {
+        match &self.peer {
             LoggedPeer::Destination { names, .. } => names,
             _ => &[],
         }
@@ -108,7 +112,7 @@ impl HostDenyLog {
         let lookups = lookup_report::query_resolved_and_refused_names(&ctx.state_dir);
         for tenant in routers {
             let entries = access::read_deny_log(ctx, &tenant)?;
-            log.full.extend(
+            log.limit_hits.extend(
                 find_log_limit_hits(&entries)
                     .into_iter()
                     .map(|container_ip| (tenant.clone(), container_ip)),
@@ -119,7 +123,7 @@ impl HostDenyLog {
                 .filter(|lookup| lookup.tenant == tenant)
                 .flat_map(|lookup| lookup.clients.iter().map(move |ip| (*ip, lookup)))
                 .collect();
-            log.pairs.extend(entries.iter().map(|entry| {
+            log.flows.extend(entries.iter().map(|entry| {
                 log_entry_to_flow(
                     &tenant,
                     entry,
@@ -130,10 +134,10 @@ impl HostDenyLog {
         }
 
         // With `watch`, omit a DNS lookup if the connection that followed it is logged too.
-        let connected_names = BTreeSet::from_iter(log.pairs.iter().flat_map(|flow| {
+        let connected_names = BTreeSet::from_iter(log.flows.iter().flat_map(|flow| {
             flow.destination_names()
                 .iter()
-                .map(|name| (flow.tenant.clone(), flow.own, name.clone()))
+                .map(|name| (flow.tenant.clone(), flow.container_ip, name.clone()))
         }));
         for lookup in &lookups {
             let is_connected_name = |name: &DnsAlias| {
@@ -142,7 +146,7 @@ impl HostDenyLog {
                     .iter()
                     .any(|ip| connected_names.contains(&(lookup.tenant.clone(), *ip, name.clone())))
             };
-            log.pairs
+            log.flows
                 .extend(refused_lookups_to_flows(lookup).filter(|flow| {
                     !lookup.is_watched || !flow.destination_names().iter().any(is_connected_name)
                 }));
@@ -163,16 +167,16 @@ impl HostDenyLog {
     /// one container does not hide the others.
     fn truncate_for_response(mut self) -> Self {
         let priority = |flow: &LoggedFlow| {
-            let is_outside = !matches!(flow.other, LoggedPeer::Member(_));
+            let is_outside = !matches!(flow.peer, LoggedPeer::Member(_));
             (is_outside, Reverse(flow.packets))
         };
-        self.pairs.sort_by_key(priority);
+        self.flows.sort_by_key(priority);
 
         let mut counts = BTreeMap::new();
         let mut turns = Vec::new();
-        for flow in std::mem::take(&mut self.pairs) {
-            let is_outbound = matches!(flow.other, LoggedPeer::Destination { .. });
-            let list = (flow.tenant.clone(), flow.own, is_outbound);
+        for flow in std::mem::take(&mut self.flows) {
+            let is_outbound = matches!(flow.peer, LoggedPeer::Destination { .. });
+            let list = (flow.tenant.clone(), flow.container_ip, is_outbound);
             let count = counts.entry(list).or_insert(0_usize);
             *count += 1;
             turns.push((*count, flow));
@@ -186,12 +190,12 @@ impl HostDenyLog {
             bytes += encode(flow).map_or(MAX_RESPONSE_BYTES, |text| text.len() + 1);
             bytes <= MAX_RESPONSE_BYTES
         };
-        self.pairs = turns
+        self.flows = turns
             .into_iter()
             .map(|(_, flow)| flow)
             .take_while(fits)
             .collect();
-        self.left_out = total - self.pairs.len();
+        self.left_out = total - self.flows.len();
         self
     }
 }
@@ -255,8 +259,8 @@ fn log_entry_to_flow(
 
     LoggedFlow {
         tenant: tenant.clone(),
-        own: container_ip,
-        other: peer,
+        container_ip,
+        peer,
         traffic: TrafficProtocolPort::from_protocol_and_port(entry.protocol, entry.port),
         packets: entry.packets,
         is_watched: entry.is_watched,
@@ -271,8 +275,8 @@ fn refused_lookups_to_flows(
     lookup.refused.iter().filter_map(|(name, queries)| {
         Some(LoggedFlow {
             tenant: lookup.tenant.clone(),
-            own: *lookup.clients.first()?,
-            other: LoggedPeer::Destination {
+            container_ip: *lookup.clients.first()?,
+            peer: LoggedPeer::Destination {
                 address: None,
                 names: vec![name.clone()],
                 is_lan: false,
@@ -295,8 +299,8 @@ mod tests {
     fn a_scan_of_one_container_leaves_room_for_the_others_in_an_answer() {
         let flow = |container_ip: &str, port, packets| LoggedFlow {
             tenant: "shop".parse().unwrap(),
-            own: container_ip.parse().unwrap(),
-            other: LoggedPeer::Outside(
+            container_ip: container_ip.parse().unwrap(),
+            peer: LoggedPeer::Outside(
                 "203.0.113.1".parse().unwrap(),
                 vec![ExternalClientZone::Internet],
             ),
@@ -311,14 +315,14 @@ mod tests {
         flows.push(flow("10.1.0.6", 80, 1));
         let log = HostDenyLog {
             version: RECORD_VERSION,
-            pairs: flows,
+            flows,
             ..HostDenyLog::default()
         };
 
         let value = encode(&log.truncate_for_response()).unwrap();
         assert!(value.len() < MAX_RESPONSE_BYTES + 100);
         let decoded: HostDenyLog = decode(b"answer", &value).unwrap();
-        assert_eq!(decoded.pairs.len() + decoded.left_out, 10_001);
-        assert!(decoded.pairs.iter().any(|flow| flow.packets == 1));
+        assert_eq!(decoded.flows.len() + decoded.left_out, 10_001);
+        assert!(decoded.flows.iter().any(|flow| flow.packets == 1));
     }
 }

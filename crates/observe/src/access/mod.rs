@@ -31,9 +31,9 @@ use tenant_attachments::TenantAttachmentIndex;
 
 /// The deny logs of all hosts that responded, with the attachment records needed to interpret them.
 pub struct CollectedDenyLogs {
-    members: TenantAttachmentIndex,
+    attachments: TenantAttachmentIndex,
     /// The deny logs, by host name.
-    notes: BTreeMap<String, HostDenyLog>,
+    logs: BTreeMap<String, HostDenyLog>,
     pub gaps: Vec<HostWithIncompleteDenyLog>,
 }
 
@@ -47,8 +47,8 @@ pub struct HostWithIncompleteDenyLog {
 impl CollectedDenyLogs {
     fn from_local_log(ctx: &Context, log: HostDenyLog) -> Result<Self> {
         Ok(Self {
-            members: TenantAttachmentIndex::read(ctx)?.with_stopped_containers(ctx)?,
-            notes: [(ctx.host.clone(), log)].into(),
+            attachments: TenantAttachmentIndex::read(ctx)?.with_stopped_containers(ctx)?,
+            logs: [(ctx.host.clone(), log)].into(),
             gaps: Vec::new(),
         })
     }
@@ -89,7 +89,7 @@ impl CollectedDenyLogs {
     /// but the other hosts may have sent probes of `netpipe trace`.
     fn fetch_remote_logs(&mut self, ctx: &Context) -> Result<()> {
         let remote_attachments = || {
-            self.members
+            self.attachments
                 .all
                 .iter()
                 .filter(|attachment| attachment.host() != ctx.host)
@@ -98,7 +98,7 @@ impl CollectedDenyLogs {
             .filter(|attachment| attachment.has_access_list())
             .map(|attachment| attachment.host().to_owned())
             .collect();
-        let tenants = self.members.tenants_with_access_lists();
+        let tenants = self.attachments.tenants_with_access_lists();
         let mut queried_hosts: BTreeSet<_> = remote_attachments()
             .filter(|attachment| tenants.contains(&attachment.tenant))
             .map(|attachment| attachment.host().to_owned())
@@ -121,13 +121,13 @@ impl CollectedDenyLogs {
 
         for (host, value) in responses {
             if let Ok(log) = decode(&keys::query_response_key(&host), &value) {
-                self.notes.insert(host, log);
+                self.logs.insert(host, log);
             }
         }
 
         for host in hosts_with_lists {
             let reason = match &failure {
-                _ if self.notes.contains_key(&host) => continue,
+                _ if self.logs.contains_key(&host) => continue,
                 _ if !queried_hosts.contains(&host) => {
                     "did not answer, because no agent runs there".into()
                 }
@@ -145,29 +145,31 @@ impl CollectedDenyLogs {
     /// Adds the containers that have exited, if a logged flow has their address or a suggestion
     /// must repeat their Compose labels.
     fn add_ended_containers(&mut self) {
-        let flows = self.notes.values().flat_map(|log| &log.pairs);
+        let flows = self.logs.values().flat_map(|log| &log.flows);
         let mut logged_addresses = BTreeSet::new();
         for flow in flows {
-            logged_addresses.insert((&flow.tenant, flow.own));
-            if let deny_log::LoggedPeer::Member(client) = flow.other {
+            logged_addresses.insert((&flow.tenant, flow.container_ip));
+            if let deny_log::LoggedPeer::Member(client) = flow.peer {
                 logged_addresses.insert((&flow.tenant, client));
             }
         }
 
-        let ended = self.notes.values().flat_map(|log| &log.ended);
-        self.members.add_ended_containers(ended.filter(|record| {
-            let is_compose_service = record.dns.as_ref().is_some_and(|dns| dns.compose.is_some());
-            let is_logged = record
-                .tenant_addresses()
-                .any(|address| logged_addresses.contains(&address));
-            is_logged || is_compose_service && !record.own_access_lists().is_empty()
-        }));
+        let ended = self.logs.values().flat_map(|log| &log.ended);
+        self.attachments
+            .add_ended_containers(ended.filter(|record| {
+                let is_compose_service =
+                    record.dns.as_ref().is_some_and(|dns| dns.compose.is_some());
+                let is_logged = record
+                    .tenant_addresses()
+                    .any(|address| logged_addresses.contains(&address));
+                is_logged || is_compose_service && !record.own_access_lists().is_empty()
+            }));
     }
 
     fn add_log_limit_gaps(&mut self) {
         let mut gaps = BTreeSet::new();
-        for (host, log) in &self.notes {
-            for (tenant, container_ip) in &log.full {
+        for (host, log) in &self.logs {
+            for (tenant, container_ip) in &log.limit_hits {
                 let reason = match container_ip {
                     None => format!(
                         "has recorded {MAX_DENY_LOG_ENTRIES} pairs of tenant `{tenant}`, which is the limit, \
@@ -176,7 +178,7 @@ impl CollectedDenyLogs {
                     Some(ip) => format!(
                         "has recorded {DENY_LOG_BURST} pairs or more for a list of `{}`, and may \
                          have missed others: it now adds only one a minute",
-                        self.members.name_or_address(tenant, *ip)
+                        self.attachments.name_or_address(tenant, *ip)
                     ),
                 };
                 gaps.insert((host.clone(), reason));
@@ -198,8 +200,8 @@ impl CollectedDenyLogs {
     /// Returns whether any container has an access list. With a target, only the target's tenants
     /// count.
     pub fn has_access_lists(&self, target: Option<&Target>) -> bool {
-        let tenants = self.members.tenants_with_access_lists();
-        self.members.all.iter().any(|attachment| {
+        let tenants = self.attachments.tenants_with_access_lists();
+        self.attachments.all.iter().any(|attachment| {
             tenants.contains(&attachment.tenant)
                 && target.is_none_or(|target| attachment.matches_target(target))
         })
@@ -208,7 +210,7 @@ impl CollectedDenyLogs {
     /// Fails if no tenant on any host has a container or service that matches `target`.
     pub fn require_known_target(&self, target: &Target) -> Result<()> {
         if self
-            .members
+            .attachments
             .all
             .iter()
             .any(|attachment| attachment.matches_target(target))
@@ -218,7 +220,7 @@ impl CollectedDenyLogs {
 
         let name = target.to_string();
         let names = self
-            .members
+            .attachments
             .all
             .iter()
             .map(|attachment| attachment.label.as_str());

@@ -49,7 +49,7 @@ impl CollectedDenyLogs {
     /// for each Compose service that has its own lists.
     pub fn suggest_access_lists(&self, target: Option<&Target>) -> Vec<AccessListSuggestion> {
         let mut groups: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
-        for attachment in &self.members.all {
+        for attachment in &self.attachments.all {
             groups
                 .entry(attachment.service_group_key())
                 .or_default()
@@ -120,8 +120,8 @@ fn suggest_access_lists_for_service(
     let mut destinations = Vec::new();
     for flow in flows.iter().filter(|flow| should_suggest_flow(flow)) {
         match &flow.peer {
-            FlowClientOrDestination::Client(client) => clients.push((client, flow.pair.traffic)),
-            FlowClientOrDestination::Destination(to) => destinations.push((to, flow.pair.traffic)),
+            FlowClientOrDestination::Client(client) => clients.push((client, flow.flow.traffic)),
+            FlowClientOrDestination::Destination(to) => destinations.push((to, flow.flow.traffic)),
         }
     }
     let (inbound, inbound_precision) = inbound.map(|list| list.extended_to_allow(&clients)).unzip();
@@ -188,9 +188,9 @@ fn merge_current_lists_of_replicas<'l, E: Clone + PartialEq + 'l>(
 /// address may be given to any other container.
 fn should_suggest_flow(flow: &DeniedFlowWithContainers<'_>) -> bool {
     !flow.is_only_trace_probes()
-        && !flow.is_client_gone
+        && !flow.is_client_removed
         && !flow.peer.is_masqueraded()
-        && !flow.pair.is_searched
+        && !flow.flow.is_searched
 }
 
 fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
@@ -199,7 +199,7 @@ fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<Stri
     // Any entry for a peer also allows DNS lookups of that peer, or its pings if it is a client.
     let peers_with_ports: BTreeSet<_> = suggested
         .iter()
-        .filter(|flow| flow.pair.traffic.ports().is_some())
+        .filter(|flow| flow.flow.traffic.ports().is_some())
         .map(|flow| (flow.peer.direction(), &flow.peer_name))
         .collect();
 
@@ -210,22 +210,22 @@ fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<Stri
     for flow in left_out {
         let reason = if flow.is_only_trace_probes() {
             "left out, because only `netpipe trace` has sent it:"
-        } else if flow.pair.is_searched {
+        } else if flow.flow.is_searched {
             "left out, because a resolver has added a search domain; if the name exists, add:"
         } else if flow.peer.is_masqueraded() {
             let reason =
                 "left out, because a container or a masqueraded client came by the published port:";
-            add_note(reason, flow.pair.traffic.to_string());
+            add_note(reason, flow.flow.traffic.to_string());
             continue;
         } else {
             "left out, because no container has the address any more:"
         };
-        add_note(reason, flow.peer.format_allow_entry(flow.pair.traffic));
+        add_note(reason, flow.peer.format_allow_entry(flow.flow.traffic));
     }
 
     for flow in &suggested {
         let list = flow.peer.direction();
-        let traffic = flow.pair.traffic;
+        let traffic = flow.flow.traffic;
         let has_no_port_flow = !peers_with_ports.contains(&(list, &flow.peer_name));
         let entry = || flow.peer.format_allow_entry(traffic);
         match (list, traffic) {
@@ -246,7 +246,7 @@ fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<Stri
         if flow.verdict() == AccessVerdict::Denied {
             add_note("denied so far:", entry());
         }
-        if flow.probes > 0 {
+        if flow.probe_packets > 0 {
             add_note("also sent by `netpipe trace`:", entry());
         }
     }

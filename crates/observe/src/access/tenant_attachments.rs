@@ -82,7 +82,10 @@ impl FlowClientOrDestination {
         let by_address = is_public.then(|| InboundSource::Subnet(address.into()));
         let zones = zones.iter().map(|zone| zone.to_inbound_source());
         let known_as = by_address.into_iter().chain(zones).collect();
-        Self::Client(InboundClient { address, known_as })
+        Self::Client(InboundClient {
+            address,
+            matching_sources: known_as,
+        })
     }
 
     /// Returns whether the peer is a masqueraded client or a container of the host at a published
@@ -239,19 +242,19 @@ impl AttachmentWithAccessLists {
 pub struct TenantAttachmentIndex {
     pub all: Vec<AttachmentWithAccessLists>,
     /// The index in `all` of each address's owner.
-    holders: BTreeMap<(TenantName, IpAddr), usize>,
+    index_by_address: BTreeMap<(TenantName, IpAddr), usize>,
     /// The names of Docker's stopped containers, which keep their addresses.
     stopped: BTreeMap<(TenantName, IpAddr), String>,
-    served: TenantAndNatNetworkList,
+    managed_networks: TenantAndNatNetworkList,
 }
 
 impl TenantAttachmentIndex {
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut index = Self {
-            served: TenantAndNatNetworkList::read(ctx)?,
+            managed_networks: TenantAndNatNetworkList::read(ctx)?,
             ..Self::default()
         };
-        if index.served.tenants().is_empty() {
+        if index.managed_networks.tenants().is_empty() {
             return Ok(index);
         }
 
@@ -271,14 +274,14 @@ impl TenantAttachmentIndex {
         let network = record
             .network
             .as_ref()
-            .and_then(|name| self.served.find_by_name(name));
+            .and_then(|name| self.managed_networks.find_by_name(name));
         let Some((tenant, network)) = record.tenant.clone().zip(network) else {
             return;
         };
 
         for address in record.static_and_leased_addresses() {
             let key = (tenant.clone(), address.ip());
-            self.holders.insert(key, self.all.len());
+            self.index_by_address.insert(key, self.all.len());
         }
 
         let service = record.compose_service();
@@ -352,7 +355,7 @@ impl TenantAttachmentIndex {
     /// Adds the names of stopped containers, because a job that was denied has often exited before
     /// anybody runs `netpipe denied`.
     pub fn with_stopped_containers(mut self, ctx: &Context) -> Result<Self> {
-        for network in &self.served.0 {
+        for network in &self.managed_networks.0 {
             let Some(tenant) = &network.spec.tenant else {
                 continue;
             };
@@ -374,7 +377,8 @@ impl TenantAttachmentIndex {
         tenant: &TenantName,
         ip: IpAddr,
     ) -> Option<&AttachmentWithAccessLists> {
-        self.all.get(*self.holders.get(&(tenant.clone(), ip))?)
+        self.all
+            .get(*self.index_by_address.get(&(tenant.clone(), ip))?)
     }
 
     /// Returns the name of the running or stopped container that has this address in the tenant.
@@ -407,13 +411,16 @@ impl TenantAttachmentIndex {
         if known_as.is_empty() {
             known_as.push(InboundSource::Subnet(address.into()));
         }
-        let network = self.served.find_by_address(tenant, address);
+        let network = self.managed_networks.find_by_address(tenant, address);
         known_as.extend(network.map(|network| InboundSource::Network(network.name.clone())));
-        FlowClientOrDestination::Client(InboundClient { address, known_as })
+        FlowClientOrDestination::Client(InboundClient {
+            address,
+            matching_sources: known_as,
+        })
     }
 
     pub fn tenants(&self) -> BTreeSet<&TenantName> {
-        self.served.tenants()
+        self.managed_networks.tenants()
     }
 
     /// Returns the tenants in which some container has an access list.

@@ -34,7 +34,7 @@ pub fn setting_and_permission_findings(
     for ((key, value), (_, explicit_value)) in entries.zip(options.name_value_pairs()) {
         let source = match (&value, explicit_value) {
             (_, Some(_)) => name_flag_or_env_that_set_option(key),
-            (Some(_), None) => file.places.get(key).cloned().unwrap_or_default(),
+            (Some(_), None) => file.option_sources.get(key).cloned().unwrap_or_default(),
             (None, None) => "default".into(),
         };
         let Some(value) = value
@@ -53,7 +53,7 @@ pub fn setting_and_permission_findings(
         permission_check::find_readable_keys_and_writable_paths(file, paths, &program).into_iter();
     findings.extend(exposed.map(|exposure| {
         FindingCode::HostSetup
-            .finding("permissions", exposure.what)
+            .finding("permissions", exposure.problem)
             .with_fix(exposure.fix)
     }));
     findings

@@ -290,7 +290,7 @@ pub(super) fn find_own_host_and_store_faults(
 ) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     let mut add = |code, detail: &str, hint: &str| {
-        findings.push(new_finding_for_host(code, &membership.name, detail, hint))
+        findings.push(new_finding_for_host(code, &membership.name, detail, hint));
     };
 
     let host_addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;

@@ -143,7 +143,7 @@ fn probe_tunnel_to_host(number: u16, mtu: u32, measure: bool) -> HostTunnelProbe
         small: true,
         full,
         tcp: reachability::probe_tcp_port(SocketAddr::new(next_hop, CLOSED_PROBE_PORT))
-            != TcpProbeResult::Silence,
+            != TcpProbeResult::NoReply,
         round_trip_ms: Some((round_trip.as_secs_f64() * 1e6).round() / 1e3),
         lost_percent: if full && measure {
             reachability::measure_loss_percent(next_hop, round_trip)

@@ -108,7 +108,7 @@ pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
     // Even without a majority, make one short attempt: a manager that this host cannot reach may
     // still reach the other managers.
     let has_majority = accepted.iter().nth(managers.len() / 2).is_some();
-    remote.access.answer_within = Some(if has_majority {
+    remote.access.probe_timeout = Some(if has_majority {
         ELECTION_TIMEOUT
     } else {
         MANAGER_CONNECT_TIMEOUT / 3

@@ -21,7 +21,7 @@ pub struct FindingCodeDefinition {
     pub severity: Severity,
     /// How long a finding must persist before it counts, because normal operation causes it
     /// briefly.
-    pub lasts: Duration,
+    pub min_duration: Duration,
     /// The codes of root causes that hide this finding, if they are on the same host and have the
     /// same subject or none.
     pub explained_by: &'static [FindingCode],
@@ -37,7 +37,7 @@ macro_rules! define_finding_codes {
         pub(super) static FINDING_CODE_RULES: &[(FindingCode, FindingCodeDefinition)] = &[$((FindingCode::$code, FindingCodeDefinition {
             check: $check,
             severity: Severity::$severity,
-            lasts: Duration::from_secs($lasts),
+            min_duration: Duration::from_secs($lasts),
             explained_by: &[$(FindingCode::$cause),*],
         })),*];
     };

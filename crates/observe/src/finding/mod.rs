@@ -215,7 +215,7 @@ mod tests {
     fn the_manual_has_each_code_with_its_severity_and_time() {
         let page = include_str!("../../../../docs/status.md");
         for (code, rule) in FINDING_CODE_RULES {
-            let kind = match (rule.severity, rule.lasts.as_secs()) {
+            let kind = match (rule.severity, rule.min_duration.as_secs()) {
                 (Severity::Warning, 0) => "warning".into(),
                 (_, 0) => "problem".into(),
                 (_, seconds) => format!("problem after {seconds} s"),

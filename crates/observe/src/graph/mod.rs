@@ -24,19 +24,19 @@ use netpipe_spec::{LinkKind, PortVlanMode};
 
 /// A graph under construction. Nodes are unique by kind and ID.
 struct GraphBuilder<'a> {
-    here: &'a str,
+    local_host: &'a str,
     nodes: BTreeMap<(NodeKind, String), GraphNode>,
     edges: Vec<GraphEdge>,
-    links: HashMap<String, GraphElementState>,
+    link_states: HashMap<String, GraphElementState>,
     /// The names of this host's Linux bridges.
     bridges: HashSet<String>,
-    served: &'a TenantAndNatNetworkList,
+    managed_networks: &'a TenantAndNatNetworkList,
     services: &'a AllServicesStatus,
 }
 
 pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     let all_records = ctx.registry()?.read_all_hosts_records()?;
-    for broken in &all_records.broken {
+    for broken in &all_records.unreadable {
         ctx.warn(broken.clone());
     }
 
@@ -49,7 +49,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     }
 
     for listed in list::local_attachments(ctx, None)? {
-        let kernel = match listed.far {
+        let kernel = match listed.peer {
             Some((_, KernelLinkState::Missing)) => KernelLinkState::Missing,
             _ => listed.kernel,
         };
@@ -59,7 +59,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     for record in all_records.attachments.records.iter().filter(is_remote) {
         builder.add_attachment_edge(record, GraphElementState::Recorded);
     }
-    for broken in all_records.attachments.broken {
+    for broken in all_records.attachments.unreadable {
         // `local_attachments` has already warned about this host's broken records.
         let owner = broken.owner.as_ref();
         if owner.is_none_or(|owner| owner.host != ctx.host) {
@@ -145,12 +145,12 @@ impl<'a> GraphBuilder<'a> {
         });
 
         Ok(Self {
-            here: &ctx.host,
+            local_host: &ctx.host,
             nodes: BTreeMap::new(),
             edges: Vec::new(),
-            links: links.collect(),
+            link_states: links.collect(),
             bridges,
-            served: managed_networks,
+            managed_networks,
             services,
         })
     }
@@ -173,7 +173,7 @@ impl<'a> GraphBuilder<'a> {
     }
 
     fn ensure_host_node(&mut self, host: &str) {
-        let is_local = host == self.here;
+        let is_local = host == self.local_host;
         let state = if is_local {
             GraphElementState::Up
         } else {
@@ -189,7 +189,7 @@ impl<'a> GraphBuilder<'a> {
 
     fn ensure_bridge_node(&mut self, host: &str, name: &str, kind: LinkKind) -> String {
         let state = match kind {
-            _ if host != self.here => GraphElementState::Recorded,
+            _ if host != self.local_host => GraphElementState::Recorded,
             // A bridge of the userspace datapath has no kernel link.
             LinkKind::Ovs => GraphElementState::Up,
             _ => self.link_state(name),
@@ -202,14 +202,14 @@ impl<'a> GraphBuilder<'a> {
     }
 
     fn link_state(&self, name: &str) -> GraphElementState {
-        self.links
+        self.link_states
             .get(name)
             .copied()
             .unwrap_or(GraphElementState::Missing)
     }
 
     fn ensure_nic_node(&mut self, host: &str, name: &str) -> String {
-        let state = if host == self.here {
+        let state = if host == self.local_host {
             self.link_state(name)
         } else {
             GraphElementState::Recorded
@@ -245,7 +245,7 @@ impl<'a> GraphBuilder<'a> {
     fn ensure_container_node(&mut self, record: &AttachmentRecord) -> String {
         let host = &record.owner.host;
         let target = record.owner.target.to_string();
-        let state = if *host == *self.here {
+        let state = if *host == *self.local_host {
             GraphElementState::Up
         } else {
             GraphElementState::Recorded
@@ -286,7 +286,7 @@ impl<'a> GraphBuilder<'a> {
                 Some(self.ensure_bridge_node(&host, link, record.kind))
             }
             LinkKind::Routed => {
-                let managed_networks = self.served;
+                let managed_networks = self.managed_networks;
                 let network = record
                     .network
                     .as_ref()
@@ -330,7 +330,7 @@ impl<'a> GraphBuilder<'a> {
             _ => parent,
         };
         if let Some(peer) = record.peer_view() {
-            edge.kind = EdgeKind::Wire;
+            edge.kind = EdgeKind::VethPair;
             edge.to = Some(self.ensure_container_node(&peer));
             edge.peer_ifname = Some(peer.owner.ifname.to_string());
             edge.peer_addresses = to_strings(&peer.addresses);
@@ -386,7 +386,8 @@ impl<'a> GraphBuilder<'a> {
             .filter(|node| node.kind == NodeKind::Container)
         {
             let mut edges = self.edges.iter().filter(|edge| {
-                let is_peer_end = edge.kind == EdgeKind::Wire && edge.to.as_ref() == Some(&node.id);
+                let is_peer_end =
+                    edge.kind == EdgeKind::VethPair && edge.to.as_ref() == Some(&node.id);
                 edge.from == node.id || is_peer_end
             });
             if edges.all(|edge| edge.state == GraphElementState::Missing) {

@@ -142,11 +142,13 @@ pub enum EdgeKind {
     #[default]
     Attachment,
     /// A veth pair between two containers.
-    Wire,
+    #[serde(rename = "wire")]
+    VethPair,
     Port,
     Tunnel,
     /// From a router's network to the bridge VLAN that carries the network.
-    Leg,
+    #[serde(rename = "leg")]
+    RouterVlanLink,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]

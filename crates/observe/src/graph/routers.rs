@@ -14,8 +14,8 @@ use netpipe_tenants::lookup::{host_needs_tenant_router, open_router_netns};
 /// Adds this host's managed networks, including those without containers, and the uplinks of all
 /// hosts' routers.
 pub(super) fn add_routers_and_uplinks(ctx: &Context, builder: &mut GraphBuilder<'_>) {
-    let local_host = builder.here;
-    let managed_networks = builder.served;
+    let local_host = builder.local_host;
+    let managed_networks = builder.managed_networks;
 
     for tenant in managed_networks.tenants() {
         let state = match open_router_netns(ctx, tenant) {
@@ -112,7 +112,7 @@ impl GraphBuilder<'_> {
         } else {
             LinkKind::Bridge
         };
-        self.ensure_bridge_node(self.here, name, kind)
+        self.ensure_bridge_node(self.local_host, name, kind)
     }
 
     fn add_vlan_link_edge(&mut self, ctx: &Context, from: &str, network: &TenantOrNatNetwork) {
@@ -123,7 +123,7 @@ impl GraphBuilder<'_> {
         let name = network.name.as_str();
         let vlan_link = names::vlan_link_ifname(&network.name);
         let bridge = self.ensure_network_bridge_node(ctx, bridge.as_str());
-        let to = self.ensure_vlan_node(&bridge, self.here, &vlan.to_string(), Some(name));
+        let to = self.ensure_vlan_node(&bridge, self.local_host, &vlan.to_string(), Some(name));
         let state = self.link_state(vlan_link.as_str());
         self.edges.push(GraphEdge {
             ifname: Some(vlan_link.to_string()),
@@ -135,7 +135,7 @@ impl GraphBuilder<'_> {
                 .collect(),
             vlan: Some(vlan.to_string()),
             network: Some(name.to_owned()),
-            ..GraphEdge::new(EdgeKind::Leg, from, &to, state)
+            ..GraphEdge::new(EdgeKind::RouterVlanLink, from, &to, state)
         });
     }
 

@@ -13,10 +13,10 @@ impl GraphBuilder<'_> {
         let mut hosts =
             BTreeSet::from_iter(service.backends.iter().map(|backend| backend.host.as_str()));
         if hosts.is_empty() {
-            hosts.insert(self.here);
+            hosts.insert(self.local_host);
         }
 
-        let managed_networks = self.served;
+        let managed_networks = self.managed_networks;
         let network = service
             .network
             .as_ref()
@@ -25,7 +25,7 @@ impl GraphBuilder<'_> {
         for host in hosts {
             let state = match service.healthy_backends().next() {
                 None => GraphElementState::Down,
-                Some(_) if host == self.here => GraphElementState::Up,
+                Some(_) if host == self.local_host => GraphElementState::Up,
                 Some(_) => GraphElementState::Recorded,
             };
             self.ensure_host_node(host);

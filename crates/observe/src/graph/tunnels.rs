@@ -94,9 +94,9 @@ pub(super) fn list_ends_of_all_hosts(
     let mut ends = Vec::new();
     let local_records = tunnel::list_recorded_and_unrecorded_ovs(ctx)?;
     for entry in tunnel::list_recorded_and_foreign(ctx)? {
-        let ovs_port_is_up = entry.port.as_ref().map(|port| port.error.is_none());
+        let ovs_port_is_up = entry.ovs_port.as_ref().map(|port| port.error.is_none());
         let state = match entry
-            .found
+            .kernel_tunnel
             .as_ref()
             .map(|kernel_tunnel| kernel_tunnel.link.up)
             .or(ovs_port_is_up)

@@ -108,7 +108,7 @@ pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -
 
     let to_finding = |code: FindingCode, report: UnrepairedProblemReport, fix: &str| Finding {
         has_lasted: report.kind != "store"
-            && report.since + code.definition().lasts.as_secs() < unix_now_secs(),
+            && report.since + code.definition().min_duration.as_secs() < unix_now_secs(),
         fix: report.hint.or_else(|| Some(fix.into())),
         ..code.finding(report.name, report.detail)
     };

@@ -70,7 +70,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
             // A stopped container that still has attachments is reported as a difference from the
             // records instead.
             Ok(ContainerRunState::Stopped) if attachments.is_empty() => {
-                stopped.push(container.name)
+                stopped.push(container.name);
             }
             Ok(ContainerRunState::Running(..))
                 if attachments.is_empty() && container.endpoints.is_empty() =>
@@ -176,7 +176,7 @@ fn crashed_or_unhealthy_finding(
                 format!("resolve it, {start_hint}"),
             )
         }
-        ContainerRunState::Ended(code) => {
+        ContainerRunState::Exited(code) => {
             let problem = format!("has ended with exit code {code}, and is not restarted");
             (
                 FindingCode::ContainerFailed,

@@ -14,10 +14,10 @@ const NEW_PROBLEM_WINDOW: (Duration, usize) = (Duration::from_secs(10), 4);
 #[derive(Default)]
 pub struct ProblemDebouncer {
     /// When each problem was first seen, in an unbroken series of rounds.
-    since: BTreeMap<FindingId, Duration>,
-    looks: usize,
+    first_seen: BTreeMap<FindingId, Duration>,
+    rounds: usize,
     /// The time of the latest round whose new problems extend the wait.
-    admitted: Duration,
+    last_admitted_round: Duration,
 }
 
 impl ProblemDebouncer {
@@ -40,25 +40,29 @@ impl ProblemDebouncer {
         let is_partial = findings
             .iter()
             .any(|finding| incomplete_codes.contains(&finding.code));
-        self.looks += 1;
-        if is_partial || now <= NEW_PROBLEM_WINDOW.0 || self.looks <= NEW_PROBLEM_WINDOW.1 {
-            self.admitted = now;
+        self.rounds += 1;
+        if is_partial || now <= NEW_PROBLEM_WINDOW.0 || self.rounds <= NEW_PROBLEM_WINDOW.1 {
+            self.last_admitted_round = now;
         }
 
-        (self.since).retain(|id, _| {
+        (self.first_seen).retain(|id, _| {
             is_partial
                 || findings
                     .iter()
                     .any(|finding| finding.is_problem() && finding.id() == *id)
         });
         for problem in findings.iter().filter(|finding| finding.is_problem()) {
-            let since = *self.since.entry(problem.id()).or_insert(now);
-            if problem.has_lasted || since + problem.code?.definition().lasts <= now {
+            let since = *self.first_seen.entry(problem.id()).or_insert(now);
+            if problem.has_lasted || since + problem.code?.definition().min_duration <= now {
                 return None;
             }
         }
 
-        if self.since.values().any(|since| *since <= self.admitted) {
+        if self
+            .first_seen
+            .values()
+            .any(|since| *since <= self.last_admitted_round)
+        {
             return Some(now.clamp(Duration::from_millis(300), Duration::from_secs(2)));
         }
 

@@ -11,7 +11,7 @@ pub fn check_tenant_exits_usable(ctx: &Context) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for report in diagnose::diagnose_exits_on_this_host(ctx, None)? {
         let tenant = report.tenant;
-        let routes = report.ways.join(", and ");
+        let routes = report.egress_paths.join(", and ");
         if !routes.is_empty() {
             findings.push(
                 Finding::ok(CHECK_NAME, format!("tenant `{tenant}` leaves {routes}"))
@@ -22,7 +22,7 @@ pub fn check_tenant_exits_usable(ctx: &Context) -> Result<Vec<Finding>> {
         for fault in report.faults {
             findings.push(
                 FindingCode::ExitDown
-                    .finding(&tenant, fault.what)
+                    .finding(&tenant, fault.message)
                     .with_fix(fault.hint),
             );
         }
@@ -30,7 +30,7 @@ pub fn check_tenant_exits_usable(ctx: &Context) -> Result<Vec<Finding>> {
         // A DNS issue is only informational, because the containers may have their own DNS servers.
         if let Some(issue) = report.dns {
             findings.push(
-                Finding::info(CHECK_NAME, issue.what)
+                Finding::info(CHECK_NAME, issue.message)
                     .with_fix(issue.hint)
                     .always_shown(),
             );

@@ -29,7 +29,7 @@ pub fn find_blocked_traffic(ctx: &Context, has_store: bool) -> Result<Vec<Findin
 
     // Without a bridge, check a placeholder bridge. Its findings are hidden by default, because
     // they concern only a bridge that may be added later.
-    let blockers_without_bridge = bridges.is_empty().then(|| collector.found.clone());
+    let blockers_without_bridge = bridges.is_empty().then(|| collector.blockers.clone());
     if bridges.is_empty() {
         bridges.insert("BRIDGE".to_owned(), Vec::new());
     }
@@ -38,7 +38,7 @@ pub fn find_blocked_traffic(ctx: &Context, has_store: bool) -> Result<Vec<Findin
         collector.check_dhcp(&name)?;
     }
 
-    let blocked = collector.found.into_iter().map(|blocker| {
+    let blocked = collector.blockers.into_iter().map(|blocker| {
         let is_used = blockers_without_bridge
             .as_ref()
             .is_none_or(|blockers| blockers.contains(&blocker));

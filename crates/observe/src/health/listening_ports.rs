@@ -71,9 +71,9 @@ fn find_port_without_listener(
     let all_closed = closed.len() == published.len();
     if let Some(mapping) = closed
         .iter()
-        .find(|mapping| all_closed || is_mixed_up(mapping.host))
+        .find(|mapping| all_closed || is_mixed_up(mapping.host_port))
     {
-        return Some((mapping.port, "it publishes"));
+        return Some((mapping.container_port, "it publishes"));
     }
 
     // Skip a container without listeners: a worker may share a server's labels. An entry without

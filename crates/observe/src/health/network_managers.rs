@@ -38,7 +38,7 @@ fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerA
         bridge.records_bridge_itself() && !bridges_with_moved_addresses.contains(&bridge.name)
     });
     for bridge in &bridges {
-        for nic in bridge.made.iter().flat_map(|created| &created.ports) {
+        for nic in bridge.config.iter().flat_map(|created| &created.ports) {
             advice.extend(port::build_unmanage_advice_by_nic_name(
                 ctx,
                 &bridge.name,

@@ -80,7 +80,7 @@ pub fn check_port_conflicts_and_default_route(ctx: &Context) -> Result<Vec<Findi
             .iter()
             .flat_map(|record| std::iter::repeat(record).zip(&record.publish))
         {
-            let port = mapping.host;
+            let port = mapping.host_port;
             let target = &record.owner.target;
             let is_translated = dnat_ports.contains(&(to_l4_protocol(protocol) as u8, port, port));
             if mapping.protocol == protocol && mapping.address.is_none() && is_translated {

@@ -35,7 +35,12 @@ pub fn check_backends_and_drained_hosts(services: &AllServicesStatus) -> Vec<Fin
 /// discovery client.
 pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
     let mut clients = ctx.registry()?.attachments_with_listing()?;
-    clients.retain(|client| client.listing.as_ref().is_some_and(|listing| listing.asks));
+    clients.retain(|client| {
+        client
+            .listing
+            .as_ref()
+            .is_some_and(|listing| listing.uses_discovery)
+    });
     if clients.is_empty() {
         return Ok(Vec::new());
     }

@@ -112,14 +112,14 @@ fn check_systemd_units(paths: &SetupPaths, has_member: bool) -> Vec<Finding> {
             None
         };
 
-        let is_used = |unit: &UnitStatus| unit.is_enabled() || unit.active != "inactive";
+        let is_used = |unit: &UnitStatus| unit.is_enabled() || unit.active_state != "inactive";
         if name == MEMBER_UNIT && !has_member && !unit.as_ref().is_some_and(is_used) {
             return None;
         }
 
         let file_finding =
             (name != AGENT_SOCKET_UNIT).then(|| check_file_and_its_program_exist(name, &path));
-        match unit.filter(|unit| unit.load != "not-found") {
+        match unit.filter(|unit| unit.load_state != "not-found") {
             Some(unit) if unit.is_masked() => Some(unit_state_to_finding(&unit)),
             Some(unit) => file_finding
                 .filter(|finding| finding.status == FindingStatus::Warn)
@@ -142,10 +142,10 @@ fn check_systemd_units(paths: &SetupPaths, has_member: bool) -> Vec<Finding> {
 
 fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
     let name = unit.name;
-    let state = format!("{}, {}", unit.file, unit.active);
+    let state = format!("{}, {}", unit.unit_file_state, unit.active_state);
     let (suffix, fix) = match unit {
         _ if unit.is_masked() => ("", format!("systemctl unmask {name} && {SETUP_HINT}")),
-        _ if !unit.is_active() && unit.active != "inactive" => (
+        _ if !unit.is_active() && unit.active_state != "inactive" => (
             "",
             format!("fix the error that `journalctl -e -u {name}` says, and run `{SETUP_HINT}`"),
         ),
@@ -171,7 +171,7 @@ fn check_engine_reads_cdi(engine: &EngineInfo, paths: &SetupPaths) -> Finding {
 
     let file = paths.cdi_spec_file();
     let spec_dir = file.parent().and_then(|path| path.canonicalize().ok());
-    let CdiSupport::In(search_dirs) = engine.cdi_support() else {
+    let CdiSupport::EnabledIn(search_dirs) = engine.cdi_support() else {
         return Finding::ok(DEVICES_CHECK_NAME, support);
     };
     let is_spec_dir = |path: &Path| path.canonicalize().ok() == spec_dir;

@@ -172,7 +172,7 @@ fn check_records_against_kernel(
         let is_unused = match diff.remedy {
             Some(DriftRemedy::Start(_)) => true,
             Some(DriftRemedy::Prune) => matches!(target, Some(Target::Container(_))),
-            _ => is_transient || diff.may_be_meant,
+            _ => is_transient || diff.may_be_intentional,
         };
 
         let name = target.filter(|_| is_unused).map(ToString::to_string);

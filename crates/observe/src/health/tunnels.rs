@@ -30,12 +30,12 @@ pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Find
     let to_finding = |fault: TunnelFault| {
         let finding = match (fault.is_risk, fault.lost_host) {
             (true, Some(host)) => FindingCode::TunnelSilent
-                .finding("", fault.what)
+                .finding("", fault.detail)
                 .with_default_host(&host),
-            (true, None) => FindingCode::TunnelAtRisk.finding(fault.subject, fault.what),
-            (_, None) => FindingCode::TunnelBroken.finding(fault.subject, fault.what),
+            (true, None) => FindingCode::TunnelAtRisk.finding(fault.subject, fault.detail),
+            (_, None) => FindingCode::TunnelBroken.finding(fault.subject, fault.detail),
             (_, Some(host)) => FindingCode::HostUnreachable
-                .finding("", fault.what)
+                .finding("", fault.detail)
                 .with_default_host(&host),
         };
         finding.with_check_name("tunnels").with_fix(fault.hint)
@@ -96,7 +96,7 @@ fn probe_for_loops_and_broken_tunnels(
     // Skip links that are missing or down, which the comparison with the records reports.
     tunnel_remotes.retain(|remote| match remote.port {
         Some((_, port)) => port.link.iter().all(|link| link.up),
-        None => remote.ours.record.bridge.is_none(),
+        None => remote.local_end.record.bridge.is_none(),
     });
 
     let bridges = Vec::from_iter(snapshot.bridges.values());
@@ -109,7 +109,7 @@ fn probe_for_loops_and_broken_tunnels(
             Some(
                 remote
                     .find_fault()?
-                    .with_subject(remote.ours.record.name.as_str()),
+                    .with_subject(remote.local_end.record.name.as_str()),
             )
         });
         (faults, loops.join().unwrap_or_default())
@@ -120,12 +120,12 @@ fn probe_for_loops_and_broken_tunnels(
         return loops;
     }
 
-    tunnel_remotes.dedup_by_key(|remote| &remote.ours.record.name);
+    tunnel_remotes.dedup_by_key(|remote| &remote.local_end.record.name);
     for (tunnel, (bridge, _)) in tunnel_remotes
         .iter()
-        .filter_map(|remote| Some((remote.ours, remote.port?)))
+        .filter_map(|remote| Some((remote.local_end, remote.port?)))
     {
-        let mut vlans = snapshot.site.used_vlans(tunnel);
+        let mut vlans = snapshot.topology.used_vlans(tunnel);
         vlans.insert(tunnel.vlan_ids().last().unwrap_or(DEFAULT_VLAN));
         let fault = vlans.into_iter().find_map(|vlan| {
             if bridge.link.stp {
@@ -162,12 +162,12 @@ fn predict_loop_from_records(
     snapshot: &TunnelAndBridgeSnapshot,
     start: HostBridgeVlan<'_>,
 ) -> Option<TunnelFault> {
-    let reached =
-        Some(snapshot.site.simulate_broadcast(start)).filter(|reached| reached.contains(&start))?;
+    let reached = Some(snapshot.topology.simulate_broadcast(start))
+        .filter(|reached| reached.contains(&start))?;
     let registry = ctx.registry().ok()?;
     let created_config = |segment: &HostBridgeVlan<'_>| {
         let key = keys::bridge_key(segment.0, segment.1?);
-        registry.get_record::<BridgeRecord>(&key).ok()??.made
+        registry.get_record::<BridgeRecord>(&key).ok()??.config
     };
 
     let hosts = join_with_commas(BTreeSet::from_iter(reached.iter().map(|segment| segment.0)));

@@ -29,7 +29,7 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
         return Ok(Vec::new());
     }
 
-    let range = managed_networks.uplinks;
+    let range = managed_networks.snat_range;
     let mut netlink = ctx.open_host_netlink()?;
     let rules = policy_routing::list_rules_except_tenant_exits(&mut netlink)
         .or_fail_with(|| "cannot read the routing rules".into())?;
@@ -124,7 +124,7 @@ fn find_ip_rules_on_pre_nat_subnets(
             let uplink = names::host_uplink_ifname(number);
             let ipv6 = from.is_ipv6();
             let translated_ip = managed_networks
-                .uplinks
+                .snat_range
                 .tenant_address(number, IpFamily::from_is_ipv6(ipv6));
             let covers_tenant = |other: &RoutingRule| {
                 (other.ipv6, other.table) == (ipv6, rule.table)

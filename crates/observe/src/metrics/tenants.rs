@@ -23,10 +23,10 @@ struct TenantMetrics<'a> {
     has_router: Option<bool>,
     /// The statistics of the host's end of the tenant's uplink.
     uplink: Option<&'a InterfaceStats>,
-    counts: Option<RouterConntrackCounters>,
+    router_counters: Option<RouterConntrackCounters>,
     max_connections: u32,
     /// The number of connections that the host dropped because the tenant opened them too fast.
-    too_fast: u64,
+    rate_limited: u64,
 }
 
 /// Appends the metrics of published ports, access lists and tenants. Appends nothing on a host
@@ -65,7 +65,7 @@ pub(super) fn append_metrics(
     let name = "netpipe_tenant_dropped_packets_total";
     let help = "Packets that the rules in a tenant's router have dropped.";
     text.write_metric_family(MetricKind::Counter, name, help, &tenants, |tenant| {
-        Some(tenant.counts.as_ref()?.dropped)
+        Some(tenant.router_counters.as_ref()?.dropped)
     });
     append_conntrack_metrics(&tenants, text);
 
@@ -100,7 +100,7 @@ fn append_conntrack_metrics(
     let help =
         "Connections that a tenant's router tracks, also closed ones and those within the tenant.";
     text.write_metric_family(MetricKind::Gauge, name, help, tenants, |tenant| {
-        Some(tenant.counts.as_ref()?.usage?.entries)
+        Some(tenant.router_counters.as_ref()?.usage?.entries)
     });
     let name = "netpipe_tenant_max_connections";
     let help = "The limit on a tenant's open connections from this host to external networks.";
@@ -110,7 +110,7 @@ fn append_conntrack_metrics(
     let name = "netpipe_tenant_refused_connections_total";
     let help = "Attempts to connect that this limit has dropped.";
     text.write_metric_family(MetricKind::Counter, name, help, tenants, |tenant| {
-        Some(tenant.counts.as_ref()?.refused + tenant.too_fast)
+        Some(tenant.router_counters.as_ref()?.refused + tenant.rate_limited)
     });
 
     if let Some(usage) = conntrack::read_table_usage() {
@@ -156,7 +156,7 @@ fn collect_tenant_metrics<'a>(
             });
 
         let metrics = TenantMetrics {
-            too_fast: managed_networks
+            rate_limited: managed_networks
                 .tenant_uplink_name(name)
                 .and_then(|uplink| drops_by_uplink.get(uplink.as_str()).copied())
                 .unwrap_or(0),
@@ -164,7 +164,7 @@ fn collect_tenant_metrics<'a>(
             containers: targets.get(name).map_or(0, BTreeSet::len),
             has_router,
             uplink,
-            counts: router.as_ref().and_then(RouterConntrackCounters::read),
+            router_counters: router.as_ref().and_then(RouterConntrackCounters::read),
             max_connections: limits.max_connections(name),
         };
         (
@@ -183,8 +183,8 @@ fn append_published_ports_gauge(
         attachment.record.publish.iter().map(move |port| {
             let address = port.address.map(|ip| ip.to_string());
             let mut labels = labels.with_label("address", &address.unwrap_or_default());
-            labels.add("host_port", &port.host.to_string());
-            labels.add("port", &port.port.to_string());
+            labels.add("host_port", &port.host_port.to_string());
+            labels.add("port", &port.container_port.to_string());
             labels.add("protocol", port.protocol.as_str());
             (labels, port.count)
         })

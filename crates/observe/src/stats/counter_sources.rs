@@ -24,7 +24,7 @@ use netpipe_sys::procfile::OpenFileCache;
 /// This host's attachment records, indexed by target and interface name.
 #[derive(Debug, Default)]
 pub(super) struct AttachmentsByTarget {
-    all: HashMap<String, HashMap<String, AttachmentRecord>>,
+    records: HashMap<String, HashMap<String, AttachmentRecord>>,
     targets: Vec<Target>,
     /// The recorded containers by their ids.
     containers: HashMap<String, Target>,
@@ -50,14 +50,14 @@ impl AttachmentsByTarget {
 
     fn add(&mut self, record: AttachmentRecord) {
         let target = record.owner.target.to_string();
-        if !self.all.contains_key(&target) {
+        if !self.records.contains_key(&target) {
             self.targets.push(record.owner.target.clone());
         }
         if let Some(id) = &record.container {
             self.containers
                 .insert(id.clone(), record.owner.target.clone());
         }
-        self.all
+        self.records
             .entry(target)
             .or_default()
             .insert(record.owner.ifname.to_string(), record);
@@ -65,7 +65,7 @@ impl AttachmentsByTarget {
 
     /// Returns whether netpipe attached `target` to this network of its engine.
     pub fn is_attached_to_engine_network(&self, target: &str, network: &str) -> bool {
-        self.all
+        self.records
             .get(target)
             .into_iter()
             .flatten()
@@ -77,17 +77,20 @@ impl AttachmentsByTarget {
     /// netpipe publishes.
     pub fn merge_published_ports(&self, target: &str, mut listed: Vec<String>) -> Vec<String> {
         let mut published: Vec<&PortMapping> = self
-            .all
+            .records
             .get(target)
             .into_iter()
             .flatten()
             .flat_map(|(_, record)| &record.publish)
             .collect();
         published.retain(|mapping| {
-            let suffix = format!(":{}->{}/{}", mapping.host, mapping.port, mapping.protocol);
+            let suffix = format!(
+                ":{}->{}/{}",
+                mapping.host_port, mapping.container_port, mapping.protocol
+            );
             !listed.iter().any(|text| text.ends_with(&suffix))
         });
-        published.sort_by_key(|mapping| mapping.host);
+        published.sort_by_key(|mapping| mapping.host_port);
 
         listed.extend(published.iter().filter_map(|mapping| {
             let text = mapping.to_string();
@@ -98,7 +101,7 @@ impl AttachmentsByTarget {
     }
 
     pub fn find_attachment(&self, target: &str, ifname: &str) -> Option<&AttachmentRecord> {
-        self.all.get(target)?.get(ifname)
+        self.records.get(target)?.get(ifname)
     }
 }
 
@@ -110,7 +113,7 @@ pub(super) struct ContainerCounterSource {
     pub key: String,
     /// The name to show if no engine lists the container.
     pub target: Option<String>,
-    pub group: Option<PathBuf>,
+    pub cgroup: Option<PathBuf>,
     /// The /proc directory of one of the container's processes. `None` if its network namespace is
     /// counted elsewhere.
     process: Option<PathBuf>,
@@ -216,7 +219,7 @@ fn find_container_cgroups_and_procs(
         let source = ContainerCounterSource {
             target: recorded.or_else(|| key.starts_with("cgroup:").then(|| key.clone())),
             key: key.clone(),
-            group: Some(group),
+            cgroup: Some(group),
             process: process
                 .filter(|(_, netns)| counted_netns.insert(*netns))
                 .map(|(process, _)| process),
@@ -243,7 +246,7 @@ pub(super) fn find_cgroups_and_namespaces(
             let source = ContainerCounterSource {
                 key: key.clone(),
                 target: Some(key.clone()),
-                group: None,
+                cgroup: None,
                 process: None,
                 netns: Some(resolved_target.netns),
             };
@@ -259,7 +262,7 @@ pub(super) struct ContainerCounterSample {
     pub usage: Option<CgroupUsage>,
     pub counters: Vec<InterfaceCounters>,
     /// Whether all counters were read, not only processor time.
-    pub is_close: bool,
+    pub is_detailed: bool,
 }
 
 impl ContainerCounterSample {
@@ -281,9 +284,9 @@ impl ContainerCounterSample {
 
 #[derive(Debug)]
 pub(super) struct CounterSnapshot {
-    pub at: Instant,
+    pub taken_at: Instant,
     pub host: HostCounterSample,
-    pub all: HashMap<String, ContainerCounterSample>,
+    pub containers: HashMap<String, ContainerCounterSample>,
 }
 
 impl CounterSnapshot {
@@ -304,13 +307,13 @@ impl CounterSnapshot {
         let read_sample = |source: &ContainerCounterSource| {
             if is_detailed(&source.key) {
                 ContainerCounterSample {
-                    usage: source.group.as_ref().map(read_usage),
+                    usage: source.cgroup.as_ref().map(read_usage),
                     counters: source.read_interface_counters(),
-                    is_close: true,
+                    is_detailed: true,
                 }
             } else {
                 ContainerCounterSample {
-                    usage: source.group.as_ref().map(|group| CgroupUsage {
+                    usage: source.cgroup.as_ref().map(|group| CgroupUsage {
                         cpu: controllers.read_cpu_time(files, group),
                         ..CgroupUsage::default()
                     }),
@@ -327,23 +330,23 @@ impl CounterSnapshot {
             read_host,
         );
         Self {
-            all: samples.into_iter().collect(),
+            containers: samples.into_iter().collect(),
             host,
-            at: taken_at,
+            taken_at,
         }
     }
 
     pub fn contains_source(&self, key: &str) -> bool {
-        self.all.contains_key(key)
+        self.containers.contains_key(key)
     }
 
     /// Returns whether `before` is old enough for rates, and has every counter of this sample with
     /// no reset in between.
     pub fn can_compute_rates_from(&self, before: &Self) -> bool {
-        self.at - before.at >= MIN_SAMPLE_INTERVAL
-            && self.all.iter().all(|(key, now)| {
+        self.taken_at - before.taken_at >= MIN_SAMPLE_INTERVAL
+            && self.containers.iter().all(|(key, now)| {
                 before
-                    .all
+                    .containers
                     .get(key)
                     .is_some_and(|earlier| now.has_no_reset_since(earlier))
             })
@@ -352,8 +355,12 @@ impl CounterSnapshot {
     /// Fills in the counters that were not read in this sample with their values from the previous
     /// sample.
     pub fn carry_over_unread_counters(&mut self, before: &Self) {
-        for (key, sample) in self.all.iter_mut().filter(|(_, sample)| !sample.is_close) {
-            let Some(before) = before.all.get(key) else {
+        for (key, sample) in self
+            .containers
+            .iter_mut()
+            .filter(|(_, sample)| !sample.is_detailed)
+        {
+            let Some(before) = before.containers.get(key) else {
                 continue;
             };
             sample.counters.clone_from(&before.counters);

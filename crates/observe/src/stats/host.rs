@@ -247,7 +247,8 @@ fn read_interface_stats(
                 .to_string(),
         )
     };
-    let is_host_end = |link: &Link| link.peer_elsewhere && link.kind.as_deref() == Some("veth");
+    let is_host_end =
+        |link: &Link| link.peer_in_other_netns && link.kind.as_deref() == Some("veth");
 
     let host_links = links
         .iter()

@@ -96,26 +96,26 @@ pub(super) fn read_if_recent(ctx: &Context) -> Option<CounterSnapshot> {
         let sample = ContainerCounterSample {
             usage,
             counters: saved_to_counters(saved.interfaces),
-            is_close: true,
+            is_detailed: true,
         };
         (key, sample)
     });
 
     Some(CounterSnapshot {
-        at: Instant::now().checked_sub(age)?,
+        taken_at: Instant::now().checked_sub(age)?,
         host: HostCounterSample {
             ticks: saved.ticks,
             processors: 1,
             counters: saved_to_counters(saved.host),
         },
-        all: samples.collect(),
+        containers: samples.collect(),
     })
 }
 
 /// Saves a sample for the next command. Errors are ignored: the next command then takes two samples
 /// itself.
 pub(super) fn write_to_cache_file(ctx: &Context, snapshot: &CounterSnapshot) {
-    let containers = snapshot.all.iter().map(|(key, sample)| {
+    let containers = snapshot.containers.iter().map(|(key, sample)| {
         let usage = sample
             .usage
             .as_ref()
@@ -129,7 +129,7 @@ pub(super) fn write_to_cache_file(ctx: &Context, snapshot: &CounterSnapshot) {
     };
     let saved = SavedSample {
         boot: boot.to_owned(),
-        at: now.saturating_sub(snapshot.at.elapsed()),
+        at: now.saturating_sub(snapshot.taken_at.elapsed()),
         ticks: snapshot.host.ticks,
         host: counters_to_saved(&snapshot.host.counters),
         used: containers.collect(),

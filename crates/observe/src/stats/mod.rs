@@ -85,10 +85,10 @@ pub struct ContainerStats {
     pub usage: Option<ContainerResourceUsage>,
     pub interfaces: Vec<InterfaceStats>,
     #[serde(skip)]
-    pub used: Option<CgroupUsage>,
+    pub cgroup_usage: Option<CgroupUsage>,
     /// The container's cgroup, relative to the root of each hierarchy.
     #[serde(skip)]
-    pub group: Option<PathBuf>,
+    pub cgroup: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -197,22 +197,22 @@ pub struct StatsSampler<'a> {
     targets: Vec<Target>,
     controllers: CgroupControllerMounts,
     files: Arc<OpenFileCache>,
-    before: Option<CounterSnapshot>,
+    previous: Option<CounterSnapshot>,
     /// A sample taken while the engines were queried.
-    early: Option<CounterSnapshot>,
+    early_sample: Option<CounterSnapshot>,
     /// The containers for which all counters are read; for the rest, only CPU time is read. `None`
     /// means all containers.
-    closely: Option<HashSet<String>>,
-    purpose: SamplingMode,
+    detailed_containers: Option<HashSet<String>>,
+    mode: SamplingMode,
     /// The cached container inventory, for callers that sample every second.
-    keeps: Option<InventoryCache>,
-    has_asked: bool,
+    inventory_cache: Option<InventoryCache>,
+    queried_engines: bool,
 }
 
 /// The latest container inventory, and a monitor for the link events that invalidate it.
 struct InventoryCache {
     events: LinkMonitor,
-    known: Option<(Instant, ContainerInventory)>,
+    inventory: Option<(Instant, ContainerInventory)>,
 }
 
 /// The maximum age of a cached inventory. A container without a network causes no link event, so it
@@ -228,12 +228,12 @@ impl<'a> StatsSampler<'a> {
             targets,
             controllers,
             files: Arc::default(),
-            before: None,
-            early: None,
-            closely: None,
-            purpose: SamplingMode::Stats,
-            keeps: None,
-            has_asked: false,
+            previous: None,
+            early_sample: None,
+            detailed_containers: None,
+            mode: SamplingMode::Stats,
+            inventory_cache: None,
+            queried_engines: false,
         })
     }
 
@@ -243,11 +243,11 @@ impl<'a> StatsSampler<'a> {
         let events = LinkMonitor::subscribe().or_fail_with(|| "cannot hear of links".into())?;
         let cache = Some(InventoryCache {
             events,
-            known: None,
+            inventory: None,
         });
         Ok(Self {
-            keeps: cache,
-            purpose: SamplingMode::Screen,
+            inventory_cache: cache,
+            mode: SamplingMode::Screen,
             files: Arc::new(OpenFileCache::new_with_raised_fd_limit()),
             ..Self::new(ctx, Vec::new())?
         })
@@ -257,7 +257,7 @@ impl<'a> StatsSampler<'a> {
     pub fn without_rates(ctx: &'a Context, files: &Arc<OpenFileCache>) -> Result<Self> {
         Ok(Self {
             files: Arc::clone(files),
-            purpose: SamplingMode::Metrics,
+            mode: SamplingMode::Metrics,
             ..Self::new(ctx, Vec::new())?
         })
     }
@@ -265,55 +265,58 @@ impl<'a> StatsSampler<'a> {
     /// Limits full reads to these containers; the others report only processor time. `None` reads
     /// all.
     pub fn set_detailed_containers(&mut self, containers: Option<HashSet<String>>) {
-        self.closely = containers;
+        self.detailed_containers = containers;
     }
 
     /// Returns whether the last sample queried the engines.
     pub fn has_queried_engines(&self) -> bool {
-        self.has_asked
+        self.queried_engines
     }
 
     pub fn sample(&mut self) -> Result<StatsReport> {
         let cached = self.take_cached_inventory()?;
-        self.has_asked = cached.is_none();
+        self.queried_engines = cached.is_none();
         let (collected_at, inventory) = match cached {
             Some(cached) => cached,
             None => (Instant::now(), self.collect_inventory()?),
         };
 
-        let mut snapshot = match self.early.take() {
+        let mut snapshot = match self.early_sample.take() {
             Some(snapshot) => snapshot,
             None => self.read_counters(&inventory)?,
         };
-        if let Some(previous) = &self.before {
+        if let Some(previous) = &self.previous {
             snapshot.carry_over_unread_counters(previous);
         }
 
         let stats = self.build_report(
             &inventory,
-            self.before.as_ref().unwrap_or(&snapshot),
+            self.previous.as_ref().unwrap_or(&snapshot),
             &snapshot,
         );
-        if self.purpose == SamplingMode::Stats {
+        if self.mode == SamplingMode::Stats {
             last_sample::write_to_cache_file(self.ctx, &snapshot);
         }
-        self.before = Some(snapshot);
-        if let Some(cache) = &mut self.keeps {
-            cache.known = Some((collected_at, inventory));
+        self.previous = Some(snapshot);
+        if let Some(cache) = &mut self.inventory_cache {
+            cache.inventory = Some((collected_at, inventory));
         }
         stats
     }
 
     fn read_counters(&self, inventory: &ContainerInventory) -> Result<CounterSnapshot> {
-        let elapsed = self.before.as_ref().map(|previous| previous.at.elapsed());
+        let elapsed = self
+            .previous
+            .as_ref()
+            .map(|previous| previous.taken_at.elapsed());
         if let Some(remaining) =
             elapsed.and_then(|elapsed| MIN_SAMPLE_INTERVAL.checked_sub(elapsed))
         {
             self.ctx.interrupt.sleep_for(remaining)?;
         }
 
-        let detailed = self.closely.as_ref();
-        let previous = self.before.as_ref();
+        let detailed = self.detailed_containers.as_ref();
+        let previous = self.previous.as_ref();
         let is_new = |key: &str| previous.is_some_and(|previous| !previous.contains_source(key));
         let is_detailed = |key: &str| {
             let is_selected = |names: &HashSet<String>| {
@@ -326,9 +329,9 @@ impl<'a> StatsSampler<'a> {
         };
 
         let controllers = &self.controllers;
-        let mode = self.purpose;
+        let mode = self.mode;
         Ok(CounterSnapshot::read(
-            &inventory.spots,
+            &inventory.sources,
             controllers,
             mode,
             &self.files,
@@ -338,7 +341,7 @@ impl<'a> StatsSampler<'a> {
 
     /// Takes the cached inventory, if no link has changed and it is not too old.
     fn take_cached_inventory(&mut self) -> Result<Option<(Instant, ContainerInventory)>> {
-        let Some(cache) = &mut self.keeps else {
+        let Some(cache) = &mut self.inventory_cache else {
             return Ok(None);
         };
         let has_changed = cache
@@ -346,14 +349,14 @@ impl<'a> StatsSampler<'a> {
             .poll_and_discard_events()
             .or_fail_with(|| "cannot hear of links".into())?;
         Ok(cache
-            .known
+            .inventory
             .take()
             .filter(|(collected_at, _)| !has_changed && collected_at.elapsed() < INVENTORY_MAX_AGE))
     }
 
     /// Only an unfiltered `netpipe stats` lists images.
     fn should_list_images(&self) -> bool {
-        self.targets.is_empty() && self.purpose == SamplingMode::Stats
+        self.targets.is_empty() && self.mode == SamplingMode::Stats
     }
 
     /// Finds the running containers, and takes the first sample while the engines are queried.
@@ -370,33 +373,32 @@ impl<'a> StatsSampler<'a> {
 
             let groups: HashSet<_> = sources
                 .values()
-                .filter_map(|source| source.group.as_ref()?.file_name())
+                .filter_map(|source| source.cgroup.as_ref()?.file_name())
                 .collect();
             let is_live = |path: &Path| path.file_name().is_some_and(|name| groups.contains(name));
             self.files.retain_directories(is_live);
 
             let read_snapshot = || {
-                CounterSnapshot::read(
-                    &sources,
-                    &self.controllers,
-                    self.purpose,
-                    &self.files,
-                    &|_| true,
-                )
+                CounterSnapshot::read(&sources, &self.controllers, self.mode, &self.files, &|_| {
+                    true
+                })
             };
-            let elapsed = self.before.as_ref().map(|previous| previous.at.elapsed());
-            if self.before.is_none() && self.purpose != SamplingMode::Metrics {
+            let elapsed = self
+                .previous
+                .as_ref()
+                .map(|previous| previous.taken_at.elapsed());
+            if self.previous.is_none() && self.mode != SamplingMode::Metrics {
                 let now = read_snapshot();
                 match last_sample::read_if_recent(self.ctx)
                     .filter(|saved| now.can_compute_rates_from(saved))
                 {
-                    Some(saved) => (self.before, self.early) = (Some(saved), Some(now)),
-                    None => self.before = Some(now),
+                    Some(saved) => (self.previous, self.early_sample) = (Some(saved), Some(now)),
+                    None => self.previous = Some(now),
                 }
-            } else if self.closely.is_none()
+            } else if self.detailed_containers.is_none()
                 && elapsed.is_none_or(|elapsed| elapsed >= MIN_SAMPLE_INTERVAL)
             {
-                self.early = Some(read_snapshot());
+                self.early_sample = Some(read_snapshot());
             }
 
             let listings = engines::join_container_list_queries(self.ctx, queries);
@@ -407,9 +409,9 @@ impl<'a> StatsSampler<'a> {
                 .collect();
             Ok(ContainerInventory {
                 names,
-                told: listings,
-                wiring: attachments,
-                spots: sources,
+                listings,
+                attachments,
+                sources,
             })
         })
     }
@@ -445,7 +447,7 @@ impl<'a> StatsSampler<'a> {
         before: &CounterSnapshot,
         snapshot: &CounterSnapshot,
     ) -> Result<StatsReport> {
-        let seconds = (snapshot.at - before.at).as_secs_f64();
+        let seconds = (snapshot.taken_at - before.taken_at).as_secs_f64();
         let mut containers = inventory.build_container_stats(before, snapshot, seconds);
         if !self.targets.is_empty() {
             containers = self.filter_requested_containers(containers)?;
@@ -457,7 +459,7 @@ impl<'a> StatsSampler<'a> {
                 &before.host,
                 &snapshot.host,
                 seconds,
-                self.purpose,
+                self.mode,
             )?)
         } else {
             None
@@ -467,7 +469,7 @@ impl<'a> StatsSampler<'a> {
             seconds: (seconds * 1000.0).round() / 1000.0,
             host,
             images: inventory
-                .told
+                .listings
                 .iter()
                 .flat_map(EngineContainersAndImages::images_with_containers)
                 .collect(),
@@ -478,16 +480,16 @@ impl<'a> StatsSampler<'a> {
 
 /// The running containers, the sources of their counters, and their attachments.
 struct ContainerInventory {
-    told: Vec<EngineContainersAndImages>,
+    listings: Vec<EngineContainersAndImages>,
     /// Container names by id.
     names: HashMap<String, String>,
-    wiring: AttachmentsByTarget,
-    spots: CounterSourcesByContainer,
+    attachments: AttachmentsByTarget,
+    sources: CounterSourcesByContainer,
 }
 
 impl ContainerInventory {
     fn container_name(&self, key: &str) -> Option<&String> {
-        let unlisted_name = || self.spots.get(key)?.target.as_ref();
+        let unlisted_name = || self.sources.get(key)?.target.as_ref();
         self.names.get(key).or_else(unlisted_name)
     }
 
@@ -500,14 +502,14 @@ impl ContainerInventory {
         seconds: f64,
     ) -> Vec<ContainerStats> {
         let samples_of = |key: &str| UsageSamplePair {
-            now: snapshot.all.get(key),
-            before: before.all.get(key),
+            now: snapshot.containers.get(key),
+            before: before.containers.get(key),
             seconds,
         };
 
         let mut containers = Vec::new();
         let mut listed_ids = HashSet::new();
-        for listing in &self.told {
+        for listing in &self.listings {
             for listed in &listing.containers {
                 listed_ids.insert(&listed.id);
                 let samples = samples_of(&listed.id);
@@ -515,20 +517,24 @@ impl ContainerInventory {
                     &listing.engine,
                     listed.clone(),
                     &samples,
-                    &self.wiring,
+                    &self.attachments,
                 );
-                let source = self.spots.get(&listed.id);
-                container.group = source.and_then(|source| source.group.clone());
+                let source = self.sources.get(&listed.id);
+                container.cgroup = source.and_then(|source| source.cgroup.clone());
                 containers.push(container);
             }
         }
 
         let unlisted = self
-            .spots
+            .sources
             .values()
             .filter(|source| !listed_ids.contains(&source.key));
         containers.extend(unlisted.filter_map(|source| {
-            ContainerStats::from_unlisted_target(source, &samples_of(&source.key), &self.wiring)
+            ContainerStats::from_unlisted_target(
+                source,
+                &samples_of(&source.key),
+                &self.attachments,
+            )
         }));
         containers.sort_by(|a, b| a.target.cmp(&b.target));
         containers
@@ -547,7 +553,7 @@ impl UsageSamplePair<'_> {
     /// Returns whether the earlier counters were carried over from an older sample, and so give no
     /// rate.
     fn is_previous_stale(&self) -> bool {
-        self.before.is_some_and(|before| !before.is_close)
+        self.before.is_some_and(|before| !before.is_detailed)
     }
 
     fn compute_load(&self) -> Option<ContainerResourceUsage> {
@@ -632,8 +638,8 @@ impl ContainerStats {
             engine_networks,
             labels,
             usage: samples.compute_load(),
-            used: samples.now.and_then(|now| now.usage),
-            group: None,
+            cgroup_usage: samples.now.and_then(|now| now.usage),
+            cgroup: None,
         }
         .with_inferred_network()
     }
@@ -665,8 +671,8 @@ impl ContainerStats {
             target,
             state: "running".into(),
             usage: samples.compute_load(),
-            used: samples.now.and_then(|now| now.usage),
-            group: source.group.clone(),
+            cgroup_usage: samples.now.and_then(|now| now.usage),
+            cgroup: source.cgroup.clone(),
             ..Self::default()
         })
     }

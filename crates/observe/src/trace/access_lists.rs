@@ -49,19 +49,19 @@ pub struct MissingAccessEntry {
 /// A container whose access list applies to the connection, with the addresses and traffic as that
 /// list sees them.
 struct AccessListCheck<'a> {
-    member: &'a AttachmentWithAccessLists,
+    attachment: &'a AttachmentWithAccessLists,
     peer: FlowClientOrDestination,
-    ends: (IpAddr, IpAddr),
+    source_and_destination: (IpAddr, IpAddr),
     traffic: TrafficProtocolPort,
 }
 
 impl AccessListCheck<'_> {
     fn verdict(&self) -> AccessVerdict {
-        self.member.verdict_for(&self.peer, self.traffic)
+        self.attachment.verdict_for(&self.peer, self.traffic)
     }
 
     fn describe_list(&self) -> String {
-        let attachment = self.member;
+        let attachment = self.attachment;
         let direction = self.peer.direction();
         let record = &attachment.record;
         let inbound = attachment.inbound.clone();
@@ -116,13 +116,17 @@ impl AccessListCheck<'_> {
     fn ports_allowed_for_peer(&self) -> Option<Vec<PortRange>> {
         match &self.peer {
             FlowClientOrDestination::Client(client) => {
-                let entries = self.member.inbound.as_ref()?.entries_for_client(client);
+                let entries = self.attachment.inbound.as_ref()?.entries_for_client(client);
                 let ports_per_entry =
                     entries.map(|entry| (!entry.ports.is_empty()).then(|| entry.ports.clone()));
                 Some(ports_per_entry.collect::<Option<Vec<_>>>()?.concat())
             }
             FlowClientOrDestination::Destination(to) => {
-                let entries = self.member.outbound.as_ref()?.entries_for_destination(to);
+                let entries = self
+                    .attachment
+                    .outbound
+                    .as_ref()?
+                    .entries_for_destination(to);
                 entries.map(|entry| entry.ports).collect()
             }
         }
@@ -131,7 +135,11 @@ impl AccessListCheck<'_> {
     /// Returns whether an outbound list has DNS names. The kernel then allows addresses that the
     /// records do not show.
     fn has_dns_names(&self) -> bool {
-        let mut domains = self.member.outbound.iter().flat_map(|list| list.domains());
+        let mut domains = self
+            .attachment
+            .outbound
+            .iter()
+            .flat_map(|list| list.domains());
         self.peer.direction() == AccessDirection::Out && domains.next().is_some()
     }
 
@@ -161,7 +169,7 @@ impl AccessListCheck<'_> {
             }),
             AccessVerdict::Allowed if is_named => {
                 let is_refused = self
-                    .member
+                    .attachment
                     .verdict_for(&self.peer, TrafficProtocolPort::Lookup)
                     == AccessVerdict::Denied;
                 is_refused.then(|| format!("{list} allows the address, but not the name"))
@@ -176,7 +184,7 @@ impl AccessListCheck<'_> {
         let pings = (!is_denied && self.traffic != TrafficProtocolPort::Ping)
             .then_some(TrafficProtocolPort::Ping);
         let to_log_entry = |traffic: TrafficProtocolPort| {
-            let packets = match (self.member.verdict_for(&self.peer, traffic), traffic) {
+            let packets = match (self.attachment.verdict_for(&self.peer, traffic), traffic) {
                 (AccessVerdict::Allowed, _) => return None,
                 (AccessVerdict::Watched, TrafficProtocolPort::Ping) => {
                     2 * reachability::ECHO_ATTEMPTS
@@ -188,9 +196,9 @@ impl AccessListCheck<'_> {
                 (AccessVerdict::Denied, _) => reachability::TCP_PROBE_SYN_COUNT,
             };
             Some(SentTraceProbe {
-                tenant: self.member.tenant.clone(),
-                from: self.ends.0,
-                to: self.ends.1,
+                tenant: self.attachment.tenant.clone(),
+                from: self.source_and_destination.0,
+                to: self.source_and_destination.1,
                 traffic,
                 packets,
                 at: unix_now_secs(),
@@ -219,7 +227,7 @@ impl<'a> AccessListsOnPath<'a> {
         let check = self.first_with_verdict(AccessVerdict::Denied)?;
         let entry = check.peer.format_allow_entry(check.traffic);
         let hint = format!("to allow that, add this entry to the list: {entry}");
-        let at = format!("router of {}", check.member.tenant);
+        let at = format!("router of {}", check.attachment.tenant);
         Some(Blockage::new(at, check.missing_entry_message(), hint).without_drift_repair_hint())
     }
 
@@ -227,7 +235,7 @@ impl<'a> AccessListsOnPath<'a> {
     pub fn allow_pings(&self) -> bool {
         let denies = |check: &AccessListCheck<'_>| {
             check
-                .member
+                .attachment
                 .verdict_for(&check.peer, TrafficProtocolPort::Ping)
                 == AccessVerdict::Denied
         };
@@ -245,8 +253,8 @@ impl<'a> AccessListsOnPath<'a> {
         let check = denying.or_else(|| self.first_with_verdict(AccessVerdict::Watched))?;
         Some(MissingAccessEntry {
             list: check.peer.direction(),
-            of: check.member.label.clone(),
-            host: check.member.host().to_owned(),
+            of: check.attachment.label.clone(),
+            host: check.attachment.host().to_owned(),
             state: check.verdict(),
             entry: check.peer.format_allow_entry(check.traffic),
         })
@@ -293,9 +301,9 @@ impl<'a> PathWalker<'a> {
         name: Option<&str>,
         port: Option<u16>,
     ) -> AccessListsOnPath<'a> {
-        let topology = self.wiring;
+        let topology = self.topology;
         let ip = self.address;
-        let attachments = &topology.members;
+        let attachments = &topology.tenant_attachments;
         if attachments.tenants_with_access_lists().is_empty() {
             return AccessListsOnPath::default();
         }
@@ -310,9 +318,9 @@ impl<'a> PathWalker<'a> {
             TrafficProtocolPort::Port(PortProtocol::Tcp, port)
         });
         let new_check = |attachment: &'a AttachmentWithAccessLists, peer| AccessListCheck {
-            member: attachment,
+            attachment,
             peer,
-            ends: (source, ip),
+            source_and_destination: (source, ip),
             traffic,
         };
 
@@ -322,7 +330,11 @@ impl<'a> PathWalker<'a> {
             .source_attachment_via_router(&egress)
             .map(|source_attachment| source_attachment.tenant)
         {
-            if topology.served.find_by_address(tenant, ip).is_some() {
+            if topology
+                .managed_networks
+                .find_by_address(tenant, ip)
+                .is_some()
+            {
                 let destination = attachments
                     .find_by_address(tenant, ip)
                     .filter(|_| source != ip);
@@ -367,11 +379,11 @@ impl<'a> PathWalker<'a> {
         inner: SocketAddr,
         lan: &HostLanAddresses,
     ) -> Option<AccessListCheck<'a>> {
-        let topology = self.wiring;
+        let topology = self.topology;
         let client = if !self.from.is_host {
             // The host masquerades its containers behind its own end of the tenant's uplink.
             let [uplink_address, _] = names::uplink_address_pair(
-                topology.managed_network_of(record)?.router?,
+                topology.managed_network_of(record)?.tenant_number?,
                 IpFamily::from_ip(inner.ip()),
             );
             uplink_address.ip()
@@ -382,7 +394,7 @@ impl<'a> PathWalker<'a> {
         };
 
         let attachment = topology
-            .members
+            .tenant_attachments
             .find_by_address(record.tenant.as_ref()?, inner.ip())?;
         Some(build_published_port_check(attachment, client, inner, lan))
     }
@@ -390,7 +402,7 @@ impl<'a> PathWalker<'a> {
     /// Finds the access list behind a port that another host of the fabric publishes. That host
     /// sees this host as the client.
     fn find_list_behind_remote_port(&self, port: u16) -> Option<AccessListCheck<'a>> {
-        let topology = self.wiring;
+        let topology = self.topology;
         let ip = self.address;
         self.ctx.fabric_overlay()?;
         let mut hosts = mesh::read_fabric_hosts(self.ctx).ok()?.0.into_iter();
@@ -404,7 +416,7 @@ impl<'a> PathWalker<'a> {
             .ok()?
             .source?;
         let mut attachments = topology
-            .members
+            .tenant_attachments
             .all
             .iter()
             .filter(|attachment| attachment.host() == host);
@@ -431,12 +443,12 @@ fn build_published_port_check<'a>(
     lan: &HostLanAddresses,
 ) -> AccessListCheck<'a> {
     AccessListCheck {
-        member: attachment,
+        attachment,
         peer: FlowClientOrDestination::external_client(
             client,
             &ExternalClientZone::all_containing(lan, client),
         ),
-        ends: (client, inner.ip()),
+        source_and_destination: (client, inner.ip()),
         traffic: TrafficProtocolPort::Port(PortProtocol::Tcp, inner.port()),
     }
 }

@@ -87,7 +87,7 @@ impl PathWalker<'_> {
         &mut self,
         egress: &EgressRoute,
     ) -> std::result::Result<Option<TracedBridgePort>, Blockage> {
-        let Some(source_port) = self.wiring.find_bridge_port(&egress.link).transpose()? else {
+        let Some(source_port) = self.topology.find_bridge_port(&egress.link).transpose()? else {
             return Ok(None);
         };
         if let Some(blockage) = self.check_port_forwards(&source_port) {
@@ -101,7 +101,7 @@ impl PathWalker<'_> {
             .map(|vlans| format!(", VLAN {vlans}"));
         let port = format!(
             "port {}{}",
-            source_port.end.name,
+            source_port.host_end.name,
             vlan_text.unwrap_or_default()
         );
         self.add_hop(&self.ctx.host, &source_port.bridge.name, port);
@@ -110,7 +110,7 @@ impl PathWalker<'_> {
 
     /// Adds the parent NIC as the next hop of a macvlan or similar link, which has no host end.
     fn add_parent_nic_hop(&mut self, inner: &Link, next_hop: IpAddr) {
-        let topology = self.wiring;
+        let topology = self.topology;
         let Some(parent) = topology.find_parent_nic(inner) else {
             return;
         };
@@ -139,7 +139,7 @@ impl PathWalker<'_> {
 
     pub(super) fn check_port_forwards(&self, port: &TracedBridgePort) -> Option<Blockage> {
         let host = &self.ctx.host;
-        let end = &port.end;
+        let end = &port.host_end;
         let bridge = &port.bridge;
         // Open vSwitch forwards even if the bridge's own interface is down.
         let mut required_links = [end].into_iter().chain((!port.is_ovs).then_some(bridge));
@@ -184,7 +184,7 @@ impl PathWalker<'_> {
             Err(blockage) => return Some(blockage),
         };
         let destination_port = match self
-            .wiring
+            .topology
             .find_bridge_port(inner)
             .filter(|_| !to.is_host)?
         {
@@ -194,7 +194,9 @@ impl PathWalker<'_> {
         self.check_same_segment(&source_port.segment, to, inner, &destination_port.segment)
             .or_else(|| self.check_port_forwards(&destination_port))
             .or_else(|| self.check_duplicate_mac(to, inner, source_link))
-            .or_else(|| self.check_port_isolation(&source_port.end, &destination_port.end))
+            .or_else(|| {
+                self.check_port_isolation(&source_port.host_end, &destination_port.host_end)
+            })
     }
 
     /// Detects endpoints on different bridges or in different VLANs, which may be intended.

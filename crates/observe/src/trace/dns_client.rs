@@ -37,9 +37,12 @@ pub(super) fn find_in_hosts_file(text: &str, name: &str) -> Vec<IpAddr> {
 
 /// Returns the name servers that resolvers use: at most the first three.
 pub(super) fn first_three_resolv_conf_servers(conf: &ResolvConf) -> Vec<IpAddr> {
-    let netpipe_server = conf.listed.map(|nameserver| nameserver.server).into_iter();
-    let engine_servers = (!conf.is_alone && !conf.hides_fallback)
-        .then(|| resolv_conf::parse_nameservers(&conf.engines));
+    let netpipe_server = conf
+        .netpipe_server
+        .map(|nameserver| nameserver.server)
+        .into_iter();
+    let engine_servers = (!conf.is_only_server && !conf.hides_fallback)
+        .then(|| resolv_conf::parse_nameservers(&conf.engine_lines));
     netpipe_server
         .chain(engine_servers.unwrap_or_default())
         .take(3)
@@ -105,10 +108,10 @@ mod tests {
             let server = [10, 0, 0, 1].into();
             let process = None;
             let conf = ResolvConf {
-                listed: Some(NetpipeNameserver { server, process }),
-                is_alone,
+                netpipe_server: Some(NetpipeNameserver { server, process }),
+                is_only_server: is_alone,
                 hides_fallback,
-                engines: "nameserver 192.0.2.53\n".into(),
+                engine_lines: "nameserver 192.0.2.53\n".into(),
             };
             assert_eq!(
                 (

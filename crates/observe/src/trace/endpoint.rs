@@ -17,11 +17,11 @@ use netpipe_tenants::lookup::open_router_netns;
 pub(super) struct TraceEndpointNetns {
     pub name: String,
     pub netns: Netns,
-    pub inside: NetnsSnapshot,
+    pub netns_state: NetnsSnapshot,
     pub is_host: bool,
     pub container_pid: Option<u32>,
     /// The command prefix that runs a program in this namespace, such as `netpipe exec web --`.
-    enter: String,
+    exec_prefix: String,
 }
 
 /// The result of a route lookup: outgoing interface, source address and gateway.
@@ -57,7 +57,7 @@ impl TraceEndpointNetns {
             return Ok(None);
         };
         Ok(Some(Self {
-            enter: format!("ip netns exec {}", names::router_netns_name(tenant, store)),
+            exec_prefix: format!("ip netns exec {}", names::router_netns_name(tenant, store)),
             ..Self::from_netns(format!("router of {tenant}"), netns, false)?
         }))
     }
@@ -65,10 +65,10 @@ impl TraceEndpointNetns {
     fn from_netns(name: String, netns: Netns, is_host: bool) -> Result<Self> {
         let (netns_state, _) = NetnsSnapshot::read(&netns, |_| Vec::new())?;
         Ok(Self {
-            enter: format!("netpipe exec {name} --"),
+            exec_prefix: format!("netpipe exec {name} --"),
             name,
             netns,
-            inside: netns_state,
+            netns_state,
             is_host,
             container_pid: None,
         })
@@ -79,14 +79,14 @@ impl TraceEndpointNetns {
         if self.is_host {
             command.to_owned()
         } else {
-            format!("{} {command}", self.enter)
+            format!("{} {command}", self.exec_prefix)
         }
     }
 
     /// Returns the namespace's addresses, without loopback and link-scope addresses.
     pub fn global_addresses(&self) -> impl Iterator<Item = &InterfaceAddress> {
         let is_loopback = |index| self.link_by_index(index).is_some_and(Link::is_loopback);
-        self.inside
+        self.netns_state
             .addresses
             .iter()
             .filter(move |address| !address.link_scope && !is_loopback(address.link))
@@ -99,12 +99,15 @@ impl TraceEndpointNetns {
     }
 
     pub fn link_by_index(&self, index: u32) -> Option<&Link> {
-        self.inside.links.iter().find(|link| link.index == index)
+        self.netns_state
+            .links
+            .iter()
+            .find(|link| link.index == index)
     }
 
     pub fn link_by_address(&self, ip: IpAddr) -> Option<&Link> {
         let address = self
-            .inside
+            .netns_state
             .addresses
             .iter()
             .find(|address| address.ip.ip() == ip)?;
@@ -112,7 +115,7 @@ impl TraceEndpointNetns {
     }
 
     pub fn link_by_name(&self, name: &str) -> Option<&Link> {
-        self.inside.links.iter().find(|link| link.name == name)
+        self.netns_state.links.iter().find(|link| link.name == name)
     }
 
     pub fn non_builtin_links(&self) -> impl Iterator<Item = &Link> {
@@ -120,7 +123,7 @@ impl TraceEndpointNetns {
         let is_real = |link: &&Link| {
             !link.is_loopback() && (link.up || link.peer.is_some() || link.kind.is_none())
         };
-        self.inside.links.iter().filter(is_real)
+        self.netns_state.links.iter().filter(is_real)
     }
 
     pub fn link_down_blockage(&self, link: &Link) -> Blockage {
@@ -154,7 +157,7 @@ impl TraceEndpointNetns {
             return Some(Blockage::new(&self.name, reason, hint));
         }
 
-        let mut addresses = self.inside.addresses_on_link(link.index);
+        let mut addresses = self.netns_state.addresses_on_link(link.index);
         addresses.any(|address| address.duplicate).then(|| {
             let reason = format!("the address of `{}` is another machine's too", link.name);
             let hint = format!("give {} another address", self.name);

@@ -20,9 +20,9 @@ pub(super) struct TraceDestination {
     pub name: String,
     pub address: IpAddr,
     /// The destination's namespace, if it is on this host.
-    pub end: Option<TraceEndpointNetns>,
+    pub netns: Option<TraceEndpointNetns>,
     /// The destination's attachment, if it is on another host.
-    pub far: Option<AttachmentRecord>,
+    pub remote_attachment: Option<AttachmentRecord>,
 }
 
 pub(super) fn resolve_and_open_source_netns(
@@ -103,8 +103,12 @@ pub(super) fn destination_for_address(
     candidates.retain(|record| topology.is_in_same_address_space(from, record, ip));
     let owner = pick_attachment_nearest_source(topology, from, candidates);
     let tenant = topology.tenant_on_route_to(from, ip);
-    let is_tenant_address =
-        tenant.is_some_and(|tenant| topology.served.find_by_address(tenant, ip).is_some());
+    let is_tenant_address = tenant.is_some_and(|tenant| {
+        topology
+            .managed_networks
+            .find_by_address(tenant, ip)
+            .is_some()
+    });
     let is_remote = |record: &AttachmentRecord| record.owner.host != ctx.host;
 
     let end = match owner.as_ref().filter(|record| !is_remote(record)) {
@@ -119,8 +123,8 @@ pub(super) fn destination_for_address(
             .as_ref()
             .map_or_else(|| ip.to_string(), |end| end.name.clone()),
         address: ip,
-        far: owner.filter(|record| is_remote(record) && end.is_none()),
-        end,
+        remote_attachment: owner.filter(|record| is_remote(record) && end.is_none()),
+        netns: end,
     })
 }
 
@@ -207,8 +211,8 @@ fn addresses_to_destinations(
         destinations.push(TraceDestination {
             name: record.current_target().to_string(),
             address,
-            end: end.and_then(|end| end.map_err(|error| errors.push(error)).ok()),
-            far: (!is_local).then_some(record),
+            netns: end.and_then(|end| end.map_err(|error| errors.push(error)).ok()),
+            remote_attachment: (!is_local).then_some(record),
         });
     }
 
@@ -322,8 +326,8 @@ fn pick_nearest_endpoint_address(
     Ok(TraceDestination {
         name: end.name.clone(),
         address,
-        end: Some(end),
-        far: None,
+        netns: Some(end),
+        remote_attachment: None,
     })
 }
 
@@ -353,7 +357,7 @@ fn find_remote_destination(
     Ok(address.map(|address| TraceDestination {
         name: target.to_string(),
         address,
-        end: None,
-        far: Some(record),
+        netns: None,
+        remote_attachment: Some(record),
     }))
 }

@@ -24,9 +24,9 @@ impl PathWalker<'_> {
             return Ok(Some(blockage));
         }
 
-        let host = &self.wiring.host;
-        let record = self.wiring.attachment_of_link(self.from, &egress.link);
-        let network = record.and_then(|record| self.wiring.managed_network_of(record));
+        let host = &self.topology.host;
+        let record = self.topology.attachment_of_link(self.from, &egress.link);
+        let network = record.and_then(|record| self.topology.managed_network_of(record));
         let has_nat = network
             .is_some_and(|network| network.spec.nat && network.spec.gateways.contains(&gateway));
         let Some(entry) = host.link_by_address(gateway).cloned() else {
@@ -51,7 +51,7 @@ impl PathWalker<'_> {
             )));
         }
 
-        let onward = match host.look_up_route(self.address, self.to, self.wiring) {
+        let onward = match host.look_up_route(self.address, self.to, self.topology) {
             Ok(onward) => onward,
             Err(blockage) => return Ok(Some(self.check_subnet_mismatch().unwrap_or(blockage))),
         };
@@ -85,7 +85,7 @@ impl PathWalker<'_> {
             return Ok(Some(blockage));
         }
 
-        self.exit = self.to.is_none().then_some(onward);
+        self.host_egress = self.to.is_none().then_some(onward);
         if is_host_address {
             self.check_host_firewall(build_ping_flow_to_host(&entry, source, self.address))
         } else {
@@ -111,14 +111,14 @@ impl PathWalker<'_> {
 
     /// Detects two containers that share a bridge but are in different subnets.
     fn check_subnet_mismatch(&self) -> Option<Blockage> {
-        let bridge_of = |link: &Link| Some(self.wiring.find_segment(link)?.link);
+        let bridge_of = |link: &Link| Some(self.topology.find_segment(link)?.link);
         let to = self.to?;
         let destination_address = to.find_address(self.address)?;
         let destination_bridge = bridge_of(to.link_by_address(self.address)?)?;
 
         let source_link = self
             .from
-            .inside
+            .netns_state
             .links
             .iter()
             .find(|link| bridge_of(link).as_ref() == Some(&destination_bridge))?;
@@ -130,7 +130,7 @@ impl PathWalker<'_> {
 
         Some(
             self.from
-                .subnet_mismatch_blockage(source_address, destination_address, self.wiring),
+                .subnet_mismatch_blockage(source_address, destination_address, self.topology),
         )
     }
 
@@ -183,7 +183,7 @@ impl PathWalker<'_> {
     /// Follows the path from the host's interface into the container.
     pub(super) fn walk_host_to_container(&mut self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to.filter(|to| !to.is_host)?;
-        let topology = self.wiring;
+        let topology = self.topology;
         let inner = match to.require_usable_link(self.address) {
             Ok(inner) => inner,
             Err(blockage) => return Some(blockage),
@@ -243,7 +243,7 @@ impl PathWalker<'_> {
         let probe =
             |source| arp_probe::probe_addresses_in_use(source, &[next_hop], &self.ctx.interrupt);
         let answers = source.map(probe).transpose()?;
-        let reason = if answers.is_some_and(|answers| answers.from.is_empty()) {
+        let reason = if answers.is_some_and(|answers| answers.responders.is_empty()) {
             format!("nobody on `{}` answers for {next_hop}", link.name)
         } else {
             format!(
@@ -271,8 +271,8 @@ impl PathWalker<'_> {
             return None;
         }
 
-        let record = self.wiring.attachment_of_link(self.from, &egress.link);
-        if record.is_some_and(|record| self.wiring.managed_network_of(record).is_some()) {
+        let record = self.topology.attachment_of_link(self.from, &egress.link);
+        if record.is_some_and(|record| self.topology.managed_network_of(record).is_some()) {
             // netpipe has its own NAT rules for managed networks, and the caller compares those
             // with the records.
             return None;
@@ -291,7 +291,7 @@ impl PathWalker<'_> {
         } else {
             "ip6tables"
         };
-        let hint = match self.far {
+        let hint = match self.remote_attachment {
             Some(remote) => format!(
                 "on `{}`: netpipe direct-route add {subnet} via {via}",
                 remote.owner.host

@@ -30,20 +30,20 @@ pub(super) struct HostTopology<'a> {
     pub host: TraceEndpointNetns,
     /// The attachments of this host.
     pub records: Vec<AttachmentRecord>,
-    pub served: TenantAndNatNetworkList,
+    pub managed_networks: TenantAndNatNetworkList,
     /// The containers of all tenants, on all hosts.
-    pub members: TenantAttachmentIndex,
+    pub tenant_attachments: TenantAttachmentIndex,
     pub services: AllServicesStatus,
     /// The Open vSwitch bridges, read lazily. Open vSwitch may hang, so it is queried only once,
     /// and only for its own ports.
-    switch: OnceCell<Result<Vec<ovsdb::OvsBridgeRow>>>,
+    ovs_bridges: OnceCell<Result<Vec<ovsdb::OvsBridgeRow>>>,
     tunnels: OnceCell<TunnelAndBridgeSnapshot>,
 }
 
 /// The host's end of a container's interface, in its bridge.
 #[derive(Clone)]
 pub(super) struct TracedBridgePort {
-    pub end: Link,
+    pub host_end: Link,
     /// The bridge's link. For Open vSwitch, this is the bridge's internal interface.
     pub bridge: Link,
     pub segment: TracedL2Segment,
@@ -103,10 +103,10 @@ impl<'a> HostTopology<'a> {
             ctx,
             host: TraceEndpointNetns::open_host(ctx)?,
             records,
-            served: TenantAndNatNetworkList::read(ctx).unwrap_or_default(),
-            members: TenantAttachmentIndex::read(ctx).unwrap_or_default(),
+            managed_networks: TenantAndNatNetworkList::read(ctx).unwrap_or_default(),
+            tenant_attachments: TenantAttachmentIndex::read(ctx).unwrap_or_default(),
             services: AllServicesStatus::read(ctx).unwrap_or_default(),
-            switch: OnceCell::new(),
+            ovs_bridges: OnceCell::new(),
             tunnels: OnceCell::new(),
         })
     }
@@ -117,7 +117,7 @@ impl<'a> HostTopology<'a> {
     }
 
     pub fn host_links(&self) -> impl Iterator<Item = &Link> + Clone {
-        self.host.inside.links.iter()
+        self.host.netns_state.links.iter()
     }
 
     pub fn attachments_of<'s>(
@@ -128,7 +128,7 @@ impl<'a> HostTopology<'a> {
         // container's namespace.
         let is_in_endpoint_netns = |record: &AttachmentRecord| {
             let boot = self.ctx.boot_id();
-            let cookie = end.inside.cookie;
+            let cookie = end.netns_state.cookie;
             boot.is_ok_and(|boot| record.is_in_netns(boot, cookie))
         };
         self.records.iter().filter(move |record| {
@@ -165,7 +165,7 @@ impl<'a> HostTopology<'a> {
 
     /// Returns the parent NIC of a macvlan or similar link, which has no host end.
     pub fn find_parent_nic(&self, inner: &Link) -> Option<&Link> {
-        let is_stacked = inner.peer_elsewhere && inner.kind.as_deref() != Some("veth");
+        let is_stacked = inner.peer_in_other_netns && inner.kind.as_deref() != Some("veth");
         self.host_links()
             .find(|link| is_stacked && Some(link.index) == inner.peer)
     }
@@ -199,7 +199,7 @@ impl<'a> HostTopology<'a> {
 
         let link = bridge.name.clone();
         Ok(TracedBridgePort {
-            end: end.clone(),
+            host_end: end.clone(),
             bridge: bridge.clone(),
             segment: TracedL2Segment { link, vlans },
             is_ovs: false,
@@ -233,7 +233,7 @@ impl<'a> HostTopology<'a> {
             return Err(not_in_bridge());
         }
 
-        let bridges = self.switch.get_or_init(|| {
+        let bridges = self.ovs_bridges.get_or_init(|| {
             let database = record.and_then(|record| record.ovs_db.clone());
             let database = database.unwrap_or_else(|| ctx.ovsdb_address());
             ovsdb::list_bridges(&mut OvsdbClient::connect(&database, &ctx.interrupt)?)
@@ -273,7 +273,7 @@ impl<'a> HostTopology<'a> {
             .find(|host_link| host_link.name == link)
             .cloned();
         Ok(TracedBridgePort {
-            end: end.clone(),
+            host_end: end.clone(),
             bridge: Link {
                 name: link.clone(),
                 ..bridge_link.unwrap_or_default()
@@ -308,7 +308,7 @@ impl<'a> HostTopology<'a> {
         let name = self.find_segment(inner)?.link;
         let link = self.host_links().find(|link| link.name == name)?.index;
 
-        let host_state = &self.host.inside;
+        let host_state = &self.host.netns_state;
         let routes = host_state.routes.iter().filter(|route| route.link == link);
         // The host's own addresses are no candidates for a macvlan, which cannot reach its parent
         // NIC.

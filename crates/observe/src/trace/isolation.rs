@@ -36,7 +36,7 @@ impl HostTopology<'_> {
 
     /// Returns an attachment's network, if netpipe provides its gateway.
     pub fn managed_network_of(&self, record: &AttachmentRecord) -> Option<&TenantOrNatNetwork> {
-        self.served.find_by_name(record.network.as_ref()?)
+        self.managed_networks.find_by_name(record.network.as_ref()?)
     }
 
     /// Returns the tenant through which an endpoint's packets to `ip` travel.
@@ -48,14 +48,15 @@ impl HostTopology<'_> {
         let tenants = self
             .attachments_of(end)
             .filter_map(|record| record.tenant.as_ref());
-        let likely_tenant =
-            tenants.min_by_key(|tenant| self.served.find_by_address(tenant, ip).is_none())?;
+        let likely_tenant = tenants
+            .min_by_key(|tenant| self.managed_networks.find_by_address(tenant, ip).is_none())?;
 
         let routed_link = || Some(end.look_up_route(ip, None, self).ok()?.link);
         match end.link_by_address(ip).cloned().or_else(routed_link) {
             Some(link) => self.attachment_of_link(end, &link)?.tenant.as_ref(),
-            None => Some(likely_tenant)
-                .filter(|tenant| !end.is_host || self.served.find_by_address(tenant, ip).is_some()),
+            None => Some(likely_tenant).filter(|tenant| {
+                !end.is_host || self.managed_networks.find_by_address(tenant, ip).is_some()
+            }),
         }
     }
 
@@ -84,7 +85,10 @@ impl HostTopology<'_> {
     ) -> bool {
         match (self.tenant_on_route_to(end, ip), &record.tenant) {
             (Some(source_tenant), Some(destination_tenant)) => source_tenant == destination_tenant,
-            (Some(source_tenant), None) => self.served.find_by_address(source_tenant, ip).is_none(),
+            (Some(source_tenant), None) => self
+                .managed_networks
+                .find_by_address(source_tenant, ip)
+                .is_none(),
             (None, Some(_)) => self.may_share_vlan(end, record, ip),
             (None, None) => true,
         }
@@ -136,7 +140,7 @@ impl HostTopology<'_> {
 impl PathWalker<'_> {
     /// Detects a destination that is outside the tenant through which the packets travel.
     pub(super) fn check_tenant_isolation(&self, name: &str, port: Option<u16>) -> Option<Blockage> {
-        let topology = self.wiring;
+        let topology = self.topology;
         let from = self.from;
         let ip = self.address;
         let destination = match self.to {
@@ -144,7 +148,7 @@ impl PathWalker<'_> {
             Some(to) => topology
                 .attachments_of(to)
                 .find(|record| attachment_has_address(record, ip)),
-            None => Some(self.far?),
+            None => Some(self.remote_attachment?),
         };
 
         let source_tenant = topology.tenant_on_route_to(from, ip);
@@ -153,7 +157,10 @@ impl PathWalker<'_> {
         else {
             let (source_tenant, network) = (
                 source_tenant?,
-                &topology.served.find_by_address(source_tenant?, ip)?.name,
+                &topology
+                    .managed_networks
+                    .find_by_address(source_tenant?, ip)?
+                    .name,
             );
             let reason = format!(
                 "`{name}` is in no tenant, and for tenant `{source_tenant}`, {ip} is in its own network \
@@ -202,9 +209,13 @@ impl PathWalker<'_> {
     pub(super) fn check_fabric_host_isolation(&self) -> Option<Blockage> {
         let ctx = self.ctx;
         let ip = self.address;
-        let tenant = self.wiring.tenant_on_route_to(self.from, ip)?;
+        let tenant = self.topology.tenant_on_route_to(self.from, ip)?;
         if ctx.fabric_overlay().is_none()
-            || self.wiring.served.find_by_address(tenant, ip).is_some()
+            || self
+                .topology
+                .managed_networks
+                .find_by_address(tenant, ip)
+                .is_some()
         {
             return None;
         }
@@ -241,7 +252,7 @@ impl PathWalker<'_> {
                     "packets to {ip} do not leave by `{ifname}`, its link into tenant `{tenant}`"
                 );
                 let gateways = self
-                    .wiring
+                    .topology
                     .managed_network_of(source)
                     .map(|network| &network.spec.gateways);
                 let mut gateways = gateways.into_iter().flatten();
@@ -262,7 +273,7 @@ impl PathWalker<'_> {
         among: impl Fn(&TenantName) -> bool,
     ) -> Option<String> {
         let ip = self.address;
-        self.wiring.records.iter().find_map(|record| {
+        self.topology.records.iter().find_map(|record| {
             let tenant = record.tenant.as_ref().filter(|tenant| among(tenant))?;
             let target = &record.owner.target;
             attachment_has_address(record, ip)
@@ -281,8 +292,10 @@ impl PathWalker<'_> {
             .iter()
             .filter(|mapping| mapping.protocol == PortProtocol::Tcp)
             .find_map(|mapping| {
-                let offset = port.map_or(Some(0), |port| port.checked_sub(mapping.port))?;
-                (offset < mapping.count).then(|| (mapping.port + offset, mapping.host + offset))
+                let offset =
+                    port.map_or(Some(0), |port| port.checked_sub(mapping.container_port))?;
+                (offset < mapping.count)
+                    .then(|| (mapping.container_port + offset, mapping.host_port + offset))
             });
 
         match published {

@@ -77,9 +77,10 @@ pub struct TraceResult {
     pub address: IpAddr,
     pub reached: bool,
     /// The hops of the path, in order.
-    pub way: Vec<TraceHop>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub stop: Option<Blockage>,
+    #[serde(rename = "way")]
+    pub hops: Vec<TraceHop>,
+    #[serde(rename = "stop", skip_serializing_if = "Option::is_none")]
+    pub blockage: Option<Blockage>,
     /// The access list that has no entry for the connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access: Option<MissingAccessEntry>,
@@ -115,7 +116,7 @@ pub struct Blockage {
     /// Whether the cause is independent of the endpoints' attachments, so that `hint` is kept even
     /// if an endpoint differs from its record.
     #[serde(skip)]
-    is_apart: bool,
+    keeps_own_hint: bool,
     /// Whether the cause is more specific than a rule's drop counter would be, as for a
     /// default-deny firewall or a tunnel's port.
     #[serde(skip)]
@@ -129,7 +130,7 @@ impl Blockage {
             why: reason.into(),
             proof: None,
             hint: hint.into(),
-            is_apart: false,
+            keeps_own_hint: false,
             is_certain: false,
         }
     }
@@ -143,7 +144,7 @@ impl Blockage {
     /// Keeps this blockage's hint even if an endpoint differs from its record.
     fn without_drift_repair_hint(self) -> Self {
         Self {
-            is_apart: true,
+            keeps_own_hint: true,
             ..self
         }
     }
@@ -159,31 +160,31 @@ impl Blockage {
 /// Follows one path hop by hop, and holds what has been found so far.
 struct PathWalker<'a> {
     ctx: &'a Context,
-    wiring: &'a HostTopology<'a>,
+    topology: &'a HostTopology<'a>,
     from: &'a TraceEndpointNetns,
     /// The destination, if it is on this host.
     to: Option<&'a TraceEndpointNetns>,
     /// The destination's attachment, if it is on another host.
-    far: Option<&'a AttachmentRecord>,
+    remote_attachment: Option<&'a AttachmentRecord>,
     /// Whether the destination was given as an address, so that any machine may answer for it.
-    is_any: bool,
+    is_address_only: bool,
     address: IpAddr,
     hops: Vec<TraceHop>,
     /// The traffic as the host's firewall sees it. `None` if the path does not pass that firewall.
     flow: Option<SimulatedFlow>,
     /// The host's outgoing route, if the host forwards the packets to another machine.
-    exit: Option<EgressRoute>,
+    host_egress: Option<EgressRoute>,
     /// The blockage to report if ARP or neighbour discovery for the next hop gets no reply.
     if_unanswered: Option<Blockage>,
     /// The tunnels that the path may take.
-    crossings: Vec<TunnelProber<'a>>,
+    tunnel_probers: Vec<TunnelProber<'a>>,
     /// The last tenant router on the path.
     router: Option<TraceEndpointNetns>,
     /// Whether the router does proxy ARP for all the source's neighbours, so that an ARP reply
     /// proves nothing.
     is_proxied: bool,
     /// Whether the path is blocked by design, as between tenants.
-    is_barred: bool,
+    is_blocked_by_design: bool,
     /// Whether the access lists on the path let pings pass.
     may_ping: bool,
 }
@@ -197,20 +198,20 @@ impl<'a> PathWalker<'a> {
     ) -> Self {
         Self {
             ctx: topology.ctx,
-            wiring: topology,
+            topology,
             from,
-            to: destination.end.as_ref(),
-            far: destination.far.as_ref(),
-            is_any: is_address_only,
+            to: destination.netns.as_ref(),
+            remote_attachment: destination.remote_attachment.as_ref(),
+            is_address_only,
             address: destination.address,
             hops: Vec::new(),
             flow: None,
-            exit: None,
+            host_egress: None,
             if_unanswered: None,
-            crossings: Vec::new(),
+            tunnel_probers: Vec::new(),
             router: None,
             is_proxied: false,
-            is_barred: false,
+            is_blocked_by_design: false,
             may_ping: true,
         }
     }
@@ -224,15 +225,15 @@ impl<'a> PathWalker<'a> {
         TraceResult {
             from: self.from.name.clone(),
             to: to.name.clone(),
-            host: match (&to.far, &to.end) {
+            host: match (&to.remote_attachment, &to.netns) {
                 (Some(remote), _) => Some(remote.owner.host.clone()),
                 (None, end) => end.as_ref().map(|_| self.ctx.host.clone()),
             },
             source,
             address: to.address,
             reached: blockage.is_none(),
-            way: self.hops,
-            stop: blockage,
+            hops: self.hops,
+            blockage,
             access: None,
             notes: Vec::new(),
             service: None,
@@ -297,8 +298,8 @@ pub fn trace_and_probe_path(
     if let TraceEndpointArg::Target(target) = to
         && first.reached
     {
-        first.stop = name_lookup::check_source_can_resolve(&topology, target, &from)?;
-        first.reached = first.stop.is_none();
+        first.blockage = name_lookup::check_source_can_resolve(&topology, target, &from)?;
+        first.reached = first.blockage.is_none();
     }
     Ok(TraceResult {
         service,
@@ -372,7 +373,7 @@ impl Tracer<'_> {
             from,
             port,
         } = *self;
-        let is_host = destination.end.as_ref().is_some_and(|end| end.is_host);
+        let is_host = destination.netns.as_ref().is_some_and(|end| end.is_host);
         let published = match port {
             Some(port) if is_host => {
                 topology.find_published_port(from, SocketAddr::new(destination.address, port))
@@ -464,7 +465,7 @@ impl PathWalker<'_> {
             .as_ref()
             .is_none_or(|blockage| blockage.at != self.from.name);
         let blockage = match (predicted, access_lists.first_denial(), port) {
-            (Some(blockage), ..) if self.is_barred => {
+            (Some(blockage), ..) if self.is_blocked_by_design => {
                 self.probe_intended_blockage(blockage, port)?
             }
             (_, Some(denial), _) if leaves_source => self.probe_intended_blockage(denial, port)?,
@@ -489,7 +490,10 @@ impl PathWalker<'_> {
         if is_denied && let Some(router) = router {
             self.hops.truncate(router + 1);
         } else if let Some(last) = self.hops.last()
-            && (last.at == name || self.far.is_some_and(|remote| last.at == remote.owner.host))
+            && (last.at == name
+                || self
+                    .remote_attachment
+                    .is_some_and(|remote| last.at == remote.owner.host))
             && blockage.at != last.at
             && self.hops.len() > 1
         {
@@ -505,14 +509,14 @@ impl PathWalker<'_> {
 
         // Containers may share a namespace, with each other or with the host.
         let is_other_netns =
-            |to: &&TraceEndpointNetns| !self.is_any && !to.netns.is_same(&self.from.netns);
-        let source_segment = self.wiring.find_segment(link);
+            |to: &&TraceEndpointNetns| !self.is_address_only && !to.netns.is_same(&self.from.netns);
+        let source_segment = self.topology.find_segment(link);
         let (destination_name, destination_segment) =
-            match (self.to.filter(is_other_netns), self.far) {
+            match (self.to.filter(is_other_netns), self.remote_attachment) {
                 (Some(to), _) => {
                     let destination_segment = to
                         .link_by_address(address)
-                        .and_then(|link| self.wiring.find_segment(link));
+                        .and_then(|link| self.topology.find_segment(link));
                     let destination_segment = destination_segment.filter(|segment| {
                         source_segment
                             .as_ref()
@@ -524,8 +528,8 @@ impl PathWalker<'_> {
                             .map(|destination_segment| destination_segment.to_string()),
                     )
                 }
-                (None, Some(remote)) if !self.is_any => {
-                    let mut source_attachments = self.wiring.attachments_of(self.from);
+                (None, Some(remote)) if !self.is_address_only => {
+                    let mut source_attachments = self.topology.attachments_of(self.from);
                     let is_separate = source_attachments.all(|record| {
                         record.network != remote.network
                             || !attachments_likely_share_network(record, remote)
@@ -567,16 +571,16 @@ impl PathWalker<'_> {
     /// Replaces a "no route" blockage with the missing tenant router, if that is the cause:
     /// deleting a router also deletes the source's link.
     fn blame_missing_router(&self, blockage: Blockage) -> Blockage {
-        let tenant = self.wiring.tenant_on_route_to(self.from, self.address);
-        let missing = tenant.and_then(|tenant| self.wiring.check_router_exists(tenant));
+        let tenant = self.topology.tenant_on_route_to(self.from, self.address);
+        let missing = tenant.and_then(|tenant| self.topology.check_router_exists(tenant));
         missing.unwrap_or(blockage)
     }
 
     /// If no endpoint of the source's tenant has the address, adds to the explanation that another
     /// tenant uses it.
     fn with_other_tenant_explanation(&self, mut blockage: Blockage) -> Blockage {
-        if self.to.is_none() && self.far.is_none() {
-            let source_tenant = self.wiring.tenant_on_route_to(self.from, self.address);
+        if self.to.is_none() && self.remote_attachment.is_none() {
+            let source_tenant = self.topology.tenant_on_route_to(self.from, self.address);
             blockage
                 .why
                 .extend(self.describe_address_owner(|tenant| Some(tenant) != source_tenant));
@@ -600,7 +604,7 @@ impl PathWalker<'_> {
             drift.any(|drift| blockage.is_certain || !matches!(drift, Drift::NoRule(_)))
         };
 
-        if blockage.is_apart {
+        if blockage.keeps_own_hint {
             return blockage;
         }
         match ends.into_iter().flatten().find(has_drift) {
@@ -660,7 +664,7 @@ impl PathWalker<'_> {
                 &link.unwrap_or_default(),
                 self.address.to_string(),
             );
-        } else if let Some(remote) = self.far {
+        } else if let Some(remote) = self.remote_attachment {
             self.add_hop(&remote.owner.host, "", self.address.to_string());
         }
     }
@@ -670,7 +674,7 @@ impl PathWalker<'_> {
         let to = self.to?;
         let source = egress.source?;
         let blockage = to
-            .look_up_route(source, Some(self.from), self.wiring)
+            .look_up_route(source, Some(self.from), self.topology)
             .err()?;
         let reason = format!("answers do not come back: {}", blockage.why);
         Some(Blockage {

@@ -176,7 +176,7 @@ pub(super) fn check_source_can_resolve(
 
     let mut expected = resolve_tenant_addresses(topology, name, from)?;
     let servers = dns_client::first_three_resolv_conf_servers(&conf);
-    if expected.is_empty() && conf.listed.is_some() {
+    if expected.is_empty() && conf.netpipe_server.is_some() {
         expected.extend(
             resolve_in_tenantless_networks(topology, name, from)?
                 .into_iter()
@@ -199,7 +199,7 @@ pub(super) fn check_source_can_resolve(
         blockage.with_proof("packets to the address itself pass")
     };
 
-    let hosts = dns_client::read_container_etc_file(from, "hosts").map(|file| file.engines);
+    let hosts = dns_client::read_container_etc_file(from, "hosts").map(|file| file.engine_lines);
     let hosts_file_addresses = dns_client::find_in_hosts_file(&hosts.unwrap_or_default(), name);
     if !hosts_file_addresses.is_empty() {
         let reason = format!(
@@ -224,7 +224,7 @@ pub(super) fn check_source_can_resolve(
     let name = name.as_str();
     let server_list = join_with_commas(&servers);
     let mut resolved = dns_client::resolve_name_in_source_netns(from, &servers, name);
-    for domain in netpipe_exec::dns::resolv_conf::parse_search_domains(&conf.engines) {
+    for domain in netpipe_exec::dns::resolv_conf::parse_search_domains(&conf.engine_lines) {
         if resolved.as_ref().is_some_and(Vec::is_empty) {
             resolved = dns_client::resolve_name_in_source_netns(
                 from,
@@ -289,7 +289,8 @@ pub(super) fn stopped_container_error(
     let tenants = topology
         .attachments_of(from)
         .filter_map(|record| record.tenant.as_ref());
-    let tenant_networks = tenants.flat_map(|tenant| topology.served.networks_of_tenant(tenant));
+    let tenant_networks =
+        tenants.flat_map(|tenant| topology.managed_networks.networks_of_tenant(tenant));
     let source_networks = topology
         .attachments_of(from)
         .filter_map(|record| record.network.as_ref());
@@ -306,7 +307,7 @@ pub(super) fn stopped_container_error(
             else {
                 return None;
             };
-            (!container.uses && container_has_name_or_service(&container.name, bare_name)).then(
+            (!container.in_use && container_has_name_or_service(&container.name, bare_name)).then(
                 || {
                     let name = escape_and_truncate(&container.name);
                     let host = escape_and_truncate(host);

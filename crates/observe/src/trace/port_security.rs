@@ -17,7 +17,7 @@ impl PathWalker<'_> {
     pub(super) fn check_reply_port_security(&self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to?;
         let return_route = to
-            .look_up_route(egress.source?, Some(self.from), self.wiring)
+            .look_up_route(egress.source?, Some(self.from), self.topology)
             .ok()?;
         self.check_port_security(to, &return_route.link, self.address)
     }
@@ -25,20 +25,20 @@ impl PathWalker<'_> {
     /// Looks for a neighbour with port security that has assigned itself the destination's address,
     /// which therefore has no record.
     pub(super) fn check_unrecorded_address_owner(&self, egress: &EgressRoute) -> Option<Blockage> {
-        if self.to.is_some() || self.far.is_some() || egress.gateway.is_some() {
+        if self.to.is_some() || self.remote_attachment.is_some() || egress.gateway.is_some() {
             return None;
         }
 
-        let source_segment = self.wiring.find_segment(&egress.link)?;
+        let source_segment = self.topology.find_segment(&egress.link)?;
         let mut secured = self
-            .wiring
+            .topology
             .records
             .iter()
             .filter(|record| record.has_port_security());
         secured.find_map(|record| {
             let end = TraceEndpointNetns::open_target(self.ctx, &record.owner.target).ok()?;
             let link = end.link_by_address(self.address)?;
-            self.wiring
+            self.topology
                 .find_segment(link)
                 .filter(|segment| source_segment.can_reach(segment))?;
             self.check_port_security(&end, link, self.address)
@@ -51,9 +51,9 @@ impl PathWalker<'_> {
         link: &Link,
         source: IpAddr,
     ) -> Option<Blockage> {
-        let host_end = self.wiring.find_host_veth_end(link)?;
+        let host_end = self.topology.find_host_veth_end(link)?;
         let (record, port) = self
-            .wiring
+            .topology
             .attachments_of(end)
             .filter_map(|record| Some((record, SecuredPort::from_record(record)?)))
             .find(|(_, port)| port.name.as_str() == host_end.name)?;

@@ -45,7 +45,7 @@ pub(super) fn probe_path_and_explain_loss(
     };
     let may_pass = predicted
         .as_ref()
-        .is_none_or(|blockage| blockage.is_apart || walker.flow.is_some());
+        .is_none_or(|blockage| blockage.keeps_own_hint || walker.flow.is_some());
     let connection = match port {
         Some(port) if may_pass => Some(connect(port)?),
         _ => None,
@@ -111,17 +111,17 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
     if let Some(blockage) = check_echo_ignore_sysctl(walker) {
         return Ok(blockage);
     }
-    if let Some(exit) = &walker.exit
+    if let Some(exit) = &walker.host_egress
         && let Some(blockage) = walker.probe_beyond_host(egress, exit)?
     {
         return Ok(blockage);
     }
 
-    let source_attachment = walker.wiring.attachment_of_link(from, &egress.link);
+    let source_attachment = walker.topology.attachment_of_link(from, &egress.link);
     let is_routed = walker.router.is_some() || egress.gateway.is_some();
     if let Some(blockage) =
         walker
-            .wiring
+            .topology
             .check_router_and_nat_drift(if is_routed { source_attachment } else { None })
     {
         return Ok(blockage);
@@ -130,8 +130,9 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         return Ok(blockage);
     }
 
-    let is_foreign =
-        |ip: &IpAddr| walker.router.is_none() && walker.wiring.host.link_by_address(*ip).is_none();
+    let is_foreign = |ip: &IpAddr| {
+        walker.router.is_none() && walker.topology.host.link_by_address(*ip).is_none()
+    };
     if let Some(gateway) = egress.gateway.filter(is_foreign) {
         let reason = format!("packets to {to} are handed to {gateway}, and no answer comes back");
         let hint = format!("see whether {to} answers pings, and the routes of {gateway} both ways");
@@ -350,7 +351,7 @@ fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> 
     );
 
     let tenant = walker
-        .wiring
+        .topology
         .tenant_on_route_to(walker.from, walker.address);
     let tenant = tenant.map_or("TENANT", |name| name.as_str());
 
@@ -454,7 +455,7 @@ fn probe_for_duplicate_address(
     let macs = probe_next_hop_macs(walker, egress, walker.address)?;
     // Count the destination's MACs as one machine: Linux answers ARP for each of its addresses on
     // all its interfaces in the segment.
-    let links = walker.to.map_or(&[][..], |to| &to.inside.links);
+    let links = walker.to.map_or(&[][..], |to| &to.netns_state.links);
     let is_destination_mac =
         |mac: &netpipe_spec::Mac| links.iter().any(|link| link.mac == Some(*mac));
     let destination = macs.iter().find(|mac| is_destination_mac(mac));
@@ -474,7 +475,7 @@ fn probe_for_duplicate_address(
     let destination_mac = walker
         .to
         .and_then(|to| to.link_by_address(walker.address)?.mac);
-    let remote = walker.far.filter(|record| {
+    let remote = walker.remote_attachment.filter(|record| {
         matches!(
             record.kind,
             LinkKind::Bridge | LinkKind::Ovs | LinkKind::Macvlan
@@ -495,7 +496,7 @@ fn probe_for_duplicate_address(
         || destination_mac.is_none_or(|destination_mac| macs.contains(&destination_mac));
     let source_has_address = walker.from.link_by_address(walker.address).is_some();
     let proof = format!("another machine answers for {}", walker.address);
-    let is_wrong_machine = !walker.is_any && (!destination_answered || source_has_address);
+    let is_wrong_machine = !walker.is_address_only && (!destination_answered || source_has_address);
     if !is_wrong_machine {
         return Ok(None);
     }
@@ -535,7 +536,7 @@ fn probe_for_silent_next_hop(
     let interrupt = &walker.ctx.interrupt;
     let probe = || arp_probe::probe_addresses_in_use(source, &[next_hop], interrupt);
     let answers = walker.from.netns.run_inside(probe)??;
-    if !answers.from.is_empty() {
+    if !answers.responders.is_empty() {
         return Ok(None);
     }
 
@@ -591,7 +592,7 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
     let local_hops = walker.hops.iter().filter(|hop| hop.at == walker.ctx.host);
     let host_links_on_path = local_hops.filter_map(|hop| {
         walker
-            .wiring
+            .topology
             .host_links()
             .find(|link| link.name == hop.link)
     });
@@ -618,7 +619,10 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
 
     // For an attachment, suggest changing the record: the agent would restore the recorded MTU
     // after `ip link set`.
-    let hint = match walker.wiring.attachment_of_link(walker.from, &egress.link) {
+    let hint = match walker
+        .topology
+        .attachment_of_link(walker.from, &egress.link)
+    {
         Some(record) if record.engine_network.is_some() => {
             format!("create its network again, with the MTU {path_mtu}")
         }
@@ -673,7 +677,7 @@ pub(super) fn probe_tcp_port_for_blockage(
     {
         return Ok(Some(blockage.with_proof("the connection was not accepted")));
     }
-    if outcome == TcpProbeResult::Silence
+    if outcome == TcpProbeResult::NoReply
         && let Some(blockage) =
             before.confirm_drop_cause(walker, reachability::TCP_PROBE_SYN_COUNT, &|| {
                 connect().map(drop)
@@ -681,7 +685,7 @@ pub(super) fn probe_tcp_port_for_blockage(
     {
         return Ok(Some(blockage));
     }
-    if outcome == TcpProbeResult::Silence
+    if outcome == TcpProbeResult::NoReply
         && let Some(blockage) =
             check_conntrack_full(walker).or_else(|| walker.check_fabric_host_isolation())
     {
@@ -697,18 +701,21 @@ pub(super) fn probe_tcp_port_for_blockage(
             format!("nothing listens on port {port} of {}", walker.address),
             "the connection was refused",
         ),
-        TcpProbeResult::Silence if !walker.may_ping => (
+        TcpProbeResult::NoReply if !walker.may_ping => (
             format!("port {port} of {} does not answer", walker.address),
             "the connection was not answered, and the list `out` allows no pings",
         ),
-        TcpProbeResult::Silence => (
+        TcpProbeResult::NoReply => (
             format!("a firewall there drops connections to port {port}"),
             "other packets were answered, the connection was not",
         ),
     };
 
     let command = "ss -ltn";
-    let command = match (walker.to, walker.far.map(|remote| &remote.owner)) {
+    let command = match (
+        walker.to,
+        walker.remote_attachment.map(|remote| &remote.owner),
+    ) {
         (Some(to), _) => to.format_command_in_netns(command),
         (None, Some(remote)) => format!(
             "on {}: netpipe exec {} -- {command}",

@@ -61,7 +61,7 @@ pub(super) fn find_dnat_address(
         .find(|address| address.is_ipv4() == ip.is_ipv4())?;
     Some(SocketAddr::new(
         *address,
-        mapping.port + (port - mapping.host),
+        mapping.container_port + (port - mapping.host_port),
     ))
 }
 
@@ -70,7 +70,8 @@ impl HostTopology<'_> {
     pub fn address_reaches_this_host(&self, from: &TraceEndpointNetns, ip: IpAddr) -> bool {
         let tenant = self.tenant_on_route_to(from, ip);
         let is_shadowed = !from.is_host && from.link_by_address(ip).is_some()
-            || tenant.is_some_and(|tenant| self.served.find_by_address(tenant, ip).is_some());
+            || tenant
+                .is_some_and(|tenant| self.managed_networks.find_by_address(tenant, ip).is_some());
         !is_shadowed && ip != Ipv6Addr::LOCALHOST && self.host.link_by_address(ip).is_some()
     }
 
@@ -150,7 +151,7 @@ impl<'a> PathWalker<'a> {
         denial: Option<Blockage>,
     ) -> Result<(Option<IpAddr>, Option<Blockage>)> {
         let from = self.from;
-        let egress = match from.look_up_route(self.address, None, self.wiring) {
+        let egress = match from.look_up_route(self.address, None, self.topology) {
             Ok(egress) => egress,
             Err(blockage) => return Ok((None, Some(self.blame_missing_router(blockage)))),
         };
@@ -195,7 +196,7 @@ impl<'a> PathWalker<'a> {
         match self.to_tenant_attachment(record) {
             None => self.add_hop(host, record.link.as_str(), nat_detail),
             Some(attachment) => {
-                if let Some(blockage) = self.wiring.check_router_exists(attachment.tenant) {
+                if let Some(blockage) = self.topology.check_router_exists(attachment.tenant) {
                     return Err(blockage);
                 }
                 if let Some(uplink) = attachment.network.uplink_name() {
@@ -250,7 +251,7 @@ impl<'a> PathWalker<'a> {
             return Ok(predicted.map(|blockage| blockage.with_proof(proof)));
         };
 
-        let gateway = self.router.as_ref().unwrap_or(&self.wiring.host);
+        let gateway = self.router.as_ref().unwrap_or(&self.topology.host);
         let name = &to.name;
         let inner_port = inner.port();
         let reason = match gateway
@@ -260,7 +261,7 @@ impl<'a> PathWalker<'a> {
             TcpProbeResult::Refused => {
                 format!("nothing listens on port {inner_port} of {}", inner.ip())
             }
-            TcpProbeResult::Silence => {
+            TcpProbeResult::NoReply => {
                 format!("connections to port {inner_port} get no answer, also from its gateway")
             }
             TcpProbeResult::Accepted => {
@@ -271,12 +272,12 @@ impl<'a> PathWalker<'a> {
                 let reason = format!(
                     "`{name}` listens on port {inner_port}, but connections to {outer} do not get there"
                 );
-                let attachments = self.wiring.attachments_of(from).chain([port.record]);
+                let attachments = self.topology.attachments_of(from).chain([port.record]);
                 let explain_loss = || {
                     let hint = "look for a rule that drops them: nft list ruleset; netpipe doctor";
                     let unknown_cause =
                         || Blockage::new(&self.ctx.host, reason, hint).without_drift_repair_hint();
-                    self.wiring
+                    self.topology
                         .check_router_and_nat_drift(attachments)
                         .unwrap_or_else(unknown_cause)
                         .with_proof(proof)

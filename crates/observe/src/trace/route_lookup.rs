@@ -27,7 +27,7 @@ impl TraceEndpointNetns {
         let link = link.ok_or_else(|| self.diagnose_missing_route(to, other, topology))?;
 
         let mut link_addresses = self
-            .inside
+            .netns_state
             .addresses_on_link(link.index)
             .filter(|address| address.ip.is_ipv4() == to.is_ipv4() && !address.link_scope);
         Ok(EgressRoute {
@@ -48,7 +48,10 @@ impl TraceEndpointNetns {
     ) -> Option<String> {
         let address = self.find_address(ip)?;
         let port = topology.find_bridge_port(self.link_by_address(ip)?)?.ok()?;
-        let mut bridge_addresses = topology.host.inside.addresses_on_link(port.bridge.index);
+        let mut bridge_addresses = topology
+            .host
+            .netns_state
+            .addresses_on_link(port.bridge.index);
         let bridge = &port.bridge.name;
         let placeholder = free_address_placeholder(&address.ip);
         let is_missing = !bridge_addresses.any(|bridge_address| bridge_address.ip.contains(ip));
@@ -100,7 +103,10 @@ impl TraceEndpointNetns {
         {
             let subnet = format!("{}/{}", on_link.ip.network(), on_link.ip.prefix());
             let reason = format!("its route to its own subnet {subnet} is missing");
-            let dev = self.inside.link_name(on_link.link).unwrap_or("INTERFACE");
+            let dev = self
+                .netns_state
+                .link_name(on_link.link)
+                .unwrap_or("INTERFACE");
             let hint = self.format_command_in_netns(&format!("ip route add {subnet} dev {dev}"));
             return Blockage::new(name, reason, hint).without_drift_repair_hint();
         }

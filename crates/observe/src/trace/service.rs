@@ -81,7 +81,7 @@ impl Tracer<'_> {
 
         if traces.iter().all(|trace| trace.reached) {
             let frontend = TracedFrontend {
-                wiring: topology,
+                topology,
                 from,
                 service,
                 address: ip,
@@ -151,7 +151,7 @@ pub(super) fn trace_published_service_port(
     };
 
     let frontend = TracedFrontend {
-        wiring: topology,
+        topology,
         from,
         service,
         address: ip,
@@ -258,7 +258,7 @@ pub(super) fn add_other_tenant_hint(
 
 /// An address at which a source reaches a service.
 struct TracedFrontend<'a> {
-    wiring: &'a HostTopology<'a>,
+    topology: &'a HostTopology<'a>,
     from: &'a TraceEndpointNetns,
     service: &'a ServiceView,
     address: IpAddr,
@@ -270,7 +270,7 @@ impl TracedFrontend<'_> {
     }
 
     fn backend_attachment(&self, backend: &BackendView) -> Option<&AttachmentRecord> {
-        let attachments = &self.wiring.members;
+        let attachments = &self.topology.tenant_attachments;
         Some(
             &attachments
                 .find_by_address(&self.service.tenant, *backend.addresses.first()?)?
@@ -282,7 +282,7 @@ impl TracedFrontend<'_> {
     /// as happens without an agent.
     fn check_stale_router_backends(&self, healthy: &BTreeSet<IpAddr>) -> Option<Blockage> {
         let mut active_backends =
-            services::read_active_backends(self.wiring.ctx, &self.service.tenant).ok()?;
+            services::read_active_backends(self.topology.ctx, &self.service.tenant).ok()?;
         let used = active_backends
             .remove(&Frontend::Address(self.address))
             .unwrap_or_default();
@@ -323,7 +323,7 @@ impl TracedFrontend<'_> {
             {
                 TcpProbeResult::Accepted => Ok(()),
                 TcpProbeResult::Refused => Err("the connection was refused"),
-                TcpProbeResult::Silence => Err("the connection got no answer"),
+                TcpProbeResult::NoReply => Err("the connection got no answer"),
             },
         )
     }
@@ -349,7 +349,7 @@ impl TracedFrontend<'_> {
     /// Returns a blockage if a port that the service publishes on every host is used by something
     /// else on this host.
     fn check_host_port_conflict(&self, port: u16) -> Option<Blockage> {
-        let ctx = self.wiring.ctx;
+        let ctx = self.topology.ctx;
         let mut conflicts = fabric_ports::find_ports_taken_on_this_host(ctx)
             .ok()?
             .into_iter();
@@ -377,7 +377,7 @@ impl TracedFrontend<'_> {
     ) -> Option<TraceResult> {
         let inner = backend_dnat_address(backend, SocketAddr::new(self.address, port))?;
         let destination = self.to_destination();
-        let walker = PathWalker::new(self.wiring, self.from, &destination, true);
+        let walker = PathWalker::new(self.topology, self.from, &destination, true);
         let access_lists = walker.find_access_lists_on_path(
             Some((self.backend_attachment(backend)?, inner)),
             None,
@@ -393,7 +393,7 @@ impl TracedFrontend<'_> {
     /// Explains a published port that does not respond, by probing each local backend from this
     /// host's router.
     fn diagnose_silent_port(&self, healthy: &[&BackendView], outer: SocketAddr) -> Blockage {
-        let ctx = self.wiring.ctx;
+        let ctx = self.topology.ctx;
         for backend in healthy.iter().filter(|backend| backend.host == ctx.host) {
             let router = self
                 .backend_attachment(backend)
@@ -426,7 +426,7 @@ impl TracedFrontend<'_> {
             "try each backend from a container of the tenant: netpipe trace CONTAINER {name}:{port}"
         );
 
-        let drift = self.wiring.check_router_and_nat_drift(
+        let drift = self.topology.check_router_and_nat_drift(
             healthy
                 .iter()
                 .filter_map(|backend| self.backend_attachment(backend)),
@@ -440,8 +440,8 @@ impl TracedFrontend<'_> {
         TraceDestination {
             name: format!("service {}", self.service.name),
             address: self.address,
-            end: None,
-            far: None,
+            netns: None,
+            remote_attachment: None,
         }
     }
 
@@ -454,8 +454,8 @@ impl TracedFrontend<'_> {
     ) -> TraceResult {
         let from = self.from;
         let destination = self.to_destination();
-        let mut walker = PathWalker::new(self.wiring, from, &destination, true);
-        let egress = from.look_up_route(self.address, None, self.wiring).ok();
+        let mut walker = PathWalker::new(self.topology, from, &destination, true);
+        let egress = from.look_up_route(self.address, None, self.topology).ok();
         let source = egress.as_ref().and_then(|egress| egress.source);
 
         if let Some(egress) = &egress {

@@ -26,11 +26,12 @@ impl PathWalker<'_> {
         outbound: &ResolvedExit,
     ) -> Result<Option<Blockage>> {
         let ip = self.address;
-        let topology = self.wiring;
+        let topology = self.topology;
         let host = self.ctx.host.as_str();
-        let fault = ExitFault::detect(outbound)
-            .map(|fault| Blockage::new(host, fault.what, fault.hint).without_drift_repair_hint());
-        let Ok(route) = &outbound.way else {
+        let fault = ExitFault::detect(outbound).map(|fault| {
+            Blockage::new(host, fault.message, fault.hint).without_drift_repair_hint()
+        });
+        let Ok(route) = &outbound.egress_path else {
             let is_certain = true;
             return Ok(fault.map(|blockage| Blockage {
                 is_certain,
@@ -38,7 +39,7 @@ impl PathWalker<'_> {
             }));
         };
 
-        let link = match &route.bound {
+        let link = match &route.required_link {
             Some(bound) => bound.link.to_string(),
             None => match topology.host.look_up_route(ip, self.to, topology) {
                 Ok(egress) => egress.link.name,

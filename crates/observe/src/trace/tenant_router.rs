@@ -36,7 +36,7 @@ impl<'a> PathWalker<'a> {
     ) -> Option<TenantAttachment<'a>> {
         Some(TenantAttachment {
             record,
-            network: self.wiring.managed_network_of(record)?,
+            network: self.topology.managed_network_of(record)?,
             tenant: record.tenant.as_ref()?,
         })
     }
@@ -47,7 +47,7 @@ impl<'a> PathWalker<'a> {
         egress: &EgressRoute,
     ) -> Option<TenantAttachment<'a>> {
         let attachment =
-            self.to_tenant_attachment(self.wiring.attachment_of_link(self.from, &egress.link)?)?;
+            self.to_tenant_attachment(self.topology.attachment_of_link(self.from, &egress.link)?)?;
         let spec = &attachment.network.spec;
         let next_hop = egress.gateway.unwrap_or(self.address);
         (spec.is_routed() || spec.gateways.contains(&next_hop)).then_some(attachment)
@@ -80,9 +80,12 @@ impl<'a> PathWalker<'a> {
             return Ok(Some(blockage));
         }
 
-        let topology = self.wiring;
+        let topology = self.topology;
         let ip = self.address;
-        let Some(network) = topology.served.find_by_address(attachment.tenant, ip) else {
+        let Some(network) = topology
+            .managed_networks
+            .find_by_address(attachment.tenant, ip)
+        else {
             return self.walk_to_external_address(attachment);
         };
 
@@ -134,7 +137,7 @@ impl<'a> PathWalker<'a> {
         let Some(router) = &self.router else {
             return Ok(());
         };
-        let route = router.look_up_route(ip, None, self.wiring);
+        let route = router.look_up_route(ip, None, self.topology);
         if route.is_ok_and(|route| route.link.name == link) {
             return Ok(());
         }
@@ -157,7 +160,9 @@ impl<'a> PathWalker<'a> {
     /// Probes the fabric's tunnel to the destination's host, if the path uses it, and returns its
     /// fault.
     pub(super) fn probe_fabric_tunnel(&self) -> Result<Option<Blockage>> {
-        let remote = self.far.filter(|remote| remote.tenant.is_some());
+        let remote = self
+            .remote_attachment
+            .filter(|remote| remote.tenant.is_some());
         let Some((remote, overlay)) = remote.zip(self.ctx.fabric_overlay()) else {
             return Ok(None);
         };
@@ -178,7 +183,10 @@ impl<'a> PathWalker<'a> {
     /// works.
     pub(super) fn silent_remote_target_blockage(&self) -> Option<Blockage> {
         self.ctx.fabric_overlay()?;
-        let remote = &self.far.filter(|remote| remote.tenant.is_some())?.owner;
+        let remote = &self
+            .remote_attachment
+            .filter(|remote| remote.tenant.is_some())?
+            .owner;
         let host = &remote.host;
         let target = &remote.target;
         let reason =
@@ -196,7 +204,7 @@ impl<'a> PathWalker<'a> {
         network: &'a TenantOrNatNetwork,
     ) -> OkOrBlockage {
         let ip = self.address;
-        let topology = self.wiring;
+        let topology = self.topology;
         let name = &network.name;
         let detail = if attachment.network.name == *name {
             format!("routed within {name}")
@@ -213,7 +221,7 @@ impl<'a> PathWalker<'a> {
             .to
             .zip(destination.and_then(|record| self.to_tenant_attachment(record)))
         else {
-            if let Some((remote, overlay)) = self.far.zip(self.ctx.fabric_overlay()) {
+            if let Some((remote, overlay)) = self.remote_attachment.zip(self.ctx.fabric_overlay()) {
                 let link = names::routed_vxlan_ifname();
                 self.check_router_link_up(attachment, link.as_str())?;
                 self.check_router_route(ip, link.as_str())?;
@@ -236,7 +244,7 @@ impl<'a> PathWalker<'a> {
                 return Ok(());
             }
 
-            let reason = match self.far {
+            let reason = match self.remote_attachment {
                 Some(remote) => format!(
                     "{ip} is on host `{}`, to which it has no link",
                     remote.owner.host
@@ -275,7 +283,7 @@ impl<'a> PathWalker<'a> {
     ) -> OkOrBlockage<(IfName, IpAddr)> {
         let network = attachment.network;
         let ip = self.address;
-        let (Some(uplink), Some(number)) = (network.uplink_name(), network.router) else {
+        let (Some(uplink), Some(number)) = (network.uplink_name(), network.tenant_number) else {
             let reason = format!(
                 "network `{}` is internal: it has no outbound access",
                 network.name
@@ -308,7 +316,7 @@ impl<'a> PathWalker<'a> {
         attachment: TenantAttachment<'_>,
         name: &IfName,
     ) -> OkOrBlockage {
-        let state = match self.wiring.host.link_by_name(name.as_str()) {
+        let state = match self.topology.host.link_by_name(name.as_str()) {
             None => "missing",
             Some(link) if !link.up => "down",
             Some(_) => return self.check_router_link_up(attachment, names::ROUTER_UPLINK_IFNAME),
@@ -326,7 +334,7 @@ impl<'a> PathWalker<'a> {
         attachment: TenantAttachment<'a>,
     ) -> Result<Option<Blockage>> {
         let ip = self.address;
-        let topology = self.wiring;
+        let topology = self.topology;
         let host = self.ctx.host.as_str();
         let is_link_local = match ip {
             IpAddr::V4(v4) => v4.is_link_local(),
@@ -390,7 +398,7 @@ impl<'a> PathWalker<'a> {
         if let Some(blockage) = self.walk_host_to_container(&onward) {
             return Ok(Some(blockage));
         }
-        self.exit = self.to.is_none().then_some(onward);
+        self.host_egress = self.to.is_none().then_some(onward);
         self.check_host_firewall(SimulatedFlow::new_routed(
             uplink.as_str(),
             source,
@@ -406,7 +414,7 @@ impl<'a> PathWalker<'a> {
         reason: String,
         hint: String,
     ) -> Blockage {
-        self.is_barred = true;
+        self.is_blocked_by_design = true;
         Blockage::new(location, reason, hint).without_drift_repair_hint()
     }
 

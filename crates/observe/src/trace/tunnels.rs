@@ -25,37 +25,38 @@ impl PathWalker<'_> {
         source_port: &TracedBridgePort,
     ) -> Result<Option<Blockage>> {
         let ctx = self.ctx;
-        let snapshot = self.wiring.tunnels();
+        let snapshot = self.topology.tunnels();
         let vlan = source_port.segment.pvid().map_or(DEFAULT_VLAN, VlanId::get);
         let mut probers = snapshot.local_tunnels_per_remote(ctx);
         let bridge = source_port.bridge.name.parse::<IfName>().ok();
-        probers.retain(|prober| bridge.is_some() && prober.ours.record.bridge == bridge);
+        probers.retain(|prober| bridge.is_some() && prober.local_end.record.bridge == bridge);
 
         let is_on_destination_host = |end: &TunnelEnd| {
-            self.far
+            self.remote_attachment
                 .is_some_and(|remote| remote.owner.host == end.record.host)
         };
         let is_direct = |prober: &TunnelProber<'_>| {
             snapshot
-                .site
+                .topology
                 .ends_at_address(prober.remote)
                 .any(is_on_destination_host)
         };
         // Prefer tunnels that carry the VLAN and end at the destination's host. Without such a
         // tunnel, any other may lead there through a hub.
-        let rank = |prober: &TunnelProber<'_>| (prober.ours.carries_vlan(vlan), is_direct(prober));
+        let rank =
+            |prober: &TunnelProber<'_>| (prober.local_end.carries_vlan(vlan), is_direct(prober));
         let best = probers.iter().map(rank).max();
         probers.retain(|prober| Some(rank(prober)) == best);
 
         let drift = probers.iter().find_map(|prober| {
-            let name = &prober.ours.record.name;
+            let name = &prober.local_end.record.name;
             let record = ctx.registry().ok()?.tunnel(name).ok()??;
             let line = tunnel::find_drift(ctx, &record).ok()?.into_iter().next()?;
             let reason = format!("tunnel `{name}` differs from its record: {line}");
             Some(Blockage::with_repair_hint(&ctx.host, reason))
         });
 
-        let leaves_host = self.far.is_some() || !probers.is_empty();
+        let leaves_host = self.remote_attachment.is_some() || !probers.is_empty();
         let blockage = drift.or_else(|| {
             self.check_bridge_uplinks(source_port, probers.first())
                 .filter(|_| leaves_host)
@@ -65,34 +66,34 @@ impl PathWalker<'_> {
         };
 
         let reached = snapshot
-            .site
-            .simulate_broadcast(first.ours.host_bridge_vlan(vlan));
+            .topology
+            .simulate_broadcast(first.local_end.host_bridge_vlan(vlan));
         if !self
-            .far
+            .remote_attachment
             .is_some_and(|remote| reached.contains(&attachment_host_bridge_vlan(remote)))
         {
             let compare = |prober: &TunnelProber<'_>| {
                 snapshot
-                    .site
-                    .find_config_mismatches(prober.ours, prober.remote)
+                    .topology
+                    .find_config_mismatches(prober.local_end, prober.remote)
             };
             let mut faults = Vec::from_iter(probers.iter().flat_map(compare));
             faults.retain(|fault| fault.vlan.is_none_or(|id| id == vlan));
             // Keep mere risks only if the destination is known, because only then do they explain
             // why it is not reached.
-            faults.retain(|fault| !fault.is_risk || self.far.is_some());
+            faults.retain(|fault| !fault.is_risk || self.remote_attachment.is_some());
             let remote_end = self
                 .destination_tunnel_end()
                 .filter(|end| !is_direct(first) && end.local_address().is_some());
-            faults.extend(remote_end.map(|end| missing_peer_fault(first.ours, end)));
+            faults.extend(remote_end.map(|end| missing_peer_fault(first.local_end, end)));
             if let Some(fault) = faults.into_iter().min_by_key(|fault| fault.is_risk) {
                 return Ok(Some(self.tunnel_fault_to_blockage(fault)));
             }
         }
 
-        if self.far.is_some() {
+        if self.remote_attachment.is_some() {
             let detail = format!("tunnel to {}", first.remote);
-            self.add_hop(&ctx.host, first.ours.record.name.as_str(), detail);
+            self.add_hop(&ctx.host, first.local_end.record.name.as_str(), detail);
         }
         let blockage = probers
             .iter()
@@ -100,18 +101,18 @@ impl PathWalker<'_> {
 
         // The remote end may exist without a record: if it was created by hand, or by release 0.4.0
         // in Open vSwitch.
-        let unpaired_destination = self.far.filter(|remote| {
+        let unpaired_destination = self.remote_attachment.filter(|remote| {
             remote.kind == LinkKind::Bridge && self.destination_tunnel_end().is_none()
         });
         let likely_fault = unpaired_destination.map(|remote| {
-            missing_remote_end_fault(first.ours, &remote.owner.host, Some(&remote.link))
+            missing_remote_end_fault(first.local_end, &remote.owner.host, Some(&remote.link))
         });
         self.if_unanswered =
             Some(self.tunnel_fault_to_blockage(
                 likely_fault.unwrap_or_else(|| self.no_answer_fault(first)),
             ));
         if unpaired_destination.is_none() {
-            self.crossings.extend(probers);
+            self.tunnel_probers.extend(probers);
         }
         blockage.transpose()
     }
@@ -119,17 +120,17 @@ impl PathWalker<'_> {
     fn tunnel_fault_to_blockage(&self, fault: TunnelFault) -> Blockage {
         Blockage {
             is_certain: true,
-            ..Blockage::new(&self.ctx.host, fault.what, fault.hint).without_drift_repair_hint()
+            ..Blockage::new(&self.ctx.host, fault.detail, fault.hint).without_drift_repair_hint()
         }
     }
 
     /// Returns the tunnel end on the destination's bridge, preferring one that carries the
     /// destination's VLAN.
     fn destination_tunnel_end(&self) -> Option<&TunnelEnd> {
-        let segment = attachment_host_bridge_vlan(self.far?);
-        self.wiring
+        let segment = attachment_host_bridge_vlan(self.remote_attachment?);
+        self.topology
             .tunnels()
-            .site
+            .topology
             .ends
             .iter()
             .filter(|end| {
@@ -139,7 +140,7 @@ impl PathWalker<'_> {
     }
 
     fn no_answer_fault(&self, prober: &TunnelProber<'_>) -> TunnelFault {
-        let record = &prober.ours.record;
+        let record = &prober.local_end.record;
         let detail = format!(
             "nobody answers for {}, here or behind tunnel `{}`",
             self.address, record.name
@@ -155,7 +156,7 @@ impl PathWalker<'_> {
     /// Detects a loop through the source's bridge, which would make all other probes unreliable.
     pub(super) fn probe_for_bridge_loop(&self, egress: &EgressRoute) -> Option<Blockage> {
         let source_port = self
-            .wiring
+            .topology
             .find_bridge_port(&egress.link)
             .and_then(Result::ok);
         let bridge = source_port.as_ref().map(|port| &port.bridge);
@@ -169,7 +170,7 @@ impl PathWalker<'_> {
     pub(super) fn find_dead_tunnel(&self) -> Option<Blockage> {
         Some(
             self.tunnel_fault_to_blockage(
-                self.crossings
+                self.tunnel_probers
                     .iter()
                     .find_map(TunnelProber::probe_delivery)?,
             ),
@@ -179,26 +180,28 @@ impl PathWalker<'_> {
     /// Probes the MTU of the tunnels on the path, after only large packets were lost.
     pub(super) fn find_tunnel_mtu_fault(&self) -> Option<Blockage> {
         let find_fault = |prober: &TunnelProber<'_>| {
-            prober
-                .probe_mtu()
-                .or_else(|| prober.site.check_mtu_mismatch(prober.ours, prober.theirs?))
+            prober.probe_mtu().or_else(|| {
+                prober
+                    .topology
+                    .check_mtu_mismatch(prober.local_end, prober.remote_end?)
+            })
         };
-        Some(self.tunnel_fault_to_blockage(self.crossings.iter().find_map(find_fault)?))
+        Some(self.tunnel_fault_to_blockage(self.tunnel_probers.iter().find_map(find_fault)?))
     }
 
     /// Detects a destination on another host that is in a different network with the same subnet as
     /// the source.
     pub(super) fn check_separate_networks(&self, name: &str) -> Option<Blockage> {
         let remote = self
-            .far
-            .filter(|record| !self.is_any && record.tenant.is_none())?;
+            .remote_attachment
+            .filter(|record| !self.is_address_only && record.tenant.is_none())?;
         let ip = self.address;
         let from = &self.from.name;
-        let egress = self.from.look_up_route(ip, None, self.wiring).ok();
+        let egress = self.from.look_up_route(ip, None, self.topology).ok();
         let egress = egress.filter(|egress| egress.gateway.is_none())?;
-        let source = self.wiring.attachment_of_link(self.from, &egress.link)?;
+        let source = self.topology.attachment_of_link(self.from, &egress.link)?;
 
-        let tunnel_topology = &self.wiring.tunnels().site;
+        let tunnel_topology = &self.topology.tunnels().topology;
         let reached = tunnel_topology.simulate_broadcast(attachment_host_bridge_vlan(source));
         // Check whether the tunnels lead to the source's own network on that host, or to another
         // owner of the address.
@@ -227,11 +230,11 @@ impl PathWalker<'_> {
     /// Checks whether this host's firewall blocks a tunnel's outer packets.
     fn check_underlay_firewall(&self, prober: &TunnelProber<'_>) -> Result<Option<Blockage>> {
         let mut collector = FirewallBlockerCollector::new(self.ctx)?;
-        let mut encap = prober.ours.record.encap.clone();
+        let mut encap = prober.local_end.record.encap.clone();
         encap.remote = Some(prober.remote);
-        collector.check_tunnel(prober.ours.record.name.as_str(), &encap, &[])?;
+        collector.check_tunnel(prober.local_end.record.name.as_str(), &encap, &[])?;
 
-        Ok(collector.found.into_iter().next().map(|blocker| {
+        Ok(collector.blockers.into_iter().next().map(|blocker| {
             let blockage = firewall_blocker_to_blockage(&self.ctx.host, blocker);
             Blockage {
                 why: format!(
@@ -256,7 +259,7 @@ impl PathWalker<'_> {
         let vlan = source_port.segment.pvid();
         let live_bridge = LiveBridge::read(self.ctx, name)?;
         let from = &self.from.name;
-        let end = &source_port.end.name;
+        let end = &source_port.host_end.name;
 
         let likely_port = likely.and_then(|prober| Some(prober.port?.1));
         let Some(uplink) = likely_port.or_else(|| live_bridge.uplinks().next()) else {
@@ -264,7 +267,7 @@ impl PathWalker<'_> {
         };
 
         let port = likely.map_or(uplink.name.as_str(), |prober| {
-            prober.ours.record.name.as_str()
+            prober.local_end.record.name.as_str()
         });
         let (detail, hint) = if !live_bridge
             .uplinks()
@@ -284,13 +287,16 @@ impl PathWalker<'_> {
         } else if live_bridge.uplinks_forwarding_vlan(vlan).next().is_none() {
             let blocked = vlan.and_then(|id| find_vlan_cut_off_by_stp(&live_bridge, id.get()));
             let port = TracedBridgePort {
-                end: uplink.link.clone()?,
+                host_end: uplink.link.clone()?,
                 ..source_port.clone()
             };
             return blocked
                 .map(|fault| self.tunnel_fault_to_blockage(fault))
                 .or_else(|| self.check_port_forwards(&port));
-        } else if source_port.end.flags.contains(&BridgeOrPortFlag::Isolated)
+        } else if source_port
+            .host_end
+            .flags
+            .contains(&BridgeOrPortFlag::Isolated)
             && live_bridge
                 .uplinks_forwarding_vlan(vlan)
                 .all(|uplink| uplink.is_isolated)
@@ -306,7 +312,7 @@ impl PathWalker<'_> {
 
     /// Explains a bridge that has neither a tunnel nor a NIC as a port.
     fn explain_no_uplink(&self, name: &IfName) -> Option<Blockage> {
-        let host = &self.far?.owner.host;
+        let host = &self.remote_attachment?.owner.host;
         let reason =
             format!("`{name}` has no tunnel and no network interface that leads to host `{host}`");
         let hint = match self.destination_tunnel_end() {

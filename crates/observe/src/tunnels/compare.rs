@@ -13,7 +13,7 @@ pub struct TunnelFault {
     pub subject: String,
     /// The remote end's host, if no reply comes back through the tunnel.
     pub lost_host: Option<String>,
-    pub what: String,
+    pub detail: String,
     pub hint: String,
     /// Whether the fault is only a risk: it may be intended, or it breaks nothing yet.
     pub is_risk: bool,
@@ -27,7 +27,7 @@ pub struct TunnelFault {
 impl TunnelFault {
     pub fn new(detail: String, hint: impl Into<String>) -> Self {
         Self {
-            what: detail,
+            detail,
             hint: hint.into(),
             ..Self::default()
         }

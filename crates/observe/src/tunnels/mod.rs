@@ -23,7 +23,7 @@ use topology::{TunnelEnd, TunnelTopology};
 
 #[derive(Default)]
 pub struct TunnelAndBridgeSnapshot {
-    pub site: TunnelTopology,
+    pub topology: TunnelTopology,
     /// This host's bridges that have tunnels.
     pub bridges: BTreeMap<IfName, LiveBridge>,
 }
@@ -84,11 +84,11 @@ impl TunnelAndBridgeSnapshot {
                 None
             };
             let vlans = port.map_or_else(|| record.port_vlans(), |port| port.1.vlans.clone());
-            snapshot.site.ends.push(TunnelEnd { record, vlans });
+            snapshot.topology.ends.push(TunnelEnd { record, vlans });
         }
 
-        snapshot.site.attachments = all_records.attachments.records;
-        snapshot.site.attachments.retain(|record| {
+        snapshot.topology.attachments = all_records.attachments.records;
+        snapshot.topology.attachments.retain(|record| {
             matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs)
                 && record.vlan.is_some() == record.access_vlan().is_some()
         });
@@ -108,7 +108,7 @@ impl TunnelAndBridgeSnapshot {
     }
 
     pub fn local_tunnels_per_remote<'a>(&'a self, ctx: &'a Context) -> Vec<TunnelProber<'a>> {
-        let topology = &self.site;
+        let topology = &self.topology;
         let mut probers = Vec::new();
         for local_end in topology
             .ends
@@ -117,10 +117,10 @@ impl TunnelAndBridgeSnapshot {
         {
             for link in local_end.record.per_link_records() {
                 probers.extend(link.remotes().map(|remote| TunnelProber {
-                    site: topology,
-                    ours: local_end,
+                    topology,
+                    local_end,
                     remote,
-                    theirs: topology.find_remote_end(local_end, remote),
+                    remote_end: topology.find_remote_end(local_end, remote),
                     port: self.find_bridge_port(&link),
                     interrupt: &ctx.interrupt,
                 }));

@@ -20,10 +20,10 @@ const MIN_IPV4_PACKET_BYTES: u32 = 576;
 /// Probes a tunnel of this host toward one of its remotes.
 #[derive(Clone, Copy)]
 pub struct TunnelProber<'a> {
-    pub site: &'a TunnelTopology,
-    pub ours: &'a TunnelEnd,
+    pub topology: &'a TunnelTopology,
+    pub local_end: &'a TunnelEnd,
     pub remote: IpAddr,
-    pub theirs: Option<&'a TunnelEnd>,
+    pub remote_end: Option<&'a TunnelEnd>,
     pub port: Option<(&'a LiveBridge, &'a PortWithVlansAndIsolation)>,
     pub interrupt: &'a Interrupt,
 }
@@ -32,12 +32,12 @@ impl TunnelProber<'_> {
     /// Returns the most severe fault that the records or the probes show.
     pub fn find_fault(&self) -> Option<TunnelFault> {
         let Self {
-            site: topology,
-            ours: local_end,
+            topology,
+            local_end,
             ..
         } = *self;
         let mut faults = topology.find_config_mismatches(local_end, self.remote);
-        if let Some(remote_end) = self.theirs.filter(|end| local_end.pairs_with(end)) {
+        if let Some(remote_end) = self.remote_end.filter(|end| local_end.pairs_with(end)) {
             faults.extend(topology.check_missing_mesh_peer(local_end, remote_end));
             faults.extend(topology.check_mtu_mismatch(local_end, remote_end));
         }
@@ -66,7 +66,8 @@ impl TunnelProber<'_> {
     /// Returns the remote's own address as a probe target, unless Open vSwitch is involved, which
     /// does not answer for it inside the tunnel.
     fn remote_host_probe_address(&self) -> Option<Ipv4Addr> {
-        let uses_ovs = self.ours.record.ovs || self.theirs.is_some_and(|end| end.record.ovs);
+        let uses_ovs =
+            self.local_end.record.ovs || self.remote_end.is_some_and(|end| end.record.ovs);
         as_ipv4(self.remote).filter(|_| !uses_ovs)
     }
 
@@ -74,13 +75,13 @@ impl TunnelProber<'_> {
     /// host.
     fn remote_container_addresses(&self) -> Vec<(u16, Ipv4Addr)> {
         let mut targets = Vec::new();
-        let Some(remote_end) = self.theirs else {
+        let Some(remote_end) = self.remote_end else {
             return targets;
         };
 
-        for vlan in self.site.used_vlans(remote_end) {
+        for vlan in self.topology.used_vlans(remote_end) {
             let addresses = self
-                .site
+                .topology
                 .attachments_in_vlan(remote_end.host_bridge_vlan(vlan))
                 .into_iter()
                 .filter_map(|record| {
@@ -90,7 +91,7 @@ impl TunnelProber<'_> {
                         .find_map(|ip| as_ipv4(ip.ip()))
                 });
             let local_vlan = remote_end
-                .arrival_vlan_at(self.ours, vlan)
+                .arrival_vlan_at(self.local_end, vlan)
                 .map_or(vlan, |segment| segment.2);
             targets.extend(
                 addresses
@@ -99,7 +100,7 @@ impl TunnelProber<'_> {
             );
         }
 
-        targets.retain(|(vlan, _)| self.ours.carries_vlan(*vlan));
+        targets.retain(|(vlan, _)| self.local_end.carries_vlan(*vlan));
         targets
     }
 
@@ -128,7 +129,7 @@ impl TunnelProber<'_> {
 
     /// Detects a tunnel that carries nothing.
     pub fn probe_delivery(&self) -> Option<TunnelFault> {
-        let record = &self.ours.record;
+        let record = &self.local_end.record;
         let remote = self.remote;
         if remote.is_multicast() {
             return None;
@@ -150,7 +151,9 @@ impl TunnelProber<'_> {
 
         let mut hint = format!("on {remote}: netpipe tunnel list; netpipe doctor");
         let mut is_risk = false;
-        let silent_end = self.theirs.filter(|_| !matches!(rejection, Some(Some(_))));
+        let silent_end = self
+            .remote_end
+            .filter(|_| !matches!(rejection, Some(Some(_))));
         let lost_host = silent_end.map(|end| end.record.host.clone());
         let detail = match rejection.flatten() {
             Some(TunnelProbeIcmpError::Prohibited) => {
@@ -194,17 +197,17 @@ impl TunnelProber<'_> {
 
     /// Detects a path whose MTU is too small for the tunnel's largest packets.
     pub fn probe_mtu(&self) -> Option<TunnelFault> {
-        let local_end = self.ours;
-        let record = &self.ours.record;
+        let local_end = self.local_end;
+        let record = &self.local_end.record;
         let remote = self.remote;
         let mtu = if record.ovs {
-            self.site.max_container_mtu(local_end)?
+            self.topology.max_container_mtu(local_end)?
         } else {
             record.mtu
         };
 
         let has_vlans = self
-            .site
+            .topology
             .used_vlans(local_end)
             .iter()
             .any(|id| *id != DEFAULT_VLAN);

@@ -57,7 +57,7 @@ pub fn create_bridge_steps(
         mac,
         mtu,
         stp: false,
-        birth: Some(mark.clone()),
+        creation_mark: Some(mark.clone()),
     }];
 
     let accept_ra = accept_ra.filter(|_| mtu.is_none_or(|mtu| mtu >= IPV6_MIN_MTU));
@@ -176,8 +176,8 @@ pub fn attach_steps(
     if let Some(vlan) = &record.vlan {
         steps.push(Step::Vlan(VlanStep::SetPortVlans {
             port: host_ifname.clone(),
-            own: false,
-            wanted: vlan.into(),
+            is_bridge_itself: false,
+            desired: vlan.into(),
             before: PortVlans::from_default_pvid(default_pvid),
         }));
     }

@@ -34,9 +34,9 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<St
     steps.push(Step::AddLink(NewTargetLink {
         ifname: record.owner.ifname.clone(),
         mac: has_own_mac.then_some(record.mac),
-        birth: (!has_own_mac).then(|| record.owner_mark()),
+        creation_mark: (!has_own_mac).then(|| record.owner_mark()),
         mtu: record.mtu,
-        what: DummyOrSubinterfaceSpec::OnNic {
+        spec: DummyOrSubinterfaceSpec::OnNic {
             parent: nic_record.parent.clone(),
             mode: nic_record.mode,
             sources: nic_record.sources.clone(),
@@ -61,7 +61,7 @@ fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Re
         let is_half_created =
             |link: &Link| link.alias.is_none() && link.matches_mac_or_owner_mark(None, Some(&mark));
 
-        if vlan.found.is_none() {
+        if vlan.existing_link.is_none() {
             steps.push(Step::Nic(NicSubinterfaceStep::AddVlan(NewVlanLink {
                 name: name.clone(),
                 parent,
@@ -72,10 +72,10 @@ fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Re
         }
 
         // Also mark a VLAN link that a crash left without its owner mark.
-        if vlan.found.as_ref().is_none_or(is_half_created) {
+        if vlan.existing_link.as_ref().is_none_or(is_half_created) {
             steps.push(Step::new_mark_created_link(NetnsSide::Host, &name, mark));
         }
-        if !vlan.found.as_ref().is_some_and(|link| link.up) {
+        if !vlan.existing_link.as_ref().is_some_and(|link| link.up) {
             steps.push(Step::new_link_up(NetnsSide::Host, &name));
         }
         parent = name;
@@ -92,7 +92,7 @@ pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> 
     let mut steps = Vec::new();
     if !shim_state.is_fully_configured() {
         // Recreate a shim that a crash left unfinished.
-        if shim_state.found.is_some() {
+        if shim_state.existing_link.is_some() {
             steps.push(teardown::delete_host_shim_step(&shim_state.shim));
         }
 
@@ -103,7 +103,7 @@ pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> 
         steps.push(Step::new_link_up(NetnsSide::Host, name));
         steps.extend(
             shim_state
-                .own
+                .nic_addresses
                 .iter()
                 .filter_map(|address| match address.ip() {
                     IpAddr::V6(ip) => Some(Step::Nic(NicSubinterfaceStep::AddProxy {
@@ -118,7 +118,11 @@ pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> 
             name,
             shim_state.shim.mark.clone(),
         ));
-    } else if !shim_state.found.as_ref().is_some_and(|link| link.up) {
+    } else if !shim_state
+        .existing_link
+        .as_ref()
+        .is_some_and(|link| link.up)
+    {
         steps.push(Step::new_link_up(NetnsSide::Host, name));
     }
     steps
@@ -136,7 +140,7 @@ fn host_shim_sysctl_steps(shim_state: &HostShimKernelState) -> Vec<Step> {
     if let Some(accept_ra) = &shim_state.accept_ra {
         steps.push(sysctl_step("net/ipv6/conf/NAME/accept_ra", "0", accept_ra));
     }
-    if shim_state.own.iter().any(IpNetwork::is_ipv6) {
+    if shim_state.nic_addresses.iter().any(IpNetwork::is_ipv6) {
         // The kernel answers neighbour solicitations for another link's address only if this link
         // acts as a router (`ndisc_recv_ns` in net/ipv6/ndisc.c). This sysctl does not enable any
         // forwarding.
@@ -166,7 +170,7 @@ pub fn add_host_route_steps(
 
     addresses
         .iter()
-        .filter(|ip| !shim_state.reached.contains(&ip.ip()))
+        .filter(|ip| !shim_state.routed_ips.contains(&ip.ip()))
         .map(add_route_step)
         .collect()
 }

@@ -32,7 +32,7 @@ pub struct LinkPlanInput<'a> {
     /// bridge needs creating.
     pub accept_ra: Option<&'a str>,
     /// The second target, for a veth pair between two targets.
-    pub far: Option<veth::VethPeerTarget<'a>>,
+    pub peer: Option<veth::VethPeerTarget<'a>>,
 }
 
 /// Plans creating the target's link and setting its owner mark.
@@ -97,9 +97,9 @@ fn create_dummy_steps(record: &AttachmentRecord) -> Vec<Step> {
     let link = NewTargetLink {
         ifname: record.owner.ifname.clone(),
         mac: Some(record.mac),
-        birth: None,
+        creation_mark: None,
         mtu: record.mtu,
-        what: DummyOrSubinterfaceSpec::Dummy,
+        spec: DummyOrSubinterfaceSpec::Dummy,
     };
     vec![Step::AddLink(link), set_owner_mark_step(record)]
 }

@@ -17,7 +17,7 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, bridge: &OvsBridge) -> Result<Vec
     port_security::reject_userspace_ovs(record, bridge)?;
     let (host_ifname, _) = record.host_end()?;
 
-    let mut steps = match bridge.found {
+    let mut steps = match bridge.row {
         None => create_attachment_bridge_steps(record, bridge, input.accept_ra),
         Some(_) => Vec::new(),
     };
@@ -26,7 +26,7 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, bridge: &OvsBridge) -> Result<Vec
         Step::new_set_owner_mark(NetnsSide::Host, host_ifname, record.owner_mark()),
     ]);
     if bridge.is_userspace() {
-        steps.push(Step::Ovs(OvsStep::WholeChecksums {
+        steps.push(Step::Ovs(OvsStep::DisableChecksumOffload {
             dev: record.owner.ifname.clone(),
         }));
     }

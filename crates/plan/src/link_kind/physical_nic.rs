@@ -7,7 +7,7 @@ use netpipe_base::{Error, Result};
 use netpipe_registry::record::AttachmentRecord;
 
 pub fn record_to_moved_nic(record: &AttachmentRecord) -> Result<NicMovedIntoTarget> {
-    let Some(original_state) = &record.home else {
+    let Some(original_state) = &record.original_nic_state else {
         return Err(Error::failed(format!(
             "the record of `{}` lacks the original state of its network interface",
             record.owner
@@ -17,7 +17,7 @@ pub fn record_to_moved_nic(record: &AttachmentRecord) -> Result<NicMovedIntoTarg
         name: record.link.clone(),
         ifname: record.owner.ifname.clone(),
         mark: record.owner_mark(),
-        home: (**original_state).clone(),
+        original_state: (**original_state).clone(),
     })
 }
 
@@ -30,12 +30,12 @@ pub fn move_into_target_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
         side: NetnsSide::Host,
         name: nic.name.clone(),
         alias: nic.mark.clone(),
-        before: nic.home.alias.clone(),
+        before: nic.original_state.alias.clone(),
     }];
 
     let name = &record.owner.ifname;
-    let original_mtu = nic.home.mtu;
-    let original_mac = nic.home.mac;
+    let original_mtu = nic.original_state.mtu;
+    let original_mac = nic.original_state.mac;
     steps.push(Step::Phys(Box::new(PhysicalNicStep::MoveIn(nic))));
 
     if original_mac != record.mac {
@@ -59,7 +59,7 @@ pub fn move_into_target_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
 pub fn return_to_host_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
     let nic = record_to_moved_nic(record)?;
     Ok(vec![
-        Step::Phys(Box::new(PhysicalNicStep::GoHome(nic.clone()))),
+        Step::Phys(Box::new(PhysicalNicStep::ReturnToHost(nic.clone()))),
         Step::Phys(Box::new(PhysicalNicStep::Unmark(nic))),
     ])
 }

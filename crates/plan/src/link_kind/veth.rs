@@ -13,13 +13,13 @@ pub struct VethPeerTarget<'a> {
     /// The command prefix that runs a program in the peer's namespace, for the commands shown to
     /// users.
     pub enter: &'a str,
-    pub inside: &'a NetnsSnapshot,
+    pub netns_state: &'a NetnsSnapshot,
 }
 
 fn require_peer_end<'a>(
     input: &LinkPlanInput<'a>,
 ) -> Result<(VethPeerTarget<'a>, AttachmentRecord)> {
-    match (input.far, input.record.peer_view()) {
+    match (input.peer, input.record.peer_view()) {
         (Some(peer), Some(peer_record)) => Ok((peer, peer_record)),
         _ => Err(Error::failed(format!(
             "the other end of `{}` is not known",
@@ -94,11 +94,11 @@ pub fn peer_ip_config_steps(
         families: addressing::IpFamilySet::from_addresses(addresses.iter().copied()),
         defaults: &[],
         metric: addressing::DefaultRouteMetrics::default(),
-        beside: false,
+        keeps_other_defaults: false,
         routes: &[],
         sysctls: &[],
         announce: record.announce,
-        follows_routers: false,
+        accepts_router_advertisements: false,
     };
-    addressing::ip_config_steps(&desired, peer.inside)
+    addressing::ip_config_steps(&desired, peer.netns_state)
 }

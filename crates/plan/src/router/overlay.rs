@@ -46,7 +46,7 @@ pub struct DesiredOverlayLink {
     pub mac: Option<Mac>,
     pub mtu: u32,
     /// The namespace from which the encapsulated packets leave. `None` for the host's.
-    pub below: Option<String>,
+    pub underlay_netns: Option<String>,
 }
 
 impl LocalOverlayConfig {
@@ -142,7 +142,7 @@ impl LocalOverlayConfig {
             },
             name,
             mac: Some(mac),
-            below: is_carried.then(|| names::fabric_hub_netns_name(store)),
+            underlay_netns: is_carried.then(|| names::fabric_hub_netns_name(store)),
         }
     }
 

@@ -11,7 +11,7 @@ use netpipe_sys::firewall::{IpFamily, L4Protocol, NftSet};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StaleFlowsAndSetElements {
-    Holders(Box<VacatedAndTakenAddresses>),
+    AddressOwners(Box<VacatedAndTakenAddresses>),
     Flows(StaleServiceFlows),
 }
 
@@ -21,14 +21,14 @@ pub struct VacatedAndTakenAddresses {
     /// This host's vacated addresses. Their elements in `resolved_address_sets` are deleted.
     pub ended: BTreeSet<IpAddr>,
     /// The sets of addresses that were resolved by DNS for each container.
-    pub learnt: Vec<NftSet>,
+    pub resolved_address_sets: Vec<NftSet>,
     /// The vacated addresses whose tracked connections are deleted.
     pub vacated: BTreeSet<IpAddr>,
     /// The addresses with a new owner. Their elements in `pair_sets` are deleted.
     pub taken: BTreeSet<IpAddr>,
     /// The sets of denied and watched address pairs, whose elements expire after `pair_timeout`.
-    pub notes: Vec<NftSet>,
-    pub noted_for: Duration,
+    pub pair_sets: Vec<NftSet>,
+    pub pair_timeout: Duration,
 }
 
 /// The connections that a change of services leaves with a wrong backend, or with none.

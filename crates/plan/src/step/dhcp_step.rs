@@ -43,15 +43,15 @@ pub struct DhcpOrSlaacRequest {
     pub kind: LeaseKind,
     pub client: DhcpClientIdentity,
     /// The previous lease, whose address is requested again.
-    pub before: Option<AddressLease>,
+    pub previous_lease: Option<AddressLease>,
     /// Whether to use the previous lease for the rest of its time if no server answers.
-    pub keeps: bool,
+    pub keep_previous_on_timeout: bool,
     /// Whether the link is created without the address if none is offered.
     pub optional: bool,
     /// How many seconds to wait for an answer.
-    pub seconds: u32,
+    pub timeout_secs: u32,
     /// Whether the user set the timeout. If so, it includes the wait for the bridge port.
-    pub limited: bool,
+    pub is_user_timeout: bool,
     /// The bridge port that must be forwarding first, because until then every request is lost.
     pub port: Option<IfName>,
 }
@@ -74,7 +74,7 @@ pub struct AddressWithLifetimes {
     /// The address's preferred lifetime in seconds.
     pub preferred: u32,
     /// Whether this renews an address that the link may already have, instead of adding a new one.
-    pub kept: bool,
+    pub replace: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +99,12 @@ impl DhcpStep {
             Self::Ask(request) if request.kind == LeaseKind::Slaac => return None,
             Self::Ask(request) => Self::Forget(request.clone()),
             Self::Follow(config) => Self::Ignore(config.clone()),
-            Self::SetAddress(AddressWithLifetimes { dev, ip, kept, .. }) if !kept => {
+            Self::SetAddress(AddressWithLifetimes {
+                dev,
+                ip,
+                replace: kept,
+                ..
+            }) if !kept => {
                 return Some(crate::Step::new_delete_address(
                     crate::NetnsSide::Target,
                     dev,
@@ -132,7 +137,12 @@ impl DhcpStep {
 }
 
 fn format_address_command(address: &AddressWithLifetimes, enter: &str) -> String {
-    let AddressWithLifetimes { dev, ip, kept, .. } = address;
+    let AddressWithLifetimes {
+        dev,
+        ip,
+        replace: kept,
+        ..
+    } = address;
     let format_lifetime = |seconds| match seconds {
         INFINITE_LEASE_SECS => "forever".to_owned(),
         seconds => seconds.to_string(),
@@ -152,8 +162,8 @@ fn format_udhcpc_or_rdisc6_command(request: &DhcpOrSlaacRequest, enter: &str) ->
     let DhcpOrSlaacRequest {
         kind,
         client,
-        before,
-        seconds,
+        previous_lease: before,
+        timeout_secs: seconds,
         ..
     } = request;
     let (enter, dev) = match &client.by_nic {

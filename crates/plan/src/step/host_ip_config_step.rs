@@ -74,7 +74,7 @@ pub enum HostIpConfigStep {
     Confirm {
         dev: IfName,
         mac: Mac,
-        questions: Vec<NeighbourQuery>,
+        queries: Vec<NeighbourQuery>,
         /// How long to wait, in seconds.
         seconds: u32,
     },
@@ -147,7 +147,7 @@ impl HostIpConfigStep {
             Self::RestoreMtu { bridge, before, .. } => format!("ip link set {bridge} mtu {before}"),
             Self::Confirm {
                 dev,
-                questions: queries,
+                queries,
                 seconds,
                 ..
             } => join_lines(queries.iter().map(|query| match query.neighbour {

@@ -70,7 +70,7 @@ pub enum Step {
         stp: bool,
         /// The owner mark that the bridge will get, if its MAC does not identify the owner. The
         /// bridge is created in this mark's interface group.
-        birth: Option<String>,
+        creation_mark: Option<String>,
     },
     /// Deletes a bridge that netpipe created, if it has no ports or addresses left.
     DelUnusedBridge {
@@ -410,9 +410,9 @@ mod tests {
                 name: name.clone(),
                 mark: "netpipe:x".into(),
             }),
-            Step::Nic(NicSubinterfaceStep::SetManner {
+            Step::Nic(NicSubinterfaceStep::SetMode {
                 name: name.clone(),
-                wanted: mode_settings("vepa"),
+                desired: mode_settings("vepa"),
                 before: mode_settings("private"),
             }),
             Step::Nic(NicSubinterfaceStep::AddHostRoute(HostRouteToContainer {
@@ -423,8 +423,8 @@ mod tests {
             })),
             Step::Vlan(VlanStep::SetPortVlans {
                 port: name,
-                own: false,
-                wanted: vlans("trunk:10"),
+                is_bridge_itself: false,
+                desired: vlans("trunk:10"),
                 before: vlans("1"),
             }),
         ];

@@ -15,9 +15,9 @@ pub struct NewTargetLink {
     pub mac: Option<Mac>,
     /// The owner mark that the link will get, if it has no MAC of its own. The link is created in
     /// this mark's interface group.
-    pub birth: Option<String>,
+    pub creation_mark: Option<String>,
     pub mtu: u32,
-    pub what: DummyOrSubinterfaceSpec,
+    pub spec: DummyOrSubinterfaceSpec,
 }
 
 /// The kind of a new link, with its properties.
@@ -64,7 +64,7 @@ impl NewTargetLink {
             side: NetnsSide::Target,
             name: self.ifname,
             mac: self.mac,
-            mark: self.birth,
+            mark: self.creation_mark,
         }
     }
 
@@ -72,10 +72,7 @@ impl NewTargetLink {
     /// in the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
         let Self {
-            ifname,
-            mtu,
-            what: spec,
-            ..
+            ifname, mtu, spec, ..
         } = self;
         let netns = netns_path_from_nsenter(enter);
         let parent_argument = match spec {

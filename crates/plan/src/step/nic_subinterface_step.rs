@@ -73,9 +73,9 @@ pub enum NicSubinterfaceStep {
         mark: String,
     },
     /// Changes the mode of a macvlan or ipvlan link in the target.
-    SetManner {
+    SetMode {
         name: IfName,
-        wanted: MacvlanOrIpvlanMode,
+        desired: MacvlanOrIpvlanMode,
         before: MacvlanOrIpvlanMode,
     },
     /// Adds the host's route to a container's address, and for ipvlan also a static neighbour
@@ -102,13 +102,13 @@ impl NicSubinterfaceStep {
             Self::AddShim { shim } => teardown::delete_host_shim_step(&shim),
             Self::Mark { side, name, mark } => Step::Nic(Self::Unmark { side, name, mark }),
             Self::Unmark { side, name, mark } => Step::Nic(Self::Mark { side, name, mark }),
-            Self::SetManner {
+            Self::SetMode {
                 name,
-                wanted: before,
+                desired: before,
                 before: desired,
-            } => Step::Nic(Self::SetManner {
+            } => Step::Nic(Self::SetMode {
                 name,
-                wanted: desired,
+                desired,
                 before,
             }),
             Self::AddHostRoute(route) => Step::Nic(Self::DelHostRoute(route)),
@@ -143,11 +143,7 @@ impl NicSubinterfaceStep {
             Self::Unmark { side, name, .. } => {
                 format!("{}ip link set {name} alias ''", prefix_for(side))
             }
-            Self::SetManner {
-                name,
-                wanted: desired,
-                ..
-            } => format!(
+            Self::SetMode { name, desired, .. } => format!(
                 "{enter} ip link set {name} {}",
                 format_type_and_mode_args(desired.mode, &desired.sources)
             ),

@@ -54,7 +54,7 @@ pub enum OvsStep {
     },
     /// Disables checksum offload on this link of the target. A userspace datapath reads frames as
     /// they are, so a checksum left for hardware would never be filled in.
-    WholeChecksums { dev: IfName },
+    DisableChecksumOffload { dev: IfName },
 }
 
 impl OvsStep {
@@ -99,7 +99,9 @@ impl OvsStep {
                 port: before,
                 before: port,
             }),
-            Self::DelBridge { .. } | Self::DelPort { .. } | Self::WholeChecksums { .. } => None,
+            Self::DelBridge { .. } | Self::DelPort { .. } | Self::DisableChecksumOffload { .. } => {
+                None
+            }
         }
     }
 
@@ -173,7 +175,7 @@ impl OvsStep {
             Self::DelPort { db, name, .. } => {
                 format!("{} del-port {name}", format_vsctl_prefix(db))
             }
-            Self::WholeChecksums { dev } => format!("{enter} ethtool -K {dev} tx off"),
+            Self::DisableChecksumOffload { dev } => format!("{enter} ethtool -K {dev} tx off"),
         }
     }
 }

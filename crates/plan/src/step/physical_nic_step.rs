@@ -11,7 +11,7 @@ pub struct NicMovedIntoTarget {
     /// The NIC's name in the target.
     pub ifname: IfName,
     pub mark: String,
-    pub home: OriginalNicState,
+    pub original_state: OriginalNicState,
 }
 
 /// One change to a host NIC that is moved into a target.
@@ -23,15 +23,15 @@ pub enum PhysicalNicStep {
     /// Moves the NIC back from the target, or finds it wherever the kernel has put it on the host.
     /// Then restores its name, MTU, MAC, sysctls, addresses, up state and routes, skipping what is
     /// already correct. Takes several messages.
-    GoHome(NicMovedIntoTarget),
+    ReturnToHost(NicMovedIntoTarget),
     Unmark(NicMovedIntoTarget),
 }
 
 impl PhysicalNicStep {
     pub fn inverse(&self) -> Option<Self> {
         match self {
-            Self::MoveIn(nic) => Some(Self::GoHome(nic.clone())),
-            Self::GoHome(_) | Self::Unmark(_) => None,
+            Self::MoveIn(nic) => Some(Self::ReturnToHost(nic.clone())),
+            Self::ReturnToHost(_) | Self::Unmark(_) => None,
         }
     }
 
@@ -42,17 +42,17 @@ impl PhysicalNicStep {
             Self::MoveIn(nic) => {
                 let NicMovedIntoTarget { name, ifname, .. } = nic;
                 let netns = netns_path_from_nsenter(enter);
-                match nic.home.radio {
+                match nic.original_state.radio {
                     Some(radio) => format!(
                         "iw phy#{radio} set netns name {netns}\n{enter} ip link set {name} name {ifname}"
                     ),
                     None => format!("ip link set {name} netns {netns} name {ifname}"),
                 }
             }
-            Self::GoHome(nic) => nic.format_return_to_host_commands(enter).join("\n"),
+            Self::ReturnToHost(nic) => nic.format_return_to_host_commands(enter).join("\n"),
             Self::Unmark(NicMovedIntoTarget {
                 name,
-                home: original_state,
+                original_state,
                 ..
             }) => {
                 format!("ip link set {name} alias '{}'", original_state.alias)
@@ -68,7 +68,7 @@ impl NicMovedIntoTarget {
         let Self {
             name,
             ifname,
-            home: original_state,
+            original_state,
             ..
         } = self;
         let mut lines = match original_state.radio {

@@ -45,13 +45,13 @@ pub enum RouterStep {
     SetWireguard {
         key_file: PathBuf,
         port: u16,
-        gone: Vec<HexBytes32>,
-        new: Vec<KernelWireguardPeer>,
+        removed_peers: Vec<HexBytes32>,
+        new_peers: Vec<KernelWireguardPeer>,
     },
     Add(NetnsConfigObject),
     Del(NetnsConfigObject),
     /// Disables checksum offload on a router's port, which Open vSwitch's userspace datapath needs.
-    WholeChecksums(IfName),
+    DisableChecksumOffload(IfName),
     /// Replaces an nftables table in one batch. Deletes the tracked connections from `translated`
     /// that began without the table.
     WriteTable {
@@ -133,8 +133,8 @@ impl RouterStep {
                 None => format!("# make the WireGuard link {name}"),
             },
             Self::SetWireguard {
-                gone: removed_peers,
-                new: new_peers,
+                removed_peers,
+                new_peers,
                 ..
             } => {
                 format!(
@@ -145,15 +145,15 @@ impl RouterStep {
             }
             Self::Add(item) => format_netns_config_command(item, ObjectChange::Add),
             Self::Del(item) => format_netns_config_command(item, ObjectChange::Delete),
-            Self::WholeChecksums(port) => format!("ethtool -K {port} tx off"),
+            Self::DisableChecksumOffload(port) => format!("ethtool -K {port} tx off"),
             Self::WriteTable { table, .. } => {
-                format!("# write the nftables table {} {}", table.layer, table.name)
+                format!("# write the nftables table {} {}", table.family, table.name)
             }
             Self::DelTable(name, _) => format!("nft delete table inet {name}"),
             Self::EditTable { name, edit, .. } => format!(
                 "# add {} elements, and delete {}, in the nftables table inet {name}",
-                edit.new.len(),
-                edit.gone.len()
+                edit.added.len(),
+                edit.removed.len()
             ),
             Self::PatchTable(patch, _) => format!("# {patch}"),
             Self::AddRules(rules) => join_lines(rules),

@@ -17,7 +17,7 @@ pub enum TenantExitRoutingStep {
     DelRoute(NonMainTableRoute),
     /// Deletes the tracked outbound connections from each address in the map's keys, except
     /// connections that are translated to that key's value.
-    Forget(BTreeMap<IpAddr, Option<IpAddr>>),
+    DeleteConnections(BTreeMap<IpAddr, Option<IpAddr>>),
 }
 
 impl TenantExitRoutingStep {
@@ -40,7 +40,7 @@ impl TenantExitRoutingStep {
                 let family = ip_family_flag(route.destination);
                 format!("ip {family}route del {route} table {table}")
             }
-            Self::Forget(addresses) => {
+            Self::DeleteConnections(addresses) => {
                 format!(
                     "# flush the earlier connections of {}",
                     join_with_commas(addresses.keys())

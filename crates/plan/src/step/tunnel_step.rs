@@ -62,7 +62,7 @@ pub enum TunnelStep {
     },
     /// Renames a mesh link, so that it becomes the mesh's first link or one of the per-peer links.
     Rename {
-        wanted: MeshLinkNameAliasMac,
+        desired: MeshLinkNameAliasMac,
         before: MeshLinkNameAliasMac,
     },
     /// Changes the MTU of a netpipe bridge, raising it no higher than the lowest MTU of its other
@@ -131,11 +131,8 @@ impl TunnelStep {
                 remote: before,
                 before: remote,
             },
-            Self::Rename {
-                wanted: desired,
-                before,
-            } => Self::Rename {
-                wanted: before,
+            Self::Rename { desired, before } => Self::Rename {
+                desired: before,
                 before: desired,
             },
             Self::AddRoute { name, to } => Self::DelRoute { name, to },
@@ -177,10 +174,7 @@ impl TunnelStep {
             } => format!(
                 "ip link set {from} type {kind} local any\nip link set {name} type {kind} remote {remote}"
             ),
-            Self::Rename {
-                wanted: desired,
-                before,
-            } => {
+            Self::Rename { desired, before } => {
                 let MeshLinkNameAliasMac { name, alias, mac } = desired;
                 let mac = mac.map(|mac| format!(" address {mac}")).unwrap_or_default();
                 format!(

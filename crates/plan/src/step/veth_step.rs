@@ -23,7 +23,7 @@ pub enum VethStep {
     /// Creates the veth pair with both ends down, in one message.
     Add(TargetToTargetVeth),
     /// Runs a target-side step in the peer target instead.
-    Far {
+    InPeer {
         /// The command prefix that runs a program in the peer target, for the commands shown to
         /// users.
         enter: String,
@@ -49,7 +49,7 @@ impl VethStep {
                 mac: Some(pair.mac),
                 mark: None,
             },
-            Self::Far { enter, step } => step_in_peer_netns(&enter, step.inverse()?),
+            Self::InPeer { enter, step } => step_in_peer_netns(&enter, step.inverse()?),
             Self::AwaitCarrier { .. } => return None,
         })
     }
@@ -74,7 +74,7 @@ impl VethStep {
                      numtxqueues 1 numrxqueues 1 netns {netns}"
                 )
             }
-            Self::Far { enter, step } => step.to_shell_command(enter),
+            Self::InPeer { enter, step } => step.to_shell_command(enter),
             Self::AwaitCarrier { enter, ifname } => {
                 format!("# wait for LOWER_UP: {enter} ip link show dev {ifname}")
             }
@@ -84,7 +84,7 @@ impl VethStep {
 
 /// Wraps a target-side step so that it runs in the peer target.
 pub fn step_in_peer_netns(enter: &str, step: Step) -> Step {
-    Step::Veth(VethStep::Far {
+    Step::Veth(VethStep::InPeer {
         enter: enter.to_owned(),
         step: Box::new(step),
     })

@@ -23,8 +23,8 @@ pub enum VlanStep {
     SetPortVlans {
         port: IfName,
         /// Whether `port` is the bridge itself, whose VLANs are those of the host.
-        own: bool,
-        wanted: PortVlans,
+        is_bridge_itself: bool,
+        desired: PortVlans,
         before: PortVlans,
     },
 }
@@ -47,9 +47,7 @@ impl VlanStep {
                 protocol, before, ..
             } => swap(protocol, before),
             Self::SetPortVlans {
-                wanted: desired,
-                before,
-                ..
+                desired, before, ..
             } => swap(desired, before),
         }
         undo
@@ -66,8 +64,8 @@ impl VlanStep {
             } => format!("ip link set {bridge} type bridge vlan_protocol {protocol}"),
             Self::SetPortVlans {
                 port,
-                own: is_bridge_itself,
-                wanted: desired,
+                is_bridge_itself,
+                desired,
                 before,
             } => format_bridge_vlan_commands(
                 port,
@@ -81,8 +79,8 @@ impl VlanStep {
 /// The VLANs to add to a port and to remove from it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortVlanDiff {
-    pub gets: PortVlans,
-    pub loses: VlanSet,
+    pub to_add: PortVlans,
+    pub to_remove: VlanSet,
 }
 
 impl PortVlanDiff {
@@ -110,13 +108,13 @@ impl PortVlanDiff {
         // Adding a VLAN sets all of its flags, so include the PVID flag where it applies.
         to_add.pvid = desired.pvid.filter(|pvid| to_add.contains(*pvid));
         Self {
-            gets: to_add,
-            loses: before.all_vlans().without(&desired.all_vlans()),
+            to_add,
+            to_remove: before.all_vlans().without(&desired.all_vlans()),
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.gets.is_empty() && self.loses.is_empty()
+        self.to_add.is_empty() && self.to_remove.is_empty()
     }
 }
 
@@ -129,10 +127,10 @@ fn format_bridge_vlan_commands(
     let mut lines = Vec::new();
 
     for (ids, untagged) in [
-        (&changes.gets.tagged, ""),
-        (&changes.gets.untagged, " untagged"),
+        (&changes.to_add.tagged, ""),
+        (&changes.to_add.untagged, " untagged"),
     ] {
-        let pvid = changes.gets.pvid.filter(|pvid| ids.contains(*pvid));
+        let pvid = changes.to_add.pvid.filter(|pvid| ids.contains(*pvid));
         let others = ids.without(&pvid.into_iter().collect());
         for range in others.range_strings() {
             lines.push(format!(
@@ -146,7 +144,7 @@ fn format_bridge_vlan_commands(
         }
     }
 
-    for range in changes.loses.range_strings() {
+    for range in changes.to_remove.range_strings() {
         lines.push(format!("bridge vlan del dev {port} vid {range}{self_flag}"));
     }
     lines.join("\n")
@@ -160,8 +158,8 @@ mod tests {
     fn set_port_vlans_step(before: PortVlans, desired: PortVlans) -> VlanStep {
         VlanStep::SetPortVlans {
             port: "port0".parse().unwrap(),
-            own: false,
-            wanted: desired,
+            is_bridge_itself: false,
+            desired,
             before,
         }
     }

@@ -36,13 +36,13 @@ pub fn connect_container(
 ) -> Result<Value, CniError> {
     let mut operation = AddOperation {
         ctx,
-        call: cni_env,
+        cni_env,
         config,
         network: CniNetworkOptions::from_config(cni_env, config)?,
         delegate: IpamDelegate::from_config(config),
         is_connected: false,
-        has_asked: false,
-        is_served: false,
+        has_called_ipam: false,
+        is_managed: false,
     };
     operation.run().map_err(|error| operation.roll_back(error))
 }
@@ -50,15 +50,15 @@ pub fn connect_container(
 /// The state of one ADD command, including what a rollback must undo.
 struct AddOperation<'a> {
     ctx: &'a Context,
-    call: &'a CniEnvParameters,
+    cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
     network: CniNetworkOptions<'a>,
     delegate: Option<IpamDelegate<'a>>,
     is_connected: bool,
     /// Whether the IPAM plugin was called, and so may have reserved an address.
-    has_asked: bool,
+    has_called_ipam: bool,
     /// Whether netpipe is the network's gateway.
-    is_served: bool,
+    is_managed: bool,
 }
 
 impl AddOperation<'_> {
@@ -66,7 +66,7 @@ impl AddOperation<'_> {
         let ctx = self.ctx;
         let config = self.config;
         let prev_result = CniResult::parse_prev_result(config)?;
-        for key in &self.network.keys.idle {
+        for key in &self.network.keys.ineffective_keys {
             ctx.warn(format!("`{key}` has no effect: it is for a bridge"));
         }
 
@@ -78,11 +78,11 @@ impl AddOperation<'_> {
 
         let mut result = CniResult::from_attachment(
             &record,
-            &self.call.netns,
+            &self.cni_env.netns,
             bridge.as_ref().and_then(|link| link.mac),
         );
         result.copy_gateways_from(&ipam_result);
-        if !self.is_served
+        if !self.is_managed
             && let Some(gateway) = self.network.keys.gateway
         {
             self.configure_host_as_gateway(&record, bridge.as_ref(), &result, gateway)?;
@@ -108,14 +108,15 @@ impl AddOperation<'_> {
     fn connect(&mut self) -> Result<(AttachmentRecord, CniResult), CniError> {
         let ctx = self.ctx;
         let config = self.config;
-        let target = self.call.container_target()?;
-        let (labels, role) =
-            labels::read_container_labels(self.call, config, &|text| ctx.warn_once(text.into()))?;
+        let target = self.cni_env.container_target()?;
+        let (labels, role) = labels::read_container_labels(self.cni_env, config, &|text| {
+            ctx.warn_once(text.into());
+        })?;
         let mut args = self.network.build_attach_args(ctx, labels.lists?)?;
 
         let mut netns_state = None;
         let CniAddressPlan {
-            given: mut ipam_result,
+            mut ipam_result,
             pool,
         } = match self.delegate {
             Some(_) => self.allocate_from_ipam_plugin(
@@ -127,10 +128,10 @@ impl AddOperation<'_> {
 
         let gateway = self.network.keys.gateway;
         let (name, network, lock) = self.resolve_network_and_ensure_nat(&args, &mut ipam_result)?;
-        self.is_served = network.is_managed();
+        self.is_managed = network.is_managed();
         let _ports = managed_network::lock_and_fill_port_and_alias_options(
             ctx,
-            self.call,
+            self.cni_env,
             config,
             &name,
             &network,
@@ -138,7 +139,7 @@ impl AddOperation<'_> {
         )?;
 
         // Like the reference `bridge` plugin, add only the routes that the configuration names.
-        let has_own_routes = self.is_served
+        let has_own_routes = self.is_managed
             && (self.network.keys.masquerades || cni_ipmasq::is_ipmasq_network(ctx, &name)?);
         // A link that was created before the IPAM call does not discover a router by itself.
         let needs_router = self.is_connected && args.options.default_route;
@@ -147,7 +148,7 @@ impl AddOperation<'_> {
         }
 
         let netns_state = match netns_state {
-            None if self.is_served || !ipam_result.routes.is_empty() => {
+            None if self.is_managed || !ipam_result.routes.is_empty() => {
                 engine_network::read_container_netns_snapshot(ctx, &target)?
             }
             netns_state => netns_state.unwrap_or_default(),
@@ -167,7 +168,7 @@ impl AddOperation<'_> {
             routes::merge_ipam_routes_into_options(&ipam_result, &netns_state, &mut args.options)?;
         let mut request = self.network.build_attach_request(ctx, args)?;
         request.routes.extend(default_routes);
-        request.own_routes = has_own_routes;
+        request.engine_sets_routes = has_own_routes;
         if fallback_metric.is_some() {
             multihomed::add_reply_routes_to_request(&mut request, &network);
         }
@@ -182,7 +183,7 @@ impl AddOperation<'_> {
         let mut record = service_labels::connect_or_retry_without_ports(
             ctx,
             &target,
-            &labels.offer?,
+            &labels.services_and_ports?,
             |offer| self.attach_with_services(request.clone(), &network, offer),
         )?;
         drop(lock);
@@ -293,8 +294,8 @@ impl AddOperation<'_> {
 
         // Check for an existing interface before calling IPAM: the rollback's DEL would free that
         // interface's addresses.
-        let target = self.call.container_target()?;
-        let ifname = self.call.parse_ifname()?;
+        let target = self.cni_env.container_target()?;
+        let ifname = self.cni_env.parse_ifname()?;
         if netns_state.link(&ifname).is_some() {
             return Err(Error::conflict(format!("`{target}` has `{ifname}` already")).into());
         }
@@ -313,7 +314,7 @@ impl AddOperation<'_> {
             }
         }
 
-        self.has_asked = true;
+        self.has_called_ipam = true;
         let ipam_result = delegate.call_add()?;
         args.addresses = ipam_result
             .ips
@@ -321,7 +322,7 @@ impl AddOperation<'_> {
             .map(|ip| ip_to_address_spec(ip.address))
             .collect::<Result<_>>()?;
         Ok(CniAddressPlan {
-            given: ipam_result,
+            ipam_result,
             pool: None,
         })
     }
@@ -335,7 +336,7 @@ impl AddOperation<'_> {
         gateway_options: HostGatewayOptions,
     ) -> Result<(), CniError> {
         let gateways = result.gateways();
-        let is_leased = !record.leasing.asks.is_empty()
+        let is_leased = !record.leasing.requested_kinds.is_empty()
             || self.delegate.as_ref().is_some_and(IpamDelegate::is_dhcp);
         let untagged_vlan = match &record.vlan {
             Some(PortVlanMode::Trunk(trunk)) if let Some(id) = trunk.native() => {
@@ -392,7 +393,7 @@ error
 
     fn roll_back(&self, mut error: CniError) -> CniError {
         // Call the IPAM plugin before detaching, because a DHCP lease is released over the link.
-        if self.has_asked
+        if self.has_called_ipam
             && let Some(delegate) = &self.delegate
             && let Err(undo_error) = delegate.call("DEL")
         {
@@ -403,8 +404,8 @@ error
         let disconnect = || -> Result<(), CniError> {
             Ok(engine_network::detach_for_plugin_call(
                 &self.ctx.to_uninterruptible(),
-                &self.call.container_target()?,
-                &self.call.parse_ifname()?,
+                &self.cni_env.container_target()?,
+                &self.cni_env.parse_ifname()?,
             )?)
         };
         if self.is_connected

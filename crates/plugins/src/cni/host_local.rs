@@ -32,7 +32,7 @@ struct IpamRange {
     gateway: Option<IpAddr>,
     /// nerdctl records its `--ip-range` here, in addition to `rangeStart` and `rangeEnd`. Ignored.
     #[serde(rename = "ipRange")]
-    _note: Option<String>,
+    _ip_range: Option<String>,
 }
 
 impl IpamRange {
@@ -84,7 +84,7 @@ pub(crate) struct HostLocalConfig {
     pub routes: Vec<CniRoute>,
     resolv_conf: Option<PathBuf>,
     /// The directory in which `host-local` keeps one file per allocated address.
-    earlier: PathBuf,
+    allocations_dir: PathBuf,
 }
 
 impl HostLocalConfig {
@@ -105,7 +105,7 @@ impl HostLocalConfig {
                 range_start: take_typed_key(ipam, "rangeStart")?,
                 range_end: take_typed_key(ipam, "rangeEnd")?,
                 gateway: take_typed_key(ipam, "gateway")?,
-                _note: None,
+                _ip_range: None,
             }]);
         }
 
@@ -121,7 +121,7 @@ impl HostLocalConfig {
             sets,
             routes: take_typed_key(ipam, "routes")?.unwrap_or_default(),
             resolv_conf: take_typed_key(ipam, "resolvConf")?,
-            earlier: directory
+            allocations_dir: directory
                 .unwrap_or_else(|| DEFAULT_DATA_DIR.into())
                 .join(name),
         })
@@ -144,7 +144,10 @@ impl HostLocalConfig {
     /// Returns the addresses that `host-local` allocated before netpipe replaced it. Their
     /// containers may still be running.
     fn read_existing_allocations(&self) -> Vec<AddressRange> {
-        let files = fs::read_dir(&self.earlier).into_iter().flatten().flatten();
+        let files = fs::read_dir(&self.allocations_dir)
+            .into_iter()
+            .flatten()
+            .flatten();
         files
             .filter_map(|file| file.file_name().to_str()?.parse::<IpAddr>().ok())
             .map(AddressRange::from)

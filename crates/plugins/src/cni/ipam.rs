@@ -52,11 +52,11 @@ fn link_and_vlan_from_config(config: &CniConfig) -> (Option<IfName>, Option<Vlan
 
 /// The inputs of one IPAM invocation.
 struct IpamCall<'a> {
-    call: &'a CniEnvParameters,
+    cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
     name: NetworkName,
     /// The owner of the reservations, as `<NETWORK>/<CONTAINER>/<IFNAME>`.
-    holder: String,
+    owner: String,
 }
 
 impl IpamCall<'_> {
@@ -89,7 +89,7 @@ impl IpamCall<'_> {
         ranges: &HostLocalConfig,
     ) -> Result<Value, CniError> {
         let mut result = ranges.build_routes_and_dns_result()?;
-        let mut requested_ips = parse_requested_ips(self.call, self.config)?;
+        let mut requested_ips = parse_requested_ips(self.cni_env, self.config)?;
         let mut pool = self.build_address_pool(ctx, ranges, &requested_ips)?;
         if !ranges.has_no_ranges() && requested_ips.len() < pool.subnets.len() {
             // Each range set must yield an address, even a set without a requested one. So narrow
@@ -102,7 +102,7 @@ impl IpamCall<'_> {
         }
 
         let ips =
-            ipam::get_or_reserve_addresses(ctx, &self.name, &pool, &requested_ips, &self.holder)?;
+            ipam::get_or_reserve_addresses(ctx, &self.name, &pool, &requested_ips, &self.owner)?;
         for ip in ips {
             let gateway = ranges.gateway_for(ip.ip()).or(pool.gateway_for(ip));
             result.ips.push(CniIpConfig::new(ip, gateway));
@@ -164,10 +164,10 @@ pub fn run_ipam_command(
     };
     let owner = format!("{}/{}/{}", config.name, cni_env.container, cni_env.ifname);
     let ipam_call = IpamCall {
-        call: cni_env,
+        cni_env,
         config,
         name,
-        holder: owner,
+        owner,
     };
 
     let ranges = match cni_env.command.as_str() {
@@ -178,8 +178,8 @@ pub fn run_ipam_command(
     call::run_keeping_error_code(ctx, warn, |ctx| {
         match cni_env.command.as_str() {
             "ADD" => return ipam_call.allocate_addresses(ctx, &ranges).map(Some),
-            "DEL" => ipam::release_addresses_of_owner(ctx, &ipam_call.name, &ipam_call.holder)?,
-            "CHECK" if ipam::has_reserved_address(ctx, &ipam_call.name, &ipam_call.holder)? => {}
+            "DEL" => ipam::release_addresses_of_owner(ctx, &ipam_call.name, &ipam_call.owner)?,
+            "CHECK" if ipam::has_reserved_address(ctx, &ipam_call.name, &ipam_call.owner)? => {}
             "CHECK" => return Err(Error::failed("its address is not reserved any more").into()),
             "GC" => ipam_call.free_stale_addresses(ctx)?,
             _ => engine_host::require_pool_not_full(

@@ -58,8 +58,8 @@ fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
         ports.push(PortMapping {
             fabric: false,
             address: mapping.address,
-            host: mapping.host_port,
-            port: mapping.container_port,
+            host_port: mapping.host_port,
+            container_port: mapping.container_port,
             count: 1,
             protocol: protocol.to_ascii_lowercase().parse()?,
         });

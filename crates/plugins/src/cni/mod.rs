@@ -83,7 +83,7 @@ fn dispatch_command(
     // so only ADD and STATUS validate the other keys.
     let host = DriverOptions::new(network::top_level_and_ipam_options(config)).take_options();
     let plugin = CniPlugin {
-        call: cni_env,
+        cni_env,
         config,
         host: host.map_err(CniError::invalid_config)?,
         warn,
@@ -100,7 +100,7 @@ fn dispatch_command(
 
 /// The inputs of one CNI invocation.
 struct CniPlugin<'a> {
-    call: &'a CniEnvParameters,
+    cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
     host: HostGlobalOptions,
     warn: WarningPrinter<'a>,
@@ -120,14 +120,14 @@ impl CniPlugin<'_> {
             .host
             .build_context(access_mode, Interrupt::install_handlers()?)?;
 
-        let target = self.call.container_target()?;
+        let target = self.cni_env.container_target()?;
         let driver_call = sandbox.map(|sandbox| NetworkDriverCall {
             target,
             sandbox: Some(sandbox),
             network: EngineNetworkMembership {
                 local_address: None,
                 name: self.network_name(),
-                container: self.call.container.clone(),
+                container: self.cni_env.container.clone(),
                 internal: false,
             },
             // Podman, nerdctl and CRI-O bind the published ports themselves.
@@ -138,10 +138,11 @@ impl CniPlugin<'_> {
     }
 
     fn handle_add(&self) -> Result<Value, CniError> {
-        self.call.parse_ifname()?;
-        let ctx = self.build_context(StoreAccessMode::RESTORE, Some(self.call.netns_target()?))?;
+        self.cni_env.parse_ifname()?;
+        let ctx =
+            self.build_context(StoreAccessMode::RESTORE, Some(self.cni_env.netns_target()?))?;
         run_keeping_error_code(ctx, self.warn, |ctx| {
-            add::connect_container(ctx, self.call, self.config)
+            add::connect_container(ctx, self.cni_env, self.config)
         })
     }
 
@@ -164,18 +165,18 @@ impl CniPlugin<'_> {
     }
 
     fn disconnect(&self) -> Result<(), CniError> {
-        let target = self.call.container_target()?;
-        let ifname = self.call.parse_ifname()?;
+        let target = self.cni_env.container_target()?;
+        let ifname = self.cni_env.parse_ifname()?;
 
         // The runtime may omit `CNI_NETNS` on DEL; then use the namespace in the attachment record.
-        let sandbox = if self.call.netns.is_empty() {
+        let sandbox = if self.cni_env.netns.is_empty() {
             engine_network::find_recorded_container_netns(
                 &self.build_context(StoreAccessMode::RESTORE, None)?,
-                &self.call.container,
+                &self.cni_env.container,
                 &ifname,
             )?
         } else {
-            Some(self.call.netns_target()?)
+            Some(self.cni_env.netns_target()?)
         };
 
         let has_netns = sandbox.is_some();
@@ -192,9 +193,10 @@ impl CniPlugin<'_> {
     }
 
     fn handle_check(&self) -> Result<(), CniError> {
-        let ctx = self.build_context(StoreAccessMode::Report, Some(self.call.netns_target()?))?;
-        let target = self.call.container_target()?;
-        let ifname = self.call.parse_ifname()?;
+        let ctx =
+            self.build_context(StoreAccessMode::Report, Some(self.cni_env.netns_target()?))?;
+        let target = self.cni_env.container_target()?;
+        let ifname = self.cni_env.parse_ifname()?;
         let expected = CniResult::parse_prev_result(self.config)?
             .map(|prev_result| prev_result.addresses_and_routes_of(ifname.as_str()));
 
@@ -226,7 +228,7 @@ impl CniPlugin<'_> {
 
     /// Handles STATUS: fails unless a new container could be connected.
     fn handle_status(&self) -> Result<(), CniError> {
-        let network = CniNetworkOptions::from_config(self.call, self.config)?;
+        let network = CniNetworkOptions::from_config(self.cni_env, self.config)?;
 
         run_keeping_error_code(
             self.build_context(StoreAccessMode::Report, None)?,
@@ -237,7 +239,7 @@ impl CniPlugin<'_> {
 
                 let mut args = network.build_attach_args(
                     ctx,
-                    labels::read_container_labels(self.call, self.config, &|_| ())?
+                    labels::read_container_labels(self.cni_env, self.config, &|_| ())?
                         .0
                         .lists?,
                 )?;

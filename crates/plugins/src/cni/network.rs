@@ -27,7 +27,7 @@ use netpipe_sys::sysctl;
 use netpipe_tenants::ipam;
 
 pub struct CniNetworkOptions<'a> {
-    call: &'a CniEnvParameters,
+    cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
     options: PluginNetworkOptions,
     pub keys: ReferencePluginOptions,
@@ -41,7 +41,7 @@ pub struct CniNetworkOptions<'a> {
 #[derive(Default)]
 pub struct CniAddressPlan {
     /// The subnets with their gateways, the routes and the DNS settings.
-    pub given: CniResult,
+    pub ipam_result: CniResult,
     pub pool: Option<NetworkSpec>,
 }
 
@@ -128,7 +128,7 @@ impl<'a> CniNetworkOptions<'a> {
         let options = PluginNetworkOptions::parse(key_map).map_err(CniError::invalid_config)?;
         let addresses = addresses.iter().flat_map(|text| text.split(','));
         Ok(Self {
-            call: cni_env,
+            cni_env,
             config,
             options,
             keys,
@@ -139,7 +139,7 @@ impl<'a> CniNetworkOptions<'a> {
 
     fn resolve_link(&self, ctx: &Context) -> Result<LinkArg> {
         let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
-        match &self.keys.unnamed {
+        match &self.keys.link_selector {
             None => Ok(self.options.build_attach_args(Vec::new(), hint)?.link),
             Some(UplinkOrSysfsDeviceSelector::OfDevice(key, path)) => {
                 format!("phys:{}", find_ifname_of_sysfs_device(key, path)?).parse()
@@ -173,14 +173,14 @@ impl<'a> CniNetworkOptions<'a> {
         (options.inbound, options.outbound) = (lists.inbound, lists.outbound);
         // A container may be in one subnet twice, as with the reference plugins.
         options.same_subnet = true;
-        if let Some(mac) = self.config.requested_mac(self.call) {
+        if let Some(mac) = self.config.requested_mac(self.cni_env) {
             options.mac = Some(mac.parse()?);
         }
 
-        if !self.call.ifname.is_empty() {
-            set_or_fail_if_present("ifname", &mut options.ifname, self.call.ifname.parse()?)?;
+        if !self.cni_env.ifname.is_empty() {
+            set_or_fail_if_present("ifname", &mut options.ifname, self.cni_env.ifname.parse()?)?;
             // Like the reference plugins, let the kernel accept router advertisements on a LAN.
-            let key = format!("net/ipv6/conf/{}/accept_ra", self.call.ifname);
+            let key = format!("net/ipv6/conf/{}/accept_ra", self.cni_env.ifname);
             if (self.keys.is_on_lan || self.has_empty_ipam())
                 && !self.addresses.iter().any(|text| text == "slaac")
                 && options.sysctls.iter().all(|setting| setting.key != key)
@@ -205,7 +205,7 @@ impl<'a> CniNetworkOptions<'a> {
         ctx: &Context,
         args: AttachLinkArgs,
     ) -> Result<AttachRequest, CniError> {
-        let mut request = attach::build_request(ctx, self.call.container_target()?, args)?;
+        let mut request = attach::build_request(ctx, self.cni_env.container_target()?, args)?;
         request.bridge_flags.clone_from(&self.keys.flags);
         Ok(request)
     }
@@ -230,7 +230,7 @@ impl<'a> CniNetworkOptions<'a> {
         ctx: &Context,
         args: &mut AttachLinkArgs,
     ) -> Result<CniAddressPlan, CniError> {
-        let requested = self.config.requested_ips(self.call);
+        let requested = self.config.requested_ips(self.cni_env);
         let texts = if requested.is_empty() {
             &self.addresses
         } else {
@@ -255,7 +255,7 @@ impl<'a> CniNetworkOptions<'a> {
             ..NetworkSpec::default()
         };
         if !self.ranges.has_no_ranges() {
-            let requested_ips = parse_requested_ips(self.call, self.config)?;
+            let requested_ips = parse_requested_ips(self.cni_env, self.config)?;
             let option_subnets = pool.subnets;
             pool = self
                 .ranges
@@ -338,10 +338,7 @@ impl<'a> CniNetworkOptions<'a> {
             args.options.subnets.clone_from(&pool.subnets);
         }
         let pool = Some(pool).filter(|pool| !pool.subnets.is_empty());
-        Ok(CniAddressPlan {
-            given: ipam_result,
-            pool,
-        })
+        Ok(CniAddressPlan { ipam_result, pool })
     }
 
     /// Returns the subnets of `network` plus those of the `address` key, which also supply the

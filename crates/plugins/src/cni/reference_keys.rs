@@ -76,14 +76,14 @@ pub struct HostGatewayOptions {
 /// The settings from reference-plugin keys that have no equivalent netpipe option.
 #[derive(Debug, Default)]
 pub struct ReferencePluginOptions {
-    pub unnamed: Option<UplinkOrSysfsDeviceSelector>,
+    pub link_selector: Option<UplinkOrSysfsDeviceSelector>,
     /// Whether the keys of `macvlan`, `ipvlan`, `vlan` or `host-device` name the link.
     pub is_on_lan: bool,
     pub flags: Vec<BridgeOrPortFlag>,
     pub gateway: Option<HostGatewayOptions>,
     pub masquerades: bool,
     /// Keys that are set but have no effect, as with the reference plugin. ADD warns about each.
-    pub idle: Vec<&'static str>,
+    pub ineffective_keys: Vec<&'static str>,
 }
 
 #[derive(Deserialize)]
@@ -115,7 +115,7 @@ impl ReferencePluginOptions {
         keys.masquerades = take_bool_key(section, "ipMasq")?;
         if keys.is_on_lan {
             let is_set = |key: &&str| section.remove(*key).is_some_and(|value| value != false);
-            keys.idle = BRIDGE_PLUGIN_KEYS.into_iter().filter(is_set).collect();
+            keys.ineffective_keys = BRIDGE_PLUGIN_KEYS.into_iter().filter(is_set).collect();
         }
 
         for (key, hint) in UNSUPPORTED_FLAG_KEYS {
@@ -185,7 +185,7 @@ impl ReferencePluginOptions {
             Some((_, link)) => link,
             None if has_network => None,
             None => {
-                self.unnamed = is_nic_config
+                self.link_selector = is_nic_config
                     .then_some(UplinkOrSysfsDeviceSelector::OnUplink(kind))
                     .or(path)
                     .or(pci);
@@ -193,7 +193,7 @@ impl ReferencePluginOptions {
             }
         };
 
-        self.is_on_lan = link.is_some() || self.unnamed.is_some();
+        self.is_on_lan = link.is_some() || self.link_selector.is_some();
         if !self.is_on_lan && netpipe_key.is_none() && !has_network && is_bridge_config {
             section.insert("bridge".into(), "cni0".into());
         }

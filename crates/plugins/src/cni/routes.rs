@@ -177,9 +177,9 @@ pub fn merge_ipam_routes_into_options(
 
         used_keys.push((table, destination, metric));
         if is_default {
-            default_routes.push(spec)
+            default_routes.push(spec);
         } else {
-            options.routes.push(spec)
+            options.routes.push(spec);
         }
     }
     Ok(default_routes)

@@ -74,11 +74,11 @@ pub fn handle_up(
 
     let mut messages: Vec<_> = build_info_message_per_resource("removed", &outcome.removed)
         .chain(build_info_message_per_resource("changed", &outcome.changed))
-        .chain(build_info_message_per_resource("made", &outcome.made))
+        .chain(build_info_message_per_resource("made", &outcome.created))
         .collect();
 
     let mut set_env = |name: &str, value: String| {
-        messages.push(ProviderMessage::SetEnv(format!("{name}={value}")))
+        messages.push(ProviderMessage::SetEnv(format!("{name}={value}")));
     };
     let bridge = declared.bridge_name();
     if let Some(bridge) = &bridge {
@@ -127,10 +127,13 @@ pub fn handle_down(
     let outcome = compose_provider::remove_service_network_objects(ctx, project, service)?;
     netpipe_tenants::sync_nat_with_host_routing(ctx);
     Ok(build_info_message_per_resource("removed", &outcome.removed)
-        .chain(build_info_message_per_resource("left", &outcome.left))
+        .chain(build_info_message_per_resource(
+            "left",
+            &outcome.handed_over,
+        ))
         .chain(build_info_message_per_resource(
             "goes later:",
-            &outcome.stays,
+            &outcome.still_in_use,
         ))
         .collect())
 }

@@ -67,7 +67,7 @@ impl CliToComposeOptionRenames for TunnelBridgeAndIpOptions {
 pub(super) struct CliOptionsParsedFromCompose<T> {
     pub options: T,
     /// The options that were set, as `name=value`, in the form stored in the service's record.
-    pub asked: Vec<String>,
+    pub option_pairs: Vec<String>,
 }
 
 /// Returns each option of `T` that a service offers, as a pair of its command-line `Arg` and its
@@ -147,18 +147,19 @@ impl<T: CliToComposeOptionRenames> FromArgMatches for CliOptionsParsedFromCompos
         let mut option_pairs = Vec::new();
         for option in collect_given_option_values(&options) {
             match names.get(option.key.as_str()) {
-                Some(name) if option.is_switch => {
+                Some(name) if option.is_flag => {
                     option_pairs.push(format!("{name}={}", !option.values.is_empty()));
                 }
                 Some(name) => {
-                    option_pairs.extend(option.values.iter().map(|value| format!("{name}={value}")))
+                    option_pairs
+                        .extend(option.values.iter().map(|value| format!("{name}={value}")));
                 }
                 None => {}
             }
         }
         Ok(Self {
             options,
-            asked: option_pairs,
+            option_pairs,
         })
     }
 

@@ -75,7 +75,8 @@ impl ProviderOptions {
         let mut option_pairs = format_name_value_pairs("vlan", self.vlan);
         option_pairs.extend(format_name_value_pairs("address", &self.address));
 
-        let mut tunnel_pairs = [&self.ends.asked[..], &self.tunnel_link.asked].concat();
+        let mut tunnel_pairs =
+            [&self.ends.option_pairs[..], &self.tunnel_link.option_pairs].concat();
         tunnel_pairs.extend(format_name_value_pairs("trunk", self.trunk_as_text()));
         tunnel_pairs.extend(format_name_value_pairs("learning", self.learning));
         // A tunnel's record always has `ttl` and `tos`, as the kernel's numeric values.
@@ -89,8 +90,8 @@ impl ProviderOptions {
         let bridge = format_name_value_pairs("bridge", &self.bridge);
         let network = format_name_value_pairs("network", &self.network);
         for (resource, name, options) in [
-            ("bridge", bridge, &self.bridge_part.asked),
-            ("network", network, &self.network_part.asked),
+            ("bridge", bridge, &self.bridge_part.option_pairs),
+            ("network", network, &self.network_part.option_pairs),
             (
                 "tunnel",
                 format_name_value_pairs("tunnel", &self.tunnel),
@@ -151,7 +152,7 @@ impl ProviderOptions {
                 .map(|tunnel| tunnel.with_network_vlan(vlan, trunk))
                 .transpose()?,
             addresses: self.address,
-            asked: option_pairs,
+            raw_options: option_pairs,
         })
     }
 }

@@ -115,7 +115,7 @@ pub(super) fn apply_acls_and_dns_names_at_join(
     Ok(cookie.transpose()?.map(|cookie| JoiningContainer {
         starting,
         cookie,
-        offer: parsed.offer,
+        offer: parsed.services_and_ports,
         is_backend: parsed.is_backend,
     }))
 }
@@ -127,7 +127,7 @@ fn apply_interim_acls_for_old_docker(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<bool> {
-    let daemon_pid = driver.daemon.load(Ordering::Relaxed);
+    let daemon_pid = driver.daemon_pid.load(Ordering::Relaxed);
     let mut cached = lock_ignoring_poison(&driver.data_root);
     if cached
         .as_ref()
@@ -206,10 +206,11 @@ fn collect_container_dns_names(
                 .name,
         )
     };
-    let aliases =
-        starting
-            .naming
-            .aliases_in_network(network, netpipe_name.as_deref(), query_docker_name);
+    let aliases = starting.network_aliases.aliases_in_network(
+        network,
+        netpipe_name.as_deref(),
+        query_docker_name,
+    );
 
     let container = &starting.container;
     let container_names = [
@@ -283,7 +284,7 @@ pub(super) fn apply_access_lists_after_start(
             && previous_lists.outbound != DENY_ALL_ACCESS_LISTS.outbound;
 
     let updated = access::set_access_lists_and_names(ctx, record, lists, |updated| {
-        updated.compose = identity
+        updated.compose = identity;
     })?;
     if was_open && let Some(network) = &record.network {
         ctx.warn(format!(

@@ -80,7 +80,7 @@ pub fn handle_request_address(
     let is_gateway = option(ADDRESS_TYPE_OPTION).is_some_and(|kind| kind == GATEWAY_ADDRESS_TYPE);
     let placeholder_gateway = || {
         driver
-            .spared
+            .placeholder_gateways
             .allocate_for_subnet(pool.subnet, Instant::now())
     };
     let is_placeholder_pool = pool.has_placeholder_network();
@@ -135,7 +135,7 @@ fn allocate_container_address(
         let ids = list_candidate_container_ids(&reservations, requester);
         let (id, name) = identify_requesting_container(driver, ctx, &ids, &reservations, requester);
         let starting = DockerContainerReservation {
-            uses: true,
+            in_use: true,
             fixed: requester.ip.is_some(),
             id,
             name,
@@ -267,7 +267,7 @@ fn list_candidate_container_ids(
 ) -> Vec<String> {
     // A container with a fixed address would have requested it.
     let is_ruled_out = |holder: &DockerContainerReservation| {
-        holder.uses || holder.fixed && requester.ip.is_none() && requester.name.is_none()
+        holder.in_use || holder.fixed && requester.ip.is_none() && requester.name.is_none()
     };
 
     let mut ids = runc_init::list_starting_container_ids();
@@ -333,7 +333,7 @@ fn pick_likeliest_container(
     let candidates: Vec<_> = ids.iter().filter_map(id_and_name).collect();
 
     let retained = reservations.iter().filter(|reservation| {
-        !reservation.holder.uses
+        !reservation.holder.in_use
             && requester
                 .ip
                 .map_or(!reservation.holder.fixed, |ip| ip == reservation.ip)
@@ -366,12 +366,12 @@ fn find_ip_retained_for_container<'h>(
             // A request for a retained address comes from its owner, unless Docker names a different
             // container.
             Some(requested_ip) => {
-                !holder.uses
+                !holder.in_use
                     && requested_ip == *ip
                     && (container_name.is_none() || holder.is_same_container(starting))
             }
             // A named container may repeat its request if the first response was lost.
-            None => holder.is_same_container(starting) && (!holder.uses || is_retry(holder)),
+            None => holder.is_same_container(starting) && (!holder.in_use || is_retry(holder)),
         };
 
     let reservation = reservations.iter().find(is_match)?;
@@ -418,7 +418,7 @@ fn may_have_lost_ip_to_concurrent_start(
 ) -> bool {
     let ids = runc_init::list_starting_container_ids();
     let is_starting = |reservation: &ContainerIpReservation| {
-        reservation.holder.uses && ids.contains(&reservation.holder.id)
+        reservation.holder.in_use && ids.contains(&reservation.holder.id)
     };
     !driver.api_responds.load(Ordering::Relaxed) || reservations.iter().any(is_starting)
 }
@@ -493,7 +493,7 @@ fn reserve_free_or_stopped_container_ip(
 
     // Take a stopped container's address. That container gets another at its next start.
     for reservation in reservations {
-        if !reservation.holder.uses
+        if !reservation.holder.in_use
             && !reservation.holder.fixed
             && reservation.transfer_to_owner(ctx, starting)?
             && probe_retained_ip_and_free_if_taken(ctx, &spec, reservation, starting.clone())?
@@ -578,7 +578,7 @@ pub fn handle_release_address(driver: &DockerDriver, request: &IpamAddressReques
             None => Ok(()),
         }
     });
-    released.inspect_err(|_| (driver.queue)(DockerCleanupTask::Addresses))
+    released.inspect_err(|_| (driver.queue_cleanup)(DockerCleanupTask::Addresses))
 }
 
 impl DockerDriver {

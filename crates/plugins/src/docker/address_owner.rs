@@ -104,7 +104,7 @@ fn is_reservation_for_pool(holder: &DockerContainerReservation, token: &str) -> 
 /// Lets stopped containers keep their addresses while Docker's copy of a network is recreated.
 pub(super) fn retain_ips_for_replacement_pool(ctx: &Context, network: &NetworkName) -> Result<()> {
     for reservation in list_reservations_in_networks(ctx, std::slice::from_ref(network))? {
-        if !reservation.holder.uses && reservation.holder.token != NEXT_POOL_TOKEN {
+        if !reservation.holder.in_use && reservation.holder.token != NEXT_POOL_TOKEN {
             let mut holder = reservation.holder.clone();
             holder.token = NEXT_POOL_TOKEN.into();
             reservation.transfer_to_owner(ctx, &holder)?;
@@ -167,7 +167,7 @@ pub(super) fn record_container_as_owner(
 ) -> Result<()> {
     ctx.registry()?.edit_reservation_note(network, ip, |note| {
         let holder = DockerContainerReservation {
-            uses: true,
+            in_use: true,
             id: container.id.get(..runc_init::SHORT_ID_LEN)?.into(),
             name: container.name.clone(),
             ..DockerContainerReservation::from_note(&ctx.host, note)?
@@ -184,7 +184,7 @@ pub(super) fn record_container_as_owner(
     };
 
     let is_previous = |holder: &DockerContainerReservation| {
-        !holder.uses && holder.id == owner.id && is_reservation_for_pool(holder, &owner.token)
+        !holder.in_use && holder.id == owner.id && is_reservation_for_pool(holder, &owner.token)
     };
     for reservation in list_reservations_in_networks(ctx, std::slice::from_ref(network))? {
         if reservation.ip.is_ipv4() == ip.is_ipv4()
@@ -209,7 +209,7 @@ pub(super) fn find_owner_of_unattached_address(
         .address_record(network, ip)?
         .filter(|record| record.owner.is_none())
         .and_then(|record| DockerContainerReservation::from_note(&ctx.host, &record.note?))
-        .filter(|holder| holder.uses))
+        .filter(|holder| holder.in_use))
 }
 
 /// Lists Docker's containers, optionally filtered by IDs or names. Tries up to four times while
@@ -257,7 +257,7 @@ pub fn free_or_pass_to_successor(
     names.retain(|name| !name.is_empty());
     let listed = if reservations
         .iter()
-        .any(|reservation| reservation.holder.uses)
+        .any(|reservation| reservation.holder.in_use)
     {
         list_containers_with_retries(ctx, None, || true)?
     } else if names.is_empty() {
@@ -276,13 +276,13 @@ pub fn free_or_pass_to_successor(
                 container.name == holder.name && !reservation.belongs_to_container(&container.id)
             })
             .and_then(|successor| successor.id.get(..runc_init::SHORT_ID_LEN));
-        if !holder.uses
+        if !holder.in_use
             && !holder.fixed
             && let Some(id) = successor_id
         {
             holder.id = id.into();
             reservation.transfer_to_owner(ctx, &holder)?;
-        } else if !(holder.uses && reservation.is_used_by_any_container(&listed)) {
+        } else if !(holder.in_use && reservation.is_used_by_any_container(&listed)) {
             // Free the address only if it is unused: an address that Docker has not released may
             // belong to a new container by now.
             reservation.free(ctx)?;
@@ -326,7 +326,7 @@ pub fn free_or_retain_unused_addresses(
             .iter()
             .any(|container| reservation.belongs_to_container(&container.id));
         let is_deleted = !exists && !listed.iter().any(|container| container.name == holder.name);
-        let is_stopped = exists && holder.uses && !starting.contains(&holder.id);
+        let is_stopped = exists && holder.in_use && !starting.contains(&holder.id);
         let is_due = previously_unused.contains(&reservation) || at_once && holder.has_id_or_name();
 
         if is_due && is_deleted {
@@ -349,7 +349,7 @@ pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -
     let mut ids: BTreeSet<_> = list_container_ip_reservations(ctx)?
         .into_iter()
         .map(|reservation| reservation.holder)
-        .filter(|holder| !holder.uses && !holder.id.is_empty())
+        .filter(|holder| !holder.in_use && !holder.id.is_empty())
         .map(|holder| holder.id)
         .collect();
 

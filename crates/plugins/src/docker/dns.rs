@@ -102,7 +102,7 @@ pub fn set_up_after_join(
     if let Some(starting) = &starting {
         fix_mapped_ipv4_in_hosts_file(ctx, record, &starting.docker_hosts_file());
         if labels::requests_discovery_api_access(&starting.container.labels) {
-            driver.serve_asker.wait()(&starting.container, sandbox);
+            driver.serve_discovery_client.wait()(&starting.container, sandbox);
         }
     }
 
@@ -142,10 +142,10 @@ pub fn set_up_after_join(
     };
 
     edit_resolv_conf(&file, |conf| {
-        if conf.has_only_docker_nameserver() && conf.listed.is_none() {
+        if conf.has_only_docker_nameserver() && conf.netpipe_server.is_none() {
             let server = server::find_server_answering_in_netns(ctx, record, &netns);
             let process = None;
-            conf.listed = server.map(|server| NetpipeNameserver { server, process });
+            conf.netpipe_server = server.map(|server| NetpipeNameserver { server, process });
         }
     })
 }
@@ -232,18 +232,22 @@ pub fn refresh_container_nameserver(
             .any(|record| is_server_in_attached_subnet(record, listed.server))
     };
     let choose_nameserver = |conf: &mut ResolvConf| {
-        let keeps_nameserver = conf.listed.as_ref().map_or(!has_new_link, is_reachable);
+        let keeps_nameserver = conf
+            .netpipe_server
+            .as_ref()
+            .map_or(!has_new_link, is_reachable);
         if answers_inside {
             // Keep a nameserver line that names a process: it was written for a device or by
             // `attach`, and netpipe finds the container through it.
-            conf.listed.take_if(|listed| listed.process.is_none());
+            conf.netpipe_server
+                .take_if(|listed| listed.process.is_none());
         } else if conf.has_only_docker_nameserver() && !keeps_nameserver {
             let server = records
                 .iter()
                 .filter(|record| can_query_gateway_dns(record))
                 .find_map(|record| find_usable_netpipe_nameserver(ctx, record));
             let process = None;
-            conf.listed = server.map(|server| NetpipeNameserver { server, process });
+            conf.netpipe_server = server.map(|server| NetpipeNameserver { server, process });
         }
     };
     edit_resolv_conf(&file, choose_nameserver)

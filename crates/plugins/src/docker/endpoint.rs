@@ -277,7 +277,7 @@ fn find_network_of_reserved_ip(
 /// Returns the path at which this process can open Docker's sandbox (network namespace). If Docker
 /// has its own mount namespace, as in Ubuntu's snap, `sandbox` is only an empty file outside it.
 pub(super) fn find_accessible_netns_path(driver: &DockerDriver, sandbox: &str) -> String {
-    let daemon_pid = driver.daemon.load(std::sync::atomic::Ordering::Relaxed);
+    let daemon_pid = driver.daemon_pid.load(std::sync::atomic::Ordering::Relaxed);
     // Avoid `/var/run`: it is an absolute symlink, which would resolve in this process's mount
     // namespace.
     let via_daemon_root = format!(
@@ -504,7 +504,7 @@ fn add_internal_default_routes(
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
-    let Some(link) = open_target.inside.link_by_mac(record.mac) else {
+    let Some(link) = open_target.netns_state.link_by_mac(record.mac) else {
         return Ok(());
     };
 
@@ -512,7 +512,7 @@ fn add_internal_default_routes(
     for default in default_routes::list_in_attachment_record(record) {
         let route = default.to_route(default_routes::metrics_for_attachment(record))?;
         let key = (route.destination, route.metric);
-        let mut routes = open_target.inside.routes.iter();
+        let mut routes = open_target.netns_state.routes.iter();
         if !routes.any(|other| (other.destination, other.metric) == key) {
             let dev = link.name.parse()?;
             steps.push(Step::AddRoute(RouteWithIfName { dev, route }));
@@ -567,7 +567,7 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
 /// endpoints without notifying a driver that it has not loaded yet (`Endpoint.deleteEndpoint` in
 /// libnetwork).
 fn delete_endpoints_of_exited_containers(driver: &DockerDriver, ctx: &Context) -> Result<()> {
-    let _guard = lock_ignoring_poison(&driver.deletes_ended);
+    let _guard = lock_ignoring_poison(&driver.ended_endpoints_lock);
     for record in records::list_endpoint_attachments(ctx)? {
         let query_state = || target_state::query_for_record(ctx, &record);
         if !record.awaits_engine_move()

@@ -82,7 +82,7 @@ pub(super) fn handle_gw_alloc_check(
         return Ok(json!({ "SkipIPv4": false, "SkipIPv6": false }));
     }
 
-    let [v4, v6] = match (&options.on_host, &options.link) {
+    let [v4, v6] = match (&options.host_is_gateway, &options.link) {
         (Some(_), _) => [true; 2],
         (None, None) => [false; 2],
         (None, Some(link)) => {
@@ -94,7 +94,8 @@ pub(super) fn handle_gw_alloc_check(
         }
     };
 
-    placeholder_gateways.reset((options.on_host.is_none() && (v4 || v6)).then(Instant::now));
+    placeholder_gateways
+        .reset((options.host_is_gateway.is_none() && (v4 || v6)).then(Instant::now));
     Ok(json!({ "SkipIPv4": !v4, "SkipIPv6": !v6 }))
 }
 
@@ -217,7 +218,7 @@ pub(super) fn drop_unanswering_gateways_from_record(
     network: &mut DockerNetworkRecord,
     link: &IfName,
 ) -> Result<()> {
-    if !network.unsure {
+    if !network.gateways_unconfirmed {
         return Ok(());
     }
 
@@ -234,7 +235,7 @@ pub(super) fn drop_unanswering_gateways_from_record(
     for ip in std::mem::take(&mut network.gateways) {
         let is_listed = docker_gateways.listed.contains(&ip);
         let is_doubtful = is_listed
-            && docker_gateways.may_be_made_up
+            && docker_gateways.may_be_auto_assigned
             && may_be_auto_assigned_gateway(ctx, network, ip)?;
         if is_listed && !is_doubtful || is_address_in_use(ctx, link, ip)? {
             network.gateways.push(ip);
@@ -256,7 +257,7 @@ pub(super) fn drop_unanswering_gateways_from_record(
         return Ok(());
     }
 
-    network.unsure = false;
+    network.gateways_unconfirmed = false;
     // Only warn, so that the container also starts while a shared store is unreachable.
     if let Err(error) = records::write_network_record(ctx, network) {
         ctx.warn(format!("cannot record the gateways of `{link}`: {error}"));

@@ -108,7 +108,7 @@ pub(super) fn choose_prefix_and_save_rename(
 fn docker_prefix_yielding_name<'n>(name: &'n str, existing_links: &[Link]) -> Option<&'n str> {
     let (prefix, last_char) = name.split_at_checked(name.len().checked_sub(1)?)?;
     let is_renamed = |link: &Link| {
-        link.other_names
+        link.altnames
             .iter()
             .any(|other| other.starts_with(TEMPORARY_NAME_PREFIX))
     };
@@ -136,7 +136,7 @@ pub(super) fn apply_pending_rename(ctx: &Context, endpoint: &str) -> Result<()> 
     let temporary_name: IfName = format!("{}0", temporary_name_prefix(endpoint)).parse()?;
     let resolved_target = resolve_sandbox_target(&sandbox)?;
     let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
-    if open_target.inside.link(&temporary_name).is_none() {
+    if open_target.netns_state.link(&temporary_name).is_none() {
         return Ok(());
     }
 
@@ -158,7 +158,7 @@ mod tests {
     fn docker_counts_only_the_links_that_it_has_named() {
         let link = |name: &str, other_names: &[&str]| Link {
             name: name.into(),
-            other_names: other_names.iter().map(|name| (*name).to_owned()).collect(),
+            altnames: other_names.iter().map(|name| (*name).to_owned()).collect(),
             ..Link::default()
         };
         let existing = [link("eth0", &[]), link("eth1", &["npr1f1f1f1f1f10"])];

@@ -56,7 +56,7 @@ fn await_sandbox_and_set_up_dns(
         .settings
         .build_context(StoreAccessMode::Report, Interrupt::default())
         .ok()?;
-    let daemon_pid = driver.daemon.load(Ordering::Relaxed);
+    let daemon_pid = driver.daemon_pid.load(Ordering::Relaxed);
     let (sandbox, netns) =
         mounts::watch_mounts_until_found(daemon_pid, SANDBOX_WAIT_TIMEOUT, || {
             let path = find_accessible_netns_path(driver, &request.sandbox_key);

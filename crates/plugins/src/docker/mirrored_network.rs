@@ -63,7 +63,8 @@ fn spec_if_needs_docker_copy(record: NetworkRecord) -> Option<NetworkSpec> {
 /// Returns whether a Docker network is a mirror. The label alone is no proof, because a network
 /// modelled on a mirror has the label too.
 fn is_mirrored_network(listed: &ListedNetwork) -> bool {
-    listed.labels.contains_key(MIRROR_LABEL) && listed.leads_to.as_ref() == Some(&listed.name)
+    listed.labels.contains_key(MIRROR_LABEL)
+        && listed.registered_network.as_ref() == Some(&listed.name)
 }
 
 /// Returns those of the agent's engine sockets at which a Docker daemon may be running.
@@ -180,7 +181,7 @@ pub fn sync_mirrored_network(
 
     let Some(spec) = desired else { return Ok(None) };
     match others.first() {
-        Some(existing) if existing.leads_to.as_deref() == Some(name.as_str()) => Ok(None),
+        Some(existing) if existing.registered_network.as_deref() == Some(name.as_str()) => Ok(None),
         None if name.as_str() != RESERVED_NETWORK_NAME => {
             let definition = format_subnets_and_gateways_label(&spec);
             let mut labels = build_labels_forcing_compose_recreate(name);

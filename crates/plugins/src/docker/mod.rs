@@ -89,9 +89,9 @@ pub struct DockerDriver {
     settings: ResolvedHostOptions,
     /// The settings without a fabric, used after the host has left its fabric and until the agent
     /// restarts.
-    alone: ResolvedHostOptions,
+    standalone_settings: ResolvedHostOptions,
     /// Adds a cleanup to the agent's queue.
-    queue: Box<dyn Fn(DockerCleanupTask) + Send + Sync>,
+    queue_cleanup: Box<dyn Fn(DockerCleanupTask) + Send + Sync>,
     /// Adds a warning to the agent's log, because Docker does not show a driver's warnings.
     warn: Box<dyn Fn(&str) + Send + Sync>,
     /// Whether this process owns the plugin socket. An agent without the socket still follows
@@ -100,17 +100,17 @@ pub struct DockerDriver {
     pub sandboxes: DockerEndpointFiles,
     /// Called with a starting container that has the label `netpipe.discovery`, and the path of its
     /// network namespace.
-    pub serve_asker: OnceLock<DiscoveryClientCallback>,
+    pub serve_discovery_client: OnceLock<DiscoveryClientCallback>,
     /// Whether Docker's API responds. A starting daemon accepts requests but answers none until its
     /// containers have restarted, and those need their addresses first.
     pub api_responds: AtomicBool,
     /// The PID of the Docker daemon that made the latest call.
-    daemon: std::sync::atomic::AtomicI32,
+    daemon_pid: std::sync::atomic::AtomicI32,
     /// Caches the PID of the Docker daemon last queried, and its data root if it is older than
     /// Docker 28.
     data_root: std::sync::Mutex<Option<(i32, Option<std::path::PathBuf>)>>,
     /// Locked while a call deletes the endpoints of ended containers, so that parallel starts delete each once.
-    deletes_ended: Mutex<()>,
+    ended_endpoints_lock: Mutex<()>,
     /// Recently allocated addresses whose reservations may not name their container yet.
     allocated: Mutex<Vec<(NetworkName, IpAddr)>>,
     /// For each engine socket, the endpoints and addresses last found without a container, and the
@@ -121,8 +121,8 @@ pub struct DockerDriver {
     new_services: Mutex<BTreeMap<String, CreatedServiceIds>>,
     /// For each joining endpoint, the routes of other links that were temporarily removed because
     /// they conflict with its addresses.
-    lifted: Mutex<BTreeMap<String, Vec<RouteWithIfName>>>,
-    spared: gateway::PlaceholderGateways,
+    displaced_routes: Mutex<BTreeMap<String, Vec<RouteWithIfName>>>,
+    placeholder_gateways: gateway::PlaceholderGateways,
     /// When the driver started. A network whose creation began earlier is missing from `pending`.
     started: Instant,
     pending: tenant::pending::PendingTenantNetworks,
@@ -211,14 +211,14 @@ impl DockerDriver {
                 let options =
                     network::parse_create_network_options(ctx, &deserialize_request(body)?)?;
                 self.pending.mark_creation_started(&options);
-                gateway::handle_gw_alloc_check(&self.spared, ctx, &options)
+                gateway::handle_gw_alloc_check(&self.placeholder_gateways, ctx, &options)
             })?,
             (NETWORK_DRIVER_API, "CreateNetwork") => {
                 let request: network::CreateNetworkRequest = deserialize_request(body)?;
                 if request.has_tenant_option() {
-                    tenant::handle_create_network(self, &request)?
+                    tenant::handle_create_network(self, &request)?;
                 } else {
-                    self.run_with_store(|ctx| network::create(self, ctx, &request))?
+                    self.run_with_store(|ctx| network::create(self, ctx, &request))?;
                 }
                 json!({})
             }
@@ -267,7 +267,7 @@ impl DockerDriver {
                         self.pending.expire_and_count() > 0,
                     )
                 })
-                .inspect_err(|_| self.spared.reset(None))?,
+                .inspect_err(|_| self.placeholder_gateways.reset(None))?,
             (IPAM_DRIVER_API, "RequestAddress") => self.run_with_store_or_copy(|ctx| {
                 address::handle_request_address(self, ctx, &parse_ipam_request(body)?, is_retry())
             })?,
@@ -277,7 +277,8 @@ impl DockerDriver {
             )?),
             (IPAM_DRIVER_API, "ReleasePool") => {
                 let pool: pool::DockerPool = parse_ipam_request(body)?.pool.parse()?;
-                self.spared.clear_for_released_subnet(pool.subnet);
+                self.placeholder_gateways
+                    .clear_for_released_subnet(pool.subnet);
                 self.pending.remove_pool(&pool);
                 self.clean_up_or_queue_retry(DockerCleanupTask::Pool(pool))?
             }
@@ -324,7 +325,7 @@ impl DockerDriver {
                 .run_cleanup_task(&DockerCleanupTask::Recovery, Interrupt::default())
                 .is_err()
         {
-            (self.queue)(DockerCleanupTask::Recovery);
+            (self.queue_cleanup)(DockerCleanupTask::Recovery);
         }
     }
 
@@ -344,7 +345,7 @@ impl DockerDriver {
             .run_cleanup_task(&cleanup, Interrupt::default())
             .map(|()| json!({}));
         if matches!(&result, Err(error) if error.kind() != ErrorKind::Usage) {
-            (self.queue)(cleanup);
+            (self.queue_cleanup)(cleanup);
         }
         result
     }
@@ -399,7 +400,7 @@ impl DockerDriver {
         let has_left =
             store_switch_lock.is_some() && !FabricFileName::Membership.path(state_dir).exists();
         let settings = if has_left {
-            &self.alone
+            &self.standalone_settings
         } else {
             &self.settings
         };

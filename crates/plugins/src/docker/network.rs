@@ -81,7 +81,7 @@ pub(super) fn create(
     let tunnel_bridge = || {
         Some(format!(
             "bridge:br{}",
-            tunnel_kind_prefix_and_id(network_options.ends.as_ref()?).2
+            tunnel_kind_prefix_and_id(network_options.encap.as_ref()?).2
         ))
     };
     let network_bridge = || {
@@ -108,8 +108,8 @@ pub(super) fn create(
         return Err(Error::usage(message).with_hint("attach each container to it: netpipe attach"));
     }
 
-    network_options.words.insert(0, link);
-    let encap = network_options.ends.take();
+    network_options.args.insert(0, link);
+    let encap = network_options.encap.take();
     let tunnel = encap
         .map(|encap| build_tunnel_spec(ctx, encap, network_options.trunk.take(), &args))
         .transpose()?;
@@ -129,7 +129,7 @@ pub(super) fn create(
 
     // Skip the dry run for a managed network without further options: it was validated when it was
     // added.
-    if network.words.len() > 1
+    if network.attach_args.len() > 1
         || records::managed_network_named_by_link_arg(ctx, &args.link)?.is_none()
     {
         validate_by_dry_run_attach(ctx, &request.id, args.clone())?;
@@ -303,16 +303,16 @@ impl CreateNetworkRequest {
             version: RECORD_VERSION,
             host: ctx.host.clone(),
             id: self.id.clone(),
-            words: network_options.words,
+            attach_args: network_options.args,
             internal: network_options.internal,
             subnets: Vec::new(),
             gateways: Vec::new(),
-            unsure: false,
+            gateways_unconfirmed: false,
             strict: true,
             gives_addresses: self.subnets().any(DockerIpamData::is_from_netpipe_ipam),
             bridge: None,
             bridge_addresses: Vec::new(),
-            prefix: network_options.prefix,
+            prefix: network_options.ifname_prefix,
             on_link: network_options.on_link,
             tunnel: None,
             joined_tunnel: None,
@@ -360,12 +360,15 @@ impl CreateNetworkRequest {
             }
             reject_internal_or_gateway_mismatch(&name, &spec, &network_options, &docker_gateways)?;
             network_options.internal = spec.internal;
-        } else if network_options.on_host.is_none() {
-            driver.spared.remove_from_gateway_list(&mut docker_gateways);
+        } else if network_options.host_is_gateway.is_none() {
+            driver
+                .placeholder_gateways
+                .remove_from_gateway_list(&mut docker_gateways);
         }
 
-        let gateways_are_certain =
-            gives_addresses || docker_gateways.is_empty() || network_options.on_host.is_some();
+        let gateways_are_certain = gives_addresses
+            || docker_gateways.is_empty()
+            || network_options.host_is_gateway.is_some();
         let mut gateways: Vec<_> = docker_gateways.iter().map(|gateway| gateway.ip()).collect();
         if gateways.is_empty()
             && let Some(name) = &resolved_link.network
@@ -380,7 +383,7 @@ impl CreateNetworkRequest {
         let is_new_link =
             links::find(&mut ctx.open_host_netlink()?, &resolved_link.link.name)?.is_none();
         let on_host = network_options
-            .on_host
+            .host_is_gateway
             .filter(|_| is_new_link)
             .unwrap_or_default();
         docker_gateways.retain(|gateway| on_host[usize::from(gateway.is_ipv6())]);
@@ -396,7 +399,9 @@ impl CreateNetworkRequest {
         Ok(DockerNetworkRecord {
             subnets,
             gateways,
-            unsure: !(gateways_are_certain || network_options.on_link || network_options.internal),
+            gateways_unconfirmed: !(gateways_are_certain
+                || network_options.on_link
+                || network_options.internal),
             bridge_addresses: docker_gateways,
             unfinished: true,
             ..self.build_base_record(ctx, network_options)
@@ -480,7 +485,7 @@ fn release_bridge_tunnel_or_network(
 
     let must_stay = match object {
         NetworkBridgeOrTunnelName::Bridge(name) if is_last_user()? => {
-            let created = bridge_record::find(ctx, name)?.and_then(|record| record.made);
+            let created = bridge_record::find(ctx, name)?.and_then(|record| record.config);
             match created.filter(|_| !is_creator) {
                 Some(created) => !created.ovs && bridge::is_in_use(ctx, name, &created.addresses)?,
                 None => bridge::is_in_use(ctx, name, &network.bridge_addresses)?,

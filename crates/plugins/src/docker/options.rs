@@ -97,17 +97,17 @@ pub(super) struct DockerNetworkOptions {
     /// The `LINK` argument, or `None` for a bridge named after the network or its tunnel.
     pub link: Option<String>,
     /// The attach options as command-line arguments, which is how the network's record stores them.
-    pub words: Vec<String>,
+    pub args: Vec<String>,
     pub options: AttachLinkOptions,
-    pub ends: Option<TunnelEncapOptions>,
+    pub encap: Option<TunnelEncapOptions>,
     /// The `trunk` option if `vlan` is set too. It then applies to the tunnel, not to the
     /// containers.
     pub trunk: Option<Trunk>,
     pub internal: bool,
-    pub prefix: Option<String>,
+    pub ifname_prefix: Option<String>,
     /// Whether the host gets the IPv4 and the IPv6 gateway address. `None` unless the network
     /// behaves like one of Docker's bridge driver.
-    pub on_host: Option<[bool; 2]>,
+    pub host_is_gateway: Option<[bool; 2]>,
     /// Whether the default route has no gateway, as with Docker's ipvlan in the modes l3 and l3s.
     pub on_link: bool,
     /// The tenant in which the network of the same name is created or joined.
@@ -201,13 +201,13 @@ impl DockerNetworkOptions {
         let has_vlans = options.vlan.is_some() || options.trunk.is_some();
         Ok(Self {
             link,
-            words: args,
+            args,
             options,
-            ends: encap,
+            encap,
             trunk: trunk.map(|text| text.parse()).transpose()?,
             internal,
-            prefix,
-            on_host: (is_plain_bridge && !has_vlans).then_some(host_is_gateway),
+            ifname_prefix: prefix,
+            host_is_gateway: (is_plain_bridge && !has_vlans).then_some(host_is_gateway),
             tenant,
             lists,
             exit,
@@ -471,7 +471,7 @@ mod tests {
             ("macvlan_mode=bridge", "", ""),
         ] {
             let options = parse_network_options(line).unwrap();
-            let actual = (options.link.unwrap_or_default(), options.words.join(" "));
+            let actual = (options.link.unwrap_or_default(), options.args.join(" "));
             assert_eq!(actual, (link.into(), args.into()), "{line}");
         }
 
@@ -498,7 +498,7 @@ mod tests {
             ("~bridge.name=lan vni=7 remote=192.0.2.2", None),
         ] {
             assert_eq!(
-                parse_network_options(line).unwrap().on_host,
+                parse_network_options(line).unwrap().host_is_gateway,
                 on_host,
                 "{line}"
             );

@@ -310,7 +310,11 @@ impl DockerPool {
         let user = self.token.clone();
         let exclusion = IpExcludedForEngineNetwork { ip, user };
         update_network_record(ctx, &self.network, |record| {
-            let NetworkRecord { spec, kept_off, .. } = record;
+            let NetworkRecord {
+                spec,
+                engine_exclusions: kept_off,
+                ..
+            } = record;
             if is_gateway_or_excluded(spec, ip) {
                 // Do not claim an exclusion from the network's own definition, which must outlast
                 // the pool.
@@ -334,9 +338,9 @@ impl DockerPool {
             let belongs_to_pool =
                 |exclusion: &mut IpExcludedForEngineNetwork| exclusion.user == self.token;
             for IpExcludedForEngineNetwork { ip, .. } in
-                Vec::from_iter(record.kept_off.extract_if(.., belongs_to_pool))
+                Vec::from_iter(record.engine_exclusions.extract_if(.., belongs_to_pool))
             {
-                if !record.kept_off.iter().any(|other| other.ip == ip) {
+                if !record.engine_exclusions.iter().any(|other| other.ip == ip) {
                     spec.gateways.retain(|gateway| *gateway != ip);
                     spec.exclude
                         .retain(|range| (range.first, range.last) != (ip, ip));

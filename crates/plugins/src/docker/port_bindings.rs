@@ -45,8 +45,8 @@ impl RequestedPort {
         let first = PortMapping {
             fabric: false,
             address: parse_ip(&binding.host_ip)?,
-            host,
-            port,
+            host_port: host,
+            container_port: port,
             count: 1,
             protocol,
         };
@@ -55,7 +55,7 @@ impl RequestedPort {
     }
 
     fn fixed_mapping(&self) -> Option<PortMapping> {
-        (self.first.host > 0 && self.first.host == self.last).then_some(self.first)
+        (self.first.host_port > 0 && self.first.host_port == self.last).then_some(self.first)
     }
 
     /// Returns the mapping that `earlier` has for this container port, if its host port still fits
@@ -65,12 +65,15 @@ impl RequestedPort {
         let host = earlier
             .iter()
             .filter(|mapping| mapping.protocol == first.protocol)
-            .filter_map(|mapping| mapping.host_port_for(first.port))
-            .find(|host| match first.host {
+            .filter_map(|mapping| mapping.host_port_for(first.container_port))
+            .find(|host| match first.host_port {
                 0 => publish::AUTO_PORT_RANGE.contains(host),
-                _ => (first.host..=last).contains(host),
+                _ => (first.host_port..=last).contains(host),
             })?;
-        Some(PortMapping { host, ..first })
+        Some(PortMapping {
+            host_port: host,
+            ..first
+        })
     }
 }
 
@@ -89,7 +92,7 @@ pub(super) fn parse_requested_ports(
         .collect::<Result<_>>()?;
     let key = |RequestedPort { first, last }: &RequestedPort| {
         let is_udp = first.protocol == PortProtocol::Udp;
-        (is_udp, first.port, first.host, *last)
+        (is_udp, first.container_port, first.host_port, *last)
     };
     let ipv4_keys: BTreeSet<_> = ports
         .iter()
@@ -151,7 +154,7 @@ pub(super) fn choose_host_ports_and_publish(
                 .filter(|previous| has_no_port_conflict(previous, &mappings));
             mappings.push(match previous {
                 Some(previous) => previous,
-                None if port.first.host == 0 => {
+                None if port.first.host_port == 0 => {
                     allocator.choose_free_port(port.first, &mappings)?
                 }
                 None => find_free_port_in_range(ctx, &record.owner, port, &mappings)?,
@@ -185,16 +188,25 @@ fn find_free_port_in_range(
     chosen: &[PortMapping],
 ) -> Result<PortMapping> {
     let RequestedPort { first, last } = *port;
-    let mut cause = Error::conflict(format!("the host has no port left for port {}", first.port));
+    let mut cause = Error::conflict(format!(
+        "the host has no port left for port {}",
+        first.container_port
+    ));
 
-    let candidates = (first.host..=last).map(|host| PortMapping { host, ..first });
+    let candidates = (first.host_port..=last).map(|host| PortMapping {
+        host_port: host,
+        ..first
+    });
     for mapping in candidates.filter(|mapping| has_no_port_conflict(mapping, chosen)) {
         match publish::check_ports_free(ctx, owner, &[mapping]) {
             Err(error) if error.kind() == ErrorKind::Conflict => cause = error,
             result => return result.map(|()| mapping),
         }
     }
-    Err(cause.with_prefix(&format!("no port from {} to {last} is free", first.host)))
+    Err(cause.with_prefix(&format!(
+        "no port from {} to {last} is free",
+        first.host_port
+    )))
 }
 
 #[cfg(test)]

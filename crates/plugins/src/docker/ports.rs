@@ -67,9 +67,9 @@ pub(super) fn program_external_connectivity(
     } else if gateways.len() > 1
         && let Some(routes) =
             open_sandbox().and_then(|netns| EndpointDefaultRoutes::read(&netns, &record, &spec))
-        && !routes.own.is_empty()
+        && !routes.gateways.is_empty()
     {
-        gateways = routes.own;
+        gateways = routes.gateways;
     }
 
     let (ports, unpublishable) =
@@ -174,18 +174,22 @@ pub(super) fn publish_on_new_default_route_link(
         let Some(routes) = EndpointDefaultRoutes::read(&netns, &record, &spec) else {
             continue;
         };
-        if routes.own.iter().any(|ip| !record.gateways.contains(ip)) {
+        if routes
+            .gateways
+            .iter()
+            .any(|ip| !record.gateways.contains(ip))
+        {
             let (ports, _) = partition_publishable_ports(
                 &container.ports,
                 &record,
-                &routes.own,
+                &routes.gateways,
                 routes.ipv6_elsewhere,
             )?;
             publish_ports_and_record_gateways(
                 ctx,
                 records::endpoint_id_of_attachment(&record),
                 &ports,
-                &routes.own,
+                &routes.gateways,
             )?;
         }
     }
@@ -195,7 +199,7 @@ pub(super) fn publish_on_new_default_route_link(
 /// A container's default routes, as seen from one of its endpoints.
 struct EndpointDefaultRoutes {
     /// The gateways of the endpoint that have a default route.
-    own: Vec<IpAddr>,
+    gateways: Vec<IpAddr>,
     /// Whether another link has the container's IPv6 default route.
     ipv6_elsewhere: bool,
 }
@@ -215,7 +219,7 @@ impl EndpointDefaultRoutes {
         let mut gateways = records::gateways_for_attachment(spec, record);
         gateways.retain(|ip| via_endpoint.iter().any(|route| route.gateway == Some(*ip)));
         Some(Self {
-            own: gateways,
+            gateways,
             ipv6_elsewhere: via_other_links
                 .iter()
                 .any(|route| route.destination.is_ipv6()),
@@ -253,7 +257,7 @@ fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
     Error::usage(format!(
         "port {}/{} cannot be published at [{address}]: the network has no IPv6, and netpipe does not \
          translate IPv6 to IPv4",
-        first.port, first.protocol
+        first.container_port, first.protocol
     ))
     .with_hint("publish it at an IPv4 address, or use a network that was added with --ipv6")
 }

@@ -64,7 +64,7 @@ fn drop_old_endpoints_and_retain_ips(ctx: &Context, boot_id: &str) -> Result<()>
         }
     }
     for reservation in address_owner::list_container_ip_reservations(ctx)? {
-        if reservation.holder.uses {
+        if reservation.holder.in_use {
             reservation.retain_for_restart_or_free(ctx)?;
         }
     }

@@ -53,17 +53,17 @@ pub struct DockerPluginServer {
     pub driver: Arc<DockerDriver>,
     /// The socket file to delete on drop, if the agent created it. Docker would try for 15 seconds
     /// to reach a socket without a listener.
-    path: Option<PathBuf>,
+    socket_path: Option<PathBuf>,
     /// The sender that stops the server, and the receiver that signals when it has stopped.
-    end: Option<(oneshot::Sender<()>, Receiver<()>)>,
+    shutdown: Option<(oneshot::Sender<()>, Receiver<()>)>,
 }
 
 impl Drop for DockerPluginServer {
     fn drop(&mut self) {
-        if let Some(path) = &self.path {
+        if let Some(path) = &self.socket_path {
             let _ = fs::remove_file(path);
         }
-        if let Some((stop_tx, stopped_rx)) = self.end.take()
+        if let Some((stop_tx, stopped_rx)) = self.shutdown.take()
             && stop_tx.send(()).is_ok()
         {
             let _ = stopped_rx.recv_timeout(SHUTDOWN_TIMEOUT);
@@ -126,27 +126,27 @@ pub fn start_plugin_server_thread(
 
     let driver = Arc::new(DockerDriver {
         settings: settings.clone(),
-        alone: ResolvedHostOptions {
+        standalone_settings: ResolvedHostOptions {
             host_name: settings.host_name.clone(),
             ..options
                 .with_settings_file_defaults()?
                 .to_settings_without_fabric()?
         },
-        queue: Box::new(queue),
+        queue_cleanup: Box::new(queue),
         warn: Box::new(warn),
         is_serving: socket.is_some(),
         sandboxes: netpipe_dns::DockerEndpointFiles::new(&settings.state_dir),
-        serve_asker: Default::default(),
+        serve_discovery_client: Default::default(),
         started: Instant::now(),
         api_responds: false.into(),
-        daemon: Default::default(),
+        daemon_pid: Default::default(),
         data_root: Default::default(),
-        lifted: Default::default(),
+        displaced_routes: Default::default(),
         new_services: Default::default(),
-        deletes_ended: ().into(),
+        ended_endpoints_lock: ().into(),
         allocated: Default::default(),
         unclaimed: Default::default(),
-        spared: Default::default(),
+        placeholder_gateways: Default::default(),
         pending: Default::default(),
         boot: Default::default(),
     });
@@ -154,7 +154,11 @@ pub fn start_plugin_server_thread(
     let Some((listener, path)) = socket else {
         let path = None;
         let end = None;
-        return Ok(DockerPluginServer { driver, path, end });
+        return Ok(DockerPluginServer {
+            driver,
+            socket_path: path,
+            shutdown: end,
+        });
     };
 
     let path = path.map(Into::into);
@@ -175,7 +179,11 @@ pub fn start_plugin_server_thread(
     });
 
     let end = Some((stop_tx, stopped_rx));
-    Ok(DockerPluginServer { driver, path, end })
+    Ok(DockerPluginServer {
+        driver,
+        socket_path: path,
+        shutdown: end,
+    })
 }
 
 /// Responds to the calls queued on systemd's socket with the reason why the agent cannot start.
@@ -270,7 +278,7 @@ async fn serve_connection(
         .ok()
         .and_then(|credentials| credentials.pid())
     {
-        driver.daemon.store(pid, Ordering::Relaxed);
+        driver.daemon_pid.store(pid, Ordering::Relaxed);
     }
 
     let service =

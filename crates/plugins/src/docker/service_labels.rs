@@ -70,7 +70,7 @@ fn will_join_more_networks(starting: &StartingContainer, others: &[AttachmentRec
         .filter(|link| link.is_docker_endpoint())
         .count()
         + 1
-        < starting.naming.user_defined_network_count()
+        < starting.network_aliases.user_defined_network_count()
 }
 
 /// Returns whether a joining link cannot be a service backend, but a later link of its container
@@ -197,7 +197,7 @@ pub(super) fn drop_state_and_failed_start_services(
     endpoint: &str,
     has_run: bool,
 ) {
-    lock_ignoring_poison(&driver.lifted).remove(endpoint);
+    lock_ignoring_poison(&driver.displaced_routes).remove(endpoint);
     let claimed = lock_ignoring_poison(&driver.new_services).remove(endpoint);
     if !has_run && let Some(claimed) = claimed {
         claimed.remove_if_unused(ctx);
@@ -282,14 +282,15 @@ fn add_reply_and_service_routes(
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
-    let Some(link) = open_target.inside.link_by_mac(record.mac) else {
+    let Some(link) = open_target.netns_state.link_by_mac(record.mac) else {
         return Ok(());
     };
 
     let mut moved = record.clone();
     moved.owner.ifname = link.name.parse()?;
     let steps =
-        policy_routing_step::plan_route_and_rule_additions(&moved, &open_target.inside).into_iter();
+        policy_routing_step::plan_route_and_rule_additions(&moved, &open_target.netns_state)
+            .into_iter();
     let mut steps = Vec::from_iter(steps.map(Step::Policy));
     for spec in record
         .routes
@@ -298,7 +299,7 @@ fn add_reply_and_service_routes(
     {
         let dev = moved.owner.ifname.clone();
         let route = (*spec).into();
-        if !open_target.inside.has_route(&dev, &route) {
+        if !open_target.netns_state.has_route(&dev, &route) {
             steps.push(Step::AddRoute(RouteWithIfName { dev, route }));
         }
     }
@@ -317,7 +318,7 @@ pub(super) fn remove_service_routes_during_join(
 ) -> Result<()> {
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
     let mut displaced = Vec::new();
-    for route in &open_target.inside.routes {
+    for route in &open_target.netns_state.routes {
         let spec = RouteSpec {
             metric: Some(route.metric),
             ..RouteSpec::new(route.destination, route.gateway)
@@ -329,7 +330,7 @@ pub(super) fn remove_service_routes_during_join(
             .chain(record.engine_local_address());
         if multihomed::is_host_route_to_service_ip(&spec)
             && addresses.any(|address| address.contains(route.destination.ip()))
-            && let Some(name) = open_target.inside.link_name(route.link)
+            && let Some(name) = open_target.netns_state.link_name(route.link)
         {
             let dev = name.parse()?;
             let route = route.clone();
@@ -339,7 +340,7 @@ pub(super) fn remove_service_routes_during_join(
 
     let steps = Vec::from_iter(displaced.iter().cloned().map(Step::DelRoute));
     if !displaced.is_empty() {
-        lock_ignoring_poison(&driver.lifted)
+        lock_ignoring_poison(&driver.displaced_routes)
             .insert(records::endpoint_id_of_attachment(record).into(), displaced);
     }
     first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
@@ -353,8 +354,8 @@ pub(super) fn restore_service_routes(
     record: &AttachmentRecord,
     sandbox: &Path,
 ) -> Result<()> {
-    let displaced =
-        lock_ignoring_poison(&driver.lifted).remove(records::endpoint_id_of_attachment(record));
+    let displaced = lock_ignoring_poison(&driver.displaced_routes)
+        .remove(records::endpoint_id_of_attachment(record));
     if displaced.is_none() && record.backend.is_none() && record.labelled_ports.is_empty() {
         return Ok(());
     }
@@ -433,7 +434,7 @@ pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -
     let labels = labels.parse();
     // Ignore invalid labels here: the agent reports them along with other labels that have no
     // effect.
-    let offer = labels.offer.unwrap_or_default();
+    let offer = labels.services_and_ports.unwrap_or_default();
 
     let target = Target::Container(container.name.clone());
     let _lock = ctx.lock_target(&target)?;
@@ -462,7 +463,7 @@ pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -
             &record,
             &links,
             &share,
-            container.check.unwrap_or(BackendHealth::Healthy),
+            container.health.unwrap_or(BackendHealth::Healthy),
         ) {
             Ok(updated) if !share.services.is_empty() => {
                 service_labels::deregister_other_links_as_backends(ctx, &updated, &links);

@@ -303,7 +303,7 @@ fn sync_endpoint_record_from_container(
     )?;
     let after = repaired.unwrap_or(after);
 
-    let link = open_target.inside.link(&after.owner.ifname);
+    let link = open_target.netns_state.link(&after.owner.ifname);
     let is_as_docker_left_it = link
         .is_some_and(|link| link.up && (after.shares_parent_mac() || link.mac == Some(after.mac)));
     if after.should_announce_addresses() && is_as_docker_left_it {
@@ -327,17 +327,22 @@ fn build_record_for_moved_link(
     open_target: &mut OpenTarget<'_>,
     endpoint: &ContainerEndpoint,
 ) -> Result<Option<AttachmentRecord>> {
-    let Some(link) =
-        inspect::find_link_ignoring_name(record, &mut open_target.host, &open_target.inside)?
+    let Some(link) = inspect::find_link_ignoring_name(
+        record,
+        &mut open_target.host_netlink,
+        &open_target.netns_state,
+    )?
     else {
         return Ok(None);
     };
 
-    let netns_state = &open_target.inside;
+    let netns_state = &open_target.netns_state;
     let mut after = record.clone();
-    after.owner.target = open_target.place.target.clone();
+    after.owner.target = open_target.resolved_target.target.clone();
     after.owner.ifname = link.name.parse()?;
-    after.sandbox.clone_from(&open_target.place.sandbox);
+    after
+        .sandbox
+        .clone_from(&open_target.resolved_target.sandbox);
     after.netns_cookie = netns_state.cookie;
     after.boot_id = ctx.boot_id()?.to_owned();
 

@@ -168,9 +168,13 @@ fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Link
     let translated = network.translated_options()?;
     let mut options = network.options.take().unwrap_or_default();
 
-    let link = if has_attach_point_option(&translated.all) {
-        let is_named_by_option =
-            |name: &&IfName| translated.all.values().any(|value| value == name.as_str());
+    let link = if has_attach_point_option(&translated.options) {
+        let is_named_by_option = |name: &&IfName| {
+            translated
+                .options
+                .values()
+                .any(|value| value == name.as_str())
+        };
         if let Some(name) = translated
             .interface
             .as_ref()
@@ -181,7 +185,7 @@ fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Link
             ));
         }
         builtin_driver_options::split_vlan_from_parent_option(ctx, &mut options)?;
-        if translated.all.contains_key("parent") {
+        if translated.options.contains_key("parent") {
             LinkChoice::Lan
         } else {
             LinkChoice::Named
@@ -202,13 +206,13 @@ fn fill_default_bridge_or_parent(
     translated: &TranslatedOptions,
     options: &mut DriverOptionMap,
 ) -> Result<LinkChoice> {
-    let is_on_nic = builtin_driver_options::get_nic_mode(&translated.all).is_some()
+    let is_on_nic = builtin_driver_options::get_nic_mode(&translated.options).is_some()
         || network.ipam_driver() == Some("dhcp");
     let existing_link = match &translated.interface {
         Some(name) => links::find(&mut ctx.open_host_netlink()?, name)?,
         None => None,
     };
-    let has_vlan = translated.all.contains_key("vlan");
+    let has_vlan = translated.options.contains_key("vlan");
 
     // Ignore an overlap if `vlan` is set: a VLAN on a bridge may reuse a subnet that the host has
     // elsewhere.
@@ -262,7 +266,7 @@ fn fill_default_bridge_or_parent(
     options.insert(key.into(), name.as_str().into());
     if has_vlan
         && existing_link.is_some_and(|link| link.is_bridge())
-        && builtin_driver_options::get_nic_mode(&translated.all).is_none()
+        && builtin_driver_options::get_nic_mode(&translated.options).is_none()
     {
         options.insert("vlan-filtering".into(), "true".into());
     }

@@ -213,7 +213,7 @@ fn handle_setup(
         let record = service_labels::connect_or_retry_without_ports(
             ctx,
             &target,
-            &container.labels.parse().offer?,
+            &container.labels.parse().services_and_ports?,
             |offer| connect_container(ctx, &request, target.clone(), &container, offer, warn),
         );
         let mut record = record.inspect_err(|_| delete_bridge_if_unused(ctx, network))?;
@@ -223,7 +223,7 @@ fn handle_setup(
         if requests_discovery_api_access(&container.labels) {
             crate::discovery_client::grant_api_access_or_warn(ctx, &request.container_id, &record);
         }
-        if container.check.is_some()
+        if container.health.is_some()
             && record.backend.is_some()
             && !health::agent_watches_engine(ctx, None)
         {
@@ -319,7 +319,7 @@ fn connect_container(
     let aliases = container_options.aliases.as_deref().unwrap_or_default();
     push_valid_aliases(ctx, &mut request.aliases, aliases);
     if spec.gives_default_route() {
-        request.own_routes = network.is_default_route_disabled()? && !spec.internal;
+        request.engine_sets_routes = network.is_default_route_disabled()? && !spec.internal;
     }
 
     let ports = netavark_request
@@ -418,7 +418,7 @@ fn add_ports_and_route_to_request(
     let fallback_metric = multihomed::metric_after_default_routes(
         &engine_network::read_container_netns_snapshot(ctx, &request.target)?,
     );
-    if !request.own_routes
+    if !request.engine_sets_routes
         && let Some(metric) = fallback_metric
     {
         request.metric.get_or_insert(metric);

@@ -106,7 +106,7 @@ struct NetavarkRoute {
 
 /// A network's options, after those of Podman's built-in drivers were translated or split off.
 pub(super) struct TranslatedOptions {
-    pub all: DriverOptionMap,
+    pub options: DriverOptionMap,
     /// The bridge or parent interface, as named for Podman's built-in drivers.
     pub interface: Option<IfName>,
     /// Whether the bridge exists independently of the network (`mode=unmanaged`).
@@ -142,13 +142,13 @@ impl NetavarkNetwork {
             no_default_route: take_bool_option(&mut options, "no_default_route")? == Some(true),
             interface: bridge.map(Ok).or(interface).transpose()?,
             is_unmanaged,
-            all: options,
+            options,
         })
     }
 
     pub fn parse_options(&self) -> Result<PluginNetworkOptions> {
         let TranslatedOptions {
-            all: mut options,
+            mut options,
             interface,
             ..
         } = self.translated_options()?;

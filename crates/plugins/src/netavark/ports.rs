@@ -27,8 +27,8 @@ pub(super) fn parse_port_mappings(mappings: &[NetavarkPortMapping]) -> Result<Ve
             ports.push(PortMapping {
                 fabric: false,
                 address,
-                host: mapping.host_port,
-                port: mapping.container_port,
+                host_port: mapping.host_port,
+                container_port: mapping.container_port,
                 count: mapping.range.max(1),
                 protocol: protocol.unwrap_or("tcp").parse()?,
             });

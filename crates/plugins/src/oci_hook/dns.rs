@@ -53,9 +53,9 @@ pub fn set_agent_as_first_nameserver(
 
     let container_servers = &starting.container.dns;
     let records_servers = if is_only_server {
-        starting.gets_dockers_server || !container_servers.is_empty()
+        starting.uses_docker_dns || !container_servers.is_empty()
     } else {
-        starting.gets_dockers_server && !container_servers.is_empty()
+        starting.uses_docker_dns && !container_servers.is_empty()
     };
     if records_servers {
         for record in records {
@@ -68,8 +68,7 @@ pub fn set_agent_as_first_nameserver(
         agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     }
 
-    let may_change =
-        container_servers.is_empty() || is_only_server && !starting.gets_dockers_server;
+    let may_change = container_servers.is_empty() || is_only_server && !starting.uses_docker_dns;
     let Some(file) = starting
         .container
         .resolv_conf
@@ -97,7 +96,7 @@ pub fn set_agent_as_first_nameserver(
 
     let process = starting.container.pid;
     let listed = NetpipeNameserver { server, process };
-    let source = match (starting.is_docker(), starting.gets_dockers_server) {
+    let source = match (starting.is_docker(), starting.uses_docker_dns) {
         (true, true) => ResolvConfSource::DockersServer,
         (true, false) => ResolvConfSource::DockersCopy,
         (false, _) => ResolvConfSource::Podmans,
@@ -111,7 +110,7 @@ pub fn set_agent_as_first_nameserver(
         file,
         listed,
         is_alone: is_only_server,
-        engines: source,
+        source,
     }
     .apply_now_or_in_background();
     if let Err(error) = result {
@@ -180,7 +179,8 @@ pub struct PrependAgentNameserverEdit {
     is_alone: bool,
     #[serde(default)]
     hides_fallback: bool,
-    engines: ResolvConfSource,
+    #[serde(rename = "engines")]
+    source: ResolvConfSource,
 }
 
 impl PrependAgentNameserverEdit {
@@ -204,10 +204,10 @@ impl PrependAgentNameserverEdit {
         // Open the file read-only first: closing a writable file would trigger the inotify watch
         // again.
         let conf = ResolvConf::read(&self.file)?;
-        let is_written = match self.engines {
+        let is_written = match self.source {
             ResolvConfSource::DockersServer => conf.has_only_docker_nameserver(),
             ResolvConfSource::DockersCopy => true,
-            ResolvConfSource::Podmans => !conf.engines.is_empty(),
+            ResolvConfSource::Podmans => !conf.engine_lines.is_empty(),
         };
         if is_written {
             ResolvConf::edit_file(&self.file, |conf| self.insert_agent_nameserver(conf))?;
@@ -219,10 +219,10 @@ impl PrependAgentNameserverEdit {
         let read_host_files =
             || HOST_RESOLV_CONF_FILES.map(|path| fs::read_to_string(path).unwrap_or_default());
         let is_inherited_from_host = || {
-            conf.listed.is_none()
-                && has_only_inherited_nameservers(&conf.engines, &read_host_files())
+            conf.netpipe_server.is_none()
+                && has_only_inherited_nameservers(&conf.engine_lines, &read_host_files())
         };
-        let is_engine_default = match self.engines {
+        let is_engine_default = match self.source {
             ResolvConfSource::DockersServer => conf.has_only_docker_nameserver(),
             ResolvConfSource::DockersCopy => is_inherited_from_host(),
             ResolvConfSource::Podmans => {
@@ -231,10 +231,10 @@ impl PrependAgentNameserverEdit {
         };
 
         if is_engine_default || self.is_alone {
-            (conf.listed, conf.is_alone) = (Some(self.listed), self.is_alone);
+            (conf.netpipe_server, conf.is_only_server) = (Some(self.listed), self.is_alone);
             conf.hides_fallback = self.hides_fallback && !conf.has_only_docker_nameserver();
-            if self.engines == ResolvConfSource::DockersCopy {
-                conf.engines = without_loopback_nameservers(&conf.engines);
+            if self.source == ResolvConfSource::DockersCopy {
+                conf.engine_lines = without_loopback_nameservers(&conf.engine_lines);
             }
         }
     }

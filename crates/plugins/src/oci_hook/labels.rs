@@ -35,7 +35,11 @@ pub(super) struct OciHookLabels<'l> {
 
 impl<'l> OciHookLabels<'l> {
     pub fn parse(labels: &'l BTreeMap<String, String>) -> Result<Self> {
-        let ContainerLabels { lists, offer, .. } = ContainerLabels::parse(labels);
+        let ContainerLabels {
+            lists,
+            services_and_ports: offer,
+            ..
+        } = ContainerLabels::parse(labels);
         let lists = lists?;
         for (name, value) in labels.iter().filter(|(name, _)| is_netpipe_label(name)) {
             check_known_name_and_bool_value(name, value)?;
@@ -199,7 +203,7 @@ pub(super) fn add_services_and_ports_to_requests(
 
     // Docker connects its networks after the hook, and netpipe's driver then assigns the remaining
     // services and ports.
-    if starting.gets_dockers_server && !ctx.registry()?.docker_networks()?.is_empty() {
+    if starting.uses_docker_dns && !ctx.registry()?.docker_networks()?.is_empty() {
         return Ok(());
     }
 

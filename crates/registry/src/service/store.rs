@@ -176,7 +176,7 @@ impl Registry<'_> {
             let key = keys::address_key(&record.network, *ip);
             match self.read_versioned_address(&key)? {
                 // The service's reservation still exists although its record was lost, so reuse it.
-                Some(entry) if entry.held.service_name() == Some(name.as_str()) => {
+                Some(entry) if entry.record.service_name() == Some(name.as_str()) => {
                     txn.compares.push(entry.unchanged_guard());
                 }
                 Some(_) => return Ok(false),
@@ -249,7 +249,7 @@ impl Registry<'_> {
                 let entry =
                     self.read_versioned_address(&keys::address_key(&service.record.network, *ip))?;
                 if let Some(entry) =
-                    entry.filter(|entry| entry.held.service_name() == Some(name.as_str()))
+                    entry.filter(|entry| entry.record.service_name() == Some(name.as_str()))
                 {
                     txn.compares.push(entry.unchanged_guard());
                     txn.success.push(entry.into_end_reservation_op()?);
@@ -298,7 +298,7 @@ impl Registry<'_> {
             }
 
             let entry = self.read_versioned_address(&keys::address_key(&network, ip))?;
-            if let Some(entry) = entry.filter(|entry| entry.held == reservation) {
+            if let Some(entry) = entry.filter(|entry| entry.record == reservation) {
                 let unchanged = prefix_unchanged_since_guard(
                     keys::services_ports_and_drains_prefix(),
                     response.revision,
@@ -323,7 +323,7 @@ impl Registry<'_> {
     pub fn republish_services(&self, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
         let knows_lost_state = snapshot
             .restored
-            .map_or(snapshot.is_whole, |record| record.is_outdated);
+            .map_or(snapshot.is_complete, |record| record.is_outdated);
         let mut own_services = BTreeMap::new();
         let mut other_services = BTreeMap::new();
         for (key, value) in snapshot.pairs {
@@ -531,7 +531,7 @@ mod tests {
         let snapshot = LocalRecordSnapshot {
             host: "h",
             pairs: &[(key, encode(&sample_backend()).unwrap())].into(),
-            is_whole: true,
+            is_complete: true,
             position: 0,
             restored: None,
         };

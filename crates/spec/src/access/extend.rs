@@ -52,7 +52,8 @@ impl InboundList {
         &self,
         observed: &[(&InboundClient, TrafficProtocolPort)],
     ) -> (Self, ListExtensionPrecision) {
-        let is_public = |client: &InboundClient| client.known_as.contains(&InboundSource::Internet);
+        let is_public =
+            |client: &InboundClient| client.matching_sources.contains(&InboundSource::Internet);
         let mut public_clients: BTreeMap<TrafficProtocolPort, BTreeSet<InboundSource>> =
             BTreeMap::new();
         for (client, traffic) in observed.iter().filter(|(client, _)| is_public(client)) {
@@ -64,7 +65,7 @@ impl InboundList {
 
         let with_peer_names = |&(client, traffic): &(&InboundClient, TrafficProtocolPort)| {
             let preferred = client.preferred_source();
-            let widest = client.known_as.last().unwrap_or(&preferred).clone();
+            let widest = client.matching_sources.last().unwrap_or(&preferred).clone();
             let wider = if is_public(client) {
                 &widest
             } else {

@@ -69,7 +69,7 @@ pub struct InboundClient {
     pub address: IpAddr,
     /// The sources that match this client, ordered from the best name for a new entry to the
     /// widest.
-    pub known_as: Vec<InboundSource>,
+    pub matching_sources: Vec<InboundSource>,
 }
 
 impl InboundClient {
@@ -77,14 +77,14 @@ impl InboundClient {
         match source {
             InboundSource::Any => true,
             InboundSource::Subnet(subnet) => subnet.contains(self.address),
-            _ => self.known_as.contains(source),
+            _ => self.matching_sources.contains(source),
         }
     }
 
     /// Returns the source that a new entry should use for this client: its best name, or else its
     /// address.
     pub fn preferred_source(&self) -> InboundSource {
-        self.known_as
+        self.matching_sources
             .first()
             .cloned()
             .unwrap_or_else(|| InboundSource::Subnet(self.address.into()))
@@ -246,7 +246,7 @@ pub(super) mod tests {
         let list = sources.parse::<InboundList>().unwrap();
         InboundClient {
             address: address.parse().unwrap(),
-            known_as: list
+            matching_sources: list
                 .entries
                 .into_iter()
                 .flat_map(|entry| entry.from)

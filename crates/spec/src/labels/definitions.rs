@@ -58,14 +58,14 @@ pub enum ImageLabelPolicy {
     Ignored,
     /// The label's access list can only narrow the network's default list.
     Narrows,
-    Counts,
+    Applies,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct LabelDefinition {
     pub name: &'static str,
-    pub grammar: LabelValueKind,
-    pub from_image: ImageLabelPolicy,
+    pub value_kind: LabelValueKind,
+    pub image_policy: ImageLabelPolicy,
     pub entry_points: &'static [AttachEntryPointKind],
 }
 
@@ -83,8 +83,8 @@ const LABEL_DEFINITIONS: [(&str, LabelValueKind, ImageLabelPolicy, &[AttachEntry
     (SERVICE_LABEL,         LabelValueKind::Services,   ImageLabelPolicy::Ignored, ENGINE_ENTRY_POINTS),
     (IN_LABEL,              LabelValueKind::AccessList, ImageLabelPolicy::Narrows, ALL_ENTRY_POINTS),
     (OUT_LABEL,             LabelValueKind::AccessList, ImageLabelPolicy::Narrows, ALL_ENTRY_POINTS),
-    (COMPOSE_PROJECT_LABEL, LabelValueKind::Compose,    ImageLabelPolicy::Counts,  ALL_ENTRY_POINTS),
-    (COMPOSE_SERVICE_LABEL, LabelValueKind::Compose,    ImageLabelPolicy::Counts,  ALL_ENTRY_POINTS),
+    (COMPOSE_PROJECT_LABEL, LabelValueKind::Compose,    ImageLabelPolicy::Applies,  ALL_ENTRY_POINTS),
+    (COMPOSE_SERVICE_LABEL, LabelValueKind::Compose,    ImageLabelPolicy::Applies,  ALL_ENTRY_POINTS),
     (COMPOSE_ONE_OFF_LABEL, LabelValueKind::Compose,    ImageLabelPolicy::Ignored, ALL_ENTRY_POINTS),
     (COMPOSE_HASH_LABEL,    LabelValueKind::Compose,    ImageLabelPolicy::Ignored, ALL_ENTRY_POINTS),
 ];
@@ -93,8 +93,8 @@ impl LabelDefinition {
     pub fn all() -> impl Iterator<Item = Self> + Clone {
         let to_definition = |(name, value_kind, image_policy, entry_points)| Self {
             name,
-            grammar: value_kind,
-            from_image: image_policy,
+            value_kind,
+            image_policy,
             entry_points,
         };
         LABEL_DEFINITIONS.into_iter().map(to_definition)
@@ -159,7 +159,7 @@ mod tests {
             let expected_suffix = format!(
                 "{}| {:?} |",
                 String::from_iter(ALL_ENTRY_POINTS.iter().map(table_cell)),
-                definition.from_image
+                definition.image_policy
             );
             assert!(
                 row.unwrap().ends_with(&expected_suffix.to_lowercase()),

@@ -27,7 +27,7 @@ const IMAGE_LABEL_PREFIX: &str = "image:";
 #[derive(Debug)]
 pub struct ContainerLabels {
     pub lists: Result<AccessLists>,
-    pub offer: Result<ServicesAndPorts>,
+    pub services_and_ports: Result<ServicesAndPorts>,
     /// Whether the labels are meant to make the container a service backend, even if
     /// `services_and_ports` is an error.
     pub is_backend: bool,
@@ -37,7 +37,7 @@ impl ContainerLabels {
     pub fn parse(labels: &BTreeMap<String, String>) -> Self {
         Self {
             lists: parse_access_lists(labels),
-            offer: parse_services_and_ports(labels),
+            services_and_ports: parse_services_and_ports(labels),
             is_backend: declares_service_backend(labels),
         }
     }
@@ -125,7 +125,7 @@ pub fn is_netpipe_label(name: &str) -> bool {
 pub fn is_distrusted_from_image(name: &str) -> bool {
     LabelDefinition::find(name).map_or_else(
         || is_netpipe_label(name),
-        |definition| definition.from_image != ImageLabelPolicy::Counts,
+        |definition| definition.image_policy != ImageLabelPolicy::Applies,
     )
 }
 
@@ -133,7 +133,7 @@ pub fn is_distrusted_from_image(name: &str) -> bool {
 /// `false`. Other labels' values are checked when they are parsed.
 pub fn check_known_name_and_bool_value(name: &str, value: &str) -> Result<()> {
     let is_boolean = LabelDefinition::find(name)
-        .is_some_and(|definition| definition.grammar == LabelValueKind::Switch);
+        .is_some_and(|definition| definition.value_kind == LabelValueKind::Switch);
     if is_boolean && !value.trim().is_empty() && parse_bool_label(value).is_none() {
         let message = format!(
             "label {name}: `{}` is not true or false",
@@ -158,7 +158,7 @@ pub fn remove_unsupported_and_warn(
 
     labels.retain(|name, value| {
         let definition = LabelDefinition::find(name);
-        let error = match definition.map(|definition| definition.grammar) {
+        let error = match definition.map(|definition| definition.value_kind) {
             _ if is_access_list_label(name) => return true,
             Some(LabelValueKind::Services) => return is_backend,
             Some(LabelValueKind::Ports) if is_one_off_job => return false,
@@ -192,7 +192,7 @@ pub fn requests_discovery_api_access(labels: &BTreeMap<String, String>) -> bool 
 /// Returns whether the discovery API may show a label. Labels that name links, addresses, ports or
 /// clients are hidden, because the querying container may not be entitled to know them.
 pub fn is_label_shown_in_discovery(name: &str) -> bool {
-    let value_kind = LabelDefinition::find(name).map(|definition| definition.grammar);
+    let value_kind = LabelDefinition::find(name).map(|definition| definition.value_kind);
     !matches!(
         value_kind,
         Some(LabelValueKind::Links | LabelValueKind::Addresses | LabelValueKind::Ports)
@@ -212,7 +212,7 @@ pub fn strip_image_labels(
 
     for (name, value) in Vec::from_iter(image_labels) {
         let narrows = LabelDefinition::find(&name)
-            .is_some_and(|definition| definition.from_image == ImageLabelPolicy::Narrows);
+            .is_some_and(|definition| definition.image_policy == ImageLabelPolicy::Narrows);
         if narrows
             && parse_access_lists(&[(name.clone(), value.clone())].into())
                 .is_ok_and(|definition| !definition.is_empty())
@@ -405,11 +405,12 @@ mod tests {
     fn a_one_off_container_offers_nothing() {
         let text = "netpipe.service=api|netpipe.publish=fabric:443:8000, 53:53/udp|com.docker.compose.oneoff=";
         let regular = ContainerLabels::parse(&labels_from_text(&format!("{text}False")))
-            .offer
+            .services_and_ports
             .unwrap();
         assert_eq!((regular.services.len(), regular.ports.len()), (1, 2));
 
-        let one_off = ContainerLabels::parse(&labels_from_text(&format!("{text}True"))).offer;
+        let one_off =
+            ContainerLabels::parse(&labels_from_text(&format!("{text}True"))).services_and_ports;
         assert!(one_off.unwrap().is_empty());
     }
 
@@ -490,11 +491,11 @@ mod tests {
         let parsed =
             ContainerLabels::parse(&labels_from_text("netpipe.in=none|netpipe.service=a b"));
         assert!(parsed.lists.unwrap().inbound.is_some());
-        assert!(parsed.offer.is_err() && parsed.is_backend);
+        assert!(parsed.services_and_ports.is_err() && parsed.is_backend);
 
         let parsed =
             ContainerLabels::parse(&labels_from_text("netpipe.inn=none|netpipe.publish=80:80"));
         assert!(parsed.lists.is_err());
-        assert_eq!(parsed.offer.unwrap().ports.len(), 1);
+        assert_eq!(parsed.services_and_ports.unwrap().ports.len(), 1);
     }
 }

@@ -44,7 +44,7 @@ pub enum ExistingLinkKind {
 #[derive(Debug, Clone)]
 pub struct PipeworkAttachArgs {
     pub link: HostLinkArg,
-    direct: bool,
+    direct_phys: bool,
     options: InterfaceOptions,
     guest: Target,
     address: PipeworkAddress,
@@ -57,7 +57,7 @@ pub struct PipeworkAttachArgs {
 pub struct TranslatedAttachRequest {
     pub request: AttachRequest,
     /// Whether the DHCP client keeps running to renew the lease.
-    pub stays: bool,
+    pub keeps_renewing: bool,
     /// Warnings about arguments that have no effect on this kind of link.
     pub warnings: Vec<String>,
 }
@@ -98,7 +98,7 @@ impl PipeworkAttachArgs {
 
         Ok(Self {
             link,
-            direct: direct_phys,
+            direct_phys,
             options,
             guest,
             address,
@@ -110,7 +110,7 @@ impl PipeworkAttachArgs {
     /// Returns `<NIC>.<VLAN>`, the name of the VLAN link that `--direct-phys` with a VLAN moves.
     /// Returns `None` without both arguments.
     fn direct_phys_vlan_ifname(&self, nic: &IfName) -> Option<IfName> {
-        if !self.direct {
+        if !self.direct_phys {
             return None;
         }
         let vlan = self.vlan.as_ref()?;
@@ -145,8 +145,8 @@ impl PipeworkAttachArgs {
         request.ifname = Some(self.guest_ifname(kind)?);
         request.is_from_pipework = true;
         if kind.has_host_end() {
-            request.pid_names = self.options.local.is_none();
-            request.host_ifname.clone_from(&self.options.local);
+            request.pid_names = self.options.host_ifname.is_none();
+            request.host_ifname.clone_from(&self.options.host_ifname);
         }
 
         request.mac.clone_from(&self.mac);
@@ -159,7 +159,7 @@ impl PipeworkAttachArgs {
 
         Ok(TranslatedAttachRequest {
             request: request.validated()?,
-            stays: keeps_renewing,
+            keeps_renewing,
             warnings,
         })
     }
@@ -173,10 +173,10 @@ impl PipeworkAttachArgs {
             ));
         };
 
-        if self.direct && kind != LinkKind::Phys {
+        if self.direct_phys && kind != LinkKind::Phys {
             warn_ignored("--direct-phys", "it is for a network interface");
         }
-        if self.options.local.is_some() && !kind.has_host_end() {
+        if self.options.host_ifname.is_some() && !kind.has_host_end() {
             warn_ignored("-l", "it is for a bridge");
         }
         if self.vlan.is_some() && kind == LinkKind::Dummy {
@@ -201,7 +201,7 @@ impl PipeworkAttachArgs {
             ExistingLinkKind::Bridge => LinkKind::Bridge,
             ExistingLinkKind::Ovs => LinkKind::Ovs,
             ExistingLinkKind::Infiniband => LinkKind::Ipoib,
-            ExistingLinkKind::Nic if self.direct => LinkKind::Phys,
+            ExistingLinkKind::Nic if self.direct_phys => LinkKind::Phys,
             ExistingLinkKind::Nic => LinkKind::Macvlan,
             ExistingLinkKind::Missing if has_prefix("br") => LinkKind::Bridge,
             ExistingLinkKind::Missing if has_prefix("ovs") => LinkKind::Ovs,
@@ -290,7 +290,7 @@ impl PipeworkAttachArgs {
                 request.dhcp_client_id.clone_from(&dhcp.options.client_id);
                 request.dhcp_hostname.clone_from(&dhcp.options.hostname);
                 request.dhcp_timeout = dhcp.options.timeout;
-                dhcp.stays
+                dhcp.keeps_renewing
             }
         }
     }

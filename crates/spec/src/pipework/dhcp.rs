@@ -11,7 +11,7 @@ use netpipe_base::{Error, Result};
 pub struct DhcpClientArgs {
     pub options: DhcpOptions,
     /// Whether the client keeps running to renew the lease (`-f`).
-    pub stays: bool,
+    pub keeps_renewing: bool,
     /// Whether the client requests an IPv6 address (`-6`).
     pub v6: bool,
 }
@@ -31,11 +31,11 @@ enum DhcpClientProgram {
 enum DhcpOptionEffect {
     /// No effect: netpipe behaves this way anyway, or the option matters only for a separate
     /// process.
-    Nothing,
+    NoEffect,
     /// No effect, but the option takes a value, which must be skipped.
-    NothingOf,
+    NoEffectWithValue,
     /// Keeps the client running to renew the lease.
-    Stay,
+    KeepRenewing,
     /// Requests an IPv6 address.
     V6,
     /// Sets the host name to send to the server.
@@ -48,16 +48,19 @@ enum DhcpOptionEffect {
     /// Sets the seconds between two requests.
     Pause,
     /// Sets an arbitrary DHCP option, as in udhcpc's `-x hostname:web`.
-    Any,
+    RawOption,
     /// A flag that netpipe has no equivalent for, and ignores with a warning.
-    Unknown,
+    Unsupported,
     /// An option with a value that netpipe has no equivalent for, and ignores with a warning.
-    UnknownOf,
+    UnsupportedWithValue,
 }
 
 impl DhcpOptionEffect {
     fn takes_value(self) -> bool {
-        !matches!(self, Self::Nothing | Self::Stay | Self::V6 | Self::Unknown)
+        !matches!(
+            self,
+            Self::NoEffect | Self::KeepRenewing | Self::V6 | Self::Unsupported
+        )
     }
 }
 
@@ -83,50 +86,50 @@ impl DhcpClientProgram {
     /// networking/udhcp/dhcpc.c, dhclient(8) and dhcpcd(8).
     fn option_effect(self, option: &str) -> DhcpOptionEffect {
         match (self, option) {
-            (Self::Udhcpc, "-f" | "--foreground") => DhcpOptionEffect::Stay,
+            (Self::Udhcpc, "-f" | "--foreground") => DhcpOptionEffect::KeepRenewing,
             (Self::Udhcpc, "-q" | "-n" | "-b" | "-R" | "-S" | "-v" | "-o") => {
-                DhcpOptionEffect::Nothing
+                DhcpOptionEffect::NoEffect
             }
             (Self::Udhcpc, "--quit" | "--now" | "--background" | "--release") => {
-                DhcpOptionEffect::Nothing
+                DhcpOptionEffect::NoEffect
             }
-            (Self::Udhcpc, "--syslog" | "--no-default-options") => DhcpOptionEffect::Nothing,
+            (Self::Udhcpc, "--syslog" | "--no-default-options") => DhcpOptionEffect::NoEffect,
             (Self::Udhcpc, "-i" | "--interface" | "-p" | "--pidfile") => {
-                DhcpOptionEffect::NothingOf
+                DhcpOptionEffect::NoEffectWithValue
             }
             (Self::Udhcpc, "-H" | "-h" | "--hostname") => DhcpOptionEffect::Hostname,
             (Self::Udhcpc, "-c" | "--clientid") => DhcpOptionEffect::ClientId,
-            (Self::Udhcpc, "-x") => DhcpOptionEffect::Any,
+            (Self::Udhcpc, "-x") => DhcpOptionEffect::RawOption,
             (Self::Udhcpc, "-t" | "--retries") => DhcpOptionEffect::Tries,
             (Self::Udhcpc, "-T" | "--timeout") => DhcpOptionEffect::Pause,
             (Self::Udhcpc, "-s" | "-A" | "-r" | "-F" | "-V" | "-O" | "-P") => {
-                DhcpOptionEffect::UnknownOf
+                DhcpOptionEffect::UnsupportedWithValue
             }
             (Self::Udhcpc, "--script" | "--tryagain" | "--request" | "--fqdn") => {
-                DhcpOptionEffect::UnknownOf
+                DhcpOptionEffect::UnsupportedWithValue
             }
             (Self::Udhcpc, "--vendorclass" | "--request-option" | "--client-port") => {
-                DhcpOptionEffect::UnknownOf
+                DhcpOptionEffect::UnsupportedWithValue
             }
-            (Self::Dhclient, "-d") => DhcpOptionEffect::Stay,
-            (Self::Dhclient, "-1" | "-q" | "-v" | "-w" | "-4") => DhcpOptionEffect::Nothing,
-            (Self::Dhclient, "-pf" | "-lf") => DhcpOptionEffect::NothingOf,
+            (Self::Dhclient, "-d") => DhcpOptionEffect::KeepRenewing,
+            (Self::Dhclient, "-1" | "-q" | "-v" | "-w" | "-4") => DhcpOptionEffect::NoEffect,
+            (Self::Dhclient, "-pf" | "-lf") => DhcpOptionEffect::NoEffectWithValue,
             (Self::Dhclient, "-6") => DhcpOptionEffect::V6,
             (Self::Dhclient, "-H") => DhcpOptionEffect::Hostname,
             (Self::Dhclient, "-C") => DhcpOptionEffect::ClientId,
             (Self::Dhclient, "-timeout" | "--timeout") => DhcpOptionEffect::Timeout,
             (Self::Dhclient, "-p" | "-s" | "-g" | "-cf" | "-df" | "-sf" | "-e" | "-D") => {
-                DhcpOptionEffect::UnknownOf
+                DhcpOptionEffect::UnsupportedWithValue
             }
             (Self::Dhclient, "-F" | "-V" | "-R" | "--request-options") => {
-                DhcpOptionEffect::UnknownOf
+                DhcpOptionEffect::UnsupportedWithValue
             }
-            (Self::Dhcpcd, "-B" | "--nobackground") => DhcpOptionEffect::Stay,
+            (Self::Dhcpcd, "-B" | "--nobackground") => DhcpOptionEffect::KeepRenewing,
             (Self::Dhcpcd, "-1" | "-q" | "-w" | "-d" | "-L" | "-4" | "-p") => {
-                DhcpOptionEffect::Nothing
+                DhcpOptionEffect::NoEffect
             }
             (Self::Dhcpcd, "--oneshot" | "--quiet" | "--waitip" | "--noipv4ll" | "--ipv4only") => {
-                DhcpOptionEffect::Nothing
+                DhcpOptionEffect::NoEffect
             }
             (Self::Dhcpcd, "-6" | "--ipv6only") => DhcpOptionEffect::V6,
             (Self::Dhcpcd, "-h" | "--hostname") => DhcpOptionEffect::Hostname,
@@ -136,8 +139,8 @@ impl DhcpClientProgram {
                 Self::Dhcpcd,
                 "-c" | "-C" | "-e" | "-f" | "-F" | "-i" | "-l" | "-m" | "-o" | "-O" | "-Q" | "-r"
                 | "-s" | "-S" | "-u" | "-W" | "-X" | "-y" | "-z" | "-Z",
-            ) => DhcpOptionEffect::UnknownOf,
-            _ => DhcpOptionEffect::Unknown,
+            ) => DhcpOptionEffect::UnsupportedWithValue,
+            _ => DhcpOptionEffect::Unsupported,
         }
     }
 
@@ -166,24 +169,24 @@ impl DhcpClientArgs {
         let mut parser = DhcpArgParser {
             client,
             name,
-            words: Self {
-                stays: keeps_renewing,
+            args: Self {
+                keeps_renewing,
                 ..Self::default()
             },
-            tries: (None, None),
+            tries_and_pause: (None, None),
             warnings: Vec::new(),
         };
         parser.parse_options(options)?;
-        Ok(Some((parser.words, parser.warnings)))
+        Ok(Some((parser.args, parser.warnings)))
     }
 }
 
 struct DhcpArgParser<'a> {
     client: DhcpClientProgram,
     name: &'a str,
-    words: DhcpClientArgs,
+    args: DhcpClientArgs,
     /// udhcpc's number of tries (`-t`) and seconds between tries (`-T`), where given.
-    tries: (Option<u32>, Option<u32>),
+    tries_and_pause: (Option<u32>, Option<u32>),
     warnings: Vec<String>,
 }
 
@@ -268,30 +271,32 @@ impl DhcpArgParser<'_> {
         };
 
         match effect {
-            DhcpOptionEffect::Nothing => {}
-            DhcpOptionEffect::NothingOf => {
+            DhcpOptionEffect::NoEffect => {}
+            DhcpOptionEffect::NoEffectWithValue => {
                 require_value()?;
             }
-            DhcpOptionEffect::Stay => self.words.stays = true,
-            DhcpOptionEffect::V6 => self.words.v6 = true,
+            DhcpOptionEffect::KeepRenewing => self.args.keeps_renewing = true,
+            DhcpOptionEffect::V6 => self.args.v6 = true,
             DhcpOptionEffect::Hostname => {
-                self.words.options.hostname = Some(require_value()?.parse()?);
+                self.args.options.hostname = Some(require_value()?.parse()?);
             }
             DhcpOptionEffect::ClientId => {
-                self.words.options.client_id = Some(require_value()?.parse()?);
+                self.args.options.client_id = Some(require_value()?.parse()?);
             }
             DhcpOptionEffect::Timeout => {
-                self.words.options.timeout = Some(require_value()?.parse()?);
+                self.args.options.timeout = Some(require_value()?.parse()?);
             }
             DhcpOptionEffect::Tries => {
-                self.tries.0 = Some(parse_flag_value_as_number(option, require_value()?)?);
+                self.tries_and_pause.0 =
+                    Some(parse_flag_value_as_number(option, require_value()?)?);
             }
             DhcpOptionEffect::Pause => {
-                self.tries.1 = Some(parse_flag_value_as_number(option, require_value()?)?);
+                self.tries_and_pause.1 =
+                    Some(parse_flag_value_as_number(option, require_value()?)?);
             }
-            DhcpOptionEffect::Any => self.apply_udhcpc_x_option(require_value()?)?,
-            DhcpOptionEffect::Unknown => self.add_unsupported_warning(option),
-            DhcpOptionEffect::UnknownOf => {
+            DhcpOptionEffect::RawOption => self.apply_udhcpc_x_option(require_value()?)?,
+            DhcpOptionEffect::Unsupported => self.add_unsupported_warning(option),
+            DhcpOptionEffect::UnsupportedWithValue => {
                 self.add_unsupported_warning(&format!("{option} {}", require_value()?));
             }
         }
@@ -304,9 +309,9 @@ impl DhcpArgParser<'_> {
         let (option, value) = text.split_once(':').unwrap_or((text, ""));
         match option {
             "hostname" | "12" | "0x0c" | "0xc" => {
-                self.words.options.hostname = Some(value.parse()?);
+                self.args.options.hostname = Some(value.parse()?);
             }
-            "61" | "0x3d" => self.words.options.client_id = Some(parse_hex_client_id(value)?),
+            "61" | "0x3d" => self.args.options.client_id = Some(parse_hex_client_id(value)?),
             _ => self.add_unsupported_warning(&format!("-x {text}")),
         }
         Ok(())
@@ -314,14 +319,15 @@ impl DhcpArgParser<'_> {
 
     /// Converts udhcpc's number of tries and pause between tries into a single timeout.
     fn set_timeout_from_retries(&mut self) {
-        if self.tries == (None, None) {
+        if self.tries_and_pause == (None, None) {
             return;
         }
 
         let or_default =
             |value: Option<u32>| value.unwrap_or(UDHCPC_DEFAULT_TRIES_AND_PAUSE).max(1);
-        let seconds = or_default(self.tries.0).saturating_mul(or_default(self.tries.1));
-        self.words.options.timeout = Some(DhcpTimeout(seconds.min(3600)));
+        let seconds =
+            or_default(self.tries_and_pause.0).saturating_mul(or_default(self.tries_and_pause.1));
+        self.args.options.timeout = Some(DhcpTimeout(seconds.min(3600)));
     }
 }
 

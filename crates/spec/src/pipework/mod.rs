@@ -31,7 +31,7 @@ pub enum PipeworkAction {
     /// `route`, `rule` or `tc`: run an iproute2 command in a container's network namespace.
     Run(GuestIprouteCommand),
     /// Attach a container to a link on the host.
-    Plug(Box<PipeworkAttachArgs>),
+    Attach(Box<PipeworkAttachArgs>),
 }
 
 /// An iproute2 command to run in a container's network namespace.
@@ -45,7 +45,7 @@ pub struct GuestIprouteCommand {
 /// A parsed pipework command line, with warnings about the ignored arguments.
 #[derive(Debug, Clone)]
 pub struct ParsedCommandLine {
-    pub line: PipeworkAction,
+    pub action: PipeworkAction,
     /// Warnings about arguments that netpipe has no equivalent for.
     pub warnings: Vec<String>,
 }
@@ -53,7 +53,7 @@ pub struct ParsedCommandLine {
 /// Reads the command-line arguments in order, and collects warnings about ignored arguments.
 #[derive(Debug)]
 struct ArgReader {
-    left: std::vec::IntoIter<OsString>,
+    remaining: std::vec::IntoIter<OsString>,
     warnings: Vec<String>,
 }
 
@@ -62,7 +62,7 @@ struct ArgReader {
 #[derive(Debug, Clone, Default)]
 struct InterfaceOptions {
     ifname: Option<IfName>,
-    local: Option<IfName>,
+    host_ifname: Option<IfName>,
     family: Option<PipeworkIpFamily>,
 }
 
@@ -86,12 +86,12 @@ fn usage_error_with_synopsis(message: impl Into<String>) -> Error {
 /// A usage error that names the invalid argument.
 pub fn parse_command_line(args: Vec<OsString>) -> Result<ParsedCommandLine> {
     let mut reader = ArgReader {
-        left: args.into_iter(),
+        remaining: args.into_iter(),
         warnings: Vec::new(),
     };
     let action = parse_args_into_action(&mut reader)?;
     Ok(ParsedCommandLine {
-        line: action,
+        action,
         warnings: reader.warnings,
     })
 }
@@ -135,7 +135,7 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
 
     if let Some(program) = iproute_command_for(&first) {
         let mut command: Vec<OsString> = program.iter().map(Into::into).collect();
-        command.extend(reader.left.by_ref());
+        command.extend(reader.remaining.by_ref());
         if command.len() == program.len() {
             return Err(usage_error_with_synopsis(format!(
                 "`{first}` needs arguments after GUEST"
@@ -147,7 +147,7 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
     let address = reader.parse_address(options.family)?;
     let mac = reader.next_arg()?.unwrap_or_default();
     reader.skip_rest_with_warnings("after the MAC and VLAN");
-    Ok(PipeworkAction::Plug(Box::new(PipeworkAttachArgs::parse(
+    Ok(PipeworkAction::Attach(Box::new(PipeworkAttachArgs::parse(
         direct_phys,
         &first,
         options,
@@ -160,7 +160,7 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
 impl ArgReader {
     /// Returns the next argument, or `None` at the end. Fails if the argument is not UTF-8.
     fn next_arg(&mut self) -> Result<Option<String>> {
-        let Some(arg) = self.left.next() else {
+        let Some(arg) = self.remaining.next() else {
             return Ok(None);
         };
         arg.into_string().map(Some).map_err(|arg| {
@@ -173,7 +173,7 @@ impl ArgReader {
     /// shell variable, counts as an absent option.
     fn parse_options(&mut self) -> Result<InterfaceOptions> {
         let mut options = InterfaceOptions::default();
-        while let Some(arg) = self.left.as_slice().first() {
+        while let Some(arg) = self.remaining.as_slice().first() {
             let option = match arg.to_str() {
                 Some(option @ ("-i" | "-l" | "-a")) => option.to_owned(),
                 Some(option) if option.starts_with('-') && option.len() > 1 => {
@@ -185,14 +185,14 @@ impl ArgReader {
                 _ => break,
             };
 
-            self.left.next();
+            self.remaining.next();
             let value = self
                 .next_arg()?
                 .ok_or_else(|| usage_error_with_synopsis(format!("{option} needs a value")))?;
             let is_repeated = match option.as_str() {
                 _ if value.is_empty() => continue,
                 "-i" => options.ifname.replace(value.parse()?).is_some(),
-                "-l" => options.local.replace(value.parse()?).is_some(),
+                "-l" => options.host_ifname.replace(value.parse()?).is_some(),
                 _ => options
                     .family
                     .replace(PipeworkIpFamily::parse(&value)?)
@@ -219,7 +219,7 @@ impl ArgReader {
     /// Skips the remaining arguments, with a warning for each. The pipework script ignores them
     /// too.
     fn skip_rest_with_warnings(&mut self, position: &str) {
-        for arg in self.left.by_ref().filter(|arg| !arg.is_empty()) {
+        for arg in self.remaining.by_ref().filter(|arg| !arg.is_empty()) {
             let arg = arg.to_string_lossy();
             self.warnings.push(format!(
                 "`{}` {position} is ignored",

@@ -12,7 +12,7 @@ fn split_and_parse(line: &str) -> Result<ParsedCommandLine> {
 }
 
 fn parse_attach_args(line: &str) -> PipeworkAttachArgs {
-    let PipeworkAction::Plug(attach_args) = split_and_parse(line).unwrap().line else {
+    let PipeworkAction::Attach(attach_args) = split_and_parse(line).unwrap().action else {
         panic!("{line} plugs nothing in");
     };
     *attach_args
@@ -143,7 +143,7 @@ fn every_form_has_its_meaning() {
 #[test]
 fn waiting_and_programs_have_words_of_their_own() {
     for (line, ifname) in [("--wait", "eth1"), ("--wait -i ib0", "ib0")] {
-        let PipeworkAction::Wait(name) = split_and_parse(line).unwrap().line else {
+        let PipeworkAction::Wait(name) = split_and_parse(line).unwrap().action else {
             panic!("{line}");
         };
         assert_eq!(name.as_str(), ifname);
@@ -160,7 +160,7 @@ fn waiting_and_programs_have_words_of_their_own() {
         ),
         ("tc web -s qdisc show", "tc -s qdisc show"),
     ] {
-        let PipeworkAction::Run(run) = split_and_parse(line).unwrap().line else {
+        let PipeworkAction::Run(run) = split_and_parse(line).unwrap().action else {
             panic!("{line}");
         };
         let words: Vec<_> = run
@@ -207,7 +207,7 @@ fn what_has_no_equivalent_is_a_warning() {
 /// running, followed by the ignored options.
 fn summarize_dhcp_arg(word: &str) -> String {
     let parsed = parse_command_line(vec!["br1".into(), "web".into(), word.into()]).unwrap();
-    let PipeworkAction::Plug(attach_args) = parsed.line else {
+    let PipeworkAction::Attach(attach_args) = parsed.action else {
         panic!("{word}");
     };
     let br1 = "br1".parse().unwrap();
@@ -219,7 +219,11 @@ fn summarize_dhcp_arg(word: &str) -> String {
     let hostname = text_or_dash(options.hostname);
     let id = text_or_dash(options.client_id);
     let seconds = text_or_dash(options.timeout);
-    let stays = if translation.stays { "stays" } else { "leaves" };
+    let stays = if translation.keeps_renewing {
+        "stays"
+    } else {
+        "leaves"
+    };
 
     let mut summary = format!("{hostname} {id} {seconds} {stays}");
     for warning in parsed.warnings {

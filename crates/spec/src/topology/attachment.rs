@@ -49,7 +49,7 @@ const EXPORT_KEY_ORDER: &str = "link ifname address reserved dhcp-client-id dhcp
 /// One attachment from a topology file.
 #[derive(Debug, Clone)]
 pub struct AttachmentItem {
-    pub spot: FilePosition,
+    pub position: FilePosition,
     /// The attachment's key path for messages, such as `attachments.web[0]`.
     pub path: String,
     pub link: LinkArg,
@@ -85,14 +85,14 @@ pub(super) fn parse_attachments(
         YamlValue::Text(_) => {
             let error = Error::usage("this is a text, not attachments")
                 .with_hint("write targets as keys, and below each its attachments: web: - link: …");
-            problems.add(node.spot, SECTION_KEY, error);
+            problems.add(node.position, SECTION_KEY, error);
             return Vec::new();
         }
     };
 
     let mut items = Vec::new();
     for YamlMapEntry {
-        spot: position,
+        position,
         key,
         node,
     } in entries
@@ -108,7 +108,7 @@ pub(super) fn parse_attachments(
         } else {
             let error = Error::usage(format!("this is {}, not a list", node.type_description()))
                 .with_hint("list the target's attachments, each with its keys: - link: …");
-            problems.add(node.spot, &path, error);
+            problems.add(node.position, &path, error);
         }
     }
     items
@@ -166,11 +166,11 @@ fn parse_attachment(
     // route that `metric` needs, and only the host knows whether the network is managed.
     let requested_default_route = request.default_route;
     request.default_route |= matches!(link, LinkArg::Network(_));
-    let mut request = problems.ok_or_add(fields.spot, &fields.path, request.validated())?;
+    let mut request = problems.ok_or_add(fields.position, &fields.path, request.validated())?;
     request.default_route = requested_default_route;
 
     Some(AttachmentItem {
-        spot: fields.spot,
+        position: fields.position,
         path: fields.path,
         link,
         request,
@@ -302,7 +302,7 @@ fn parse_traffic_shape(
     if problems.count() > initial_problem_count {
         return None;
     }
-    problems.ok_or_add(node.spot, &path, shape.validated())
+    problems.ok_or_add(node.position, &path, shape.validated())
 }
 
 #[cfg(test)]

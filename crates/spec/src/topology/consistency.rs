@@ -37,7 +37,7 @@ fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
                     "`{ifname}` of `{target}` is the interface of {first_path} already"
                 ))
                 .with_hint("give each attachment of a target its own ifname");
-                problems.add(item.spot, &item.path, error);
+                problems.add(item.position, &item.path, error);
             }
         }
 
@@ -48,7 +48,7 @@ fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
                 "`{name}` is the host's end of {first_path} already"
             ))
             .with_hint("give each its own host-ifname, or none");
-            problems.add(item.spot, &item.path, error);
+            problems.add(item.position, &item.path, error);
         }
     }
 }
@@ -75,7 +75,7 @@ fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
             .with_hint(
                 "list a veth pair at one of its ends; for two pairs, specify all four interfaces",
             );
-            problems.add(item.spot, &item.path, error);
+            problems.add(item.position, &item.path, error);
         }
         veths.insert((&item.request.target, &peer.target), item);
     }
@@ -86,7 +86,7 @@ fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
 struct NetworkIndex<'t> {
     names: HashSet<&'t NetworkName>,
     /// For each bridge and VLAN, the first network on it and the number of networks on it.
-    on: HashMap<(&'t IfName, Option<VlanId>), (&'t NetworkName, usize)>,
+    by_bridge_and_vlan: HashMap<(&'t IfName, Option<VlanId>), (&'t NetworkName, usize)>,
 }
 
 impl<'t> NetworkIndex<'t> {
@@ -107,7 +107,7 @@ impl<'t> NetworkIndex<'t> {
             .collect();
         Self {
             names,
-            on: by_bridge_and_vlan,
+            by_bridge_and_vlan,
         }
     }
 
@@ -126,7 +126,7 @@ impl<'t> NetworkIndex<'t> {
 
         let vlan = item.request.vlan;
         let default_network = NetworkName::default_for_link(&link.name, vlan);
-        Some(match self.on.get(&(&link.name, vlan)) {
+        Some(match self.by_bridge_and_vlan.get(&(&link.name, vlan)) {
             Some((only, 1)) if !self.names.contains(&default_network) => only.to_string(),
             _ => default_network.to_string(),
         })
@@ -148,7 +148,7 @@ fn check_unique_addresses(topology: &Topology, problems: &mut FileProblems) {
                     "{ip} of network `{network}` is the address of {first_path} already"
                 ))
                 .with_hint("give each its own, or `auto`");
-                problems.add(item.spot, &item.path, error);
+                problems.add(item.position, &item.path, error);
             }
         }
     }
@@ -173,7 +173,7 @@ fn check_network_bridges_and_subnets(topology: &Topology, problems: &mut FilePro
         if tunnels.contains(bridge) {
             let error = Error::usage(format!("`{bridge}` is a tunnel, not a bridge"))
                 .with_hint("specify the bridge that the tunnel is a port of");
-            problems.add(network.spot, &path(), error);
+            problems.add(network.position, &path(), error);
         }
 
         // With `vlan: auto`, netpipe chooses a VLAN that no other network is on.
@@ -195,7 +195,7 @@ fn check_network_bridges_and_subnets(topology: &Topology, problems: &mut FilePro
                 "network `{other}` has the same subnet on the same bridge"
             ))
             .with_hint("let both use one network, or give them VLANs");
-            problems.add(network.spot, &path(), error);
+            problems.add(network.position, &path(), error);
         }
     }
 }
@@ -207,11 +207,11 @@ fn declared_host_links(
     let bridges = topology
         .bridges
         .iter()
-        .map(|bridge| (&bridge.name, bridge.spot, "bridges"));
+        .map(|bridge| (&bridge.name, bridge.position, "bridges"));
     let tunnels = topology
         .tunnels
         .iter()
-        .map(|tunnel| (&tunnel.spec.name, tunnel.spot, "tunnels"));
+        .map(|tunnel| (&tunnel.spec.name, tunnel.position, "tunnels"));
     bridges.chain(tunnels)
 }
 
@@ -236,7 +236,7 @@ fn check_host_link_conflicts(topology: &Topology, problems: &mut FileProblems) {
             if let Some(other) = bridge_by_port.insert(&port.name, &bridge.name) {
                 let error = Error::usage(format!("`{}` is a port of `{other}` already", port.name))
                     .with_hint("a link is a port of one bridge");
-                problems.add(bridge.spot, &path, error);
+                problems.add(bridge.position, &path, error);
             }
         }
     }
@@ -249,7 +249,7 @@ fn check_host_link_conflicts(topology: &Topology, problems: &mut FileProblems) {
         {
             let error = Error::usage(format!("`{name}` is a port of another bridge in this file"));
             let path = format!("tunnels.{name}.bridge");
-            problems.add(tunnel.spot, &path, error);
+            problems.add(tunnel.position, &path, error);
         }
     }
 

@@ -66,11 +66,11 @@ pub(super) fn find_similar_key<'w>(
 
 /// The entries of a YAML mapping whose keys have been checked against the allowed keys.
 pub(super) struct MappingFields<'n> {
-    pub spot: FilePosition,
+    pub position: FilePosition,
     /// The mapping's key path for messages, such as `attachments.web[0]`.
     pub path: String,
     /// The entries with known keys, each under the key's singular name.
-    found: Vec<(&'static str, &'n YamlMapEntry)>,
+    entries: Vec<(&'static str, &'n YamlMapEntry)>,
 }
 
 fn not_a_mapping_error(node: &YamlNode, allowed_keys: &[AllowedYamlKey]) -> Error {
@@ -95,7 +95,7 @@ pub(super) fn parse_mapping_with_known_keys<'n>(
         YamlValue::Map(entries) => entries,
         YamlValue::Empty => &[],
         _ => {
-            problems.add(node.spot, path, not_a_mapping_error(node, allowed_keys));
+            problems.add(node.position, path, not_a_mapping_error(node, allowed_keys));
             return None;
         }
     };
@@ -110,19 +110,19 @@ pub(super) fn parse_mapping_with_known_keys<'n>(
                 let plural = key.plural.unwrap_or(key.name);
                 let error = Error::usage(format!("both `{}` and `{plural}` are given", key.name))
                     .with_hint("they mean the same: specify one, with a list");
-                problems.add(entry.spot, path, error);
+                problems.add(entry.position, path, error);
             }
             Some(key) => known_entries.push((key.name, entry)),
-            None => problems.add_lazily(entry.spot, path, || {
+            None => problems.add_lazily(entry.position, path, || {
                 unknown_key_error(&entry.key, allowed_keys)
             }),
         }
     }
 
     Some(MappingFields {
-        spot: node.spot,
+        position: node.position,
         path: path.to_owned(),
-        found: known_entries,
+        entries: known_entries,
     })
 }
 
@@ -158,7 +158,7 @@ impl<'n> MappingFields<'n> {
 
     /// Returns the value of `key`, or `None` if the mapping lacks that key.
     pub fn value_node(&self, key: &str) -> Option<&'n YamlNode> {
-        let (_, entry) = self.found.iter().find(|(name, _)| *name == key)?;
+        let (_, entry) = self.entries.iter().find(|(name, _)| *name == key)?;
         Some(&entry.node)
     }
 
@@ -250,7 +250,7 @@ impl<'n> MappingFields<'n> {
         }
 
         problems.ok_or_add(
-            node.spot,
+            node.position,
             &self.key_path(key),
             parse(&entries.join(separator)),
         )
@@ -273,7 +273,7 @@ impl<'n> MappingFields<'n> {
     /// Adds a problem for a missing key, with a `hint` about what to write.
     pub fn report_missing_key(&self, key: &str, hint: &str, problems: &mut FileProblems) {
         let error = Error::usage(format!("there is no `{key}`")).with_hint(hint);
-        problems.add(self.spot, &self.path, error);
+        problems.add(self.position, &self.path, error);
     }
 
     /// Adds a problem if the mapping lacks `key`.
@@ -286,7 +286,9 @@ impl<'n> MappingFields<'n> {
     /// Adds a problem at the position of the value of `key`, or of the mapping if the key is
     /// absent.
     pub fn report_error_at_key(&self, key: &str, problems: &mut FileProblems, error: Error) {
-        let position = self.value_node(key).map_or(self.spot, |node| node.spot);
+        let position = self
+            .value_node(key)
+            .map_or(self.position, |node| node.position);
         problems.add(position, &self.key_path(key), error);
     }
 }
@@ -336,7 +338,7 @@ pub(super) fn parse_scalar<T>(
         ))
         .with_hint("quote a text that starts with `[` or `{`")),
     };
-    problems.ok_or_add(node.spot, path, result)
+    problems.ok_or_add(node.position, path, result)
 }
 
 pub(super) fn parse_u32(text: &str) -> Result<u32> {

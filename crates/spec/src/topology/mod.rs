@@ -72,7 +72,7 @@ impl Topology {
 
     fn from_yaml_node(root: &yaml_tree::YamlNode, problems: &mut FileProblems) -> Option<Self> {
         if matches!(root.value, yaml_tree::YamlValue::Empty) {
-            problems.add(root.spot, "", empty_file_error());
+            problems.add(root.position, "", empty_file_error());
             return None;
         }
 

@@ -54,7 +54,7 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
             let key = arg.get_long().unwrap_or_default();
             if fields.value_node(key).is_some() && !skipped_keys.contains(&key) {
                 let mut reader = YamlOptionValue {
-                    found: fields,
+                    fields,
                     arg,
                     key,
                     problems,
@@ -69,7 +69,7 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
 
 /// Reads an option's value from one key of a YAML mapping, and adds any errors to `problems`.
 struct YamlOptionValue<'a> {
-    found: &'a MappingFields<'a>,
+    fields: &'a MappingFields<'a>,
     arg: &'a Arg,
     key: &'a str,
     problems: &'a mut FileProblems,
@@ -79,21 +79,21 @@ impl OptionValueReader for YamlOptionValue<'_> {
     type Error = ();
 
     fn read_flag(&mut self) -> Result<bool, ()> {
-        Ok(self.found.parse_flag(self.key, self.problems))
+        Ok(self.fields.parse_flag(self.key, self.problems))
     }
 
     fn read_list<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<Vec<T>, ()> {
         Ok(match self.arg.get_value_delimiter() {
             Some(_) => self
-                .found
+                .fields
                 .parse_comma_list_with(self.key, self.problems, parse),
-            None => self.found.parse_list_with(self.key, self.problems, parse),
+            None => self.fields.parse_list_with(self.key, self.problems, parse),
         })
     }
 
     fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T, ()> {
         let Self {
-            found: fields,
+            fields,
             key,
             problems,
             ..

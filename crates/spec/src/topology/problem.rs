@@ -21,7 +21,7 @@ impl fmt::Display for FilePosition {
 /// One error in a topology file.
 #[derive(Debug)]
 pub struct FileProblem {
-    pub spot: FilePosition,
+    pub position: FilePosition,
     /// The key path of the faulty item, such as `attachments.web[0].mtu`. Empty for an error about
     /// the whole file.
     pub path: String,
@@ -34,7 +34,7 @@ impl FileProblem {
     /// path.
     pub fn into_located_error(self, file: &str) -> Error {
         let Self {
-            spot: position,
+            position,
             path,
             error,
         } = self;
@@ -53,9 +53,9 @@ const MAX_PROBLEMS: usize = 50;
 /// The errors found in a topology file.
 #[derive(Debug, Default)]
 pub struct FileProblems {
-    all: Vec<FileProblem>,
+    problems: Vec<FileProblem>,
     /// The number of problems that were dropped after `MAX_PROBLEMS` was reached.
-    left_out: usize,
+    dropped_count: usize,
 }
 
 impl FileProblems {
@@ -71,12 +71,12 @@ impl FileProblems {
         path: &str,
         error: impl FnOnce() -> Error,
     ) {
-        if self.all.len() == MAX_PROBLEMS {
-            self.left_out += 1;
+        if self.problems.len() == MAX_PROBLEMS {
+            self.dropped_count += 1;
             return;
         }
-        self.all.push(FileProblem {
-            spot: position,
+        self.problems.push(FileProblem {
+            position,
             path: path.to_owned(),
             error: error(),
         });
@@ -93,16 +93,16 @@ impl FileProblems {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.problems.is_empty()
     }
 
     pub fn count(&self) -> usize {
-        self.all.len() + self.left_out
+        self.problems.len() + self.dropped_count
     }
 
     /// Returns the kept problems, sorted by position.
     pub fn into_sorted(mut self) -> Vec<FileProblem> {
-        self.all.sort_by_key(|problem| problem.spot);
-        self.all
+        self.problems.sort_by_key(|problem| problem.position);
+        self.problems
     }
 }

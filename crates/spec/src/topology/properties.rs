@@ -62,7 +62,10 @@ fn files_parse_or_report_located_problems() {
             let problems = problems.into_sorted();
             assert!((1..=50).contains(&problems.len()));
             for problem in problems {
-                assert!((1..=lines + 1).contains(&problem.spot.line), "{problem:?}");
+                assert!(
+                    (1..=lines + 1).contains(&problem.position.line),
+                    "{problem:?}"
+                );
                 assert_error_printable(&problem.into_located_error("file"));
             }
         }
@@ -106,7 +109,7 @@ fn arbitrary_mapping(generator: &mut ValueGenerator<'_>, depth: usize) -> YamlOu
 
 fn parsed_node_to_output_node(node: &YamlNode) -> YamlOutputNode {
     match &node.value {
-        YamlValue::Empty => panic!("nothing at {}", node.spot),
+        YamlValue::Empty => panic!("nothing at {}", node.position),
         YamlValue::Text(text) => YamlOutputNode::Text(text.clone()),
         YamlValue::List(list) => YamlOutputNode::List(
             list.iter()

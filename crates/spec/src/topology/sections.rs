@@ -59,7 +59,7 @@ static VLAN_KEYS: AllowedYamlKeys =
 /// A network declared in a topology file.
 #[derive(Debug, Clone)]
 pub struct NetworkItem {
-    pub spot: FilePosition,
+    pub position: FilePosition,
     pub name: NetworkName,
     /// The network's settings. A managed network may omit its subnets and gateways, which netpipe
     /// then chooses.
@@ -69,7 +69,7 @@ pub struct NetworkItem {
 /// A bridge declared in a topology file.
 #[derive(Debug, Clone)]
 pub struct BridgeItem {
-    pub spot: FilePosition,
+    pub position: FilePosition,
     pub name: IfName,
     pub ovs: bool,
     pub datapath: Option<OvsDatapath>,
@@ -79,7 +79,7 @@ pub struct BridgeItem {
     pub mac: Option<LiteralOrHashedMac>,
     pub stp: bool,
     /// The VLAN protocol if VLAN filtering is enabled, and `None` if it is disabled.
-    pub vlans: Option<VlanProtocol>,
+    pub vlan_protocol: Option<VlanProtocol>,
     /// The host links to add to the bridge as ports.
     pub ports: Vec<BridgePortItem>,
 }
@@ -90,7 +90,7 @@ pub struct BridgePortItem {
     pub name: IfName,
     /// Whether the port's addresses and routes move to the bridge (`take-address`). `None` for a
     /// port given by name only, which is added as with `bridge add --port`.
-    pub take: Option<bool>,
+    pub take_address: Option<bool>,
     /// With `take-address`, how many seconds the port's gateways have to answer after the move.
     pub confirm: Option<u32>,
 }
@@ -99,7 +99,7 @@ impl From<IfName> for BridgePortItem {
     fn from(name: IfName) -> Self {
         Self {
             name,
-            take: None,
+            take_address: None,
             confirm: None,
         }
     }
@@ -108,7 +108,7 @@ impl From<IfName> for BridgePortItem {
 /// A tunnel declared in a topology file.
 #[derive(Debug, Clone)]
 pub struct TunnelItem {
-    pub spot: FilePosition,
+    pub position: FilePosition,
     pub spec: TunnelSpec,
 }
 
@@ -143,7 +143,7 @@ fn parse_named_entries<T>(
                 node.type_description()
             ))
             .with_hint("write each name as a key, and its properties below");
-            problems.add(node.spot, path, error);
+            problems.add(node.position, path, error);
             Vec::new()
         }
     }
@@ -154,7 +154,7 @@ pub(super) fn parse_networks(
     problems: &mut FileProblems,
 ) -> Vec<NetworkItem> {
     parse_named_entries(node, "networks", problems, |entry, path, problems| {
-        let name: Option<NetworkName> = problems.ok_or_add(entry.spot, path, entry.key.parse());
+        let name: Option<NetworkName> = problems.ok_or_add(entry.position, path, entry.key.parse());
         let fields = parse_mapping_with_known_keys(&entry.node, path, &NETWORK_KEYS, problems)?;
 
         let initial_problem_count = problems.count();
@@ -168,9 +168,9 @@ pub(super) fn parse_networks(
         }
 
         let request = options.into_request().and_then(NetworkRequest::validated);
-        let request = problems.ok_or_add(fields.spot, path, request);
+        let request = problems.ok_or_add(fields.position, path, request);
         Some(NetworkItem {
-            spot: entry.spot,
+            position: entry.position,
             name: name?,
             request: request?,
         })
@@ -183,7 +183,7 @@ pub(super) fn parse_bridges(
 ) -> Vec<BridgeItem> {
     parse_named_entries(node, "bridges", problems, |entry, path, problems| {
         let initial_problem_count = problems.count();
-        let name: Option<LinkSpec> = problems.ok_or_add(entry.spot, path, entry.key.parse());
+        let name: Option<LinkSpec> = problems.ok_or_add(entry.position, path, entry.key.parse());
         let fields = parse_mapping_with_known_keys(&entry.node, path, &BRIDGE_KEYS, problems)?;
         let options = BRIDGE_OPTIONS.read_options(&fields, &["port"], problems)?;
         let ports = parse_bridge_ports(&fields, problems);
@@ -195,9 +195,9 @@ pub(super) fn parse_bridges(
         }
 
         let item = BridgeItem {
-            spot: entry.spot,
+            position: entry.position,
             ports,
-            ..problems.ok_or_add(fields.spot, path, options.into_bridge_item(&name?))?
+            ..problems.ok_or_add(fields.position, path, options.into_bridge_item(&name?))?
         };
         (problems.count() == initial_problem_count).then_some(item)
     })
@@ -240,7 +240,7 @@ fn parse_bridge_port(
 
     Some(BridgePortItem {
         name: fields.parse_one("name", problems)?,
-        take: Some(take_address),
+        take_address: Some(take_address),
         confirm,
     })
 }
@@ -251,7 +251,7 @@ pub(super) fn parse_tunnels(
 ) -> Vec<TunnelItem> {
     parse_named_entries(node, "tunnels", problems, |entry, path, problems| {
         let initial_problem_count = problems.count();
-        let name: Option<IfName> = problems.ok_or_add(entry.spot, path, entry.key.parse());
+        let name: Option<IfName> = problems.ok_or_add(entry.position, path, entry.key.parse());
         let fields = parse_mapping_with_known_keys(&entry.node, path, &TUNNEL_KEYS, problems)?;
         let spec = parse_tunnel(&fields, name, problems)?;
         if problems.count() > initial_problem_count {
@@ -259,8 +259,8 @@ pub(super) fn parse_tunnels(
         }
 
         Some(TunnelItem {
-            spot: entry.spot,
-            spec: problems.ok_or_add(fields.spot, path, spec.validated())?,
+            position: entry.position,
+            spec: problems.ok_or_add(fields.position, path, spec.validated())?,
         })
     })
 }
@@ -287,7 +287,7 @@ pub(super) fn parse_port_vlans(
     problems: &mut FileProblems,
 ) -> Vec<PortVlanItem> {
     parse_named_entries(node, "vlans", problems, |entry, path, problems| {
-        let port = problems.ok_or_add(entry.spot, path, entry.key.parse());
+        let port = problems.ok_or_add(entry.position, path, entry.key.parse());
         let fields = parse_mapping_with_known_keys(&entry.node, path, &VLAN_KEYS, problems)?;
         fields.require_key("bridge", "specify the port's bridge", problems);
 

@@ -25,11 +25,11 @@ const MAX_NODES: usize = 1 << 19;
 #[derive(Debug)]
 pub(super) struct YamlNode {
     /// The position in the file at which the node starts.
-    pub spot: FilePosition,
+    pub position: FilePosition,
     pub value: YamlValue,
     /// Whether the node is an unquoted `<<`, the merge key. A quoted `<<` is ordinary text, such as
     /// a link's name.
-    merges: bool,
+    is_merge_key: bool,
 }
 
 /// The value of a node.
@@ -59,7 +59,7 @@ impl YamlValue {
 #[derive(Debug, Clone)]
 pub(super) struct YamlMapEntry {
     /// The position of the key in the file.
-    pub spot: FilePosition,
+    pub position: FilePosition,
     pub key: String,
     pub node: Rc<YamlNode>,
 }
@@ -80,17 +80,17 @@ impl YamlNode {
 #[derive(Clone)]
 struct CompletedNode {
     node: Rc<YamlNode>,
-    nodes: usize,
-    levels: usize,
+    node_count: usize,
+    depth: usize,
 }
 
 /// A list or mapping whose end has not been reached yet.
 struct OpenCollection {
-    spot: FilePosition,
+    position: FilePosition,
     anchor: usize,
-    nodes: usize,
-    levels: usize,
-    parts: CollectionItems,
+    node_count: usize,
+    depth: usize,
+    items: CollectionItems,
 }
 
 enum CollectionItems {
@@ -103,9 +103,9 @@ struct OpenMapping {
     entries: Vec<YamlMapEntry>,
     keys: HashSet<String>,
     /// The key that awaits its value: its position, its text, and whether it is the merge key `<<`.
-    key: Option<(FilePosition, String, bool)>,
+    pending_key: Option<(FilePosition, String, bool)>,
     /// The values of `<<` keys, which are merged once all of the mapping's explicit keys are known.
-    merged: Vec<(FilePosition, Rc<YamlNode>)>,
+    merge_values: Vec<(FilePosition, Rc<YamlNode>)>,
 }
 
 impl OpenMapping {
@@ -115,12 +115,12 @@ impl OpenMapping {
         node: Rc<YamlNode>,
         problems: &mut FileProblems,
     ) -> Result<(), FatalParseError> {
-        match self.key.take() {
-            None => self.key = Some((node.spot, key_text(&node)?, node.merges)),
-            Some((position, _, true)) => self.merged.push((position, node)),
+        match self.pending_key.take() {
+            None => self.pending_key = Some((node.position, key_text(&node)?, node.is_merge_key)),
+            Some((position, _, true)) => self.merge_values.push((position, node)),
             Some((position, key, _)) if self.keys.insert(key.clone()) => {
                 self.entries.push(YamlMapEntry {
-                    spot: position,
+                    position,
                     key,
                     node,
                 });
@@ -204,14 +204,14 @@ impl TreeBuilder<'_> {
                 let value = YamlValue::from_scalar(&text, style);
                 let is_merge_key = style == ScalarStyle::Plain && text == "<<";
                 let node = Rc::new(YamlNode {
-                    spot: position,
+                    position,
                     value,
-                    merges: is_merge_key,
+                    is_merge_key,
                 });
                 let completed = CompletedNode {
                     node,
-                    nodes: 1,
-                    levels: 1,
+                    node_count: 1,
+                    depth: 1,
                 };
                 self.add_to_node_count(position, 1)?;
                 self.add_completed_node(completed, anchor)
@@ -246,7 +246,7 @@ impl TreeBuilder<'_> {
                     .with_hint("write the value itself"),
             ));
         };
-        self.add_to_node_count(position, completed.nodes)?;
+        self.add_to_node_count(position, completed.node_count)?;
         self.add_completed_node(completed, 0)
     }
 
@@ -280,19 +280,21 @@ impl TreeBuilder<'_> {
         self.reject_collection_as_key(position)?;
 
         self.stack.push(OpenCollection {
-            spot: position,
+            position,
             anchor,
-            nodes: 1,
-            levels: 1,
-            parts: items,
+            node_count: 1,
+            depth: 1,
+            items,
         });
         Ok(())
     }
 
     /// Rejects a list or mapping in the position of a mapping key.
     fn reject_collection_as_key(&self, position: FilePosition) -> Result<(), FatalParseError> {
-        match self.stack.last().map(|collection| &collection.parts) {
-            Some(CollectionItems::Map(OpenMapping { key: None, .. })) => Err((
+        match self.stack.last().map(|collection| &collection.items) {
+            Some(CollectionItems::Map(OpenMapping {
+                pending_key: None, ..
+            })) => Err((
                 position,
                 Error::usage("a list or mapping cannot be a key")
                     .with_hint("quote a text that starts with `[` or `{`"),
@@ -306,10 +308,10 @@ impl TreeBuilder<'_> {
             return Ok(());
         };
 
-        let value = match collection.parts {
+        let value = match collection.items {
             CollectionItems::List(list) => YamlValue::List(list),
             CollectionItems::Map(mut map) => {
-                for (position, node) in map.merged {
+                for (position, node) in map.merge_values {
                     apply_merge_key(&mut map.entries, &mut map.keys, position, &node)?;
                 }
                 YamlValue::Map(map.entries)
@@ -318,12 +320,12 @@ impl TreeBuilder<'_> {
 
         let completed = CompletedNode {
             node: Rc::new(YamlNode {
-                spot: collection.spot,
+                position: collection.position,
                 value,
-                merges: false,
+                is_merge_key: false,
             }),
-            nodes: collection.nodes,
-            levels: collection.levels,
+            node_count: collection.node_count,
+            depth: collection.depth,
         };
         self.add_completed_node(completed, collection.anchor)
     }
@@ -345,13 +347,13 @@ impl TreeBuilder<'_> {
             return Ok(());
         };
 
-        collection.nodes += completed.nodes;
-        collection.levels = collection.levels.max(completed.levels + 1);
-        if depth + completed.levels > MAX_DEPTH + 1 {
-            return Err(too_deep_error(completed.node.spot));
+        collection.node_count += completed.node_count;
+        collection.depth = collection.depth.max(completed.depth + 1);
+        if depth + completed.depth > MAX_DEPTH + 1 {
+            return Err(too_deep_error(completed.node.position));
         }
 
-        match &mut collection.parts {
+        match &mut collection.items {
             CollectionItems::List(list) => list.push(completed.node),
             CollectionItems::Map(map) => map.push_key_or_value(completed.node, self.problems)?,
         }
@@ -371,7 +373,7 @@ fn key_text(node: &YamlNode) -> Result<String, FatalParseError> {
     match &node.value {
         YamlValue::Text(text) => Ok(text.clone()),
         _ => Err((
-            node.spot,
+            node.position,
             Error::usage(format!("{} cannot be a key", node.type_description())),
         )),
     }

@@ -191,7 +191,7 @@ mod tests {
 
     fn node_to_output(node: &YamlNode) -> YamlOutputNode {
         match &node.value {
-            YamlValue::Empty => panic!("{} has no value", node.spot),
+            YamlValue::Empty => panic!("{} has no value", node.position),
             YamlValue::Text(text) => YamlOutputNode::Text(text.clone()),
             YamlValue::List(list) => {
                 YamlOutputNode::List(list.iter().map(|node| node_to_output(node)).collect())

@@ -14,7 +14,7 @@ const SECTOR_BYTES: u64 = 512;
 /// Verifies a snapshot as it is streamed. Holds back the last 32 bytes, which may be the checksum.
 pub struct SnapshotChecksumVerifier {
     /// The running SHA-256 of everything before `tail`.
-    whole: Context,
+    digest: Context,
     tail: Vec<u8>,
     size: u64,
 }
@@ -22,7 +22,7 @@ pub struct SnapshotChecksumVerifier {
 impl Default for SnapshotChecksumVerifier {
     fn default() -> Self {
         Self {
-            whole: Context::new(&SHA256),
+            digest: Context::new(&SHA256),
             tail: Vec::new(),
             size: 0,
         }
@@ -34,13 +34,13 @@ impl SnapshotChecksumVerifier {
         self.size += bytes.len() as u64;
         self.tail.extend_from_slice(bytes);
         let hashable_len = self.tail.len().saturating_sub(SHA256_OUTPUT_LEN);
-        self.whole.update(&self.tail[..hashable_len]);
+        self.digest.update(&self.tail[..hashable_len]);
         self.tail.drain(..hashable_len);
     }
 
     /// Returns whether the data ends with the SHA-256 of all bytes before it.
     pub fn matches_trailer(self) -> bool {
-        has_checksum_trailer(self.size) && self.whole.finish().as_ref() == self.tail
+        has_checksum_trailer(self.size) && self.digest.finish().as_ref() == self.tail
     }
 }
 

@@ -18,8 +18,8 @@ const MAX_TREE_DEPTH: usize = 48;
 pub struct BoltReader {
     file: File,
     page_size: usize,
-    root: u64,
-    pages: u64,
+    root_page: u64,
+    page_count: u64,
 }
 
 /// An item that [`BoltReader::for_each_row`] visits, in key order.
@@ -40,26 +40,26 @@ impl BoltReader {
 
         let newest = read_valid_meta_pages(&file)
             .into_iter()
-            .max_by_key(|meta| meta.transaction);
+            .max_by_key(|meta| meta.txn_id);
         let meta = newest.ok_or_else(|| {
             Error::failed(format!("`{path_text}` is not an etcd snapshot"))
                 .with_hint("`netpipe kv snapshot save` writes one")
         })?;
 
         let page_size = meta.page_size as usize;
-        match meta.pages.checked_mul(page_size as u64) {
+        match meta.page_count.checked_mul(page_size as u64) {
             Some(min_size) if min_size <= size => Ok(Self {
                 file,
                 page_size,
-                root: meta.root,
-                pages: meta.pages,
+                root_page: meta.root_page,
+                page_count: meta.page_count,
             }),
             _ => Err(Error::failed(format!("`{path_text}` is cut off"))),
         }
     }
 
     pub fn size_bytes(&self) -> u64 {
-        self.pages * self.page_size as u64
+        self.page_count * self.page_size as u64
     }
 
     pub fn for_each_row(
@@ -87,14 +87,14 @@ impl BoltReader {
     }
 
     fn for_each_bucket(&self, visit: LeafElementVisitor<'_>) -> Result<()> {
-        let mut page_budget = self.pages;
+        let mut page_budget = self.page_count;
         let mut visit_bucket = |flags, name: &[u8], value: &[u8], page_budget: &mut u64| match flags
             & BUCKET_LEAF_FLAG
         {
             0 => Err(damaged_snapshot_error("a key is outside all buckets")),
             _ => visit(flags, name, value, page_budget),
         };
-        self.walk_tree(self.root, 0, &mut page_budget, &mut visit_bucket)
+        self.walk_tree(self.root_page, 0, &mut page_budget, &mut visit_bucket)
     }
 
     /// Visits the keys and values of a bucket. `bucket` is the value stored under the bucket's
@@ -148,7 +148,7 @@ impl BoltReader {
     fn read_page(&self, id: u64, page_budget: &mut u64) -> Result<Vec<u8>> {
         let mut header = [0; PAGE_HEADER_BYTES];
         let start = match id {
-            2.. if id < self.pages => id * self.page_size as u64,
+            2.. if id < self.page_count => id * self.page_size as u64,
             _ => return Err(damaged_snapshot_error("it refers to a missing page")),
         };
 
@@ -158,7 +158,7 @@ impl BoltReader {
             .or_fail_with(read_error)?;
 
         let count = u64::from(u32_at(&header, 12)?) + 1;
-        if u64_at(&header, 0)? != id || id + count > self.pages || count > *page_budget {
+        if u64_at(&header, 0)? != id || id + count > self.page_count || count > *page_budget {
             return Err(damaged_snapshot_error("a page has the wrong number"));
         }
         *page_budget -= count;
@@ -207,9 +207,9 @@ fn visit_entries_of_leaf_page(
 
 struct MetaPage {
     page_size: u32,
-    root: u64,
-    pages: u64,
-    transaction: u64,
+    root_page: u64,
+    page_count: u64,
+    txn_id: u64,
 }
 
 /// Returns the valid meta pages. The second meta page's offset is the page size, which the first
@@ -243,9 +243,9 @@ fn read_meta_page(file: &File, start: u64) -> Option<MetaPage> {
 
     let meta = MetaPage {
         page_size,
-        root: read_u64(16)?,
-        pages: read_u64(40)?,
-        transaction: read_u64(48)?,
+        root_page: read_u64(16)?,
+        page_count: read_u64(40)?,
+        txn_id: read_u64(48)?,
     };
     is_valid.then_some(meta)
 }

@@ -25,7 +25,7 @@ pub struct BoltWriter<'f> {
     pages: PageWriter<'f>,
     buckets: TreeLevel,
     /// The name and contents of the bucket being written.
-    open: Option<(Vec<u8>, TreeLevel)>,
+    current_bucket: Option<(Vec<u8>, TreeLevel)>,
 }
 
 impl<'f> BoltWriter<'f> {
@@ -33,23 +33,26 @@ impl<'f> BoltWriter<'f> {
         Self {
             pages: PageWriter {
                 file,
-                next: FIRST_DATA_PAGE_ID,
+                next_id: FIRST_DATA_PAGE_ID,
             },
             buckets: TreeLevel::default(),
-            open: None,
+            current_bucket: None,
         }
     }
 
     /// Starts a bucket. Bucket names must be in ascending order.
     pub fn begin_bucket(&mut self, name: &[u8]) -> io::Result<()> {
         self.end_bucket()?;
-        self.open = Some((name.to_vec(), TreeLevel::default()));
+        self.current_bucket = Some((name.to_vec(), TreeLevel::default()));
         Ok(())
     }
 
     /// Adds a pair to the current bucket. Keys must be non-empty and in ascending order.
     pub fn append_pair(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        let (_, pairs) = self.open.as_mut().ok_or(io::ErrorKind::InvalidInput)?;
+        let (_, pairs) = self
+            .current_bucket
+            .as_mut()
+            .ok_or(io::ErrorKind::InvalidInput)?;
         let pair = PageElement {
             key: key.to_vec(),
             body: ElementPayload::Value(0, value.to_vec()),
@@ -58,12 +61,12 @@ impl<'f> BoltWriter<'f> {
     }
 
     fn end_bucket(&mut self) -> io::Result<()> {
-        let Some((name, pairs)) = self.open.take() else {
+        let Some((name, pairs)) = self.current_bucket.take() else {
             return Ok(());
         };
 
         let mut value = vec![0; BUCKET_HEADER_BYTES];
-        if pairs.above.is_none() && PAGE_HEADER_BYTES + pairs.size <= MAX_INLINE_BUCKET_BYTES {
+        if pairs.parent.is_none() && PAGE_HEADER_BYTES + pairs.size <= MAX_INLINE_BUCKET_BYTES {
             value.extend(encode_branch_or_leaf_page(0, 0, &pairs.elements)?);
         } else {
             let root = pairs.write_remaining_pages(&mut self.pages)?;
@@ -83,11 +86,11 @@ impl<'f> BoltWriter<'f> {
         let root = self.buckets.write_remaining_pages(&mut self.pages)?;
 
         // Write an empty freelist, because no page is free.
-        let freelist_page = self.pages.next;
+        let freelist_page = self.pages.next_id;
         self.pages
             .write(encode_page_header(freelist_page, FREELIST_PAGE_FLAG, 0, 0))?;
 
-        let page_count = self.pages.next;
+        let page_count = self.pages.next_id;
         for id in 0..FIRST_DATA_PAGE_ID {
             let mut meta = [MAGIC, FORMAT_VERSION, PAGE_BYTES as u32, 0]
                 .map(u32::to_le_bytes)
@@ -112,23 +115,24 @@ impl<'f> BoltWriter<'f> {
 #[derive(Debug)]
 struct PageWriter<'f> {
     file: &'f File,
-    next: u64,
+    next_id: u64,
 }
 
 impl PageWriter<'_> {
     /// Writes a page with its overflow pages, and returns its id.
     fn write(&mut self, mut page: Vec<u8>) -> io::Result<u64> {
-        let id = self.next;
+        let id = self.next_id;
         page.resize(page.len().next_multiple_of(PAGE_BYTES), 0);
         self.file.write_all_at(&page, id * PAGE_BYTES as u64)?;
-        self.next += (page.len() / PAGE_BYTES) as u64;
+        self.next_id += (page.len() / PAGE_BYTES) as u64;
         Ok(id)
     }
 
     /// Writes a branch or leaf page, and returns the branch element that points to it.
     fn write_elements(&mut self, elements: &[PageElement]) -> io::Result<PageElement> {
         let size = PAGE_HEADER_BYTES + elements.iter().map(PageElement::encoded_len).sum::<usize>();
-        let page = encode_branch_or_leaf_page(self.next, size.div_ceil(PAGE_BYTES) - 1, elements)?;
+        let page =
+            encode_branch_or_leaf_page(self.next_id, size.div_ceil(PAGE_BYTES) - 1, elements)?;
         let first = elements.first().ok_or(io::ErrorKind::InvalidInput)?;
         Ok(PageElement {
             key: first.key.clone(),
@@ -169,7 +173,7 @@ impl PageElement {
 struct TreeLevel {
     elements: Vec<PageElement>,
     size: usize,
-    above: Option<Box<TreeLevel>>,
+    parent: Option<Box<TreeLevel>>,
 }
 
 impl TreeLevel {
@@ -187,7 +191,7 @@ impl TreeLevel {
             let is_full = std::mem::replace(&mut self.elements, carried_elements);
             self.size = self.elements.iter().map(PageElement::encoded_len).sum();
             let page = pages.write_elements(&is_full)?;
-            self.above
+            self.parent
                 .get_or_insert_default()
                 .append_element(page, pages)?;
         }
@@ -199,9 +203,9 @@ impl TreeLevel {
 
     /// Writes the unfinished pages of this level and all above it, and returns the root page's id.
     fn write_remaining_pages(self, pages: &mut PageWriter<'_>) -> io::Result<u64> {
-        let id = pages.next;
+        let id = pages.next_id;
         let branch_element = pages.write_elements(&self.elements)?;
-        let Some(mut parent) = self.above else {
+        let Some(mut parent) = self.parent else {
             return Ok(id);
         };
         parent.append_element(branch_element, pages)?;

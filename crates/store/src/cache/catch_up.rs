@@ -52,7 +52,7 @@ impl CacheInner {
         let mut wait = INITIAL_PROGRESS_WAIT;
         while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
             self.waker.wake();
-            let wait_result = self.advanced.wait_timeout_while(
+            let wait_result = self.progress_changed.wait_timeout_while(
                 lock_ignoring_poison(&self.progress),
                 wait.min(remaining),
                 |progress| !has_reached(progress),

@@ -27,7 +27,7 @@ pub enum KvCacheEvent<'a> {
     Key {
         key: &'a [u8],
         before: Option<&'a [u8]>,
-        now: Option<&'a [u8]>,
+        after: Option<&'a [u8]>,
     },
     /// All keys were loaded, for the first time or again. Any key may have changed, and the store
     /// is reachable.
@@ -49,7 +49,7 @@ type SubscriberCallback = Box<dyn FnMut(KvCacheEvent<'_>, &CacheContents) + Send
 /// go to the store.
 #[derive(Clone)]
 pub struct KvCache {
-    shared: Arc<CacheInner>,
+    inner: Arc<CacheInner>,
     _stop: Arc<StopThreadOnDrop>,
 }
 
@@ -62,9 +62,9 @@ struct CacheInner {
     subscribers: Mutex<Vec<SubscriberCallback>>,
     contents: RwLock<CacheContents>,
     progress: Mutex<SyncProgress>,
-    advanced: Condvar,
+    progress_changed: Condvar,
     /// The error of the last failed attempt to watch the store.
-    failure: Mutex<String>,
+    last_error: Mutex<String>,
     waker: WatchWaker,
     thread: OnceLock<ThreadId>,
 }
@@ -75,7 +75,7 @@ struct SyncProgress {
     /// The revision up to which the contents and the subscribers have all changes.
     revision: Revision,
     /// The revision of the last write through this cache, which reads must see.
-    wanted: Revision,
+    min_read_revision: Revision,
     must_list: bool,
     stopped: bool,
 }
@@ -112,12 +112,12 @@ impl KvCache {
             progress: Mutex::new(SyncProgress {
                 state: ConnectionState::Starting,
                 revision: 0,
-                wanted: 0,
+                min_read_revision: 0,
                 must_list: true,
                 stopped: false,
             }),
-            advanced: Condvar::new(),
-            failure: Mutex::default(),
+            progress_changed: Condvar::new(),
+            last_error: Mutex::default(),
             waker: WatchWaker::new().or_fail_with(start_error)?,
             thread: OnceLock::new(),
         });
@@ -132,10 +132,7 @@ impl KvCache {
             .or_fail_with(start_error)?;
 
         let _stop = Arc::new(StopThreadOnDrop(Arc::clone(&inner)));
-        Ok(Self {
-            shared: inner,
-            _stop,
-        })
+        Ok(Self { inner, _stop })
     }
 
     /// Calls `subscriber` with each change, in order, for as long as the cache lives. It first gets
@@ -147,7 +144,7 @@ impl KvCache {
         &self,
         mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents) + Send + 'static,
     ) {
-        let mut subscribers = lock_ignoring_poison(&self.shared.subscribers);
+        let mut subscribers = lock_ignoring_poison(&self.inner.subscribers);
         self.replay_state_to(&mut subscriber);
         subscribers.push(Box::new(subscriber));
     }
@@ -160,41 +157,41 @@ impl KvCache {
         notify: impl Fn(&mut S, KvCacheEvent<'_>, &CacheContents),
         register: impl FnOnce(S),
     ) {
-        let _no_changes = lock_ignoring_poison(&self.shared.subscribers);
+        let _no_changes = lock_ignoring_poison(&self.inner.subscribers);
         self.replay_state_to(|event, contents| notify(&mut listener, event, contents));
         register(listener);
     }
 
     fn replay_state_to(&self, mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents)) {
-        let contents = self.shared.contents();
+        let contents = self.inner.contents();
         if contents.revision > 0 {
             subscriber(KvCacheEvent::Listed, &contents);
         }
-        if lock_ignoring_poison(&self.shared.progress).state == ConnectionState::Lost {
+        if lock_ignoring_poison(&self.inner.progress).state == ConnectionState::Lost {
             subscriber(KvCacheEvent::Lost, &contents);
         }
     }
 
     /// Returns whether the first list has been loaded and delivered to the subscribers.
     pub fn has_initial_list(&self) -> bool {
-        lock_ignoring_poison(&self.shared.progress).revision > 0
+        lock_ignoring_poison(&self.inner.progress).revision > 0
     }
 
     /// Returns whether the keys have been listed and the store is currently connected.
     pub fn is_current(&self) -> bool {
-        lock_ignoring_poison(&self.shared.progress).state == ConnectionState::Current
+        lock_ignoring_poison(&self.inner.progress).state == ConnectionState::Current
     }
 
     /// Returns whether the store has stopped responding, or the first attempt to reach it failed.
     pub fn is_disconnected(&self) -> bool {
-        lock_ignoring_poison(&self.shared.progress).state == ConnectionState::Lost
+        lock_ignoring_poison(&self.inner.progress).state == ConnectionState::Lost
     }
 
     /// Returns the last error if the cache [is disconnected](KvCache::is_disconnected), and
     /// otherwise `None`.
     pub fn disconnect_reason(&self) -> Option<String> {
         self.is_disconnected()
-            .then(|| lock_ignoring_poison(&self.shared.failure).clone())
+            .then(|| lock_ignoring_poison(&self.inner.last_error).clone())
     }
 
     /// Waits until the contents and the subscribers have every change made to the store before this
@@ -205,19 +202,19 @@ impl KvCache {
     /// The read fails or times out. [`KvCache::is_disconnected`] checks the connection without
     /// waiting.
     pub fn wait_until_current(&self) -> KvResult<()> {
-        self.wait_until_current_with(&*self.shared.store.get_or_open()?)
+        self.wait_until_current_with(&*self.inner.store.get_or_open()?)
     }
 
     /// Like [`KvCache::wait_until_current`], but reads through the caller's handle to the cached
     /// store, which may have shorter timeouts.
     pub fn wait_until_current_with(&self, store: &dyn Kv) -> KvResult<()> {
-        self.shared.wait_until_current(store)
+        self.inner.wait_until_current(store)
     }
 
     /// Runs `read` on the current contents, without copying or waiting. Updates are blocked until
     /// it returns.
     pub fn read_contents<T>(&self, read: impl FnOnce(&CacheContents) -> T) -> T {
-        read(&self.shared.contents())
+        read(&self.inner.contents())
     }
 
     /// Returns whether the cache can serve a request: current keys, in key order, within one cached
@@ -225,7 +222,7 @@ impl KvCache {
     pub fn covers_request(&self, request: &RangeRequest) -> bool {
         CacheContents::supports_request(request)
             && self
-                .shared
+                .inner
                 .ranges
                 .iter()
                 .any(|range| range.contains_range(&request.key, &request.range_end))
@@ -233,21 +230,24 @@ impl KvCache {
 
     /// Serves a read from memory. Returns `None` if the read must go to the store.
     pub fn range_from_memory(&self, request: &RangeRequest) -> Option<RangeResponse> {
-        let progress = *lock_ignoring_poison(&self.shared.progress);
+        let progress = *lock_ignoring_poison(&self.inner.progress);
         if progress.revision == 0 || !self.covers_request(request) {
             return None;
         }
 
-        if progress.wanted > progress.revision && progress.state != ConnectionState::Lost {
-            self.shared.wait_for_revision(progress.wanted).ok()?;
+        if progress.min_read_revision > progress.revision && progress.state != ConnectionState::Lost
+        {
+            self.inner
+                .wait_for_revision(progress.min_read_revision)
+                .ok()?;
         }
-        Some(self.shared.contents().range(request))
+        Some(self.inner.contents().range(request))
     }
 
     /// Makes later reads wait for this revision, unless the store is unreachable.
     fn raise_min_read_revision(&self, revision: Revision) {
-        let mut progress = lock_ignoring_poison(&self.shared.progress);
-        progress.wanted = progress.wanted.max(revision);
+        let mut progress = lock_ignoring_poison(&self.inner.progress);
+        progress.min_read_revision = progress.min_read_revision.max(revision);
     }
 }
 
@@ -264,7 +264,7 @@ impl CacheInner {
 
     fn update_progress(&self, change: impl FnOnce(&mut SyncProgress)) {
         change(&mut lock_ignoring_poison(&self.progress));
-        self.advanced.notify_all();
+        self.progress_changed.notify_all();
     }
 
     fn notify_subscribers(&self, subscribers: &mut [SubscriberCallback], event: KvCacheEvent<'_>) {
@@ -279,50 +279,47 @@ impl Kv for KvCache {
     fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
         match self.range_from_memory(request) {
             Some(response) => Ok(response),
-            None => self.shared.store.get_or_open()?.range(request),
+            None => self.inner.store.get_or_open()?.range(request),
         }
     }
 
     // Raise the read revision even if the compares fail, because the caller will read again to see
     // why.
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
-        let response = self.shared.store.open_for_writing()?.txn(txn)?;
+        let response = self.inner.store.open_for_writing()?.txn(txn)?;
         self.raise_min_read_revision(response.revision);
         Ok(response)
     }
 
     fn txn_unsynced(&self, txn: &Txn) -> KvResult<TxnResponse> {
-        let response = self.shared.store.open_for_writing()?.txn_unsynced(txn)?;
+        let response = self.inner.store.open_for_writing()?.txn_unsynced(txn)?;
         self.raise_min_read_revision(response.revision);
         Ok(response)
     }
 
     fn compact(&self, revision: Revision) -> KvResult<Revision> {
-        self.shared.store.open_for_writing()?.compact(revision)
+        self.inner.store.open_for_writing()?.compact(revision)
     }
 
     fn lease_grant(&self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
-        self.shared.store.open_for_writing()?.lease_grant(ttl, id)
+        self.inner.store.open_for_writing()?.lease_grant(ttl, id)
     }
 
     fn lease_revoke(&self, id: LeaseId) -> KvResult<Revision> {
-        let revision = self.shared.store.open_for_writing()?.lease_revoke(id)?;
+        let revision = self.inner.store.open_for_writing()?.lease_revoke(id)?;
         self.raise_min_read_revision(revision);
         Ok(revision)
     }
 
     fn lease_keepalive(&self, id: LeaseId) -> KvResult<i64> {
-        self.shared.store.open_for_writing()?.lease_keepalive(id)
+        self.inner.store.open_for_writing()?.lease_keepalive(id)
     }
 
     fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
-        self.shared
-            .store
-            .get_or_open()?
-            .lease_time_to_live(id, keys)
+        self.inner.store.get_or_open()?.lease_time_to_live(id, keys)
     }
 
     fn list_leases(&self) -> KvResult<Vec<LeaseId>> {
-        self.shared.store.get_or_open()?.list_leases()
+        self.inner.store.get_or_open()?.list_leases()
     }
 }

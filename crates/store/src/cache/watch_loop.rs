@@ -79,7 +79,7 @@ impl CacheInner {
     }
 
     fn reload_all_keys(&self, store: &dyn Kv) -> KvResult<()> {
-        let min_read_revision = lock_ignoring_poison(&self.progress).wanted;
+        let min_read_revision = lock_ignoring_poison(&self.progress).min_read_revision;
         let mut new_contents = CacheContents::default();
 
         for range in &self.ranges {
@@ -108,8 +108,8 @@ impl CacheInner {
         self.update_progress(|progress| {
             // Writes made before the list are either in it, or were lost with a replaced store, so
             // stop waiting for them.
-            if progress.wanted == min_read_revision {
-                progress.wanted = 0;
+            if progress.min_read_revision == min_read_revision {
+                progress.min_read_revision = 0;
             }
             (progress.revision, progress.state) = (revision, ConnectionState::Current);
             progress.must_list = false;
@@ -182,7 +182,7 @@ impl CacheInner {
             let cache_event = KvCacheEvent::Key {
                 key: &event.kv.key,
                 before: before.as_deref(),
-                now: (event.kind == KvEventKind::Put).then_some(&event.kv.value),
+                after: (event.kind == KvEventKind::Put).then_some(&event.kv.value),
             };
             self.notify_subscribers(&mut subscribers, cache_event);
         }
@@ -190,7 +190,7 @@ impl CacheInner {
     }
 
     fn mark_disconnected(&self, error: &KvError) {
-        *lock_ignoring_poison(&self.failure) = error.to_string();
+        *lock_ignoring_poison(&self.last_error) = error.to_string();
         let mut subscribers = lock_ignoring_poison(&self.subscribers);
         if lock_ignoring_poison(&self.progress).state != ConnectionState::Lost {
             tracing::info!(%error, "the cache keeps its last contents");

@@ -26,16 +26,13 @@ use netpipe_base::{Error, Result};
 /// own certificate.
 #[derive(Debug)]
 pub struct SelfSignedAwareVerifier<V: ?Sized> {
-    usual: Arc<V>,
-    themselves: Vec<CertificateDer<'static>>,
+    inner: Arc<V>,
+    ca_certs: Vec<CertificateDer<'static>>,
 }
 
 impl<V: ?Sized> SelfSignedAwareVerifier<V> {
     pub fn new(inner: Arc<V>, ca_certs: Vec<CertificateDer<'static>>) -> Arc<Self> {
-        Arc::new(Self {
-            usual: inner,
-            themselves: ca_certs,
-        })
+        Arc::new(Self { inner, ca_certs })
     }
 
     /// Returns whether `certificate` is a trusted CA that was rejected only for being a CA. webpki
@@ -49,7 +46,7 @@ impl<V: ?Sized> SelfSignedAwareVerifier<V> {
             cause.0.downcast_ref(),
             Some(webpki::Error::CaUsedAsEndEntity)
         );
-        is_ca && self.themselves.contains(certificate)
+        is_ca && self.ca_certs.contains(certificate)
     }
 }
 
@@ -84,7 +81,7 @@ macro_rules! delegate_signature_checks {
             cert: &CertificateDer<'_>,
             dss: &DigitallySignedStruct,
         ) -> std::result::Result<HandshakeSignatureValid, TlsError> {
-            self.usual.verify_tls12_signature(message, cert, dss)
+            self.inner.verify_tls12_signature(message, cert, dss)
         }
 
         fn verify_tls13_signature(
@@ -93,11 +90,11 @@ macro_rules! delegate_signature_checks {
             cert: &CertificateDer<'_>,
             dss: &DigitallySignedStruct,
         ) -> std::result::Result<HandshakeSignatureValid, TlsError> {
-            self.usual.verify_tls13_signature(message, cert, dss)
+            self.inner.verify_tls13_signature(message, cert, dss)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.usual.supported_verify_schemes()
+            self.inner.supported_verify_schemes()
         }
     };
 }
@@ -111,7 +108,7 @@ impl ServerCertVerifier for SelfSignedAwareVerifier<dyn ServerCertVerifier> {
         ocsp: &[u8],
         now: UnixTime,
     ) -> std::result::Result<ServerCertVerified, TlsError> {
-        let inner = &self.usual;
+        let inner = &self.inner;
         match inner.verify_server_cert(certificate, intermediates, name, ocsp, now) {
             Err(error) if self.is_trusted_self_signed(certificate, &error) => {
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
@@ -126,15 +123,15 @@ impl ServerCertVerifier for SelfSignedAwareVerifier<dyn ServerCertVerifier> {
 
 impl ClientCertVerifier for SelfSignedAwareVerifier<dyn ClientCertVerifier> {
     fn offer_client_auth(&self) -> bool {
-        self.usual.offer_client_auth()
+        self.inner.offer_client_auth()
     }
 
     fn client_auth_mandatory(&self) -> bool {
-        self.usual.client_auth_mandatory()
+        self.inner.client_auth_mandatory()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.usual.root_hint_subjects()
+        self.inner.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -143,7 +140,7 @@ impl ClientCertVerifier for SelfSignedAwareVerifier<dyn ClientCertVerifier> {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> std::result::Result<ClientCertVerified, TlsError> {
-        let inner = &self.usual;
+        let inner = &self.inner;
         match inner.verify_client_cert(certificate, intermediates, now) {
             Err(error) if self.is_trusted_self_signed(certificate, &error) => {
                 Ok(ClientCertVerified::assertion())

@@ -17,14 +17,14 @@ const WRITE_BUFFER_BYTES: usize = 4096;
 #[derive(Debug)]
 pub struct WriteCoalescingStream<S: AsyncWrite + Unpin> {
     stream: BufWriter<S>,
-    has_grown: bool,
+    written_since_flush: bool,
 }
 
 impl<S: AsyncWrite + Unpin> WriteCoalescingStream<S> {
     pub fn new(stream: S) -> Self {
         Self {
             stream: BufWriter::with_capacity(WRITE_BUFFER_BYTES, stream),
-            has_grown: false,
+            written_since_flush: false,
         }
     }
 }
@@ -61,7 +61,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteCoalescingStream<S> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.has_grown = true;
+        self.written_since_flush = true;
         Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
     }
 
@@ -70,7 +70,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteCoalescingStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if std::mem::take(&mut self.has_grown) && !self.stream.buffer().is_empty() {
+        if std::mem::take(&mut self.written_since_flush) && !self.stream.buffer().is_empty() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }

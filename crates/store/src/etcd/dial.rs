@@ -59,7 +59,7 @@ impl KvClientConfig {
     /// Like `connect`, but with `probe_timeout` set, requires a member to complete a linearizable
     /// read in that time, because a member without a quorum also accepts connections.
     pub(super) async fn connect_to_responsive_member(&self) -> Result<EtcdConnection> {
-        let Some(limit) = self.answer_within else {
+        let Some(limit) = self.probe_timeout else {
             return self.connect().await;
         };
 
@@ -124,7 +124,7 @@ impl KvClientConfig {
     /// Returns the configured endpoints, followed by any further members from `member_provider`.
     fn list_member_urls(&self) -> Vec<MemberEndpointUrl> {
         let provided = self
-            .directory
+            .member_provider
             .iter()
             .flat_map(|provider| provider.list_member_urls());
         let additional = provided.filter(|url| !self.endpoints.contains(url));

@@ -33,15 +33,15 @@ const FENCE_KEY_TTL_SECS: i64 = 3600;
 pub(super) struct TxnWithCommitMarker<'a> {
     pub(super) txn: Txn,
     /// The caller's original transaction, from which a lost response is rebuilt.
-    asked: &'a Txn,
+    original: &'a Txn,
     /// The marker key, and the nonce that starts its value; `None` if the transaction has no
     /// marker.
-    mark: Option<(&'a [u8], String)>,
+    marker: Option<(&'a [u8], String)>,
     /// The key whose existence stops the transaction from running; `None` if there is no room for
     /// the compare, or the failure branch writes.
-    bar: Option<Vec<u8>>,
+    fence_key: Option<Vec<u8>>,
     /// A revision that the store had reached before the transaction was sent.
-    floor: Revision,
+    revision_before: Revision,
 }
 
 pub(super) fn is_write_op(op: &Op) -> bool {
@@ -82,10 +82,10 @@ impl<'a> TxnWithCommitMarker<'a> {
 
         Self {
             txn,
-            asked: original,
-            mark: marker,
-            bar: fence_key,
-            floor: revision_before,
+            original,
+            marker,
+            fence_key,
+            revision_before,
         }
     }
 
@@ -94,9 +94,9 @@ impl<'a> TxnWithCommitMarker<'a> {
         let is_marked = |sent: &[Op], original: &[Op]| {
             sent.len() > original.len() || !original.iter().any(is_write_op)
         };
-        self.mark.is_some()
-            && is_marked(&self.txn.success, &self.asked.success)
-            && is_marked(&self.txn.failure, &self.asked.failure)
+        self.marker.is_some()
+            && is_marked(&self.txn.success, &self.original.success)
+            && is_marked(&self.txn.failure, &self.original.failure)
     }
 
     pub(super) fn strip_marker_response(&self, mut response: TxnResponse) -> TxnResponse {
@@ -107,9 +107,9 @@ impl<'a> TxnWithCommitMarker<'a> {
 
     fn original_branch_ops(&self, succeeded: bool) -> &[Op] {
         if succeeded {
-            &self.asked.success
+            &self.original.success
         } else {
-            &self.asked.failure
+            &self.original.failure
         }
     }
 }
@@ -125,7 +125,7 @@ impl EtcdKv {
         &self,
         sent: &TxnWithCommitMarker<'_>,
     ) -> KvResult<Option<TxnResponse>> {
-        if let Some(key) = &sent.bar {
+        if let Some(key) = &sent.fence_key {
             let request = pb::LeaseGrantRequest {
                 ttl: FENCE_KEY_TTL_SECS,
                 id: 0,
@@ -147,7 +147,7 @@ impl EtcdKv {
         }
 
         match self.find_response_by_marker(sent).await? {
-            None if sent.bar.is_none() => {
+            None if sent.fence_key.is_none() => {
                 Err(unknown_outcome_error("the change may still be made"))
             }
             response => Ok(response),
@@ -159,14 +159,15 @@ impl EtcdKv {
         &self,
         sent: &TxnWithCommitMarker<'_>,
     ) -> KvResult<Option<TxnResponse>> {
-        let (Some((key, nonce)), true) = (&sent.mark, sent.all_writes_have_marker()) else {
+        let (Some((key, nonce)), true) = (&sent.marker, sent.all_writes_have_marker()) else {
             return Err(unknown_outcome_error("the change has no mark"));
         };
 
         let mut request = RangeRequest::for_key(*key);
         for _ in 0..MAX_MARKER_VERSIONS_SEARCHED {
             let marker_version = self.read_range(&request).await?.kvs.into_iter().next();
-            let Some(pair) = marker_version.filter(|pair| pair.mod_revision > sent.floor) else {
+            let Some(pair) = marker_version.filter(|pair| pair.mod_revision > sent.revision_before)
+            else {
                 return Ok(None);
             };
 

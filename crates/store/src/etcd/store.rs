@@ -48,10 +48,10 @@ pub struct EtcdKv {
     runtime: Option<Runtime>,
     pub(super) connection: EtcdConnection,
     pub(super) namespace: KeyNamespace,
-    mark: Option<Vec<u8>>,
+    marker_key: Option<Vec<u8>>,
     /// The highest revision seen in any response.
-    seen: AtomicI64,
-    used: Mutex<Instant>,
+    highest_revision: AtomicI64,
+    last_used: Mutex<Instant>,
 }
 
 impl EtcdKv {
@@ -79,9 +79,9 @@ impl EtcdKv {
             runtime: Some(runtime),
             connection,
             namespace: KeyNamespace::default(),
-            mark: None,
-            seen: AtomicI64::new(0),
-            used: Mutex::new(Instant::now()),
+            marker_key: None,
+            highest_revision: AtomicI64::new(0),
+            last_used: Mutex::new(Instant::now()),
         })
     }
 
@@ -97,7 +97,7 @@ impl EtcdKv {
     /// be looked up. Several writers may share the key.
     #[must_use]
     pub fn with_marker_key(mut self, key: impl Into<Vec<u8>>) -> Self {
-        self.mark = Some(key.into());
+        self.marker_key = Some(key.into());
         self
     }
 
@@ -111,7 +111,7 @@ impl EtcdKv {
             )));
         };
 
-        let last_used = || lock_ignoring_poison(&self.used);
+        let last_used = || lock_ignoring_poison(&self.last_used);
         let was_idle = last_used().elapsed() >= IDLE_CONNECTION_THRESHOLD;
         let future = async {
             if was_idle {
@@ -136,7 +136,7 @@ impl EtcdKv {
     }
 
     fn update_highest_revision(&self, revision: Revision) {
-        self.seen.fetch_max(revision, Ordering::Relaxed);
+        self.highest_revision.fetch_max(revision, Ordering::Relaxed);
     }
 
     fn new_backoff(&self) -> RetryBackoff {
@@ -182,7 +182,10 @@ impl EtcdKv {
     /// Returns a revision that the store has already reached. Reads one if no response has been
     /// seen yet.
     async fn revision_lower_bound(&self) -> KvResult<Revision> {
-        match (self.seen.load(Ordering::Relaxed), &self.mark) {
+        match (
+            self.highest_revision.load(Ordering::Relaxed),
+            &self.marker_key,
+        ) {
             (0, Some(marker_key)) => Ok(self
                 .read_range(&RangeRequest::for_key(
                     self.namespace.prefixed_key(marker_key),
@@ -198,7 +201,7 @@ impl EtcdKv {
         let marker_key = if is_read_only {
             None
         } else {
-            self.mark.as_deref()
+            self.marker_key.as_deref()
         };
         let revision_before = match marker_key {
             Some(_) => self.revision_lower_bound().await?,
@@ -246,7 +249,7 @@ impl EtcdKv {
     /// store rejects it before evaluating the compare (etcd: `applierV3Capped.Txn`). Unlike reading
     /// the alarms, this needs no role, and also detects a full disk.
     pub(super) async fn is_out_of_space(&self) -> bool {
-        let Some(marker_key) = &self.mark else {
+        let Some(marker_key) = &self.marker_key else {
             return false;
         };
         let key = self.namespace.prefixed_key(marker_key);
@@ -343,26 +346,26 @@ fn block_on_runtime<T: Send>(
 
 /// The overall deadline and the exponential backoff for the attempts at one request.
 struct RetryBackoff {
-    until: Instant,
-    wait: Duration,
+    deadline: Instant,
+    delay: Duration,
 }
 
 impl RetryBackoff {
     fn new(limit: Duration) -> Self {
         Self {
-            until: Instant::now() + limit,
-            wait: INITIAL_RETRY_DELAY,
+            deadline: Instant::now() + limit,
+            delay: INITIAL_RETRY_DELAY,
         }
     }
 
     /// Sleeps before the next attempt. Returns false, without sleeping, if the deadline leaves no
     /// time for it.
     async fn sleep_before_retry(&mut self) -> bool {
-        if Instant::now() + self.wait >= self.until {
+        if Instant::now() + self.delay >= self.deadline {
             return false;
         }
-        sleep(self.wait).await;
-        self.wait = (self.wait * 2).min(MAX_RETRY_DELAY);
+        sleep(self.delay).await;
+        self.delay = (self.delay * 2).min(MAX_RETRY_DELAY);
         true
     }
 }

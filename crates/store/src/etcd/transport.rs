@@ -49,7 +49,7 @@ pub fn is_streaming_or_blocking_rpc(method: &str) -> bool {
 /// A gRPC transport to any reachable member. Clones share the connection.
 #[derive(Clone)]
 pub struct FailoverTransport {
-    shared: Arc<TransportInner>,
+    inner: Arc<TransportInner>,
 }
 
 /// Builds the endpoints of the current members, reading the TLS files again.
@@ -57,19 +57,19 @@ pub(super) type ReloadEndpointsFn = Box<dyn Fn() -> Result<Vec<(String, Endpoint
 
 struct TransportInner {
     members: Vec<(String, Endpoint)>,
-    reload: ReloadEndpointsFn,
+    reload_endpoints: ReloadEndpointsFn,
     dial_timeout: Duration,
     request_timeout: Duration,
-    line: Mutex<ConnectionState>,
+    connection: Mutex<ConnectionState>,
     token: RwLock<Option<HeaderValue>>,
 }
 
 struct ConnectionState {
     /// The index of the connected member, or of the member to try next.
-    member: usize,
+    member_index: usize,
     /// Incremented for each new connection, so that a late failure on an old connection does not
     /// close the new one.
-    number: u64,
+    generation: u64,
     channel: Option<Channel>,
     has_dialled: bool,
 }
@@ -106,33 +106,33 @@ impl FailoverTransport {
         request_timeout: Duration,
     ) -> Self {
         let connection = ConnectionState {
-            member: 0,
-            number: 0,
+            member_index: 0,
+            generation: 0,
             channel: None,
             has_dialled: false,
         };
         Self {
-            shared: Arc::new(TransportInner {
+            inner: Arc::new(TransportInner {
                 members,
-                reload,
+                reload_endpoints: reload,
                 dial_timeout,
                 request_timeout,
-                line: Mutex::new(connection),
+                connection: Mutex::new(connection),
                 token: RwLock::new(None),
             }),
         }
     }
 
     pub fn member_count(&self) -> usize {
-        self.shared.members.len()
+        self.inner.members.len()
     }
 
     pub fn request_timeout(&self) -> Duration {
-        self.shared.request_timeout
+        self.inner.request_timeout
     }
 
     pub(super) fn set_token(&self, token: Option<HeaderValue>) {
-        let mut guard = self.shared.token.write();
+        let mut guard = self.inner.token.write();
         *guard
             .as_deref_mut()
             .unwrap_or_else(|poisoned| poisoned.get_mut()) = token;
@@ -141,12 +141,12 @@ impl FailoverTransport {
     /// Makes the next request go to another member. For callers that detect a silent member on a
     /// call without a timeout.
     pub async fn switch_to_next_member(&self) {
-        let generation = self.shared.line.lock().await.number;
-        self.shared.switch_to_next_member(generation).await;
+        let generation = self.inner.connection.lock().await.generation;
+        self.inner.switch_to_next_member(generation).await;
     }
 
     pub async fn ensure_connected(&self) -> Result<()> {
-        self.shared
+        self.inner
             .get_or_connect_channel()
             .await
             .map(drop)
@@ -155,7 +155,7 @@ impl FailoverTransport {
 
     pub fn unreachable_error(&self, reason: &str) -> Error {
         let urls: Vec<_> = self
-            .shared
+            .inner
             .members
             .iter()
             .map(|(url, _)| url.as_str())
@@ -222,16 +222,16 @@ impl TransportInner {
     /// Returns the current channel and its generation, or connects to the first member that
     /// accepts.
     async fn get_or_connect_channel(&self) -> std::result::Result<(Channel, u64), Status> {
-        let mut connection = self.line.lock().await;
+        let mut connection = self.connection.lock().await;
         if let Some(channel) = &connection.channel {
-            return Ok((channel.clone(), connection.number));
+            return Ok((channel.clone(), connection.generation));
         }
 
         // Reload the endpoints when reconnecting: the certificates or the members may have been
         // replaced.
         let is_reconnect = std::mem::replace(&mut connection.has_dialled, true);
         let reloaded = if is_reconnect {
-            (self.reload)().ok()
+            (self.reload_endpoints)().ok()
         } else {
             None
         };
@@ -239,14 +239,14 @@ impl TransportInner {
 
         let mut failures = Vec::new();
         for _ in 0..members.len() {
-            connection.member %= members.len();
-            let (url, endpoint) = &members[connection.member];
+            connection.member_index %= members.len();
+            let (url, endpoint) = &members[connection.member_index];
             let reason = match timeout(self.dial_timeout, self.connect(url, endpoint)).await {
                 Ok(Ok(channel)) => {
-                    connection.number += 1;
+                    connection.generation += 1;
                     connection.channel = Some(channel.clone());
                     tracing::debug!("connected to {url}");
-                    return Ok((channel, connection.number));
+                    return Ok((channel, connection.generation));
                 }
                 Ok(Err(error)) => root_cause_text(&error),
                 Err(_) => format!("no answer within {:?}", self.dial_timeout),
@@ -256,7 +256,7 @@ impl TransportInner {
                 1 => reason,
                 _ => format!("{url}: {reason}"),
             });
-            connection.member += 1;
+            connection.member_index += 1;
         }
 
         let mut status = Status::unavailable(failures.join("; "));
@@ -286,10 +286,10 @@ impl TransportInner {
     /// Drops the connection `generation` and advances to the next member, unless that connection
     /// has already been replaced.
     async fn switch_to_next_member(&self, generation: u64) {
-        let mut connection = self.line.lock().await;
-        if connection.number == generation && connection.channel.is_some() {
+        let mut connection = self.connection.lock().await;
+        if connection.generation == generation && connection.channel.is_some() {
             connection.channel = None;
-            connection.member += 1;
+            connection.member_index += 1;
         }
     }
 
@@ -374,7 +374,7 @@ impl Service<Request<Body>> for FailoverTransport {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let inner = Arc::clone(&self.shared);
+        let inner = Arc::clone(&self.inner);
         Box::pin(async move { inner.send_request(request).await })
     }
 }

@@ -30,9 +30,9 @@ type WatchStream = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>
 
 struct EtcdWatch {
     stream: WatchStream,
-    woken: UnixDatagram,
+    waker_socket: UnixDatagram,
     /// Whether the member's progress responses are reliable: see [`supports_ordered_progress`].
-    asks_progress: bool,
+    can_request_progress: bool,
     /// Declared last, so that its runtime outlives the stream and the socket above.
     kv: Arc<EtcdKv>,
 }
@@ -64,8 +64,8 @@ impl WatchableKv for EtcdKv {
             let status = maintenance.status(pb::StatusRequest {}).await;
             Ok(EtcdWatch {
                 stream,
-                woken: UnixDatagram::from_std(waker_socket)?,
-                asks_progress: status
+                waker_socket: UnixDatagram::from_std(waker_socket)?,
+                can_request_progress: status
                     .is_ok_and(|response| supports_ordered_progress(&response.get_ref().version)),
                 kv: Arc::clone(&self),
             })
@@ -158,8 +158,8 @@ impl KvWatch for EtcdWatch {
     fn next_batch(&mut self) -> KvResult<WatchBatch> {
         let kv = &*self.kv;
         let (requests, responses) = &mut self.stream;
-        let waker_socket = &self.woken;
-        let can_request_progress = self.asks_progress;
+        let waker_socket = &self.waker_socket;
+        let can_request_progress = self.can_request_progress;
 
         kv.block_on(async {
             let mut batch = WatchBatch::default();

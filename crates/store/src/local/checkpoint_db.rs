@@ -94,7 +94,7 @@ fn with_writable_db<D: StorageFile, T>(
     work: impl FnOnce(&Database) -> KvResult<T>,
 ) -> (KvResult<T>, bool) {
     let region = RedbFileRegion::new(disk);
-    let disk_full = region.full.clone();
+    let disk_full = region.disk_full.clone();
     let db = redb_builder()
         .create_with_backend(region)
         .map_err(KvError::from);
@@ -117,14 +117,14 @@ fn redb_builder() -> Builder {
 struct RedbFileRegion<D> {
     disk: Arc<D>,
     /// Whether any operation failed because the disk was full.
-    full: Arc<AtomicBool>,
+    disk_full: Arc<AtomicBool>,
 }
 
 impl<D: StorageFile> RedbFileRegion<D> {
     fn new(disk: &Arc<D>) -> Self {
         Self {
             disk: disk.clone(),
-            full: Arc::default(),
+            disk_full: Arc::default(),
         }
     }
 
@@ -132,7 +132,7 @@ impl<D: StorageFile> RedbFileRegion<D> {
         if let Err(error) = &result
             && error.kind() == io::ErrorKind::StorageFull
         {
-            self.full.store(true, Ordering::Relaxed);
+            self.disk_full.store(true, Ordering::Relaxed);
         }
         result
     }

@@ -40,11 +40,11 @@ pub struct StorageEngine<D: StorageFile> {
     disk: Arc<D>,
     /// redb's header as last read, to detect other processes' checkpoints; `None` before the first
     /// checkpoint.
-    image: Option<[u8; REDB_HEADER_BYTES]>,
+    redb_header: Option<[u8; REDB_HEADER_BYTES]>,
     tables: MvccTables,
     generation: u64,
     journal: JournalCursor,
-    made: bool,
+    is_initialized: bool,
     /// Whether reloading failed after a checkpoint. The engine must then be reloaded before the
     /// next write.
     stale: bool,
@@ -56,7 +56,7 @@ impl<D: StorageFile> StorageEngine<D> {
     pub fn open_or_create(disk: D) -> KvResult<Self> {
         let disk = Arc::new(disk);
         let engine = Self::load_or_repair(&disk)?;
-        if engine.made {
+        if engine.is_initialized {
             return Ok(engine);
         }
 
@@ -65,7 +65,7 @@ impl<D: StorageFile> StorageEngine<D> {
     }
 
     pub fn is_empty_store(&self) -> bool {
-        self.image.is_none() && self.journal.is_empty()
+        self.redb_header.is_none() && self.journal.is_empty()
     }
 
     /// Opens the store without changing it. Returns `None` if it needs crash recovery, which
@@ -96,11 +96,11 @@ impl<D: StorageFile> StorageEngine<D> {
 
         Ok(Some(Self {
             disk: disk.clone(),
-            image: redb_header,
+            redb_header,
             tables,
             generation,
             journal,
-            made: has_checkpoint_db.is_some(),
+            is_initialized: has_checkpoint_db.is_some(),
             stale: false,
         }))
     }
@@ -112,10 +112,10 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(false);
         }
 
-        let is_current = match self.image {
+        let is_current = match self.redb_header {
             Some(redb_header) => checkpoint_db::read_redb_header_bytes(&*self.disk)? == redb_header,
             None => {
-                self.made
+                self.is_initialized
                     && file_header::read(&*self.disk)?
                         == StoreFileHeaderKind::Store(FORMAT_VERSION, false)
             }
@@ -237,7 +237,7 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(());
         }
 
-        let is_first_checkpoint = self.image.is_none();
+        let is_first_checkpoint = self.redb_header.is_none();
         if is_first_checkpoint {
             // Discard anything left by a process that died during the first checkpoint.
             self.disk.set_len(CHECKPOINT_DB_OFFSET)?;

@@ -30,9 +30,9 @@ const REMOVED_ROW_MARKER: u32 = u32::MAX;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct JournalCursor {
     /// The checksum of the last entry.
-    chain: u64,
+    last_checksum: u64,
     /// The offset of the last entry, from the journal's start.
-    last: u64,
+    last_entry_offset: u64,
     /// The offset of the next entry, from the journal's start.
     tail: u64,
 }
@@ -41,8 +41,8 @@ impl JournalCursor {
     /// Returns a cursor at the start of the journal that belongs to redb's `generation`.
     pub(super) fn for_generation(generation: u64) -> Self {
         Self {
-            chain: xxh3_64_with_seed(b"journal", generation),
-            last: 0,
+            last_checksum: xxh3_64_with_seed(b"journal", generation),
+            last_entry_offset: 0,
             tail: 0,
         }
     }
@@ -58,8 +58,8 @@ impl JournalCursor {
             return Ok(true);
         }
         let mut checksum = [0; 8];
-        disk.read(JOURNAL_OFFSET + self.last, &mut checksum)?;
-        Ok(u64::from_be_bytes(checksum) == self.chain)
+        disk.read(JOURNAL_OFFSET + self.last_entry_offset, &mut checksum)?;
+        Ok(u64::from_be_bytes(checksum) == self.last_checksum)
     }
 
     /// Reads the entries after the cursor, and applies them to `tables`. `read_size` is the
@@ -98,7 +98,7 @@ impl JournalCursor {
     fn peek_valid_entry<'b>(&self, bytes: &'b [u8]) -> Option<&'b [u8]> {
         let entry = bytes.get(..ENTRY_HEADER_BYTES.checked_add(parse_entry_body_len(bytes)?)?)?;
         let checksum = u64::from_be_bytes(*entry.first_chunk()?);
-        (xxh3_64_with_seed(entry.get(8..)?, self.chain) == checksum).then_some(entry)
+        (xxh3_64_with_seed(entry.get(8..)?, self.last_checksum) == checksum).then_some(entry)
     }
 
     /// Applies an entry's changes and advances the cursor. Returns `None` if the entry is
@@ -109,8 +109,8 @@ impl JournalCursor {
             replay_row_change(&mut body, tables)?;
         }
 
-        self.chain = u64::from_be_bytes(*entry.first_chunk()?);
-        self.last = self.tail;
+        self.last_checksum = u64::from_be_bytes(*entry.first_chunk()?);
+        self.last_entry_offset = self.tail;
         self.tail += entry.len() as u64;
         Some(())
     }
@@ -141,8 +141,8 @@ impl JournalCursor {
             return Err(error);
         }
 
-        self.chain = u64::from_be_bytes(*entry.first_chunk().unwrap_or(&[0; 8]));
-        self.last = self.tail;
+        self.last_checksum = u64::from_be_bytes(*entry.first_chunk().unwrap_or(&[0; 8]));
+        self.last_entry_offset = self.tail;
         self.tail += entry.len() as u64;
         Ok(true)
     }
@@ -170,7 +170,7 @@ impl JournalCursor {
             8..ENTRY_HEADER_BYTES,
             [body_len.to_be_bytes(), salt.to_be_bytes()].concat(),
         );
-        let checksum = xxh3_64_with_seed(entry.get(8..)?, self.chain);
+        let checksum = xxh3_64_with_seed(entry.get(8..)?, self.last_checksum);
         entry.splice(..8, checksum.to_be_bytes());
         Some(entry)
     }

@@ -59,8 +59,8 @@ pub fn ensure_state_dir(state_dir: &Path) -> netpipe_base::Result<()> {
 pub struct LocalKv {
     path: PathBuf,
     create: bool,
-    lock_wait: Duration,
-    kept: Mutex<Option<CachedEngine>>,
+    lock_timeout: Duration,
+    cached_engine: Mutex<Option<CachedEngine>>,
 }
 
 /// An engine that is kept between calls, with its open file.
@@ -89,15 +89,15 @@ impl LocalKv {
         Self {
             path: state_dir.join(STORE_FILE_NAME),
             create,
-            lock_wait: DEFAULT_LOCK_TIMEOUT,
-            kept: Mutex::new(None),
+            lock_timeout: DEFAULT_LOCK_TIMEOUT,
+            cached_engine: Mutex::new(None),
         }
     }
 
     /// Sets how long a call waits for other processes before it fails.
     #[must_use]
     pub fn with_lock_timeout(mut self, timeout: Duration) -> Self {
-        self.lock_wait = timeout;
+        self.lock_timeout = timeout;
         self
     }
 
@@ -140,7 +140,7 @@ impl LocalKv {
         &self,
         work: impl FnOnce(&mut StorageEngine<FileOrMemory>) -> KvResult<T>,
     ) -> KvResult<T> {
-        let mut cached = lock_ignoring_poison(&self.kept);
+        let mut cached = lock_ignoring_poison(&self.cached_engine);
         let Some((_lock, mut current)) =
             self.lock_and_load_engine(cached.take(), FlockMode::Exclusive)?
         else {
@@ -160,7 +160,7 @@ impl LocalKv {
 
     /// Runs `work` under the shared lock. A missing store reads as empty.
     fn with_reader<T>(&self, work: impl FnOnce(&MvccReader<'_>) -> KvResult<T>) -> KvResult<T> {
-        let mut cached = lock_ignoring_poison(&self.kept);
+        let mut cached = lock_ignoring_poison(&self.cached_engine);
         let Some((_lock, current)) = self.lock_and_load_engine(cached.take(), FlockMode::Shared)?
         else {
             return work(&MvccReader::begin(
@@ -188,7 +188,7 @@ impl LocalKv {
             None => None,
         };
         if lock.is_none() {
-            lock = StoreFileLock::acquire(&self.path, mode, self.create, self.lock_wait)?;
+            lock = StoreFileLock::acquire(&self.path, mode, self.create, self.lock_timeout)?;
         }
         let Some(lock) = lock else {
             return Ok(None);

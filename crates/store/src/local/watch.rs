@@ -36,12 +36,12 @@ struct LocalWatch {
     request: EventHistoryRequest,
     inotify: Inotify,
     /// The inotify watch on the store's file; `None` while the file does not exist.
-    file: Option<WatchDescriptor>,
+    file_watch: Option<WatchDescriptor>,
     /// The inotify watch on the nearest existing ancestor directory of the file.
-    directory: Option<WatchDescriptor>,
-    woken: UnixDatagram,
+    directory_watch: Option<WatchDescriptor>,
+    waker_socket: UnixDatagram,
     /// Whether the store may have events that have not been read yet.
-    behind: bool,
+    has_unread_events: bool,
 }
 
 impl WatchableKv for LocalKv {
@@ -58,19 +58,20 @@ impl WatchableKv for LocalKv {
             request: EventHistoryRequest {
                 key: range.key.clone(),
                 range_end: range.end.clone(),
-                from: start_revision,
+                start_revision,
                 prev_kv: false,
                 limit: MAX_CHANGES_PER_READ,
             },
-            file: None,
-            directory: None,
-            woken: waker.receiver.try_clone()?,
-            behind: true,
+            file_watch: None,
+            directory_watch: None,
+            waker_socket: waker.receiver.try_clone()?,
+            has_unread_events: true,
         };
 
         watch.refresh_inotify_watches()?;
         if start_revision <= 0 {
-            watch.request.from = watch.kv.with_reader(|reader| Ok(reader.revision()))? + 1;
+            watch.request.start_revision =
+                watch.kv.with_reader(|reader| Ok(reader.revision()))? + 1;
         }
         Ok(Box::new(watch))
     }
@@ -92,7 +93,7 @@ impl LocalWatch {
             let nearest = ancestors
                 .find_map(|path| self.add_inotify_watch(path, directory_events).transpose());
             let nearest = nearest.transpose()?;
-            match std::mem::replace(&mut self.directory, nearest) {
+            match std::mem::replace(&mut self.directory_watch, nearest) {
                 previous if previous == nearest => break,
                 Some(previous) => drop(self.inotify.rm_watch(previous)),
                 None => {}
@@ -100,7 +101,7 @@ impl LocalWatch {
         }
 
         let file = self.add_inotify_watch(&self.kv.path, AddWatchFlags::IN_MODIFY)?;
-        match std::mem::replace(&mut self.file, file) {
+        match std::mem::replace(&mut self.file_watch, file) {
             Some(previous) if Some(previous) != file => Err(self.store_replaced_error()),
             _ => Ok(()),
         }
@@ -127,12 +128,12 @@ impl LocalWatch {
 
     /// Waits until a burst of writes has ended, or until woken.
     fn wait_for_writes(&self) -> KvResult<()> {
-        let files = [self.inotify.as_fd(), self.woken.as_fd()];
+        let files = [self.inotify.as_fd(), self.waker_socket.as_fd()];
         wait_until_readable(&files, None)?;
         let first_write = Instant::now();
         loop {
             while self.inotify.read_events().is_ok() {}
-            if drain_waker_socket(&self.woken)
+            if drain_waker_socket(&self.waker_socket)
                 || first_write.elapsed() >= MAX_DEBOUNCE_DELAY
                 || !wait_until_readable(&files, Some(DEBOUNCE_INTERVAL))?
             {
@@ -144,7 +145,7 @@ impl LocalWatch {
 
 impl KvWatch for LocalWatch {
     fn next_batch(&mut self) -> KvResult<WatchBatch> {
-        if !self.behind {
+        if !self.has_unread_events {
             self.wait_for_writes()?;
             self.refresh_inotify_watches()?;
         }
@@ -152,15 +153,15 @@ impl KvWatch for LocalWatch {
         let history = self
             .kv
             .with_reader(|reader| reader.read_events(&self.request))?;
-        if history.revision + 1 < self.request.from {
+        if history.revision + 1 < self.request.start_revision {
             return Err(self.store_replaced_error());
         }
 
-        self.request.from = history.next;
-        self.behind = history.next <= history.revision;
+        self.request.start_revision = history.next_revision;
+        self.has_unread_events = history.next_revision <= history.revision;
         Ok(WatchBatch {
             events: history.events,
-            revision: history.next - 1,
+            revision: history.next_revision - 1,
         })
     }
 }

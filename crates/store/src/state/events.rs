@@ -66,7 +66,7 @@ impl KvEvent {
 pub struct EventHistoryRequest {
     pub key: Vec<u8>,
     pub range_end: Vec<u8>,
-    pub from: Revision,
+    pub start_revision: Revision,
     /// Whether to fill in [`KvEvent::prev_kv`].
     pub prev_kv: bool,
     /// The approximate maximum number of changes to scan, matching or not, which bounds the call's
@@ -81,7 +81,7 @@ pub struct EventHistoryResponse {
     /// The events, in the order in which they happened.
     pub events: Vec<KvEvent>,
     /// The first revision that was not scanned, from which the next request should continue.
-    pub next: Revision,
+    pub next_revision: Revision,
     /// The store's current revision. `next_revision` is greater once all events have been read.
     pub revision: Revision,
 }
@@ -92,16 +92,16 @@ impl MvccReader<'_> {
     /// # Errors
     /// [`KvError::Compacted`] below [`MvccReader::compacted_revision`]; or a storage failure.
     pub fn read_events(&self, request: &EventHistoryRequest) -> KvResult<EventHistoryResponse> {
-        if request.from < self.compacted_revision() {
+        if request.start_revision < self.compacted_revision() {
             return Err(KvError::Compacted);
         }
 
         let span = KeySpan::new(&request.key, &request.range_end);
-        let start = encode_change_log_key(request.from.max(0), 0);
+        let start = encode_change_log_key(request.start_revision.max(0), 0);
         let bounds = (Bound::Included(start.as_slice()), Bound::Unbounded);
         let mut response = EventHistoryResponse {
             events: Vec::new(),
-            next: request.from.max(self.revision() + 1),
+            next_revision: request.start_revision.max(self.revision() + 1),
             revision: self.revision(),
         };
 
@@ -111,7 +111,7 @@ impl MvccReader<'_> {
             let (change_key, row) = entry?;
             let (revision, _) = split_leading_i64(change_key.value())?;
             if scanned >= request.limit && revision != last_revision {
-                response.next = revision;
+                response.next_revision = revision;
                 break;
             }
 
@@ -135,12 +135,18 @@ impl MvccReader<'_> {
     ) -> KvResult<KvEvent> {
         // Omit the previous version at the compacted revision itself, where it may already have
         // been deleted.
-        let prev_kv =
-            if prev_kv && !change.record.is_empty() && revision > self.compacted_revision() {
-                Some(decode_mvcc_version(change.key, change.record, true)?)
-            } else {
-                None
-            };
+        let prev_kv = if prev_kv
+            && !change.previous_version.is_empty()
+            && revision > self.compacted_revision()
+        {
+            Some(decode_mvcc_version(
+                change.key,
+                change.previous_version,
+                true,
+            )?)
+        } else {
+            None
+        };
 
         match change.kind {
             CHANGE_KIND_PUT => {
@@ -174,7 +180,12 @@ impl MvccReader<'_> {
         let row = self
             .tables()
             .find_superseding_change(superseded_by.value())?;
-        decode_mvcc_version(key, ChangeLogRow::decode(row.value())?.record, true).map(Some)
+        decode_mvcc_version(
+            key,
+            ChangeLogRow::decode(row.value())?.previous_version,
+            true,
+        )
+        .map(Some)
     }
 }
 
@@ -184,27 +195,27 @@ pub(super) struct ChangeLogRow<'a> {
     pub(super) key: &'a [u8],
     /// The version that this change replaced, encoded as in the `current` table; empty if there was
     /// none.
-    pub(super) record: &'a [u8],
+    pub(super) previous_version: &'a [u8],
 }
 
 impl<'a> ChangeLogRow<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut row = Vec::with_capacity(5 + self.key.len() + self.record.len());
+        let mut row = Vec::with_capacity(5 + self.key.len() + self.previous_version.len());
         row.push(self.kind);
         // The request size limit keeps keys far below `u32::MAX`.
         let key_len = u32::try_from(self.key.len()).unwrap_or(u32::MAX);
         row.extend_from_slice(&key_len.to_be_bytes());
         row.extend_from_slice(self.key);
-        row.extend_from_slice(self.record);
+        row.extend_from_slice(self.previous_version);
         row
     }
 
     /// Returns the mod revision of the version that this change replaced, or 0 if there was none.
     pub(super) fn previous_mod_revision(&self) -> KvResult<Revision> {
-        if self.record.is_empty() {
+        if self.previous_version.is_empty() {
             return Ok(0);
         }
-        Ok(decode_mvcc_version(&[], self.record, false)?.mod_revision)
+        Ok(decode_mvcc_version(&[], self.previous_version, false)?.mod_revision)
     }
 
     pub(super) fn decode(row: &'a [u8]) -> KvResult<Self> {
@@ -213,7 +224,11 @@ impl<'a> ChangeLogRow<'a> {
         let (key_len, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
         let key_len = u32::from_be_bytes(*key_len) as usize;
         let (key, record) = rest.split_at_checked(key_len).ok_or_else(too_short)?;
-        Ok(Self { kind, key, record })
+        Ok(Self {
+            kind,
+            key,
+            previous_version: record,
+        })
     }
 }
 
@@ -237,14 +252,14 @@ mod tests {
         let mut request = EventHistoryRequest {
             key: b"other".to_vec(),
             range_end: Vec::new(),
-            from: 1,
+            start_revision: 1,
             prev_kv: false,
             limit: 64,
         };
 
         let mut requests = 0;
-        while request.from <= reader.revision() {
-            request.from = reader.read_events(&request).unwrap().next;
+        while request.start_revision <= reader.revision() {
+            request.start_revision = reader.read_events(&request).unwrap().next_revision;
             requests += 1;
         }
         // The first put replaced no value, so it shares a request with the second.

@@ -56,7 +56,7 @@ impl HashAccumulator {
                     return Ok(());
                 }
                 if (1..=self.revision).contains(&change.previous_mod_revision()?) {
-                    self.add_tagged_hash(b'v', change.key, change.record);
+                    self.add_tagged_hash(b'v', change.key, change.previous_version);
                 }
                 if change.kind == CHANGE_KIND_DELETE && revision <= self.revision {
                     self.add_tagged_hash(b'd', change.key, key);

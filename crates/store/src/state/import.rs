@@ -28,9 +28,9 @@ pub struct HistoryImporter<'t> {
     system: Table<'t, RedbByteSlice, RedbByteSlice>,
     compacted: Revision,
     /// The revision and index of the last change added.
-    last: (Revision, u32),
+    last_change: (Revision, u32),
     /// The approximate size of all rows in bytes.
-    live: i64,
+    live_bytes: i64,
 }
 
 impl<'t> HistoryImporter<'t> {
@@ -44,8 +44,8 @@ impl<'t> HistoryImporter<'t> {
             meta: txn.open_table(redb_table_definition(META_TABLE))?,
             system: txn.open_table(redb_table_definition(SYSTEM_TABLE))?,
             compacted,
-            last: (0, 0),
-            live: 0,
+            last_change: (0, 0),
+            live_bytes: 0,
         })
     }
 
@@ -55,17 +55,18 @@ impl<'t> HistoryImporter<'t> {
         let kv = &event.kv;
         let key = kv.key.as_slice();
         let revision = kv.mod_revision;
-        if (revision, sub) <= self.last {
+        if (revision, sub) <= self.last_change {
             return Err(damaged_store_error("its revisions are not in order"));
         }
-        self.last = (revision, sub);
+        self.last_change = (revision, sub);
 
         let previous_row = self.current.get(key)?.map(|row| row.value().to_vec());
         let (kind, row) = match event.kind {
             KvEventKind::Put => (CHANGE_KIND_PUT, Some(encode_mvcc_version(kv, &kv.value))),
             KvEventKind::Delete => (CHANGE_KIND_DELETE, None),
         };
-        self.live += layered_table::put_or_delete_row(&mut self.current, key, row.as_deref())?;
+        self.live_bytes +=
+            layered_table::put_or_delete_row(&mut self.current, key, row.as_deref())?;
 
         let previous = match &previous_row {
             Some(record) => decode_mvcc_version(&[], record, false)?,
@@ -74,7 +75,8 @@ impl<'t> HistoryImporter<'t> {
         for (lease, row) in [(previous.lease, None), (kv.lease, Some(&[][..]))] {
             if lease != 0 {
                 let change_key = encode_lease_index_key(lease, key);
-                self.live += layered_table::put_or_delete_row(&mut self.leases, &change_key, row)?;
+                self.live_bytes +=
+                    layered_table::put_or_delete_row(&mut self.leases, &change_key, row)?;
             }
         }
 
@@ -84,12 +86,17 @@ impl<'t> HistoryImporter<'t> {
 
         let change_key = encode_change_log_key(revision, sub);
         let record = previous_row.as_deref().unwrap_or_default();
-        let change = ChangeLogRow { kind, key, record }.encode();
-        self.live +=
+        let change = ChangeLogRow {
+            kind,
+            key,
+            previous_version: record,
+        }
+        .encode();
+        self.live_bytes +=
             layered_table::put_or_delete_row(&mut self.changes, &change_key, Some(&change))?;
         if previous.mod_revision > 0 {
             let history_key = encode_history_key(key, previous.mod_revision);
-            self.live += layered_table::put_or_delete_row(
+            self.live_bytes += layered_table::put_or_delete_row(
                 &mut self.history,
                 &history_key,
                 Some(&change_key),
@@ -101,17 +108,18 @@ impl<'t> HistoryImporter<'t> {
     pub fn add_lease(&mut self, id: LeaseId, ttl: i64) -> KvResult<()> {
         let lease = LeaseRow::starting_at(ttl, 0);
         let deadline_key = encode_lease_deadline_key(lease.deadline, id);
-        self.live += layered_table::put_or_delete_row(
+        self.live_bytes += layered_table::put_or_delete_row(
             &mut self.leases,
             &encode_lease_key(id),
             Some(&lease.encode()),
         )?;
-        self.live += layered_table::put_or_delete_row(&mut self.leases, &deadline_key, Some(&[]))?;
+        self.live_bytes +=
+            layered_table::put_or_delete_row(&mut self.leases, &deadline_key, Some(&[]))?;
         Ok(())
     }
 
     pub fn add_system_row(&mut self, key: &[u8], row: &[u8]) -> KvResult<()> {
-        self.live += layered_table::put_or_delete_row(&mut self.system, key, Some(row))?;
+        self.live_bytes += layered_table::put_or_delete_row(&mut self.system, key, Some(row))?;
         Ok(())
     }
 
@@ -119,15 +127,15 @@ impl<'t> HistoryImporter<'t> {
     /// Returns that revision, and the approximate size of the rows in bytes.
     pub fn finish(mut self, revision: Revision) -> KvResult<(Revision, u64)> {
         let meta = StoreRevisions {
-            revision: revision.max(self.last.0).max(self.compacted).max(1),
+            revision: revision.max(self.last_change.0).max(self.compacted).max(1),
             compacted: self.compacted,
         };
-        self.live += layered_table::put_or_delete_row(
+        self.live_bytes += layered_table::put_or_delete_row(
             &mut self.meta,
             REVISIONS_ROW_KEY,
             Some(&meta.encode()),
         )?;
-        Ok((meta.revision, u64::try_from(self.live).unwrap_or(0)))
+        Ok((meta.revision, u64::try_from(self.live_bytes).unwrap_or(0)))
     }
 }
 
@@ -173,7 +181,7 @@ mod tests {
         let request = EventHistoryRequest {
             key: b"k".to_vec(),
             range_end: Vec::new(),
-            from: revision,
+            start_revision: revision,
             prev_kv: true,
             limit: 64,
         };

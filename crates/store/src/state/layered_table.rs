@@ -35,17 +35,17 @@ const ROW_OVERHEAD_BYTES: usize = 112;
 /// until they are committed.
 pub(super) struct LayeredTable {
     name: &'static str,
-    image: Option<Arc<ReadTransaction>>,
+    read_txn: Option<Arc<ReadTransaction>>,
     /// redb's table, opened on first use, because most requests touch only two or three tables.
     base: OnceCell<Option<ReadOnlyBaseTable>>,
     /// The changes that a checkpoint is currently writing to redb.
     frozen: Option<Arc<ChangeLayer>>,
-    over: ChangeLayer,
+    top_layer: ChangeLayer,
     /// The approximate memory of `top_layer`, in bytes.
-    weight: usize,
+    top_layer_bytes: usize,
     /// For each row changed since [`LayeredTable::commit_in_memory`], its previous entry in
     /// `top_layer`. `None` if the table is not revertible.
-    before: Option<BTreeMap<Vec<u8>, Option<ValueOrTombstone>>>,
+    undo_log: Option<BTreeMap<Vec<u8>, Option<ValueOrTombstone>>>,
 }
 
 /// Returns the approximate memory of a change, in bytes.
@@ -61,12 +61,12 @@ impl LayeredTable {
     ) -> Self {
         Self {
             name,
-            image: read_txn,
+            read_txn,
             base: OnceCell::new(),
             frozen: None,
-            over: ChangeLayer::new(),
-            weight: 0,
-            before: revertible.then(BTreeMap::new),
+            top_layer: ChangeLayer::new(),
+            top_layer_bytes: 0,
+            undo_log: revertible.then(BTreeMap::new),
         }
     }
 
@@ -74,16 +74,16 @@ impl LayeredTable {
     pub(super) fn snapshot(&self) -> Self {
         Self {
             frozen: self.frozen.clone(),
-            over: self.over.clone(),
-            weight: self.weight,
-            ..Self::new(self.name, self.image.clone(), false)
+            top_layer: self.top_layer.clone(),
+            top_layer_bytes: self.top_layer_bytes,
+            ..Self::new(self.name, self.read_txn.clone(), false)
         }
     }
 
     fn base_table(&self) -> KvResult<Option<&ReadOnlyBaseTable>> {
         if self.base.get().is_none() {
             let opened = self
-                .image
+                .read_txn
                 .as_ref()
                 .map(|txn| txn.open_table(redb_table_definition(self.name)));
             let table = match opened {
@@ -98,8 +98,8 @@ impl LayeredTable {
 
     pub(super) fn get(&self, key: &[u8]) -> KvResult<Option<RowBytes<'_>>> {
         let frozen = || self.frozen.as_ref().and_then(|layer| layer.get(key));
-        if let Some(change) = self.over.get(key).or_else(frozen) {
-            return Ok(change.as_deref().map(RowBytes::Over));
+        if let Some(change) = self.top_layer.get(key).or_else(frozen) {
+            return Ok(change.as_deref().map(RowBytes::Layer));
         }
         match self.base_table()? {
             Some(base) => Ok(base.get(key)?.map(RowBytes::Base)),
@@ -117,11 +117,11 @@ impl LayeredTable {
         let frozen = self.frozen.as_ref();
         let layers = MergedLayerIter {
             frozen: frozen.map(|layer| layer.range::<[u8], _>(bounds).peekable()),
-            over: self.over.range::<[u8], _>(bounds).peekable(),
+            top: self.top_layer.range::<[u8], _>(bounds).peekable(),
         };
         Ok(MergedRowIter {
             base,
-            over: layers.peekable(),
+            layers: layers.peekable(),
         })
     }
 
@@ -135,7 +135,7 @@ impl LayeredTable {
 
     fn set_with_undo(&mut self, key: &[u8], change: ValueOrTombstone) {
         let previous = self.set_in_top_layer(key.to_vec(), change);
-        if let Some(undo_log) = &mut self.before
+        if let Some(undo_log) = &mut self.undo_log
             && !undo_log.contains_key(key)
         {
             undo_log.insert(key.to_vec(), previous);
@@ -149,9 +149,9 @@ impl LayeredTable {
         change: ValueOrTombstone,
     ) -> Option<ValueOrTombstone> {
         let key_len = key.len();
-        self.weight += estimate_change_memory_bytes(key_len, &change);
-        let previous = self.over.insert(key, change)?;
-        self.weight -= estimate_change_memory_bytes(key_len, &previous);
+        self.top_layer_bytes += estimate_change_memory_bytes(key_len, &change);
+        let previous = self.top_layer.insert(key, change)?;
+        self.top_layer_bytes -= estimate_change_memory_bytes(key_len, &previous);
         Some(previous)
     }
 
@@ -162,29 +162,29 @@ impl LayeredTable {
 
     /// Iterates over the changes since the last [`LayeredTable::commit_in_memory`].
     pub(super) fn uncommitted_changes(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        self.before.iter().flatten().map(|(key, _)| {
-            let row = self.over.get(key).and_then(Option::as_deref);
+        self.undo_log.iter().flatten().map(|(key, _)| {
+            let row = self.top_layer.get(key).and_then(Option::as_deref);
             (key.as_slice(), row)
         })
     }
 
     pub(super) fn commit_in_memory(&mut self) {
-        if let Some(undo_log) = &mut self.before {
+        if let Some(undo_log) = &mut self.undo_log {
             undo_log.clear();
         }
     }
 
     /// Undoes the changes since the last [`LayeredTable::commit_in_memory`].
     pub(super) fn roll_back(&mut self) {
-        let Some(undo_log) = &mut self.before else {
+        let Some(undo_log) = &mut self.undo_log else {
             return;
         };
         for (key, previous) in std::mem::take(undo_log) {
             match previous {
                 Some(change) => drop(self.set_in_top_layer(key, change)),
                 None => {
-                    if let Some(change) = self.over.remove(&key) {
-                        self.weight -= estimate_change_memory_bytes(key.len(), &change);
+                    if let Some(change) = self.top_layer.remove(&key) {
+                        self.top_layer_bytes -= estimate_change_memory_bytes(key.len(), &change);
                     }
                 }
             }
@@ -193,20 +193,20 @@ impl LayeredTable {
 
     /// Writes the top layer's changes to redb.
     pub(super) fn write_checkpoint(&self, txn: &WriteTransaction) -> KvResult<()> {
-        write_layer_to_redb(self.name, &self.over, txn).map(drop)
+        write_layer_to_redb(self.name, &self.top_layer, txn).map(drop)
     }
 
     /// Returns the approximate memory of the changes that are not frozen, in bytes.
     pub(super) fn unfrozen_bytes(&self) -> usize {
-        self.weight
+        self.top_layer_bytes
     }
 
     /// Freezes the current changes, so that another thread can write them to redb. Panics if a
     /// frozen layer already exists.
     pub(super) fn freeze_changes(&mut self) -> (&'static str, Arc<ChangeLayer>) {
         assert!(self.frozen.is_none());
-        let layer = Arc::new(std::mem::take(&mut self.over));
-        self.weight = 0;
+        let layer = Arc::new(std::mem::take(&mut self.top_layer));
+        self.top_layer_bytes = 0;
         self.frozen = Some(layer.clone());
         (self.name, layer)
     }
@@ -217,7 +217,7 @@ impl LayeredTable {
         &mut self,
         read_txn: &Arc<ReadTransaction>,
     ) -> Option<Arc<ChangeLayer>> {
-        self.image = Some(read_txn.clone());
+        self.read_txn = Some(read_txn.clone());
         self.base = OnceCell::new();
         self.frozen.take()
     }
@@ -270,14 +270,14 @@ pub(super) fn redb_table_definition(
 /// A row's bytes, borrowed from redb or from a layer of changes.
 pub(super) enum RowBytes<'a> {
     Base(AccessGuard<'a, RedbByteSlice>),
-    Over(&'a [u8]),
+    Layer(&'a [u8]),
 }
 
 impl RowBytes<'_> {
     pub(super) fn value(&self) -> &[u8] {
         match self {
             Self::Base(guard) => guard.value(),
-            Self::Over(bytes) => bytes,
+            Self::Layer(bytes) => bytes,
         }
     }
 }
@@ -285,7 +285,7 @@ impl RowBytes<'_> {
 /// Merges the frozen and the top layer in key order; for equal keys, the top layer wins.
 struct MergedLayerIter<'a> {
     frozen: Option<Peekable<btree_map::Range<'a, Vec<u8>, ValueOrTombstone>>>,
-    over: Peekable<btree_map::Range<'a, Vec<u8>, ValueOrTombstone>>,
+    top: Peekable<btree_map::Range<'a, Vec<u8>, ValueOrTombstone>>,
 }
 
 impl<'a> Iterator for MergedLayerIter<'a> {
@@ -293,10 +293,10 @@ impl<'a> Iterator for MergedLayerIter<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let Some(frozen) = &mut self.frozen else {
-            return self.over.next();
+            return self.top.next();
         };
 
-        let order = match (frozen.peek(), self.over.peek()) {
+        let order = match (frozen.peek(), self.top.peek()) {
             (Some((frozen_key, _)), Some((top_key, _))) => frozen_key.cmp(top_key),
             (Some(_), None) => Ordering::Less,
             (None, _) => Ordering::Greater,
@@ -307,14 +307,14 @@ impl<'a> Iterator for MergedLayerIter<'a> {
         if order == Ordering::Equal {
             frozen.next();
         }
-        self.over.next()
+        self.top.next()
     }
 }
 
 /// Merges redb's rows with the layers of changes: see [`LayeredTable::range`].
 pub(super) struct MergedRowIter<'a> {
     base: Option<Peekable<Range<'a, RedbByteSlice, RedbByteSlice>>>,
-    over: Peekable<MergedLayerIter<'a>>,
+    layers: Peekable<MergedLayerIter<'a>>,
 }
 
 impl MergedRowIter<'_> {
@@ -322,7 +322,7 @@ impl MergedRowIter<'_> {
     /// exhausted.
     fn compare_next_keys(&mut self) -> Option<Ordering> {
         let base = self.base.as_mut().and_then(Peekable::peek);
-        Some(match (base, self.over.peek()) {
+        Some(match (base, self.layers.peek()) {
             (None, None) => return None,
             (Some(Err(_)), _) | (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
@@ -346,8 +346,8 @@ impl<'a> Iterator for MergedRowIter<'a> {
                     return Some(row.map_err(Into::into));
                 }
             }
-            if let (key, Some(row)) = self.over.next()? {
-                return Some(Ok((RowBytes::Over(key), RowBytes::Over(row))));
+            if let (key, Some(row)) = self.layers.next()? {
+                return Some(Ok((RowBytes::Layer(key), RowBytes::Layer(row))));
             }
         }
     }

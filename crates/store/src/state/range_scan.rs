@@ -24,16 +24,16 @@ pub(super) const ROW_LOOKUP_COST_BYTES: usize = 1024;
 pub struct RangeScan<'a> {
     span: KeySpan<'a>,
     /// The revision at which the range is read.
-    at: Revision,
+    read_revision: Revision,
     /// The store's revision when the read began.
     revision: Revision,
     /// The key at which to resume in the `current` table, or `None` once that table is finished.
-    key: Option<Cow<'a, [u8]>>,
+    resume_key: Option<Cow<'a, [u8]>>,
     /// The key at which to resume in the `history` table; empty means the start of the span. It is
     /// never ahead of `resume_key`, because the next write may move rows from there on out of
     /// `current` and into `history`.
-    version: Vec<u8>,
-    picked: RangeResponseBuilder<'a>,
+    history_resume_key: Vec<u8>,
+    response: RangeResponseBuilder<'a>,
     done: bool,
 }
 
@@ -55,11 +55,11 @@ impl<'a> RangeScan<'a> {
         };
         Self {
             span: KeySpan::new(&request.key, &request.range_end),
-            at: read_revision,
+            read_revision,
             revision: meta.revision,
-            key: Some(Cow::Borrowed(&request.key)),
-            version: Vec::new(),
-            picked: RangeResponseBuilder::new(request),
+            resume_key: Some(Cow::Borrowed(&request.key)),
+            history_resume_key: Vec::new(),
+            response: RangeResponseBuilder::new(request),
             done: false,
         }
     }
@@ -75,7 +75,7 @@ impl<'a> RangeScan<'a> {
         reader: &MvccReader<'_>,
         budget: &mut usize,
     ) -> KvResult<bool> {
-        if !self.done && self.at < reader.compacted_revision() {
+        if !self.done && self.read_revision < reader.compacted_revision() {
             return Err(KvError::Compacted);
         }
 
@@ -93,7 +93,7 @@ impl<'a> RangeScan<'a> {
         budget: &mut usize,
     ) -> KvResult<bool> {
         if !self.done && *budget > 0 {
-            self.done = if self.at < current_revision {
+            self.done = if self.read_revision < current_revision {
                 self.scan_past_revision(tables, budget)?
             } else {
                 self.scan_current_revision(tables, expired_leases, budget)?
@@ -104,7 +104,7 @@ impl<'a> RangeScan<'a> {
 
     /// Returns the response. Call this once the whole range is read.
     pub fn into_response(self) -> RangeResponse {
-        self.picked.finish(self.revision)
+        self.response.finish(self.revision)
     }
 
     fn scan_current_revision(
@@ -128,13 +128,13 @@ impl<'a> RangeScan<'a> {
             return Ok(true);
         }
 
-        let (Some((_, end)), Some(from)) = (self.span.bounds(), self.key.take()) else {
+        let (Some((_, end)), Some(from)) = (self.span.bounds(), self.resume_key.take()) else {
             return Ok(true);
         };
         for entry in tables.current.range((Bound::Included(&from), end))? {
             let (key, row) = entry?;
             if *budget == 0 {
-                self.version = escape_key_preserving_order(key.value());
+                self.history_resume_key = escape_key_preserving_order(key.value());
                 return Ok(self.set_resume_key(key.value()));
             }
             if !is_hidden(row.value())? {
@@ -162,12 +162,12 @@ impl<'a> RangeScan<'a> {
             ),
         };
 
-        self.version = first.max(std::mem::take(&mut self.version));
-        let first = Bound::Included(self.version.as_slice());
+        self.history_resume_key = first.max(std::mem::take(&mut self.history_resume_key));
+        let first = Bound::Included(self.history_resume_key.as_slice());
         let last = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let mut versions = tables.history.range((first, last))?.peekable();
 
-        if let Some(from) = self.key.take() {
+        if let Some(from) = self.resume_key.take() {
             for entry in tables.current.range((Bound::Included(&from), end))? {
                 let (key, row) = entry?;
                 let key = key.value();
@@ -175,7 +175,7 @@ impl<'a> RangeScan<'a> {
                 if *budget == 0 {
                     return Ok(self.set_resume_key(key));
                 }
-                if decode_mvcc_version(&[], row, false)?.mod_revision > self.at {
+                if decode_mvcc_version(&[], row, false)?.mod_revision > self.read_revision {
                     *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES);
                     continue;
                 }
@@ -187,7 +187,7 @@ impl<'a> RangeScan<'a> {
                 self.add_row_to_response(key, row, budget)?;
                 // Skip this key's history from now on: a write before the next chunk may move this
                 // very version there.
-                self.version = key_after_all_versions(escaped_key);
+                self.history_resume_key = key_after_all_versions(escaped_key);
             }
         }
 
@@ -211,20 +211,20 @@ impl<'a> RangeScan<'a> {
             if *budget == 0 {
                 // Never move the resume key backwards, which an older version of the key added last
                 // would do.
-                if history_key.value() > self.version.as_slice() {
-                    self.version = history_key.value().to_vec();
+                if history_key.value() > self.history_resume_key.as_slice() {
+                    self.history_resume_key = history_key.value().to_vec();
                 }
                 return Ok(false);
             }
 
             let (ended_at, _) = split_leading_i64(row.value())?;
-            if self.at < ended_at {
+            if self.read_revision < ended_at {
                 let (key, created_at) = decode_history_key(history_key.value())?;
-                if created_at <= self.at {
+                if created_at <= self.read_revision {
                     let ending_change = tables.find_superseding_change(row.value())?;
                     self.add_row_to_response(
                         &key,
-                        ChangeLogRow::decode(ending_change.value())?.record,
+                        ChangeLogRow::decode(ending_change.value())?.previous_version,
                         budget,
                     )?;
                     continue;
@@ -236,7 +236,7 @@ impl<'a> RangeScan<'a> {
     }
 
     fn add_row_to_response(&mut self, key: &[u8], row: &[u8], budget: &mut usize) -> KvResult<()> {
-        let copied = self.picked.add_row(key, row)?;
+        let copied = self.response.add_row(key, row)?;
         *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES + copied);
         Ok(())
     }
@@ -244,7 +244,7 @@ impl<'a> RangeScan<'a> {
     /// Makes the next chunk start at `key` in the `current` table. Always returns false, meaning
     /// "not complete".
     fn set_resume_key(&mut self, key: &[u8]) -> bool {
-        self.key = Some(Cow::Owned(key.to_vec()));
+        self.resume_key = Some(Cow::Owned(key.to_vec()));
         false
     }
 }

@@ -130,7 +130,7 @@ pub(super) struct RangeResponseBuilder<'a> {
     kvs: Vec<KeyValue>,
     count: i64,
     /// How many rows to keep at most. Keeping one more than the limit shows whether there are more.
-    keep: usize,
+    max_rows: usize,
 }
 
 impl<'a> RangeResponseBuilder<'a> {
@@ -157,14 +157,14 @@ impl<'a> RangeResponseBuilder<'a> {
             request,
             kvs: Vec::new(),
             count: 0,
-            keep: max_rows,
+            max_rows,
         }
     }
 
     /// Counts a row, and keeps it if the request needs it. Returns how many bytes were copied.
     pub(super) fn add_row(&mut self, key: &[u8], row: &[u8]) -> KvResult<usize> {
         self.count += 1;
-        if self.request.count_only || self.kvs.len() >= self.keep {
+        if self.request.count_only || self.kvs.len() >= self.max_rows {
             return Ok(0);
         }
 

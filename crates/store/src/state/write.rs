@@ -27,7 +27,7 @@ pub struct MvccWriter<'t> {
     pub(super) tables: &'t mut MvccTables,
     pub(super) meta: StoreRevisions,
     /// The meta row as it is stored, or `None` if it was never written.
-    stored: Option<StoreRevisions>,
+    stored_meta: Option<StoreRevisions>,
     pub(super) now: UnixMillis,
     /// The number of changes made so far in the current revision.
     changes: u32,
@@ -47,7 +47,7 @@ impl<'t> MvccWriter<'t> {
         let mut writer = Self {
             tables,
             meta,
-            stored,
+            stored_meta: stored,
             now,
             changes: 0,
             touched: false,
@@ -62,8 +62,8 @@ impl<'t> MvccWriter<'t> {
 
     /// Writes the meta row, and returns whether there are any changes to commit.
     pub fn finish(self) -> bool {
-        if self.stored == Some(self.meta)
-            || (self.stored.is_none() && self.meta == StoreRevisions::EMPTY)
+        if self.stored_meta == Some(self.meta)
+            || (self.stored_meta.is_none() && self.meta == StoreRevisions::EMPTY)
         {
             return self.touched;
         }
@@ -188,7 +188,7 @@ impl<'t> MvccWriter<'t> {
         let change = ChangeLogRow {
             kind: CHANGE_KIND_PUT,
             key: &put.key,
-            record: record.unwrap_or_default(),
+            previous_version: record.unwrap_or_default(),
         };
         let change = change.encode();
         if let Some(events) = &mut self.events {
@@ -228,7 +228,7 @@ impl<'t> MvccWriter<'t> {
         let change = ChangeLogRow {
             kind: CHANGE_KIND_DELETE,
             key: &kv.key,
-            record: &encode_mvcc_version(kv, &kv.value),
+            previous_version: &encode_mvcc_version(kv, &kv.value),
         };
         self.append_to_change_log(&kv.key, kv.mod_revision, change.encode());
         if let Some(events) = &mut self.events {

@@ -12,7 +12,10 @@ use crate::conformance::cache::{self, ObservedCache};
 fn embedded_location(state_dir: &Path) -> StoreLocation {
     let state_dir = state_dir.to_owned();
     let mark = Vec::new();
-    StoreLocation::Host { state_dir, mark }
+    StoreLocation::Host {
+        state_dir,
+        marker_key: mark,
+    }
 }
 
 #[test]

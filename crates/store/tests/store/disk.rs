@@ -20,13 +20,13 @@ struct DiskState {
     /// The sectors written since the last sync.
     unsynced: BTreeMap<usize, ()>,
     /// The number of writes, truncations and syncs after which the disk fails. `None` means never.
-    left: Option<usize>,
+    op_limit: Option<usize>,
     /// The number of writes, truncations and syncs so far.
-    done: usize,
+    op_count: usize,
     /// The number of syncs so far.
     syncs: usize,
     /// The disk's capacity in bytes. `None` means unlimited.
-    room: Option<usize>,
+    capacity: Option<usize>,
 }
 
 impl FaultDisk {
@@ -55,18 +55,18 @@ impl FaultDisk {
     /// Makes the disk fail after this many more writes, truncations and syncs.
     pub fn fail_after_ops(&self, operations: usize) {
         let mut state = self.0.lock().unwrap();
-        (state.left, state.done) = (Some(operations), 0);
+        (state.op_limit, state.op_count) = (Some(operations), 0);
     }
 
     /// Limits the disk's size in bytes. `None` removes the limit.
     pub fn set_capacity(&self, capacity: Option<usize>) {
-        self.0.lock().unwrap().room = capacity;
+        self.0.lock().unwrap().capacity = capacity;
     }
 
     /// Returns the number of writes, truncations and syncs since [`Self::fail_after_ops`], or since
     /// the disk was created.
     pub fn op_count(&self) -> usize {
-        self.0.lock().unwrap().done
+        self.0.lock().unwrap().op_count
     }
 
     pub fn sync_count(&self) -> usize {
@@ -108,15 +108,15 @@ fn resize_zeroed(bytes: &mut Vec<u8>, len: usize) {
 
 impl DiskState {
     fn count_op_or_fail(&mut self) -> Result<()> {
-        if self.left == Some(self.done) {
+        if self.op_limit == Some(self.op_count) {
             return Err(Error::other("the power is gone"));
         }
-        self.done += 1;
+        self.op_count += 1;
         Ok(())
     }
 
     fn check_capacity(&self, end: usize) -> Result<()> {
-        match self.room {
+        match self.capacity {
             Some(capacity) if end > capacity => Err(ErrorKind::StorageFull.into()),
             _ => Ok(()),
         }

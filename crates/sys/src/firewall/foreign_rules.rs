@@ -47,7 +47,7 @@ pub(super) enum ForwardChainEntry {
     },
     /// The jump to DOCKER-USER. That chain's rules come first in a list of entries.
     ToDockerUser,
-    Other(ForeignBlockingRule),
+    Foreign(ForeignBlockingRule),
 }
 
 impl ForwardChainEntry {
@@ -70,7 +70,7 @@ impl ForwardChainEntry {
             {
                 None
             }
-            _ => Some(Self::Other(blocking_rule)),
+            _ => Some(Self::Foreign(blocking_rule)),
         }
     }
 }
@@ -87,7 +87,7 @@ pub(super) fn select_own_rules(
             ForwardChainEntry::Own { chain, subject, .. } => {
                 Some(ForwardAcceptRule::new(family, backend, chain, subject))
             }
-            ForwardChainEntry::ToDockerUser | ForwardChainEntry::Other(_) => None,
+            ForwardChainEntry::ToDockerUser | ForwardChainEntry::Foreign(_) => None,
         })
         .collect()
 }
@@ -154,7 +154,7 @@ pub(super) fn is_own_rule_after_blockers(
     let may_block = |rule: &ForwardChainEntry| match rule {
         ForwardChainEntry::Own { .. } => false,
         ForwardChainEntry::ToDockerUser => own_chain == Some(IptablesChainName::Forward),
-        ForwardChainEntry::Other(foreign_rule) => foreign_rule.may_match_traffic(subject),
+        ForwardChainEntry::Foreign(foreign_rule) => foreign_rule.may_match_traffic(subject),
     };
     own_chain.is_some() && !rules.any(may_block)
 }
@@ -246,7 +246,7 @@ mod tests {
         }
         for target in ["DROP", "REJECT", "my-chain"] {
             assert!(
-                matches!(classify(target), Some(ForwardChainEntry::Other(_))),
+                matches!(classify(target), Some(ForwardChainEntry::Foreign(_))),
                 "{target}"
             );
         }
@@ -263,7 +263,7 @@ mod tests {
         let foreign_rule = |input: &str| {
             let input = (!input.is_empty()).then(|| input.to_owned());
             let output = None;
-            ForwardChainEntry::Other(ForeignBlockingRule { input, output })
+            ForwardChainEntry::Foreign(ForeignBlockingRule { input, output })
         };
 
         for (rules, expected) in [

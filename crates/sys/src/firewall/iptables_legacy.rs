@@ -37,7 +37,7 @@ const FALLBACK_PROGRAM_DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/local/sbin
 pub(super) struct ForwardRulesSnapshot {
     pub(super) filter: FilterTableForwardPolicy,
     /// The rules of DOCKER-USER and FORWARD, in the order in which a packet traverses them.
-    pub(super) listed: Vec<ForwardChainEntry>,
+    pub(super) entries: Vec<ForwardChainEntry>,
 }
 
 /// Returns whether the legacy `filter` table exists in this network namespace. Check this before
@@ -105,7 +105,7 @@ pub(super) fn list_own_accept_rules(family: IpFamily) -> Result<Vec<ForwardAccep
     }
 
     let entries =
-        read_forward_policy_and_rules(family)?.map_or(Vec::new(), |snapshot| snapshot.listed);
+        read_forward_policy_and_rules(family)?.map_or(Vec::new(), |snapshot| snapshot.entries);
     Ok(foreign_rules::select_own_rules(
         entries,
         family,
@@ -119,14 +119,14 @@ pub(super) fn ensure_accept_rule_appended(rule: &ForwardAcceptRule) -> Result<()
     let Some(snapshot) = read_forward_policy_and_rules(rule.family)? else {
         return append_or_delete_rule("-A", rule);
     };
-    if is_own_rule_after_blockers(&snapshot.listed, &rule.subject) {
+    if is_own_rule_after_blockers(&snapshot.entries, &rule.subject) {
         return Ok(());
     }
 
     append_or_delete_rule("-A", rule)?;
     // `-D` deletes the first of several equal rules, so the newly appended rule remains.
     let earlier_rules =
-        foreign_rules::select_own_rules(snapshot.listed, rule.family, FirewallBackend::Legacy);
+        foreign_rules::select_own_rules(snapshot.entries, rule.family, FirewallBackend::Legacy);
     for earlier in earlier_rules {
         if earlier.subject == rule.subject {
             append_or_delete_rule("-D", &earlier)?;
@@ -201,7 +201,7 @@ pub(super) fn parse_forward_policy_and_rules(
 
     ForwardRulesSnapshot {
         filter,
-        listed: chains.into_iter().flatten().collect(),
+        entries: chains.into_iter().flatten().collect(),
     }
 }
 
@@ -381,10 +381,10 @@ mod tests {
     fn a_rule_that_may_stop_packets_is_known_by_its_interfaces() {
         let parse_interfaces = |rule: &str| {
             let entry = parse_forward_policy_and_rules(IpFamily::V4, rule)
-                .listed
+                .entries
                 .pop()?;
             match entry {
-                ForwardChainEntry::Other(foreign_rule) => {
+                ForwardChainEntry::Foreign(foreign_rule) => {
                     Some((foreign_rule.input, foreign_rule.output))
                 }
                 other => panic!("{other:?}"),
@@ -442,8 +442,11 @@ mod tests {
         assert_eq!(snapshot.filter.forward_policy, Some(ChainPolicy::Drop));
         assert!(snapshot.filter.docker_user);
 
-        let own_rules =
-            foreign_rules::select_own_rules(snapshot.listed, IpFamily::V4, FirewallBackend::Legacy);
+        let own_rules = foreign_rules::select_own_rules(
+            snapshot.entries,
+            IpFamily::V4,
+            FirewallBackend::Legacy,
+        );
         let marks: Vec<_> = own_rules
             .iter()
             .map(|rule| (rule.chain, rule.subject.owner_comment()))

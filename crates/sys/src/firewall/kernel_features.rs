@@ -69,17 +69,22 @@ impl NftFeature {
         let key = vec![SetKeyField::Port(PacketSide::Destination)];
         let dnat = NftExpr::DnatMap(IpFamily::V4, map.name.clone(), key);
         let groups = NftSet::new_dynamic("groups", NftDataType::Number);
-        let too_many = NftExpr::TooMany(groups.name.clone(), ConnlimitGrouping::InTurn(1), 1);
+        let too_many =
+            NftExpr::OverConnLimit(groups.name.clone(), ConnlimitGrouping::RoundRobin(1), 1);
         let per_minute = 1;
         let burst = 1;
 
         let (hook, is_nat, expression) = match self {
             Self::Tables | Self::Arp | Self::Bridge => (NfHook::Input, false, NftExpr::Accept),
             Self::Connections => (NfHook::Input, false, too_many),
-            Self::Rate => (NfHook::Input, false, NftExpr::TooFast { per_minute, burst }),
+            Self::Rate => (
+                NfHook::Input,
+                false,
+                NftExpr::OverRateLimit { per_minute, burst },
+            ),
             Self::Rewriting => (NfHook::Input, false, NftExpr::SetHops(IpFamily::V4, 1)),
             Self::Tracking => (NfHook::Input, false, NftExpr::Established),
-            Self::Routes => (NfHook::Prerouting, false, NftExpr::WrongWay),
+            Self::Routes => (NfHook::Prerouting, false, NftExpr::FailsReversePath),
             Self::Ports => (NfHook::Prerouting, true, dnat),
             Self::Masquerade => (NfHook::Postrouting, true, NftExpr::Masquerade),
         };
@@ -90,7 +95,7 @@ impl NftFeature {
             ..NftChain::new_base(name, hook, 0, vec![vec![expression]])
         };
         let table = NftTable {
-            layer: match self {
+            family: match self {
                 Self::Arp => NftFamily::Arp,
                 Self::Bridge => NftFamily::Bridge,
                 _ => NftFamily::Inet,

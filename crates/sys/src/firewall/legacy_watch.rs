@@ -20,7 +20,7 @@ const MAX_DEBOUNCE_DELAY: Duration = Duration::from_secs(30);
 pub struct XtablesLockWatcher {
     inotify: Inotify,
     /// The times of the first and last unreported use of the xtables lock.
-    used: Option<(Instant, Instant)>,
+    unreported_uses: Option<(Instant, Instant)>,
 }
 
 impl XtablesLockWatcher {
@@ -31,7 +31,7 @@ impl XtablesLockWatcher {
 
         let watcher = Self {
             inotify,
-            used: None,
+            unreported_uses: None,
         };
         watcher.add_lock_file_watch();
         Ok(watcher)
@@ -50,7 +50,7 @@ impl XtablesLockWatcher {
 
     /// Returns when [`XtablesLockWatcher::poll_changed`] must be called even if no event arrives.
     pub fn debounce_deadline(&self) -> Option<Instant> {
-        let (first, last) = self.used?;
+        let (first, last) = self.unreported_uses?;
         Some((last + DEBOUNCE_DELAY).min(first + MAX_DEBOUNCE_DELAY))
     }
 
@@ -62,11 +62,12 @@ impl XtablesLockWatcher {
         let mut names = events.iter().map(|event| event.name.as_ref());
         if names.any(|name| name.is_none_or(|name| name == XTABLES_LOCK_FILE)) {
             self.add_lock_file_watch();
-            self.used = Some((self.used.map_or(now, |(first, _)| first), now));
+            self.unreported_uses =
+                Some((self.unreported_uses.map_or(now, |(first, _)| first), now));
         }
 
         self.debounce_deadline()
             .is_some_and(|deadline| deadline <= now)
-            && self.used.take().is_some()
+            && self.unreported_uses.take().is_some()
     }
 }

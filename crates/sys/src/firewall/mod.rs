@@ -207,7 +207,7 @@ fn plan_forward_accept_rules(
     }
     let legacy = iptables_legacy::read_forward_policy_and_rules(family)?
         .filter(|legacy| legacy.filter.is_forward_policy_drop());
-    dropping_filters.extend(legacy.map(|legacy| (FirewallBackend::Legacy, legacy.listed)));
+    dropping_filters.extend(legacy.map(|legacy| (FirewallBackend::Legacy, legacy.entries)));
 
     let mut rules = Vec::new();
     for (backend, chain_entries) in dropping_filters {

@@ -26,7 +26,7 @@ pub struct Link {
     pub index: u32,
     pub name: String,
     /// The link's alternative names (`altname` in ip-link(8)), by which it can also be looked up.
-    pub other_names: Vec<String>,
+    pub altnames: Vec<String>,
     /// The link kind, such as `bridge` or `veth`; `None` for physical NICs and the loopback.
     pub kind: Option<String>,
     pub mac: Option<Mac>,
@@ -45,7 +45,7 @@ pub struct Link {
     /// The index of this link's parent link, or of its veth peer.
     pub peer: Option<u32>,
     /// Whether the parent link or veth peer is in another namespace (IFLA_LINK_NETNSID).
-    pub peer_elsewhere: bool,
+    pub peer_in_other_netns: bool,
     /// The nsid of the namespace of the parent link or veth peer.
     pub peer_netns: Option<i32>,
     pub group: u32,
@@ -53,7 +53,7 @@ pub struct Link {
     pub snooping: MulticastSnooping,
     pub nf_call: BridgeNfCallFlags,
     /// Whether the kernel was built with VLAN filtering for bridges.
-    pub knows_vlans: bool,
+    pub supports_vlan_filtering: bool,
     pub vlan_filtering: bool,
     pub vlan_protocol: VlanProtocol,
     /// For a bridge, the VLAN that new ports are put in.
@@ -63,7 +63,7 @@ pub struct Link {
     /// For a VLAN link, its id and protocol.
     pub vlan: Option<(VlanId, VlanProtocol)>,
     /// Whether the link's outgoing packets pass through a queueing discipline, default or not.
-    pub queues: bool,
+    pub has_qdisc: bool,
     /// A bridge port's state ([`BR_STATE_FORWARDING`] or less).
     pub port_state: Option<u8>,
     /// The bridge and port flags that are set.
@@ -133,7 +133,7 @@ impl Link {
     /// Returns whether this link depends on the link with this index: as its port, or as a VLAN,
     /// macvlan or similar link on top of it, which the kernel would delete along with it.
     pub fn is_port_or_upper_of(&self, index: u32) -> bool {
-        let stacked = self.peer == Some(index) && !self.peer_elsewhere;
+        let stacked = self.peer == Some(index) && !self.peer_in_other_netns;
         self.master == Some(index) || stacked
     }
 
@@ -181,7 +181,7 @@ pub struct NewBridgeParams<'a> {
     pub stp: bool,
     /// The owner mark that the bridge will get later. The bridge is created in the interface group
     /// derived from this mark.
-    pub birth: Option<&'a str>,
+    pub future_owner_mark: Option<&'a str>,
 }
 
 /// Creates a bridge that is down, with multicast snooping off, like
@@ -196,7 +196,7 @@ pub fn add_bridge(netlink: &mut NetlinkSocket, bridge: &NewBridgeParams<'_>) -> 
     if bridge.stp {
         builder = builder.stp_state(BridgeStpState::KernelStp);
     }
-    if let Some(mark) = bridge.birth {
+    if let Some(mark) = bridge.future_owner_mark {
         builder = builder.link_group(link_creation_group_for_owner_mark(mark));
     }
 
@@ -341,7 +341,7 @@ pub fn rename_keeping_altname(
         builder().append_extra_attribute(names).build()
     };
 
-    if link.other_names.iter().any(|name| name == new.as_str()) {
+    if link.altnames.iter().any(|name| name == new.as_str()) {
         netlink.send_change(&RouteNetlinkMessage::DelLinkProp(altname_message(new)), 0)?;
     }
     send_setlink(netlink, builder().name(new.as_str()))?;

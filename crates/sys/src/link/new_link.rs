@@ -31,7 +31,7 @@ pub struct NewLinkParams<'a> {
     pub mac: Option<Mac>,
     /// The owner mark that the link will get later, if its MAC does not identify the owner in the
     /// meantime. The link is created in the interface group derived from this mark.
-    pub birth: Option<&'a str>,
+    pub future_owner_mark: Option<&'a str>,
 }
 
 impl NewLinkParams<'_> {
@@ -46,7 +46,7 @@ impl NewLinkParams<'_> {
         if let Some(mac) = self.mac {
             builder = builder.address(mac.0.to_vec());
         }
-        if let Some(mark) = self.birth {
+        if let Some(mark) = self.future_owner_mark {
             builder = builder.link_group(link_creation_group_for_owner_mark(mark));
         }
         if let Some(netns) = self.netns {

@@ -54,7 +54,7 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
     for (kind, value) in AttributeReader(body.get(IFINFOMSG_BYTES..)?) {
         match kind {
             libc::IFLA_IFNAME => link.name = escape_invalid_utf8(strip_trailing_nul(value)),
-            libc::IFLA_PROP_LIST => link.other_names = parse_altnames(value),
+            libc::IFLA_PROP_LIST => link.altnames = parse_altnames(value),
             libc::IFLA_ADDRESS => link.mac = value.try_into().ok().map(Mac),
             libc::IFLA_MTU => link.mtu = parse_u32(value)?,
             libc::IFLA_MASTER => link.master = parse_u32(value),
@@ -62,12 +62,12 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
             // A tunnel that is not bound to a link reports index 0.
             libc::IFLA_LINK => link.peer = parse_u32(value).filter(|index| *index != 0),
             libc::IFLA_LINK_NETNSID => {
-                link.peer_elsewhere = true;
+                link.peer_in_other_netns = true;
                 link.peer_netns = value.try_into().ok().map(i32::from_ne_bytes);
             }
             libc::IFLA_OPERSTATE => oper_state = value.first().copied().unwrap_or_default(),
             libc::IFLA_QDISC => {
-                link.queues = !matches!(strip_trailing_nul(value), b"noqueue" | b"noop");
+                link.has_qdisc = !matches!(strip_trailing_nul(value), b"noqueue" | b"noop");
             }
             libc::IFLA_GROUP => link.group = parse_u32(value)?,
             libc::IFLA_LINKINFO => fill_from_linkinfo(&mut link, value),
@@ -170,7 +170,7 @@ fn fill_bridge_fields(link: &mut Link, attrs: AttributeReader<'_>) {
     // A kernel without VLAN filtering omits the VLAN protocol and default PVID (`br_fill_info` in
     // net/bridge/br_netlink.c).
     let protocol = find_two_byte_attribute(attrs, IFLA_BR_VLAN_PROTOCOL);
-    link.knows_vlans = protocol.is_some();
+    link.supports_vlan_filtering = protocol.is_some();
     link.vlan_protocol = parse_vlan_protocol(protocol);
     let pvid = find_two_byte_attribute(attrs, IFLA_BR_VLAN_DEFAULT_PVID).map(u16::from_ne_bytes);
     link.default_pvid = pvid.and_then(VlanId::new);
@@ -261,7 +261,7 @@ mod tests {
         let link = parse_link_message(&build_link_message(&[encode_attribute(18, &info.concat())]))
             .unwrap();
 
-        assert!(link.vlan_filtering && link.knows_vlans);
+        assert!(link.vlan_filtering && link.supports_vlan_filtering);
         assert_eq!(link.vlan_protocol, netpipe_spec::VlanProtocol::Dot1ad);
         assert_eq!(link.default_pvid, netpipe_spec::VlanId::new(7));
     }
@@ -279,7 +279,7 @@ mod tests {
         let link = link.unwrap();
 
         assert_eq!(link.name, "br0");
-        assert_eq!(link.other_names, ["brlan", "uplink"]);
+        assert_eq!(link.altnames, ["brlan", "uplink"]);
     }
 
     #[test]
@@ -327,7 +327,7 @@ mod tests {
         .unwrap();
 
         assert_eq!((link.master, link.peer), (Some(9), Some(2)));
-        assert!(link.peer_elsewhere && !link.stp && !link.ipv6);
+        assert!(link.peer_in_other_netns && !link.stp && !link.ipv6);
         assert_eq!(link.port_state, Some(crate::link::BR_STATE_FORWARDING));
     }
 

@@ -201,7 +201,7 @@ fn gen_and_round_trip_qdisc(generator: &mut ValueGenerator<'_>) -> Vec<u8> {
         corrupt: generator.gen_u32(),
         reorder: generator.gen_u32(),
         gap: generator.gen_u32(),
-        odd: false,
+        has_foreign_options: false,
     };
     let rate = 125 + u64::from(generator.gen_u32()) * 29;
     let tbf = Tbf {

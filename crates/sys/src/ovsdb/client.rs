@@ -37,7 +37,7 @@ pub struct OvsdbClient {
     next_id: u64,
     monitored: bool,
     /// The number of the last configuration that ovs-vswitchd has applied, or -1 if not yet known.
-    done: i64,
+    cur_cfg: i64,
 }
 
 /// The error for a transaction that the database rejected. Such a transaction changes nothing.
@@ -79,7 +79,7 @@ impl OvsdbClient {
             remote: remote.clone(),
             next_id: 0,
             monitored: false,
-            done: -1,
+            cur_cfg: -1,
         })
     }
 
@@ -193,7 +193,7 @@ impl OvsdbClient {
         timeout: Duration,
     ) -> Result<bool> {
         let deadline = Instant::now() + timeout;
-        while self.done < cfg_number {
+        while self.cur_cfg < cfg_number {
             match self.receive_message(deadline) {
                 Ok(_) => {}
                 Err(_)
@@ -249,7 +249,7 @@ impl OvsdbClient {
         let rows = tables.and_then(|tables| tables.get("Open_vSwitch")?.as_object());
         for row in rows.into_iter().flat_map(serde_json::Map::values) {
             if let Some(cur_cfg) = row.pointer("/new/cur_cfg").and_then(Value::as_i64) {
-                self.done = cur_cfg;
+                self.cur_cfg = cur_cfg;
             }
         }
     }

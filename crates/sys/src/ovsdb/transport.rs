@@ -157,7 +157,7 @@ const MAX_JSON_DEPTH: u32 = 64;
 #[derive(Debug, Default)]
 pub struct JsonMessageSplitter {
     bytes: Vec<u8>,
-    seen: usize,
+    scanned_bytes: usize,
     depth: u32,
     in_string: bool,
     escaped: bool,
@@ -176,11 +176,11 @@ impl JsonMessageSplitter {
     }
 
     pub fn take_next_message(&mut self) -> Result<Option<Vec<u8>>, JsonFramingError> {
-        while let Some(byte) = self.bytes.get(self.seen).copied() {
-            self.seen += 1;
+        while let Some(byte) = self.bytes.get(self.scanned_bytes).copied() {
+            self.scanned_bytes += 1;
             if self.consume_byte(byte)? {
-                let rest = self.bytes.split_off(self.seen);
-                self.seen = 0;
+                let rest = self.bytes.split_off(self.scanned_bytes);
+                self.scanned_bytes = 0;
                 return Ok(Some(std::mem::replace(&mut self.bytes, rest)));
             }
         }
@@ -188,7 +188,7 @@ impl JsonMessageSplitter {
         if self.depth == 0 {
             // The buffer holds only whitespace between messages.
             self.bytes.clear();
-            self.seen = 0;
+            self.scanned_bytes = 0;
         }
         if self.bytes.len() > MAX_MESSAGE_BYTES {
             Err(JsonFramingError::TooLong)

@@ -57,7 +57,7 @@ pub struct RawAddress {
     pub kept: Vec<PreservedAttribute>,
     /// Whether this is a temporary privacy address that the kernel generated (RFC 8981).
     #[serde(skip, default)]
-    pub passing: bool,
+    pub is_privacy_address: bool,
 }
 
 impl RawAddress {
@@ -203,7 +203,7 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<(u32, RawAddress)> {
         label,
         lifetime,
         kept: preserved,
-        passing: local_ip.is_ipv6() && flags & IFA_F_TEMPORARY != 0,
+        is_privacy_address: local_ip.is_ipv6() && flags & IFA_F_TEMPORARY != 0,
     };
     Some((link, address))
 }

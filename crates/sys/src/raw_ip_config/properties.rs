@@ -59,7 +59,7 @@ fn addresses_round_trip_through_a_record() {
             &address::build_address_message(link, &recorded),
         ));
 
-        parsed.passing = false;
+        parsed.is_privacy_address = false;
         parsed.flags |= if parsed.ip.is_ipv6() { IFA_F_NODAD } else { 0 };
         assert_eq!(reparsed, Some((link, parsed)));
     });

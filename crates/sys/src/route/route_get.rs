@@ -17,7 +17,7 @@ pub struct RouteLookupResult {
     pub gateway: Option<IpAddr>,
     /// The route's own MTU, if it has one: either configured, or learned by path MTU discovery.
     pub mtu: Option<u32>,
-    pub is_own: bool,
+    pub is_local: bool,
 }
 
 /// Looks up the route to `destination`, restricted to the interface `link` if given.
@@ -50,7 +50,7 @@ fn parse_route_reply(message: &RouteMessage) -> Option<RouteLookupResult> {
     let is_reachable =
         is_local || [RouteType::Unicast, RouteType::Multicast].contains(&message.header.kind);
     let mut result = RouteLookupResult {
-        is_own: is_local,
+        is_local,
         ..RouteLookupResult::default()
     };
 

@@ -23,7 +23,7 @@ pub struct RoutingRule {
     /// The rule's protocol number, which identifies the program that added it.
     pub(super) protocol: Option<u8>,
     /// Whether the kernel reported attributes for which this struct has no field.
-    pub(super) has_more: bool,
+    pub(super) has_other_attributes: bool,
 }
 
 impl RoutingRule {
@@ -50,7 +50,7 @@ impl RoutingRule {
                 RuleAttribute::Protocol(protocol) => rule.protocol = Some(protocol.into()),
                 // `u32::MAX` is the kernel's value for a rule that suppresses nothing.
                 RuleAttribute::SuppressPrefixLen(u32::MAX) => {}
-                _ => rule.has_more = true,
+                _ => rule.has_other_attributes = true,
             }
         }
         Some(rule)

@@ -28,7 +28,7 @@ pub(crate) fn plan_access_table_change(
 ) -> Result<Option<PlannedChange>> {
     let mut table = ACCESS_TABLE.open_in_netns(router.netns)?;
     let RouterSnapshot {
-        served: managed_networks,
+        managed_networks,
         tenant,
         ..
     } = router;
@@ -36,7 +36,7 @@ pub(crate) fn plan_access_table_change(
         Some(table) => {
             !full_comparison && is_base_ruleset_intact(ctx, table, managed_networks, tenant)?
         }
-        None => !has_access_lists(managed_networks, tenant, router.routed),
+        None => !has_access_lists(managed_networks, tenant, router.routed_attachments),
     };
     if needs_no_change {
         return Ok(None);
@@ -93,9 +93,9 @@ fn read_access_table_inputs<'f>(
     ctx: &Context,
     router: &RouterSnapshot<'f>,
 ) -> Result<AccessTableInputs<'f>> {
-    let managed_networks = router.served;
+    let managed_networks = router.managed_networks;
     let tenant = router.tenant;
-    let router_state = router.there;
+    let router_state = router.router_state;
     let records = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::Tenant(tenant)])?;
@@ -109,7 +109,7 @@ fn read_access_table_inputs<'f>(
     }
 
     Ok(AccessTableInputs {
-        served: managed_networks,
+        managed_networks,
         tenant,
         lan: read_host_lan_addresses_by_netlink()?,
         records,
@@ -119,7 +119,7 @@ fn read_access_table_inputs<'f>(
             .map(|link| link.name.clone())
             .collect(),
         routes: router_ports_by_address(router_state),
-        far: remote_members,
+        remote_members,
         is_current,
     })
 }

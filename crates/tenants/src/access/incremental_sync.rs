@@ -211,7 +211,7 @@ fn patch_table_for_attachments(
                 .any(|record| owner_hash.matches_attachment(&record.owner, true))
         };
         let other_owner = ownership
-            .map(|entry| entry.holder)
+            .map(|entry| entry.owner)
             .filter(|entry| !is_among_records(entry));
 
         match (other_owner, record) {
@@ -373,9 +373,7 @@ pub(crate) fn apply_remote_container_name_changes(
             let (current, entries) = read_nft_entries_for_ip(&mut table, *ip)
                 .or_fail_with(ACCESS_TABLE.read_error_message())?;
             if !entries.chains.is_empty()
-                || current
-                    .as_ref()
-                    .is_some_and(|entry| entry.holder.is_local())
+                || current.as_ref().is_some_and(|entry| entry.owner.is_local())
             {
                 disputed_ip = disputed_ip.or(matches!(change, MeshChange::Named(..)).then_some(ip));
                 continue;
@@ -392,7 +390,7 @@ pub(crate) fn apply_remote_container_name_changes(
             // Clear the names only if this attachment still owns the address: a renamed record is
             // written before its former key is deleted.
             MeshChange::Unnamed(_, owner) => {
-                drop(ownership.take_if(|entry| entry.holder.matches_attachment(owner, false)));
+                drop(ownership.take_if(|entry| entry.owner.matches_attachment(owner, false)));
             }
             _ => {}
         }

@@ -24,9 +24,9 @@ pub(super) const ACCESS_TABLE: PatchableNftTableDefinition = PatchableNftTableDe
     layout: desired::build_nft_table_skeleton,
     describe: desired::describe_access_list_drift,
     stale: |patch| {
-        StaleFlowsAndSetElements::Holders(Box::new(desired::find_ips_changing_owner_in_patch(
-            patch,
-        )))
+        StaleFlowsAndSetElements::AddressOwners(Box::new(
+            desired::find_ips_changing_owner_in_patch(patch),
+        ))
     },
 };
 

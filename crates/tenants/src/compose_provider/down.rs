@@ -15,9 +15,9 @@ use netpipe_registry::record::AttachmentId;
 pub struct ComposeDownOutcome {
     pub removed: Vec<String>,
     /// A message for each object that is still in use and will be removed later.
-    pub stays: Vec<String>,
+    pub still_in_use: Vec<String>,
     /// A message for each reserved address that was handed over to the attachment that uses it.
-    pub left: Vec<String>,
+    pub handed_over: Vec<String>,
 }
 
 impl ComposeDownOutcome {
@@ -33,7 +33,7 @@ impl ComposeDownOutcome {
                 Ok(true)
             }
             Err(error) if error.kind() == ErrorKind::Conflict => {
-                self.stays.push(error.to_string());
+                self.still_in_use.push(error.to_string());
                 Ok(false)
             }
             Err(error) => Err(error),
@@ -48,7 +48,7 @@ pub(super) fn delete_unused_objects_and_record(
     record: &ComposeServiceRecord,
 ) -> Result<ComposeDownOutcome> {
     let (remaining, outcome) = release_claims_and_delete_unused(ctx, record)?;
-    if outcome.stays.is_empty() {
+    if outcome.still_in_use.is_empty() {
         ctx.registry()?.delete_record(record)?;
         fault_injection::inject_if_due("the commit")?;
     } else if remaining != *record {
@@ -80,7 +80,7 @@ pub(super) fn delete_objects_no_longer_declared(
     };
 
     let (_, outcome) = release_claims_and_delete_unused(ctx, &dropped)?;
-    if let Some(reason) = outcome.stays.first() {
+    if let Some(reason) = outcome.still_in_use.first() {
         return Err(Error::conflict(format!(
             "objects of its previous options are still in use: {reason}"
         ))
@@ -136,29 +136,29 @@ fn transfer_ownership_to_other_services(
     for other in others {
         let mut updated = other.clone();
         if let (Some(claim), Some(other_claim)) = (&record.bridge, &mut updated.bridge)
-            && claim.made
+            && claim.created
             && claim.name == other_claim.name
             && is_first_in_list_sharing_object(others, other, claimed_bridge_name)
         {
-            (other_claim.made, other_claim.index) = (true, claim.index);
+            (other_claim.created, other_claim.index) = (true, claim.index);
             // An interface index identifies the bridge only together with the boot ID.
             updated.boot_id.clone_from(&record.boot_id);
         }
 
         if let (Some(claim), Some(other_claim)) = (&record.network, &mut updated.network)
-            && claim.made
+            && claim.created
             && claim.name == other_claim.name
             && is_first_in_list_sharing_object(others, other, claimed_network_name)
         {
-            other_claim.made = true;
+            other_claim.created = true;
         }
 
         if let (Some(claim), Some(other_claim)) = (&record.tunnel, &mut updated.tunnel)
-            && claim.made
+            && claim.created
             && claim.name == other_claim.name
             && is_first_in_list_sharing_object(others, other, claimed_tunnel_name)
         {
-            other_claim.made = true;
+            other_claim.created = true;
             other_claim.encap.clone_from(&claim.encap);
         }
 
@@ -225,7 +225,7 @@ fn release_reserved_addresses(
             Some(Some(owner)) => {
                 let AttachmentId { target, ifname, .. } = owner;
                 let message = format!("{description}, to `{ifname}` of `{target}`");
-                outcome.left.push(message);
+                outcome.handed_over.push(message);
                 fault_injection::inject_if_due("a removal")?;
             }
             freed => drop(outcome.record_removal_result(description, Ok(freed.is_some()))?),
@@ -255,8 +255,12 @@ fn release_tunnel_and_delete_if_unused(
             .is_some_and(|(tunnel, encap)| tunnel.encap != *encap);
 
     let object = NetworkBridgeOrTunnelName::Tunnel(name.clone());
-    let removal =
-        release_and_delete_if_last_user(ctx, &object, &record.into(), claim.made && !is_replaced);
+    let removal = release_and_delete_if_last_user(
+        ctx,
+        &object,
+        &record.into(),
+        claim.created && !is_replaced,
+    );
     outcome.record_removal_result(object.to_string(), removal)
 }
 
@@ -278,11 +282,17 @@ fn release_network_and_delete_if_unused(
     // gateway and exclusions to the network.
     let network = ctx.registry()?.network_record(name)?;
     let is_replaced = record.edit.is_none()
-        && network.is_some_and(|network| network.spec != claim.spec && network.kept_off.is_empty());
+        && network.is_some_and(|network| {
+            network.spec != claim.spec && network.engine_exclusions.is_empty()
+        });
 
     let object = NetworkBridgeOrTunnelName::Network(name.clone());
-    let removal =
-        release_and_delete_if_last_user(ctx, &object, &record.into(), claim.made && !is_replaced);
+    let removal = release_and_delete_if_last_user(
+        ctx,
+        &object,
+        &record.into(),
+        claim.created && !is_replaced,
+    );
     outcome.record_removal_result(object.to_string(), removal)
 }
 
@@ -306,7 +316,7 @@ fn release_bridge_and_delete_if_unused(
     // the deletion of its record.
     let lock = ctx.lock_bridge(name)?;
     let existing = super::find_claimed_bridge(ctx, claim)?;
-    if existing.is_none() && usage.is_removed_when_released_by(&record.into(), claim.made) {
+    if existing.is_none() && usage.is_removed_when_released_by(&record.into(), claim.created) {
         return bridge_record::delete(ctx, name).map(|_| true);
     }
     drop(lock);
@@ -324,9 +334,9 @@ fn release_bridge_and_delete_if_unused(
 
     let is_creator = match &existing {
         Some(existing) => is_bridge_created_by_service(ctx, record, claim, existing)?,
-        None => claim.made,
+        None => claim.created,
     };
-    if is_creator && !claim.ovs && existing.is_some_and(|existing| !existing.stays) {
+    if is_creator && !claim.ovs && existing.is_some_and(|existing| !existing.is_permanent) {
         // The bridge is not marked as permanent: `up` was killed before marking it, or an
         // attachment created it. Finish creating the bridge as `up` would.
         let config = DesiredBridgeConfig {
@@ -354,18 +364,20 @@ fn remove_unshared_bridge_addresses(
         .copied()
         .chain([record])
         .filter_map(|service| service.bridge.as_ref());
-    if !claims.any(|claim| claim.made) {
+    if !claims.any(|claim| claim.created) {
         return Ok(());
     }
 
     let requests_address = |service: &ComposeServiceRecord, ip: &ipnetwork::IpNetwork| {
-        service.asked.contains(&format!("bridge-address={ip}"))
+        service
+            .raw_options
+            .contains(&format!("bridge-address={ip}"))
     };
     let is_unshared = |ip: &ipnetwork::IpNetwork| {
         requests_address(record, ip) && !users.iter().any(|user| requests_address(user, ip))
     };
 
-    let recorded = bridge_record::find(ctx, &claim.name)?.and_then(|bridge| bridge.made);
+    let recorded = bridge_record::find(ctx, &claim.name)?.and_then(|bridge| bridge.config);
     let mut to_remove = recorded.map(|config| config.addresses).unwrap_or_default();
     to_remove.retain(|ip| !existing.addresses.contains(ip));
     to_remove.extend(&existing.addresses);

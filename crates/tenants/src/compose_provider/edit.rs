@@ -45,10 +45,10 @@ pub fn has_changed_options(
 ) -> bool {
     let is_object_option = |option: &&String| !option.starts_with("address=");
     record
-        .asked
+        .raw_options
         .iter()
         .filter(is_object_option)
-        .ne(declared.asked.iter().filter(is_object_option))
+        .ne(declared.raw_options.iter().filter(is_object_option))
 }
 
 /// Applies a service's changed options, and restores the previous options on failure. The caller
@@ -63,14 +63,14 @@ pub(super) fn apply_changed_options_or_roll_back(
     let to = &resolve_link_altnames(ctx, declared.clone())?;
     let edit = ServiceEdit {
         ctx,
-        support: updater,
+        updater,
         from,
         to,
     };
     edit.validate_object_changes(existing)?;
 
     let mut record = existing.clone();
-    record.edit = Some(declared.asked.clone());
+    record.edit = Some(declared.raw_options.clone());
     if existing.leaving {
         record.leaving = false;
         record.state = RecordState::Pending;
@@ -79,7 +79,7 @@ pub(super) fn apply_changed_options_or_roll_back(
 
     fault_injection::inject_if_due("the mark of the edit").and_then(|()| edit.apply(record)).map_err(|error| {
         let ctx = &ctx.to_uninterruptible();
-        let undo = ServiceEdit { ctx, support: updater, from: to, to: from };
+        let undo = ServiceEdit { ctx, updater, from: to, to: from };
         match undo.restore_service(existing) {
             Ok(()) => error.with_hint("the service keeps its previous options"),
             Err(undo_error) => error.with_hint(format!("the edit could not be undone ({undo_error}): run `netpipe check --repair`, or `docker compose down`")),
@@ -102,7 +102,7 @@ pub(super) fn restore_options_after_killed_edit(
     let to = &read_recorded_service_options(ctx, updater, &record)?;
     Ok(ServiceEdit {
         ctx,
-        support: updater,
+        updater,
         from,
         to,
     }
@@ -117,8 +117,8 @@ fn read_recorded_service_options(
     updater: &dyn OptionParserAndNetworkUpdater,
     record: &ComposeServiceRecord,
 ) -> Result<DeclaredNetworkResources> {
-    let mut options = resolve_link_altnames(ctx, updater.parse_options(&record.asked)?)?;
-    options.asked.clone_from(&record.asked);
+    let mut options = resolve_link_altnames(ctx, updater.parse_options(&record.raw_options)?)?;
+    options.raw_options.clone_from(&record.raw_options);
     if let Some(((name, spec), claim)) = options.network.as_mut().zip(record.network.as_ref())
         && *name == claim.name
     {
@@ -188,7 +188,7 @@ fn object_has_same_options_in_both(
 
 struct ServiceEdit<'a> {
     ctx: &'a Context,
-    support: &'a dyn OptionParserAndNetworkUpdater,
+    updater: &'a dyn OptionParserAndNetworkUpdater,
     from: &'a DeclaredNetworkResources,
     to: &'a DeclaredNetworkResources,
 }
@@ -243,7 +243,7 @@ impl ServiceEdit<'_> {
                 continue;
             }
 
-            let sibling_options = read_recorded_service_options(self.ctx, self.support, &sibling)?;
+            let sibling_options = read_recorded_service_options(self.ctx, self.updater, &sibling)?;
             let has_default_options = matches!(object, NetworkBridgeOrTunnelName::Bridge(name)
                 if declared_bridge_config(&sibling_options) == Some(DesiredBridgeConfig { compose: true, ..DesiredBridgeConfig::with_defaults(name) }));
             if !has_default_options
@@ -346,7 +346,7 @@ impl ServiceEdit<'_> {
             // `up` never changes a bridge that a command created; it only checks that the bridge
             // has what the service needs.
             _ if others == [ObjectUser::Command]
-                && record.bridge.as_ref().is_some_and(|claim| !claim.made) =>
+                && record.bridge.as_ref().is_some_and(|claim| !claim.created) =>
             {
                 true
             }
@@ -470,7 +470,7 @@ impl ServiceEdit<'_> {
             spec: spec.clone(),
             ..before.clone()
         };
-        self.support.change_network(self.ctx, name, &before, &after)
+        self.updater.change_network(self.ctx, name, &before, &after)
     }
 
     /// Runs this edit to undo a failed edit. `before` is the service's record from before the

@@ -77,7 +77,7 @@ fn undo_unfinished_operation(
     record: ComposeServiceRecord,
     declared: &DeclaredNetworkResources,
 ) -> Result<Option<ComposeServiceRecord>> {
-    if *record.edit.as_ref().unwrap_or(&record.asked) == declared.asked {
+    if *record.edit.as_ref().unwrap_or(&record.raw_options) == declared.raw_options {
         return Ok(Some(record));
     }
 
@@ -251,7 +251,7 @@ pub fn delete_stopped_service_leftovers(
     let leaving_record = down::mark_service_record_for_removal(ctx, &record)?;
     Ok(
         down::delete_unused_objects_and_record(&ctx.to_uninterruptible(), &leaving_record)?
-            .stays
+            .still_in_use
             .is_empty(),
     )
 }
@@ -277,9 +277,9 @@ pub(super) struct ObservedBridge {
     /// The bridge's interface index, or zero if it is unknown.
     pub index: u32,
     /// Whether netpipe created the bridge.
-    pub ours: bool,
+    pub is_created_by_netpipe: bool,
     /// Whether the bridge is permanent. Other bridges are removed with their last port.
-    pub stays: bool,
+    pub is_permanent: bool,
     pub addresses: Vec<ipnetwork::IpNetwork>,
     pub ports: Vec<String>,
 }
@@ -293,8 +293,8 @@ pub(super) fn find_claimed_bridge(
         return Ok(existing.map(|existing| ObservedBridge {
             // ovs-vswitchd recreates the link at each start, so the index identifies nothing.
             index: 0,
-            ours: ovs_port_owner::is_netpipe_bridge(&existing.bridge),
-            stays: existing.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK),
+            is_created_by_netpipe: ovs_port_owner::is_netpipe_bridge(&existing.bridge),
+            is_permanent: existing.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK),
             addresses: existing
                 .addresses
                 .iter()
@@ -311,9 +311,9 @@ pub(super) fn find_claimed_bridge(
     let existing = linux_bridge::find(ctx, &claim.name)?;
     Ok(existing.map(|existing| ObservedBridge {
         index: existing.link.index,
-        ours: linux_bridge::is_created_by_netpipe(&existing.link)
+        is_created_by_netpipe: linux_bridge::is_created_by_netpipe(&existing.link)
             || linux_bridge::is_half_created(ctx, &existing.link, &claim.name),
-        stays: existing.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK),
+        is_permanent: existing.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK),
         addresses: existing
             .addresses
             .iter()
@@ -339,7 +339,7 @@ pub(super) fn is_bridge_created_by_service(
     claim: &BridgeClaim,
     bridge: &ObservedBridge,
 ) -> Result<bool> {
-    if !claim.made || !bridge.ours {
+    if !claim.created || !bridge.is_created_by_netpipe {
         return Ok(false);
     }
     if claim.ovs {

@@ -24,7 +24,7 @@ use netpipe_spec::{
 #[derive(Debug)]
 pub struct ComposeUpOutcome {
     pub record: ComposeServiceRecord,
-    pub made: Vec<String>,
+    pub created: Vec<String>,
     pub changed: Vec<String>,
     pub removed: Vec<String>,
     /// The reserved addresses with their labels, in the order of the request.
@@ -46,7 +46,7 @@ pub(super) fn create_missing_network_objects(
     let mut record = restore_bridge_and_build_record(ctx, existing, project, service, declared)?;
     if let Some(existing) = existing.filter(|_| was_up) {
         // The record keeps the old options until all new objects exist.
-        record.asked.clone_from(&existing.asked);
+        record.raw_options.clone_from(&existing.raw_options);
     }
     if existing != Some(&record) {
         ctx.registry()?.upsert_record(existing, &record)?;
@@ -79,7 +79,7 @@ pub(super) fn create_objects_and_commit_edit(
     declared: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
     let mut record = ComposeServiceRecord {
-        asked: existing.asked.clone(),
+        raw_options: existing.raw_options.clone(),
         edit: existing.edit.clone(),
         ..restore_bridge_and_build_record(
             ctx,
@@ -139,7 +139,7 @@ fn restore_bridge_and_build_record(
         leaving: false,
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
-        asked: declared.asked.clone(),
+        raw_options: declared.raw_options.clone(),
         edit: None,
         bridge: None,
         network: None,
@@ -158,11 +158,11 @@ fn restore_bridge_and_build_record(
         let name = name.clone();
         let spec = spec.clone();
         let is_creator =
-            network::find(ctx, &name)?.is_none() || claim.is_some_and(|claim| claim.made);
+            network::find(ctx, &name)?.is_none() || claim.is_some_and(|claim| claim.created);
         record.network = Some(NetworkClaim {
             name,
             spec,
-            made: is_creator,
+            created: is_creator,
         });
     }
     if let Some(spec) = &declared.tunnel {
@@ -183,7 +183,8 @@ fn build_tunnel_claim(
 ) -> Result<TunnelClaim> {
     Ok(TunnelClaim {
         name: spec.name.clone(),
-        made: existing.is_some_and(|claim| claim.made) || tunnels::find(ctx, &spec.name)?.is_none(),
+        created: existing.is_some_and(|claim| claim.created)
+            || tunnels::find(ctx, &spec.name)?.is_none(),
         encap: existing.and_then(|claim| claim.encap.clone()),
     })
 }
@@ -198,7 +199,7 @@ fn restore_bridge_and_build_claim(
     // claimed as created by this service.
     let was_created_by_service = existing
         .and_then(|existing| existing.bridge.as_ref())
-        .is_some_and(|claim| claim.made);
+        .is_some_and(|claim| claim.created);
     if !was_created_by_service {
         bridge::repair::recreate_if_missing(ctx, name)?;
     }
@@ -210,12 +211,12 @@ fn restore_bridge_and_build_claim(
     let mut claim = BridgeClaim {
         name: name.clone(),
         ovs,
-        made: false,
+        created: false,
         index: 0,
     };
 
     let Some(observed) = super::find_claimed_bridge(ctx, &claim)? else {
-        claim.made = true;
+        claim.created = true;
         return Ok(claim);
     };
 
@@ -227,7 +228,8 @@ fn restore_bridge_and_build_claim(
     };
     // An automatically created bridge becomes permanent, as with `netpipe bridge add`, and then
     // counts as created by the service.
-    claim.made = is_created_by_service || (observed.ours && !observed.stays);
+    claim.created =
+        is_created_by_service || (observed.is_created_by_netpipe && !observed.is_permanent);
     Ok(claim)
 }
 
@@ -245,7 +247,7 @@ impl<'a> UpOperation<'a> {
             stored: record.clone(),
             outcome: ComposeUpOutcome {
                 record,
-                made: Vec::new(),
+                created: Vec::new(),
                 changed: Vec::new(),
                 removed: Vec::new(),
                 addresses: Vec::new(),
@@ -280,7 +282,7 @@ impl<'a> UpOperation<'a> {
         }
         if let Some((name, spec)) = &declared.network {
             if network::add(self.ctx, name, spec.clone())? {
-                self.outcome.made.push(format!("network {name}"));
+                self.outcome.created.push(format!("network {name}"));
             }
             self.check_interrupt()?;
         }
@@ -304,11 +306,11 @@ impl<'a> UpOperation<'a> {
 
         let observed = super::find_claimed_bridge(self.ctx, &claim)?;
         let others = super::list_other_active_services_on_host(self.ctx, &self.outcome.record)?;
-        let is_created_by_compose = claim.made
+        let is_created_by_compose = claim.created
             || others
                 .iter()
                 .filter_map(|other| other.bridge.as_ref())
-                .any(|other_claim| other_claim.made && other_claim.name == claim.name);
+                .any(|other_claim| other_claim.created && other_claim.name == claim.name);
         if let Some(observed) = observed.as_ref().filter(|_| !is_created_by_compose) {
             return require_bridge_has_ips_and_ports(observed, declared_bridge);
         }
@@ -316,8 +318,8 @@ impl<'a> UpOperation<'a> {
         let mut config = build_bridge_request(declared_bridge, claim.ovs)?;
         // Keep an existing bridge's MTU, because a tunnel may have lowered it.
         config.mtu.take_if(|_| observed.is_some());
-        if bridge::add(self.ctx, &config)?.made {
-            self.outcome.made.push(format!("bridge {}", claim.name));
+        if bridge::add(self.ctx, &config)?.created {
+            self.outcome.created.push(format!("bridge {}", claim.name));
         }
 
         let index =
@@ -329,10 +331,12 @@ impl<'a> UpOperation<'a> {
     }
 
     fn ensure_tunnel(&mut self, spec: &TunnelSpec) -> Result<()> {
-        let tunnels::TunnelAddOutcome { record, made } =
-            crate::guarded_host_tunnel::add_with_container_drop_rules(self.ctx, spec)?;
+        let tunnels::TunnelAddOutcome {
+            record,
+            changed: made,
+        } = crate::guarded_host_tunnel::add_with_container_drop_rules(self.ctx, spec)?;
         if made {
-            self.outcome.made.push(format!("tunnel {}", spec.name));
+            self.outcome.created.push(format!("tunnel {}", spec.name));
         }
 
         self.outcome.mtu = Some(record.mtu);
@@ -354,7 +358,7 @@ impl<'a> UpOperation<'a> {
         {
             claim.spec.clone_from(spec);
         }
-        active_record.asked.clone_from(&declared.asked);
+        active_record.raw_options.clone_from(&declared.raw_options);
 
         let registry = self.ctx.registry()?;
         loop {
@@ -373,14 +377,14 @@ impl<'a> UpOperation<'a> {
             if registry.commit_compose_record(
                 &self.stored,
                 &active_record,
-                &chosen.new,
-                &chosen.free,
+                &chosen.to_reserve,
+                &chosen.to_free,
             )? {
-                let new_addresses = chosen.new.iter();
+                let new_addresses = chosen.to_reserve.iter();
                 self.outcome
-                    .made
+                    .created
                     .extend(new_addresses.map(|(ip, _)| format!("address {ip}")));
-                self.outcome.addresses = chosen.all;
+                self.outcome.addresses = chosen.addresses;
                 self.outcome.record = active_record;
                 return Ok(());
             }
@@ -405,12 +409,13 @@ impl<'a> UpOperation<'a> {
             if let Some(claim) = leaving.bridge.as_mut().filter(|claim| claim.index != 0) {
                 // A bridge that existed before and is still automatic belongs to its attachments,
                 // so do not remove it.
-                claim.made &=
-                    super::find_claimed_bridge(&ctx, claim)?.is_none_or(|observed| observed.stays);
+                claim.created &= super::find_claimed_bridge(&ctx, claim)?
+                    .is_none_or(|observed| observed.is_permanent);
             }
             leaving.leaving = true;
             registry.roll_back_record(&leaving, Some(&leaving))?;
-            down::delete_unused_objects_and_record(&ctx, &leaving).map(|outcome| outcome.stays)
+            down::delete_unused_objects_and_record(&ctx, &leaving)
+                .map(|outcome| outcome.still_in_use)
         };
 
         match undo() {
@@ -430,10 +435,10 @@ impl<'a> UpOperation<'a> {
 #[derive(Default)]
 struct AddressSelection {
     /// All of the service's addresses with their labels, in the order of the request.
-    all: Vec<(Option<String>, IpAddr)>,
+    addresses: Vec<(Option<String>, IpAddr)>,
     /// The addresses to reserve, each with the annotation to store in its reservation.
-    new: Vec<(NetworkAndIp, String)>,
-    free: Vec<NetworkAndIp>,
+    to_reserve: Vec<(NetworkAndIp, String)>,
+    to_free: Vec<NetworkAndIp>,
 }
 
 /// Returns the addresses that `auto` must not choose: the bridge's addresses, and the service's
@@ -489,18 +494,20 @@ impl AddressSelection {
 
             if reserved_ip.is_none() {
                 let annotation = record.reservation_note(request.label.as_deref());
-                chosen.new.push((NetworkAndIp::new(name, ip), annotation));
+                chosen
+                    .to_reserve
+                    .push((NetworkAndIp::new(name, ip), annotation));
             }
             used.push(ip);
-            chosen.all.push((request.label.clone(), ip));
+            chosen.addresses.push((request.label.clone(), ip));
         }
 
         // An address whose label changed is overwritten, not freed.
-        reservations.retain(|(ip, _)| !chosen.new.iter().any(|(key, _)| key.ip == *ip));
+        reservations.retain(|(ip, _)| !chosen.to_reserve.iter().any(|(key, _)| key.ip == *ip));
         let free = reservations
             .into_iter()
             .map(|(ip, _)| NetworkAndIp::new(name, ip));
-        chosen.free = free.collect();
+        chosen.to_free = free.collect();
         Ok(chosen)
     }
 }
@@ -514,7 +521,7 @@ fn find_free_address(
     let mut other_spaces = registry.network_address_spaces(name)?;
     other_spaces.retain(|space| space != name);
     let pool = pool::AddressPool {
-        beside: &other_spaces,
+        sibling_spaces: &other_spaces,
         ..pool::AddressPool::new(name, spec, used)
     };
 

@@ -44,15 +44,17 @@ pub struct OpenAndIdleCounts {
     pub open: usize,
     pub idle: usize,
     /// Whether the client uses netpipe's discovery to find its servers.
-    pub asks: bool,
+    #[serde(rename = "asks")]
+    pub uses_discovery: bool,
 }
 
 fn is_connection_idle(connection: &AcceptedConnection) -> bool {
     let is_idle_given =
-        |awaits_response: bool| !awaits_response && connection.quiet >= IDLE_THRESHOLD;
-    connection
-        .awaits_answer
-        .map_or(connection.quiet >= UNCERTAIN_IDLE_THRESHOLD, is_idle_given)
+        |awaits_response: bool| !awaits_response && connection.idle_time >= IDLE_THRESHOLD;
+    connection.awaits_answer.map_or(
+        connection.idle_time >= UNCERTAIN_IDLE_THRESHOLD,
+        is_idle_given,
+    )
 }
 
 /// Calls `visit` for each health-tracked container on this host, with the connections that matter
@@ -71,7 +73,7 @@ fn visit_drain_relevant_tcp_sockets(
         attachment
             .listing
             .as_ref()
-            .is_some_and(|listing| listing.asks)
+            .is_some_and(|listing| listing.uses_discovery)
     });
 
     for record in ctx.registry()?.health_tracked_attachments()? {
@@ -133,7 +135,7 @@ pub(super) fn count_connections_blocking_host_drain(
                 let client = clients.entry(connection.client).or_default();
                 client.open += 1;
                 client.idle += usize::from(is_connection_idle(connection));
-                client.asks = *uses_discovery;
+                client.uses_discovery = *uses_discovery;
             }
         }
 

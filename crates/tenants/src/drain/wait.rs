@@ -38,9 +38,9 @@ pub struct HostDrainImpactOnServices {
     /// this, because clients elsewhere may reach a host that this host cannot.
     pub replaced: BTreeSet<AttachmentId>,
     /// The services whose only healthy backends are on the drained host.
-    pub unserved: Vec<ServiceId>,
+    pub services_without_backend: Vec<ServiceId>,
     /// The names of the containers that discovery lists and that have no replica on another host.
-    unlisted: BTreeSet<String>,
+    containers_without_replica: BTreeSet<String>,
 }
 
 impl HostDrainImpactOnServices {
@@ -79,7 +79,7 @@ impl HostDrainImpactOnServices {
                     .iter()
                     .any(|backend| state_of(backend) == BackendState::Healthy)
             {
-                impact.unserved.push(name.clone());
+                impact.services_without_backend.push(name.clone());
             }
             impact.backends.extend(running);
         }
@@ -107,7 +107,10 @@ impl HostDrainImpactOnServices {
             listed.partition(|(attachment, _)| attachment.owner.host == host);
         others.retain(|(attachment, _)| !catalog.drained.contains_key(&attachment.owner.host));
 
-        for (record, listing) in on_host.into_iter().filter(|(_, listing)| !listing.asks) {
+        for (record, listing) in on_host
+            .into_iter()
+            .filter(|(_, listing)| !listing.uses_discovery)
+        {
             self.awaited.insert(record.owner.clone());
             let mut same_network = others
                 .iter()
@@ -115,18 +118,18 @@ impl HostDrainImpactOnServices {
             if same_network.any(|(_, other)| other.container.is_replica_of(&listing.container)) {
                 self.replaced.insert(record.owner.clone())
             } else {
-                self.unlisted
+                self.containers_without_replica
                     .insert(escape_and_truncate(&listing.container.name))
             };
         }
     }
 
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let container_warning = (!self.unlisted.is_empty()).then(|| {
-            let names = format_truncated_list(self.unlisted.iter().map(|name| format!("`{name}`")));
+        let container_warning = (!self.containers_without_replica.is_empty()).then(|| {
+            let names = format_truncated_list(self.containers_without_replica.iter().map(|name| format!("`{name}`")));
             format!("discovery no longer lists these containers, which have no ready replica on another host: {names}")
         });
-        let service_warnings = self.unserved.iter().map(|(tenant, service)| {
+        let service_warnings = self.services_without_backend.iter().map(|(tenant, service)| {
             format!(
                 "service `{service}` of tenant `{tenant}` has no healthy backend on another host, so it refuses \
                  new connections"
@@ -202,7 +205,7 @@ impl ConnectionsLeftOnDrainedHost {
                 });
 
                 let open = client.open;
-                let reason = match (client.idle == open, client.asks) {
+                let reason = match (client.idle == open, client.uses_discovery) {
                     (true, _) => "idle, and kept for reuse; shorten that client's keep-alive time",
                     (_, true) => "a request is running or has just ended; raise --timeout",
                     _ => "in use; if that client is a proxy, point it at `tasks.SERVICE`",

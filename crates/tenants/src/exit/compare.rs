@@ -75,7 +75,7 @@ pub(crate) fn read_host_routing_state(
         links: exit_links,
         addresses,
         routes,
-        usual: default_links,
+        default_links,
     };
     Ok((state, exit_routes))
 }
@@ -97,9 +97,9 @@ pub fn read_and_resolve_exits(
 pub(crate) struct ExitPlan {
     /// The changes to the exit nftables table, which must be applied before anything enables
     /// forwarding.
-    pub guards: Vec<PlannedChange>,
+    pub table_changes: Vec<PlannedChange>,
     /// The sysctls that must be set to 1, each with the link to which it belongs.
-    pub switches: BTreeMap<String, IfName>,
+    pub sysctls: BTreeMap<String, IfName>,
     pub routing: Vec<PlannedChange>,
 }
 
@@ -145,8 +145,8 @@ pub(crate) fn plan_exit_changes(
     let mut routing = plan_exit_route_changes(&exits, &routes);
     routing.extend(plan_exit_ip_rule_changes(ctx, &exits)?);
     Ok(ExitPlan {
-        guards: change.into_iter().chain(flow_deletion).collect(),
-        switches: egress_links
+        table_changes: change.into_iter().chain(flow_deletion).collect(),
+        sysctls: egress_links
             .map(|egress| src_valid_mark_sysctl(&egress.link))
             .collect(),
         routing,
@@ -184,10 +184,10 @@ fn plan_stale_flow_deletion(
         numbers.filter(|number| changed.contains(names::host_uplink_ifname(*number).as_str()))
     {
         for address in
-            IpFamily::ALL.map(|family| managed_networks.uplinks.tenant_address(number, family))
+            IpFamily::ALL.map(|family| managed_networks.snat_range.tenant_address(number, family))
         {
             let exit = exits.iter().find(|exit| exit.address == address);
-            let source = exit.and_then(|exit| Some(exit.way.as_ref().ok()?.source));
+            let source = exit.and_then(|exit| Some(exit.egress_path.as_ref().ok()?.source));
             sources.insert(address, source);
             sources.extend(
                 tenant_snat_range::private_to_link_local(address)
@@ -197,8 +197,11 @@ fn plan_stale_flow_deletion(
     }
 
     (!sources.is_empty()).then(|| {
-        routing_step_to_planned_change(String::new(), TenantExitRoutingStep::Forget(sources))
-            .without_description()
+        routing_step_to_planned_change(
+            String::new(),
+            TenantExitRoutingStep::DeleteConnections(sources),
+        )
+        .without_description()
     })
 }
 

@@ -14,14 +14,14 @@ use netpipe_sys::route::Route;
 
 #[derive(Debug)]
 pub struct ExitFault {
-    pub what: String,
+    pub message: String,
     pub hint: String,
 }
 
 impl ExitFault {
     /// Formats the fault and its hint as one warning.
     pub fn format_warning(&self) -> String {
-        format!("{}; {}", self.what, self.hint)
+        format!("{}; {}", self.message, self.hint)
     }
 
     /// Returns the fault of an exit in one IP family, or `None` if the exit works.
@@ -31,7 +31,7 @@ impl ExitFault {
         let no_access = format!("tenant `{tenant}` has no outbound access over {family}");
         let set_exit_command = format!("netpipe tenant set {tenant} --exit");
 
-        let (message, hint) = match (&exit.way, exit.required_egress_link()) {
+        let (message, hint) = match (&exit.egress_path, exit.required_egress_link()) {
             (Err(reason), _) => {
                 let hint = match reason {
                     ExitUnavailable::NoLink(_) => {
@@ -43,7 +43,7 @@ impl ExitFault {
                     ExitUnavailable::NoAddressOn(_) => {
                         format!("give it one if the tenant needs {family}")
                     }
-                    ExitUnavailable::NotNamed | ExitUnavailable::NotHeld => {
+                    ExitUnavailable::NoAddressOfFamily | ExitUnavailable::AddressNotOnHost => {
                         format!(
                             "add an address of this host to the exit: {set_exit_command} {},ADDRESS",
                             exit.exit
@@ -68,10 +68,7 @@ impl ExitFault {
             ),
             _ => return None,
         };
-        Some(Self {
-            what: message,
-            hint,
-        })
+        Some(Self { message, hint })
     }
 }
 
@@ -80,7 +77,7 @@ impl ExitFault {
 pub struct ExitStatusReport {
     pub tenant: TenantName,
     /// A description of the source address and link, for each IP family in which the exit works.
-    pub ways: Vec<String>,
+    pub egress_paths: Vec<String>,
     pub faults: Vec<ExitFault>,
     /// A fault if the exit reaches none of the host's DNS servers, so that only containers with
     /// their own DNS servers can resolve external names.
@@ -118,13 +115,13 @@ pub fn diagnose_exits_on_this_host(
                 .map(|egress| format!(" by `{}`", egress.link));
             Some(format!(
                 "as {}{}",
-                exit.way.as_ref().ok()?.source,
+                exit.egress_path.as_ref().ok()?.source,
                 link_suffix.unwrap_or_default()
             ))
         };
         reports.push(ExitStatusReport {
             tenant: tenant.clone(),
-            ways: tenant_exits.iter().filter_map(describe_path).collect(),
+            egress_paths: tenant_exits.iter().filter_map(describe_path).collect(),
             faults: tenant_exits
                 .iter()
                 .copied()
@@ -147,7 +144,7 @@ fn detect_unreachable_dns_servers(
     exits: &[&ResolvedExit],
     servers: &[SocketAddr],
 ) -> Option<ExitFault> {
-    let tenant = &exits.iter().find(|exit| exit.way.is_ok())?.tenant;
+    let tenant = &exits.iter().find(|exit| exit.egress_path.is_ok())?.tenant;
     let may_reach = |server: &SocketAddr, exit: &ResolvedExit| {
         let is_direct_route = |route: &Route| {
             !route.is_default()
@@ -155,7 +152,7 @@ fn detect_unreachable_dns_servers(
                 && route.destination.contains(server.ip())
         };
         let is_on_link = state.routes.iter().any(is_direct_route);
-        exit.way.is_ok()
+        exit.egress_path.is_ok()
             && exit.address.is_ipv6() == server.is_ipv6()
             && exit.required_egress_link().is_none_or(|egress| {
                 let uses_exit_link = |route: &&Route| {
@@ -188,7 +185,7 @@ fn detect_unreachable_dns_servers(
         ),
     };
     Some(ExitFault {
-        what: format!("tenant `{tenant}` may be unable to resolve external DNS names: {reason}"),
+        message: format!("tenant `{tenant}` may be unable to resolve external DNS names: {reason}"),
         hint: "give its containers a server that the exit reaches: docker run --dns ADDRESS".into(),
     })
 }

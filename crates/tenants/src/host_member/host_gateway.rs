@@ -202,7 +202,7 @@ fn build_host_gateway_dnat_table(
 
     let mut table = build_table(TABLE_NAME, ctx.store_id()?, Vec::new());
     let mut addresses = find_docker_host_gateway_ips(ctx)?;
-    for (_, spec) in tenant.served.networks_of_tenant(tenant.name) {
+    for (_, spec) in tenant.managed_networks.networks_of_tenant(tenant.name) {
         addresses.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
         addresses.extend(&spec.gateways);
     }

@@ -78,7 +78,8 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
     let mut netns_changes = diff.plan_global_sysctls();
     netns_changes.extend(diff.plan_tunnel_changes(&hub.tunnels, &hub_state));
     if overlay.transport == FabricTransport::Wireguard {
-        let netns_with_link = netns.filter(|_| !diff.new.contains(&names::wireguard_ifname()));
+        let netns_with_link =
+            netns.filter(|_| !diff.recreated_links.contains(&names::wireguard_ifname()));
         netns_changes.extend(wireguard_sync::plan_wireguard_change(
             ctx,
             &overlay,

@@ -196,6 +196,6 @@ fn outer_tunnel_spec(
         encap,
         mac: None,
         mtu: gre_or_wireguard_mtu(overlay, overlay.mtu),
-        below: None,
+        underlay_netns: None,
     }
 }

@@ -61,7 +61,7 @@ pub fn choose_relay_between_hosts<'h>(
     relays: &[&'h NodeAndVtepRecords],
 ) -> Option<&'h NodeAndVtepRecords> {
     let reaches = |host: &NodeAndVtepRecords, target: &NodeAndVtepRecords| {
-        host.1.hears.contains(&target.0.number)
+        host.1.reachable_hosts.contains(&target.0.number)
     };
     if !may_need_relay(&a.1, &b.1) || reaches(a, b) && reaches(b, a) {
         return None;

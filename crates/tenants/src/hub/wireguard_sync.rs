@@ -148,8 +148,8 @@ pub(crate) fn plan_wireguard_change(
     let step = RouterStep::SetWireguard {
         key_file,
         port,
-        gone: removed_peers,
-        new: changed_peers,
+        removed_peers,
+        new_peers: changed_peers,
     };
     let step_netns = HostOrRouterNetns::Router(hub.netns.clone());
     Ok(Some(PlannedChange::from_step(

@@ -28,7 +28,7 @@ pub struct ContainerAddressRequest<'a> {
     networks: Vec<(NetworkName, NetworkSpec)>,
     spaces: Vec<NetworkName>,
     /// The host's link on the network's segment, or `None` if the host has no link there.
-    near: Option<Link>,
+    host_link: Option<Link>,
 }
 
 impl<'a> ContainerAddressRequest<'a> {
@@ -81,14 +81,14 @@ impl<'a> ContainerAddressRequest<'a> {
             note,
             networks,
             spaces,
-            near: host_link,
+            host_link,
         })
     }
 
     fn to_address_request<'w>(&'w self, ips: &'w [IpAddr]) -> AddressConflictQuery<'w> {
         AddressConflictQuery {
             networks: &self.networks,
-            near: self.near.as_ref(),
+            segment_link: self.host_link.as_ref(),
             ..AddressConflictQuery::new(
                 AddressRequesterKind::Container(self.note),
                 ips,
@@ -134,7 +134,7 @@ impl<'a> ContainerAddressRequest<'a> {
 
         // Check no address spaces: the store has already reserved the address for this container.
         let query = AddressConflictQuery {
-            spaces: &[],
+            address_spaces: &[],
             ..self.to_address_request(&ips)
         };
         address::reclaim_check_and_queue_probes(self.ctx, &mut host, &query)?;
@@ -146,11 +146,11 @@ impl<'a> ContainerAddressRequest<'a> {
         host: &mut NetlinkSocket,
         query: &AddressConflictQuery<'_>,
     ) -> Result<()> {
-        match &self.near {
+        match &self.host_link {
             Some(link) if neighbour_probe::may_reach_unrecorded_hosts(self.ctx, host, link)? => {
                 let probe_links = std::slice::from_ref(link);
                 let probe_query = AddressConflictQuery {
-                    asked_by: probe_links,
+                    probe_links,
                     ..*query
                 };
                 address::reclaim_probe_and_check_free(self.ctx, host, &probe_query)
@@ -191,7 +191,7 @@ impl<'a> ContainerAddressRequest<'a> {
         let mut lost_races = 0;
         for _ in 0..MAX_CAS_ATTEMPTS {
             let pool = AddressPool {
-                beside: &other_spaces,
+                sibling_spaces: &other_spaces,
                 from_top: ctx.records.is_awaiting_hosts_after_restore()?,
                 ..AddressPool::new(self.name, self.spec, &used)
             };

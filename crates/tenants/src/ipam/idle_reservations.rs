@@ -16,7 +16,7 @@ use netpipe_spec::{NetworkName, escape_and_truncate};
 /// can be restored.
 pub(super) struct ReleasedReservationsUndoLog<'c> {
     ctx: &'c Context,
-    all: RefCell<Vec<(NetworkName, IpAddr, String)>>,
+    reservations: RefCell<Vec<(NetworkName, IpAddr, String)>>,
     services: RefCell<Vec<(ServiceId, ServiceRecord)>>,
 }
 
@@ -29,7 +29,7 @@ pub(super) fn with_reservation_rollback<T>(
     let (reservations, services) = Default::default();
     let undo_log = ReleasedReservationsUndoLog {
         ctx,
-        all: reservations,
+        reservations,
         services,
     };
     change(&undo_log).map_err(|error| match undo_log.restore() {
@@ -61,7 +61,7 @@ impl ReleasedReservationsUndoLog<'_> {
             for (name, ip, record) in used.filter(|(_, ip, _)| is_lost(*ip)) {
                 let note = record.note.unwrap_or_default();
                 match ReservationNote::from(note.as_str()) {
-                    ReservationNote::Docker(host, container) if container.uses => {
+                    ReservationNote::Docker(host, container) if container.in_use => {
                         let other_host = Some(host).filter(|host| *host != self.ctx.host);
                         let error = container_running_error(&name, ip, &container, other_host);
                         return Err(registry.add_offline_host_hints(&name, error));
@@ -82,7 +82,7 @@ impl ReleasedReservationsUndoLog<'_> {
         self.remove_affected_services(names, is_lost)?;
         for (name, ip, note) in idle {
             if registry.free_reservation_with_note(&name, ip, &note)? {
-                self.all.borrow_mut().push((name, ip, note));
+                self.reservations.borrow_mut().push((name, ip, note));
             }
         }
         Ok(())
@@ -120,7 +120,7 @@ impl ReleasedReservationsUndoLog<'_> {
     }
 
     fn restore(self) -> Result<()> {
-        let reservations = self.all.into_inner();
+        let reservations = self.reservations.into_inner();
         let services = self.services.into_inner();
         if reservations.is_empty() && services.is_empty() {
             return Ok(());

@@ -47,7 +47,7 @@ pub fn add_on_behalf_of_engine(
         segment: None,
         max_connections: None,
         users: users.iter().map(ToString::to_string).collect(),
-        kept_off: Vec::new(),
+        engine_exclusions: Vec::new(),
         compose: false,
         topology: ctx.origin.topology_name().cloned(),
         sharing: Default::default(),
@@ -69,7 +69,7 @@ pub fn add_on_behalf_of_engine(
         validate,
         &|_| Ok(()),
     )? {
-        NetworkWriteOutcome::Found(specs) => *specs,
+        NetworkWriteOutcome::AlreadyExists(specs) => *specs,
         NetworkWriteOutcome::Written(spec) => {
             let spec = *spec;
             sync_cdi_and_warn_of_network_problems(ctx, name, &spec, users.is_empty());
@@ -542,7 +542,7 @@ pub(super) fn write_address_reservation(
     Err(AddressConflict {
         network,
         ip,
-        held,
+        existing: held,
         host: ctx.host.clone(),
     }
     .into())
@@ -556,7 +556,7 @@ pub fn release_reserved_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -
         return Ok(true);
     }
     match registry.find_owner_on_segment(name, ip)? {
-        Some((space, address_record)) if address_record.holder.is_some() => Err(registry
+        Some((space, address_record)) if address_record.host_link.is_some() => Err(registry
             .build_address_conflict(address_record, &space, ip)
             .into()),
         _ => Ok(false),
@@ -588,14 +588,13 @@ pub fn list_allocated_addresses(
             .map(move |address_record| (space.clone(), ip, address_record))
     });
     for (space, ip, address_record) in per_owner {
-        let Some(host_link) = &address_record.holder else {
+        let Some(host_link) = &address_record.host_link else {
             // An address that belongs to another network is listed under that network.
-            allocated.extend(
-                address_record
-                    .of
-                    .is_none()
-                    .then_some((space, ip, address_record)),
-            );
+            allocated.extend(address_record.actual_network.is_none().then_some((
+                space,
+                ip,
+                address_record,
+            )));
             continue;
         };
 

@@ -23,7 +23,7 @@ pub(super) enum NetworkWriteOutcome {
     Written(Box<NetworkSpec>),
     /// Nothing was written, because the network already exists. Holds the existing spec and the
     /// spec that the request resolved to.
-    Found(Box<(NetworkSpec, NetworkSpec)>),
+    AlreadyExists(Box<(NetworkSpec, NetworkSpec)>),
 }
 
 /// Resolves `request` to a spec, and writes it in `record` in place of `before`. The transaction
@@ -54,7 +54,7 @@ pub(super) fn store_network_and_converge_host(
         match &existing {
             _ if existing.as_ref() == before || existing == before_with_exit => {}
             Some(existing) if before.is_none() => {
-                return Ok(NetworkWriteOutcome::Found(Box::new((
+                return Ok(NetworkWriteOutcome::AlreadyExists(Box::new((
                     existing.spec.clone(),
                     spec,
                 ))));

@@ -313,7 +313,7 @@ fn reject_subnet_change_of_docker_pool(
     new: &NetworkSpec,
 ) -> Result<()> {
     let Some(subnet) = before
-        .kept_off
+        .engine_exclusions
         .iter()
         .filter_map(|excluded| find_containing_subnet(&before.spec.subnets, excluded.ip))
         .find(|subnet| !new.subnets.contains(subnet))

@@ -121,7 +121,7 @@ pub fn set_connection_limit(ctx: &Context, name: &TenantName, limit: Option<u32>
         network_records::require_net_admin()?;
         let previous_limit = write_connection_limit(ctx, name, limit)?;
         let component = ConvergeComponentId::Router(name.clone());
-        let Err(error) = crate::converge(ctx, ConvergeScope::Part(&component)) else {
+        let Err(error) = crate::converge(ctx, ConvergeScope::Component(&component)) else {
             crate::lagging_hosts::wait_and_warn_of_lagging_hosts(ctx, name);
             return Ok(());
         };
@@ -129,7 +129,7 @@ pub fn set_connection_limit(ctx: &Context, name: &TenantName, limit: Option<u32>
         let ctx = ctx.to_uninterruptible();
         write_connection_limit(&ctx, name, previous_limit)?;
         // Ignore a second failure: a router that cannot be converged still has the earlier limit.
-        let _ = crate::converge(&ctx, ConvergeScope::Part(&component));
+        let _ = crate::converge(&ctx, ConvergeScope::Component(&component));
         Err(error.with_hint("the limit has not changed"))
     })
 }

@@ -25,7 +25,7 @@ pub struct ManagedNetworks {
     pub tenants: BTreeMap<TenantName, u16>,
     /// The networks created for CNI's `ipMasq`. Other machines may route into them, as Kubernetes
     /// nodes do, but tenants may not.
-    pub open: BTreeSet<NetworkName>,
+    pub routable_from_outside: BTreeSet<NetworkName>,
     /// The segment number of each layer 2 network within its tenant.
     pub segments: BTreeMap<NetworkName, u8>,
     /// This host's overlay configuration. `None` if the host is in no fabric.
@@ -35,9 +35,9 @@ pub struct ManagedNetworks {
     /// The exit of each tenant that has an exit.
     pub exits: BTreeMap<TenantName, TenantExitSelector>,
     /// The capacity of the host's conntrack table. `None` if it is unknown or there are no tenants.
-    pub table_size: Option<u32>,
+    pub conntrack_size: Option<u32>,
     /// The address range from which tenants' packets appear to come when they reach the host.
-    pub uplinks: TenantSnatRange,
+    pub snat_range: TenantSnatRange,
     /// The conntrack helpers that are loaded on the host. A connection needs its helper in both NAT
     /// steps, in the router and on the host.
     pub helpers: Vec<ConntrackHelper>,
@@ -46,13 +46,16 @@ pub struct ManagedNetworks {
 /// A tenant's name, together with all managed networks.
 #[derive(Clone, Copy)]
 pub struct TenantNameAndManagedNetworks<'s> {
-    pub served: &'s ManagedNetworks,
+    pub managed_networks: &'s ManagedNetworks,
     pub name: &'s TenantName,
 }
 
 impl ManagedNetworks {
     pub fn for_tenant<'s>(&'s self, name: &'s TenantName) -> TenantNameAndManagedNetworks<'s> {
-        TenantNameAndManagedNetworks { served: self, name }
+        TenantNameAndManagedNetworks {
+            managed_networks: self,
+            name,
+        }
     }
 
     /// Returns the number of the network's tenant, or `None` if the network has no tenant.
@@ -66,7 +69,7 @@ impl ManagedNetworks {
         let mut managed = Self::default();
         for (name, record) in records {
             if record.is_for_cni() {
-                managed.open.insert(name.clone());
+                managed.routable_from_outside.insert(name.clone());
             }
             if let Some(number @ 1..=names::MAX_SEGMENTS_PER_TENANT) = record.segment {
                 managed.segments.insert(name.clone(), number);

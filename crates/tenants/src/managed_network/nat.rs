@@ -23,7 +23,7 @@ pub struct HostNatConfig {
     pub sources: BTreeSet<(String, IpNetwork)>,
     /// The masqueraded subnets that accept connections routed from other machines, not only those
     /// to published ports.
-    pub open: BTreeSet<IpNetwork>,
+    pub routable_from_outside: BTreeSet<IpNetwork>,
     /// The tenants' subnets that are on a bridge of the host, each with that bridge.
     pub bridged: BTreeSet<(IfName, IpNetwork)>,
     /// The inputs for limiting tenants' connection rates. `None` if there are no tenants, or the
@@ -41,8 +41,11 @@ impl ManagedNetworks {
                     let gateways =
                         gateway_addresses(spec).map(|ip| (name.clone(), bridge.clone(), ip));
                     nat.gateways.extend(gateways);
-                    nat.open
-                        .extend(subnets.clone().filter(|_| self.open.contains(name)));
+                    nat.routable_from_outside.extend(
+                        subnets
+                            .clone()
+                            .filter(|_| self.routable_from_outside.contains(name)),
+                    );
                     nat.sources
                         .extend(subnets.map(|subnet| (bridge.to_string(), subnet)));
                     continue;
@@ -54,14 +57,14 @@ impl ManagedNetworks {
             }
             if spec.has_outbound_nat() {
                 nat.sources.extend(subnets.map(|subnet| {
-                    let range = self.uplinks.subnet(IpFamily::from_ip(subnet.ip()));
+                    let range = self.snat_range.subnet(IpFamily::from_ip(subnet.ip()));
                     (names::UPLINK_IFNAME_PATTERN.to_owned(), range)
                 }));
             }
         }
 
         if let Some(size) = self
-            .table_size
+            .conntrack_size
             .filter(|size| ConntrackSizeAndTenantShares::default_tenant_burst(*size) > 0)
         {
             let larger_limits = self.tenants.iter().filter_map(|(name, number)| {
@@ -72,7 +75,7 @@ impl ManagedNetworks {
             let larger_limits = larger_limits.collect();
             nat.rates = Some(ConntrackSizeAndTenantShares {
                 size,
-                larger: larger_limits,
+                larger_limits,
             });
         }
         nat

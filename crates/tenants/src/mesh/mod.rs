@@ -101,7 +101,7 @@ fn merge_awaited_hosts_drop_own_entries(
     let hosts = &mut mesh.hosts.0;
     hosts.retain(|name, (node, _)| name == own_host || !removed.0.contains_key(&node.key));
 
-    for locations in mesh.places.values_mut() {
+    for locations in mesh.locations.values_mut() {
         locations.retain(|_, host| host != own_host);
     }
     for members in mesh.members.values_mut() {
@@ -204,7 +204,7 @@ fn read_from_store_or_cache(
     for name in networks {
         let entries = kv.get_prefix(&keys::network_addresses_prefix(name))?;
         let entries = entries.iter().map(|entry| (&entry.key[..], &entry.value));
-        mesh.places.insert(
+        mesh.locations.insert(
             (*name).clone(),
             decode_address_locations(&ctx.host, entries),
         );
@@ -343,7 +343,7 @@ impl UndecodedMesh {
         };
 
         for (name, entries) in self.addresses {
-            mesh.places.insert(
+            mesh.locations.insert(
                 name,
                 decode_address_locations(own_host, iter_key_values(&entries)),
             );

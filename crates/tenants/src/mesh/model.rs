@@ -18,7 +18,8 @@ use netpipe_sys::route::static_route::StaticRoute;
 pub struct Mesh {
     pub hosts: FabricHosts,
     /// For each network, the name of the host that has each address.
-    pub places: BTreeMap<NetworkName, BTreeMap<IpAddr, String>>,
+    #[serde(rename = "places")]
+    pub locations: BTreeMap<NetworkName, BTreeMap<IpAddr, String>>,
     /// The names of the other hosts' containers, by tenant and address. Empty unless the mesh was
     /// read for access lists.
     #[serde(default)]
@@ -60,7 +61,7 @@ impl Mesh {
         overlay: &'m LocalOverlayConfig,
         network: &NetworkName,
     ) -> impl Iterator<Item = StaticRoute<IfName>> + use<'m> {
-        let locations = self.places.get(network).into_iter().flatten();
+        let locations = self.locations.get(network).into_iter().flatten();
         locations.filter_map(|(ip, host)| {
             Some(overlay.remote_container_route(*ip, self.hosts.0.get(host)?))
         })

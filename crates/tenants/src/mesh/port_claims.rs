@@ -229,7 +229,7 @@ pub fn delete_unused_claims(ctx: &Context) -> Result<FabricPortClaims> {
 
         // Remove nothing if a record is unreadable: it may be a backend that needs one of the
         // ports.
-        if unused.is_empty() || !publishers.broken.is_empty() {
+        if unused.is_empty() || !publishers.unreadable.is_empty() {
             break;
         }
         if registry.replace_port_claims(revision, &claims.difference(&unused))? {

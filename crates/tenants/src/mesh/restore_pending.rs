@@ -102,7 +102,7 @@ impl HostsPendingRepublish {
 
         let Mesh {
             hosts,
-            places,
+            locations: places,
             members,
             services,
         } = &mut self.mesh;
@@ -142,8 +142,8 @@ impl HostsPendingRepublish {
             stored.or_insert_with(|| records.clone()).1 = records.1.clone();
         }
 
-        for (network, before) in &self.mesh.places {
-            let locations = mesh.places.entry(network.clone()).or_default();
+        for (network, before) in &self.mesh.locations {
+            let locations = mesh.locations.entry(network.clone()).or_default();
             for (ip, host) in before {
                 if locations
                     .get(ip)
@@ -205,7 +205,7 @@ mod tests {
         let location = |(last, host): &(u8, u16)| ([10, 0, 0, *last].into(), format!("h{host}"));
         Mesh {
             hosts: FabricHosts(hosts.iter().map(host).collect()),
-            places: [(
+            locations: [(
                 "shop".parse().unwrap(),
                 locations.iter().map(location).collect(),
             )]

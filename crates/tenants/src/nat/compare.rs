@@ -123,7 +123,7 @@ pub(crate) fn plan_nat_changes(
     } else {
         exit::compare::plan_exit_changes(ctx, managed_networks, &nat, full_comparison)?
     };
-    sysctls.extend(exits.switches);
+    sysctls.extend(exits.sysctls);
     sysctls.retain(|_, link| !failed_bridges.contains(link));
 
     other_changes.extend(forwarding::plan_sysctl_changes(
@@ -163,7 +163,7 @@ pub(crate) fn plan_nat_changes(
 
     // Apply the nftables tables first, because they filter the traffic that the other changes let
     // through.
-    let mut changes = exits.guards;
+    let mut changes = exits.table_changes;
     if is_needed {
         let bridges = match existing.as_ref().filter(|_| !full_comparison) {
             Some(existing) => EngineBridgeFilter::from_nft_table(existing),
@@ -189,11 +189,11 @@ pub(crate) fn plan_nat_changes(
     changes.extend(other_changes);
 
     let keeps_undo_state =
-        is_needed || !undo_state.switches.is_empty() || !undo_state.ipv6.is_empty();
+        is_needed || !undo_state.enabled_sysctls.is_empty() || !undo_state.ipv6.is_empty();
     let nat_undo_states = [before, keeps_undo_state.then_some(undo_state)];
     Ok(ConvergePlan {
         changes,
-        lent: nat_undo_states,
+        nat_undo_states,
     })
 }
 
@@ -277,7 +277,7 @@ pub(crate) fn plan_published_port_changes(
     let table_change = plan_nat_table_change(&nat, existing, table);
     Ok(ConvergePlan {
         changes: table_change.into_iter().chain(sysctl_changes).collect(),
-        lent: [before, Some(undo_state)],
+        nat_undo_states: [before, Some(undo_state)],
     })
 }
 

@@ -126,13 +126,13 @@ pub(crate) fn plan_sysctl_changes(
 
     for (key, link) in needed {
         if route_sysctls.get(key) == Some(&true) {
-            undo_state.switches.insert(key.clone(), link.clone());
+            undo_state.enabled_sysctls.insert(key.clone(), link.clone());
         }
         // A bridge that does not exist yet will get the default value.
         let value = sysctl::get(key)
             .or_else(|| sysctl::get(&key.replace(&format!("/{link}/"), "/default/")));
         if value.is_some_and(|value| value == "0") {
-            undo_state.switches.insert(key.clone(), link.clone());
+            undo_state.enabled_sysctls.insert(key.clone(), link.clone());
             changes.push(plan_sysctl_enable(key));
         }
     }
@@ -140,7 +140,7 @@ pub(crate) fn plan_sysctl_changes(
     let is_obsolete = |key: &String, _: &mut IfName| {
         may_turn_off(key) && !needed.contains_key(key) && !route_sysctls.contains_key(key)
     };
-    for (key, _) in undo_state.switches.extract_if(.., is_obsolete) {
+    for (key, _) in undo_state.enabled_sysctls.extract_if(.., is_obsolete) {
         let is_forced_by_global = key.starts_with("net/ipv4/")
             && key.ends_with("forwarding")
             && !is_sysctl_off(global_sysctl_key(false));
@@ -187,7 +187,7 @@ pub(crate) fn find_links_forwarding_only_for_nat(
 ) -> Result<LinksForwardingOnlyForNat> {
     let mut nat_only = LinksForwardingOnlyForNat::default();
     let route_sysctls = direct_route::list_forwarding_sysctls(ctx)?;
-    for (key, link) in &undo_state.switches {
+    for (key, link) in &undo_state.enabled_sysctls {
         if key.ends_with("forwarding")
             && !nat.has_gateway_on_bridge(link)
             && !route_sysctls.contains_key(key)
@@ -252,7 +252,7 @@ pub(crate) fn plan_global_ipv6_forwarding(
         links: &links,
         addresses: &addresses,
         bridges: &[],
-        get: &sysctl::get,
+        read_sysctl: &sysctl::get,
     };
 
     if turns_on {

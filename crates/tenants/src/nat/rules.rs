@@ -201,7 +201,7 @@ impl HostNatConfig {
                 let to = match_ifname(Destination, bridge);
                 rule!(comment => from, to, Within(Destination, subnet), verdict)
             };
-            if self.open.contains(&subnet) {
+            if self.routable_from_outside.contains(&subnet) {
                 rules.push(inbound_rule(
                     "no way in",
                     match_ifname(Source, UPLINK_IFNAME_PATTERN),

@@ -44,7 +44,7 @@ pub(crate) fn choose_and_store_range(
         return Ok(false);
     }
 
-    managed_networks.uplinks = choose_tenant_snat_range(ctx, managed_networks)?;
+    managed_networks.snat_range = choose_tenant_snat_range(ctx, managed_networks)?;
     // Existing tenants already have traffic, so add the routes and accept rules for their new
     // addresses before any table uses those addresses.
     if nat_undo::state_file_exists(ctx) {
@@ -55,7 +55,7 @@ pub(crate) fn choose_and_store_range(
         ConvergePlan::from(changes).apply(ctx, None)?;
     }
 
-    tenant_snat_range::save(ctx, managed_networks.uplinks)?;
+    tenant_snat_range::save(ctx, managed_networks.snat_range)?;
     Ok(true)
 }
 
@@ -126,13 +126,13 @@ fn choose_tenant_snat_range(
     // Simulate the firewall for both ranges: a rule may accept the link-local range as part of a
     // wider subnet, or through a set.
     let mut count_blocking_rules = |range| {
-        managed_networks.uplinks = range;
+        managed_networks.snat_range = range;
         let mut collector = FirewallBlockerCollector::new(ctx).ok()?;
         for name in managed_networks.networks.keys() {
             crate::firewall_check::check_outbound_access(&mut collector, managed_networks, name)
                 .ok()?;
         }
-        Some(collector.found.len())
+        Some(collector.blockers.len())
     };
     let private_is_blocked = nat_undo::state_file_exists(ctx)
         && count_blocking_rules(private) > count_blocking_rules(link_local);
@@ -185,7 +185,7 @@ pub(crate) fn plan_missing_routes_to_snat_ips(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
 ) -> Result<Vec<PlannedChange>> {
-    if !managed_networks.uplinks.is_private() {
+    if !managed_networks.snat_range.is_private() {
         return Ok(Vec::new());
     }
 
@@ -202,7 +202,7 @@ pub(crate) fn plan_missing_routes_to_snat_ips(
         let [host_address, _] = names::uplink_address_pair(number, IpFamily::V4);
         let is_missing = |object: &NetnsConfigObject| matches!(object, NetnsConfigObject::Route(route) if !existing.contains(&route.to));
         if let Some(route) = managed_networks
-            .uplinks
+            .snat_range
             .host_route_to_tenant(number)
             .filter(is_missing)
             && let Some(index) = link_by_address.get(&host_address)

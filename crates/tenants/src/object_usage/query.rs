@@ -72,16 +72,16 @@ impl From<&ComposeServiceRecord> for ObjectUser {
 /// of other hosts only for a network.
 pub struct ObjectUsageReader<'a> {
     ctx: &'a Context,
-    of_this_host: Option<ComposeAndDockerRecords>,
-    pub(crate) of_all_hosts: Option<ComposeAndDockerRecords>,
+    local_records: Option<ComposeAndDockerRecords>,
+    pub(crate) all_hosts_records: Option<ComposeAndDockerRecords>,
 }
 
 impl<'a> ObjectUsageReader<'a> {
     pub fn new(ctx: &'a Context) -> Self {
         Self {
             ctx,
-            of_this_host: None,
-            of_all_hosts: None,
+            local_records: None,
+            all_hosts_records: None,
         }
     }
 
@@ -165,8 +165,8 @@ impl<'a> ObjectUsageReader<'a> {
         object: &NetworkBridgeOrTunnelName,
     ) -> Result<&ComposeAndDockerRecords> {
         let (cached, host) = match object {
-            NetworkBridgeOrTunnelName::Network(_) => (&mut self.of_all_hosts, None),
-            _ => (&mut self.of_this_host, Some(self.ctx.host.as_str())),
+            NetworkBridgeOrTunnelName::Network(_) => (&mut self.all_hosts_records, None),
+            _ => (&mut self.local_records, Some(self.ctx.host.as_str())),
         };
         Ok(match cached {
             Some(records) => records,
@@ -183,19 +183,19 @@ pub fn network_objects_of_compose_service(
     let tunnel = record.tunnel.iter().map(|claim| {
         (
             NetworkBridgeOrTunnelName::Tunnel(claim.name.clone()),
-            claim.made,
+            claim.created,
         )
     });
     let network = record.network.iter().map(|claim| {
         (
             NetworkBridgeOrTunnelName::Network(claim.name.clone()),
-            claim.made,
+            claim.created,
         )
     });
     let bridge = record.bridge.iter().map(|claim| {
         (
             NetworkBridgeOrTunnelName::Bridge(claim.name.clone()),
-            claim.made,
+            claim.created,
         )
     });
     tunnel.chain(network).chain(bridge).collect()

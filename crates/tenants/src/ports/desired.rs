@@ -21,7 +21,7 @@ pub struct PortForwardMaps {
     pub routers: BTreeMap<TenantName, BTreeSet<PortForward>>,
     /// The forwards to service backends in each tenant's router. They belong in the service table,
     /// and several backends may share one port.
-    pub shared: BTreeMap<TenantName, Vec<(AttachmentId, PortForward)>>,
+    pub backends: BTreeMap<TenantName, Vec<(AttachmentId, PortForward)>>,
 }
 
 pub fn to_l4_protocol(protocol: PortProtocol) -> L4Protocol {
@@ -63,7 +63,7 @@ pub(crate) fn build_direct_forwards<'p>(
     for publish in ports {
         let targets = first_per_family.iter().flatten();
         for ip in targets.filter(|ip| publish.covers_ip_family(ip.is_ipv6())) {
-            let ports = publish.host_ports().zip(publish.port..=u16::MAX);
+            let ports = publish.host_ports().zip(publish.container_port..=u16::MAX);
             forwards.extend(ports.map(|(port, container_port)| PortForward {
                 address: publish.address.filter(|ip| !ip.is_unspecified()),
                 transport: to_l4_protocol(publish.protocol),
@@ -81,7 +81,7 @@ struct PortPublishers<'u> {
     tenant: Option<&'u TenantName>,
     service: Option<&'u ServiceName>,
     /// Each publishing attachment with its forward. Never empty.
-    all: Vec<(&'u AttachmentId, PortForward)>,
+    forwards: Vec<(&'u AttachmentId, PortForward)>,
 }
 
 /// Identifies a host port: whether it is IPv6, its protocol, its number, and the host address to
@@ -115,12 +115,12 @@ impl ManagedNetworks {
                 let publishers = ports.entry(key).or_insert(PortPublishers {
                     tenant,
                     service,
-                    all: Vec::new(),
+                    forwards: Vec::new(),
                 });
                 let is_same_service = service.is_some()
                     && (publishers.tenant, publishers.service) == (tenant, service);
-                if publishers.all.is_empty() || is_same_service {
-                    publishers.all.push((&record.owner, forward));
+                if publishers.forwards.is_empty() || is_same_service {
+                    publishers.forwards.push((&record.owner, forward));
                 }
             }
         }
@@ -141,7 +141,7 @@ impl ManagedNetworks {
             .collect();
 
         for (&(ipv6, transport, host_port, _), publishers) in &by_port {
-            let forward = publishers.all[0].1;
+            let forward = publishers.forwards[0].1;
             let tenant_and_number = publishers
                 .tenant
                 .and_then(|tenant| self.tenants.get_key_value(tenant));
@@ -162,7 +162,7 @@ impl ManagedNetworks {
             };
 
             let uplink_address = SocketAddr::new(
-                self.uplinks
+                self.snat_range
                     .tenant_address(*number, IpFamily::from_is_ipv6(ipv6)),
                 port,
             );
@@ -177,10 +177,10 @@ impl ManagedNetworks {
                 ..forward
             };
             if publishers.service.is_some() {
-                let shared = forwards.shared.entry(tenant.clone()).or_default();
+                let shared = forwards.backends.entry(tenant.clone()).or_default();
                 shared.extend(
                     publishers
-                        .all
+                        .forwards
                         .iter()
                         .map(|&(owner, forward)| (owner.clone(), in_router(forward))),
                 );

@@ -69,7 +69,7 @@ pub struct LocalFabricPorts {
     /// The port forwards that the host's NAT table needs for the fabric-wide ports.
     pub forwards: BTreeSet<PortForward>,
     /// Whether the host's NAT table lacks any of the `forwards`.
-    pub is_due: bool,
+    pub needs_nat_update: bool,
     /// The ports that something else on this host uses. A socket's process is not named here;
     /// [`find_ports_taken_on_this_host`] looks it up.
     pub conflicts: Vec<FabricPortConflict>,
@@ -125,7 +125,7 @@ impl LocalFabricPorts {
             };
 
             if is_open {
-                local_ports.is_due |= !forwards.iter().all(is_in_nat_table);
+                local_ports.needs_nat_update |= !forwards.iter().all(is_in_nat_table);
                 local_ports.forwards.extend(forwards);
             }
             local_ports
@@ -191,7 +191,7 @@ pub fn find_ports_taken_on_this_host(ctx: &Context) -> Result<Vec<FabricPortConf
 pub(crate) fn plan_ingress_table_change(
     ctx: &Context,
     TenantNameAndManagedNetworks {
-        served: managed_networks,
+        managed_networks,
         name: tenant,
     }: TenantNameAndManagedNetworks<'_>,
     netns: Option<&Netns>,

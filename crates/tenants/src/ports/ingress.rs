@@ -78,7 +78,7 @@ impl ManagedNetworks {
             transport: to_l4_protocol(protocol),
             port,
             to: SocketAddr::new(
-                self.uplinks
+                self.snat_range
                     .tenant_address(*number, IpFamily::from_is_ipv6(ipv6)),
                 port,
             ),

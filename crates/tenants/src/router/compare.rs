@@ -44,7 +44,7 @@ pub(crate) fn router_has_links_and_nft_table(
     };
 
     let mut host = ctx.open_host_netlink()?;
-    let vlan_pairs = desired.legs.iter().map(|vlan_link| &vlan_link.pair);
+    let vlan_pairs = desired.vlan_links.iter().map(|vlan_link| &vlan_link.pair);
     for pair in desired.uplink.iter().chain(vlan_pairs) {
         if !links::find(&mut host, &pair.outside)?.is_some_and(|link| link.carrier) {
             return Ok(false);
@@ -107,7 +107,7 @@ pub fn is_container_veth_or_lo_in_sync(
         Some(&netns),
         &router_state,
     )?;
-    Ok(!diff.wanted.is_empty() && diff.plan_remaining_changes(true).is_empty())
+    Ok(!diff.desired.is_empty() && diff.plan_remaining_changes(true).is_empty())
 }
 
 /// Controls whether a plan may create or remove a router, and how thoroughly it compares the
@@ -119,14 +119,14 @@ pub(crate) enum RouterCreateOrRemovePolicy {
     None,
     /// Like `None`, but the access list and service tables count as correct if their base rules are
     /// intact.
-    Frame,
+    SkeletonOnly,
     /// Compares the whole router, and removes a router without networks even if it has containers.
     Force,
     /// Removes a router like `Force`, but compares only the base rules of the large tables. Used to
     /// repair one attachment.
     Repair,
     /// Creates a missing router even if nothing needs it yet.
-    Make,
+    Create,
 }
 
 /// Plans the changes that a tenant's router needs, in order.
@@ -142,7 +142,7 @@ pub(crate) fn plan_router_changes(
     let mark = names::router_owner_mark(tenant, store);
     let mut handle = RouterNetnsHandle::open(&name)?;
     if handle.is_none()
-        && policy != RouterCreateOrRemovePolicy::Make
+        && policy != RouterCreateOrRemovePolicy::Create
         && !lookup::host_needs_router_for_networks(ctx, managed_networks, tenant)?
     {
         return Ok(Vec::new());
@@ -176,11 +176,11 @@ pub(crate) fn plan_router_changes(
         changes.push(netns_diff::plan_empty_netns_creation(&name));
     }
     let snapshot = RouterSnapshot {
-        served: managed_networks,
+        managed_networks,
         tenant,
         netns: handle.as_ref().map(|handle| &handle.netns),
-        there: &router_state,
-        routed: &router_snapshot::list_routed_attachments(
+        router_state: &router_state,
+        routed_attachments: &router_snapshot::list_routed_attachments(
             ctx,
             managed_networks.for_tenant(tenant),
             handle.is_some(),
@@ -209,7 +209,7 @@ pub(crate) fn plan_router_changes(
     let service_changes = services::plan_service_changes(
         ctx,
         &snapshot,
-        full_comparison || policy == RouterCreateOrRemovePolicy::Make,
+        full_comparison || policy == RouterCreateOrRemovePolicy::Create,
     )?;
     router_changes.splice(table_position..table_position, service_changes);
 
@@ -274,10 +274,9 @@ fn plan_router_removal(
         "its tenant has no network".into(),
         vec![Step::DelNetns { name }],
     );
-    let has_containers = router_state
-        .links
-        .values()
-        .any(|link| link.peer_elsewhere && !names::is_uplink_vlan_tunnel_or_bridge(&link.name));
+    let has_containers = router_state.links.values().any(|link| {
+        link.peer_in_other_netns && !names::is_uplink_vlan_tunnel_or_bridge(&link.name)
+    });
     if !force && has_containers {
         change.steps = Err(
             Error::conflict("its tenant has no network, and containers are on it")
@@ -342,11 +341,11 @@ fn plan_links_routes_and_tables(
     mut router: DesiredRouter,
 ) -> Result<Vec<PlannedChange>> {
     let RouterSnapshot {
-        served: managed_networks,
+        managed_networks,
         tenant,
         netns,
-        there: router_state,
-        routed,
+        router_state,
+        routed_attachments: routed,
     } = *snapshot;
     let mut host = ctx.open_host_netlink()?;
     let mut desired =
@@ -405,13 +404,13 @@ fn plan_links_routes_and_tables(
             RouterToHostVethPair::DEFAULT_MTU,
         )?;
         if host_end.link.is_none() {
-            diff.new.insert(pair.inside.clone());
+            diff.recreated_links.insert(pair.inside.clone());
         }
         changes.extend(plan_uplink_changes(&mut host, &router, host_end)?);
     }
 
     let mut planned_bridges = vlan_link::AlreadyPlannedBridges::new();
-    for vlan in &router.legs {
+    for vlan in &router.vlan_links {
         let (change, is_new) = vlan_link::plan_veth_into_bridge_vlan(
             ctx,
             &mut host,
@@ -421,9 +420,9 @@ fn plan_links_routes_and_tables(
             &mut planned_bridges,
         );
         let link = &vlan.pair.inside;
-        diff.new.extend(is_new.then(|| link.clone()));
+        diff.recreated_links.extend(is_new.then(|| link.clone()));
         if change.as_ref().is_some_and(|change| change.steps.is_err()) {
-            diff.wanted
+            diff.desired
                 .retain(|object| object.link_name() != Some(link));
         }
         changes.extend(change);
@@ -439,7 +438,7 @@ fn plan_links_routes_and_tables(
     )?);
     let step_netns = HostOrRouterNetns::Router(router.netns.clone());
     adapt_rules_to_outdated_agent(ctx, &mut router);
-    for guard in std::mem::take(&mut router.guards) {
+    for guard in std::mem::take(&mut router.rules_only_tables) {
         changes.extend(nft_diff::plan_rules_only_table_change(
             &step_netns,
             netns,
@@ -583,7 +582,12 @@ fn read_port_publishing_attachments(
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let uplink = number.copied().map(names::host_uplink_ifname);
-    for link in router.legs.iter().map(|vlan| &vlan.bridge).chain(&uplink) {
+    for link in router
+        .vlan_links
+        .iter()
+        .map(|vlan| &vlan.bridge)
+        .chain(&uplink)
+    {
         if registry.link_is_used(link)? {
             return registry.attachments_publishing_ports();
         }

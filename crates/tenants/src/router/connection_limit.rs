@@ -28,7 +28,7 @@ impl ManagedNetworks {
     /// quarter of the host's conntrack table.
     pub fn max_connections(&self, tenant: &TenantName) -> u32 {
         let share = self
-            .table_size
+            .conntrack_size
             .map_or(DEFAULT_MAX_CONNECTIONS, |size| size.div_ceil(4));
         let explicit = self.limits.get(tenant).copied();
         explicit.unwrap_or(share.min(DEFAULT_MAX_CONNECTIONS))
@@ -40,9 +40,9 @@ impl ManagedNetworks {
         let limit = self.max_connections(tenant);
         let set = NftSet::new_dynamic("groups", NftDataType::Number);
         let (groups, per_group) = split_limit_into_buckets(limit);
-        let too_many = NftExpr::TooMany(
+        let too_many = NftExpr::OverConnLimit(
             set.name.clone(),
-            ConnlimitGrouping::InTurn(groups),
+            ConnlimitGrouping::RoundRobin(groups),
             per_group,
         );
         let rules = vec![rule!("too many connections" => too_many, NftExpr::Drop)];
@@ -105,7 +105,7 @@ mod tests {
         let [tenant, other] = ["acme", "emca"].map(|name| name.parse::<TenantName>().unwrap());
         for (table_size, default) in [(None, 16_384), (Some(262_144), 16_384), (Some(8192), 2048)] {
             let managed_networks = ManagedNetworks {
-                table_size,
+                conntrack_size: table_size,
                 limits: [(other.clone(), 50_000)].into(),
                 ..ManagedNetworks::default()
             };

@@ -71,7 +71,7 @@ pub struct DesiredRouter {
     pub mark: String,
     /// The veth pair to the host. `None` if all of the tenant's networks are internal.
     pub uplink: Option<RouterToHostVethPair>,
-    pub legs: Vec<RouterVlanLink>,
+    pub vlan_links: Vec<RouterVlanLink>,
     /// The router's tunnels to the other hosts of a fabric.
     /// [`ManagedNetworks::build_remote_routing_objects`] returns the routes and entries that use
     /// them.
@@ -84,14 +84,14 @@ pub struct DesiredRouter {
     pub translated: Vec<IpNetwork>,
     pub table: NftTable,
     /// The router's ARP and bridge tables, which have rules but no set elements.
-    pub guards: Vec<NftTable>,
+    pub rules_only_tables: Vec<NftTable>,
 }
 
 impl DesiredRouter {
     /// Removes the rules that drop VXLAN packets which the host's table has not marked as verified.
     pub fn omit_vxlan_sender_checks(&mut self) {
         let is_check = |term: &NftExpr| matches!(term, NftExpr::NotPriority(_));
-        for table in self.guards.iter_mut().chain([&mut self.table]) {
+        for table in self.rules_only_tables.iter_mut().chain([&mut self.table]) {
             for chain in &mut table.chains {
                 chain.rules.retain(|rule| !rule.terms.iter().any(is_check));
             }
@@ -146,7 +146,7 @@ impl ManagedNetworks {
                 let name = names::vlan_link_ifname(network);
                 match &router_bridge {
                     Some(router_bridge) => {
-                        inside.extend(port_master_and_up_objects(&name, router_bridge))
+                        inside.extend(port_master_and_up_objects(&name, router_bridge));
                     }
                     None => inside.extend(
                         gateway_addresses(spec).flat_map(|ip| address_and_subnet_route(&name, ip)),
@@ -203,7 +203,7 @@ impl ManagedNetworks {
         let inputs = RouterTableInputs {
             translated: &translated,
             internal: &internal,
-            private: self.uplinks.tenant_private_ipv4(number),
+            private: self.snat_range.tenant_private_ipv4(number),
             helpers: &self.helpers,
             overlay: self.overlay.as_ref(),
             limit: self.build_connection_limit_chain(tenant),
@@ -211,10 +211,10 @@ impl ManagedNetworks {
         Some(DesiredRouter {
             netns: names::router_netns_name(tenant, store),
             table: build_router_nft_table(store, inputs),
-            guards: self.build_arp_and_bridge_tables(tenant, store),
+            rules_only_tables: self.build_arp_and_bridge_tables(tenant, store),
             mark,
             uplink,
-            legs: vlan_links,
+            vlan_links,
             tunnels,
             inside,
             outside,
@@ -245,7 +245,7 @@ impl ManagedNetworks {
         outside.insert(NetnsConfigObject::Mtu(pair.outside.clone(), mtu));
 
         let route = self
-            .uplinks
+            .snat_range
             .host_route_to_tenant(number)
             .filter(|_| has_ipv4);
         if self.exits.contains_key(tenant) {

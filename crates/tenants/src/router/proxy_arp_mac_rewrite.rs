@@ -32,7 +32,7 @@ pub(crate) fn build_nft_tables<'s>(
         for (from, to) in subnets().flat_map(|from| subnets().map(move |to| (from, to))) {
             let from = Within(Source, from);
             let to = Within(Destination, to);
-            same_network.push(rule!("one network" => to, from, NftExpr::TakeAsOwn, Accept));
+            same_network.push(rule!("one network" => to, from, NftExpr::SetPacketTypeHost, Accept));
         }
         for gateway in &spec.gateways {
             if let std::net::IpAddr::V4(ip) = *gateway {
@@ -63,7 +63,7 @@ pub(crate) fn build_nft_tables<'s>(
         [gateways, answers].concat(),
     )];
     let arp = NftTable {
-        layer: NftFamily::Arp,
+        family: NftFamily::Arp,
         ..build_table(NEIGHBOURS_NFT_TABLE, store, answers)
     };
     [build_table(NEIGHBOURS_NFT_TABLE, store, frames), arp]

@@ -75,7 +75,7 @@ pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'
     );
     source.extend(overlay.map(|_| ingress::source_check_exemption_rule()));
     source.push(
-        rule!("nobody sends as another" => NftExpr::WrongWay, match_not_ifname(Source, "lo"), Drop),
+        rule!("nobody sends as another" => NftExpr::FailsReversePath, match_not_ifname(Source, "lo"), Drop),
     );
 
     // Assign helpers before NAT: on most kernels, NAT adjusts TCP sequence numbers only for a
@@ -84,7 +84,7 @@ pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'
         let port =
             |helper: &ConntrackHelper| NftExpr::Port(helper.transport, Destination, helper.port);
         Vec::from_iter(helpers.iter().map(
-            |helper| rule!("helper" => link_match.clone(), port(helper), NftExpr::Help(*helper)),
+            |helper| rule!("helper" => link_match.clone(), port(helper), NftExpr::SetHelper(*helper)),
         ))
     };
     let mut ports = helper_rules(from_uplink());

@@ -35,7 +35,8 @@ pub(crate) fn plan_veth_pair(
 
     let mut steps = Vec::new();
     if let Some(link) = existing {
-        if inside.is_some_and(|inside| inside.peer == Some(link.index)) && link.peer_elsewhere {
+        if inside.is_some_and(|inside| inside.peer == Some(link.index)) && link.peer_in_other_netns
+        {
             steps.extend((link.alias.as_ref() != Some(&router.mark)).then_some(set_mark));
             return Ok(HostVethEndPlan {
                 link: Some(link),

@@ -62,7 +62,7 @@ pub(crate) fn plan_bridge_setup(
         {
             bridge::finish_creation_steps(link, store, accept_ra().as_deref())?
         }
-        AttachPoint::Ovs(switch) if switch.found.is_none() => {
+        AttachPoint::Ovs(switch) if switch.row.is_none() => {
             let mac = bridge::derive_bridge_mac(&ctx.host, name);
             ovs::create_bridge_steps(switch, store, mac, None, accept_ra().as_deref())
         }
@@ -189,8 +189,8 @@ fn linux_bridge_port_steps(
     if current != desired {
         let step = VlanStep::SetPortVlans {
             port: port.clone(),
-            own: false,
-            wanted: desired,
+            is_bridge_itself: false,
+            desired,
             before: current,
         };
         after.insert(usize::from(attached_end.is_none()), Step::Vlan(step));
@@ -217,7 +217,7 @@ fn add_veth_to_ovs_vlan_steps(
 
     let mut steps = Vec::new();
     if switch.is_userspace() {
-        let step = RouterStep::WholeChecksums(vlan_link.pair.inside.clone());
+        let step = RouterStep::DisableChecksumOffload(vlan_link.pair.inside.clone());
         steps.push(HostOrRouterNetns::Router(router.netns.clone()).wrap_step(step));
     }
     steps.extend(existing.map(|_| delete_ovs_port_step(ctx, name, &router.mark)));

@@ -30,7 +30,11 @@ pub(crate) fn plan_service_changes(
 ) -> Result<Vec<PlannedChange>> {
     if !full_comparison
         && router.netns.is_some()
-        && vips_have_routes_and_backends_veths(router.netns, router.there, router.routed)?
+        && vips_have_routes_and_backends_veths(
+            router.netns,
+            router.router_state,
+            router.routed_attachments,
+        )?
     {
         return Ok(Vec::new());
     }
@@ -89,8 +93,11 @@ pub fn vips_have_routes_and_backends_veths(
 fn tenant_has_no_services(router: &RouterSnapshot<'_>, ctx: &Context) -> Result<bool> {
     let kv = ctx.records.kv()?;
     Ok(!ctx.records.is_offline()
-        && router.routed.iter().all(|record| record.backend.is_none())
-        && table::existing_service_routes(router.there).is_empty()
+        && router
+            .routed_attachments
+            .iter()
+            .all(|record| record.backend.is_none())
+        && table::existing_service_routes(router.router_state).is_empty()
         && kv
             .get_prefix(&keys::tenant_services_prefix(router.tenant))?
             .is_empty()
@@ -114,7 +121,7 @@ fn desired_frontends(
     let mut frontends =
         mesh_services.frontends_with_remote_backends(router.tenant, &unreachable, kept_frontends);
 
-    let ports = netns_diff::link_names_matching(router.there, |_| true);
+    let ports = netns_diff::link_names_matching(router.router_state, |_| true);
     let is_drained = mesh_services.drained.contains(&ctx.host);
     let is_eligible = |record: &AttachmentRecord| {
         !is_drained
@@ -122,15 +129,16 @@ fn desired_frontends(
                 .is_some_and(|port| ports.contains(port))
     };
     let eligibility: Vec<_> = router
-        .routed
+        .routed_attachments
         .iter()
         .filter(|record| record.tenant.as_ref() == Some(router.tenant))
         .map(|record| (record, is_eligible(record)))
         .collect();
     local_backends::add_to_frontends(&mut frontends, &eligibility);
 
-    let published = local_backends::read_port_publishing_attachments(ctx, router.routed)?;
-    let tenant = router.served.for_tenant(router.tenant);
+    let published =
+        local_backends::read_port_publishing_attachments(ctx, router.routed_attachments)?;
+    let tenant = router.managed_networks.for_tenant(router.tenant);
     local_backends::add_to_shared_port_frontends(&mut frontends, tenant, &published, &eligibility);
     Ok(frontends)
 }
@@ -169,7 +177,7 @@ fn plan_tenant_nft_table_and_routes(
     })?;
 
     let netns_name = names::router_netns_name(router.tenant, store);
-    let before = table::existing_service_routes(router.there);
+    let before = table::existing_service_routes(router.router_state);
     Ok(table::plan_table_and_route_changes(
         change, netns_name, &before, &routes,
     ))

@@ -28,14 +28,14 @@ use netpipe_sys::netlink::KernelResult;
 struct PartialTableReader {
     router: RouterNetnsHandle,
     table: OpenNftTable,
-    seen: NftTableSnapshot,
+    snapshot: NftTableSnapshot,
 }
 
 /// The result of comparing some of a router's frontends.
 enum IncrementalPlan {
     Changes(Vec<PlannedChange>),
     /// The service table is missing or dormant, so a full comparison is needed.
-    NeedsWhole,
+    NeedsFullSync,
 }
 
 impl PartialTableReader {
@@ -53,26 +53,26 @@ impl PartialTableReader {
         };
         let table = SERVICES_TABLE.open_in_netns(Some(&router.netns))?;
         let Some(table) = table.filter(|table| !table.is_dormant) else {
-            return Ok(IncrementalPlan::NeedsWhole);
+            return Ok(IncrementalPlan::NeedsFullSync);
         };
 
         let snapshot = NftTableSnapshot::default();
         let mut reader = Self {
             router,
             table,
-            seen: snapshot,
+            snapshot,
         };
 
         let frontends = read_desired(&mut reader)?;
-        let before = BackendsByFrontend::from_set_elements(&reader.seen.elements);
+        let before = BackendsByFrontend::from_set_elements(&reader.snapshot.elements);
         let base_chains = services::desired::build_dnat_and_hairpin_chains().chains;
         let read_result =
             reader.read_related_chains_and_elements(&before, &frontends, base_chains.keys());
         read_result.or_fail_with(SERVICES_TABLE.read_error_message())?;
 
-        let mut desired = frontends.build_chains_and_elements(&reader.seen);
+        let mut desired = frontends.build_chains_and_elements(&reader.snapshot);
         desired.chains.extend(base_chains);
-        let change = SERVICES_TABLE.plan_patch(store, tenant, &reader.seen, desired);
+        let change = SERVICES_TABLE.plan_patch(store, tenant, &reader.snapshot, desired);
         let changes = table::plan_table_and_route_changes(
             change,
             name,
@@ -96,21 +96,23 @@ impl PartialTableReader {
                 continue;
             };
 
-            self.seen.elements.insert(element);
+            self.snapshot.elements.insert(element);
             for (set, key) in (0..count).flat_map(|position| frontend.backend_slot_keys(position)) {
                 let Some(element) = self.table.get_element(&set, &key)? else {
                     break;
                 };
-                self.seen.elements.insert(element);
+                self.snapshot.elements.insert(element);
             }
         }
-        Ok(BackendsByFrontend::from_set_elements(&self.seen.elements))
+        Ok(BackendsByFrontend::from_set_elements(
+            &self.snapshot.elements,
+        ))
     }
 
     /// Reads the maps of all host ports that this host's backends share.
     fn read_shared_port_maps(&mut self) -> KernelResult<()> {
         for set in services::desired::nft_maps_for_replica_host_ports() {
-            self.seen
+            self.snapshot
                 .elements
                 .extend(self.table.read_set_elements(&set)?);
         }
@@ -146,13 +148,13 @@ impl PartialTableReader {
         }
 
         for (set, key) in keys {
-            self.seen
+            self.snapshot
                 .elements
                 .extend(self.table.get_element(&set, &key)?);
         }
         for chain in chains {
             let comments = self.table.read_rule_comments(&chain)?;
-            self.seen
+            self.snapshot
                 .chains
                 .extend(comments.map(|comments| (chain, comments)));
         }

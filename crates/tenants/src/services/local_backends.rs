@@ -59,9 +59,9 @@ pub(super) fn add_to_shared_port_frontends(
         )
     }));
     let shared = tenant
-        .served
+        .managed_networks
         .build_port_forwards(published)
-        .shared
+        .backends
         .remove(tenant.name);
 
     for (owner, forward) in shared.unwrap_or_default() {

@@ -22,7 +22,9 @@ pub(super) const SERVICES_TABLE: PatchableNftTableDefinition = PatchableNftTable
     noun: "service",
     layout: build_nft_maps_and_empty_chains,
     describe: describe_nft_table_difference,
-    stale: |patch| StaleFlowsAndSetElements::Flows(conntrack_flows_made_stale_by_edit(&patch.edit)),
+    stale: |patch| {
+        StaleFlowsAndSetElements::Flows(conntrack_flows_made_stale_by_edit(&patch.element_changes))
+    },
 };
 
 /// Returns the routes that a router currently has for service addresses.

@@ -69,11 +69,11 @@ fn build_anti_spoof_chain() -> NftChain {
     let comment = "nobody sends as a host";
     let rules = vec![
         build_lan_accept_rule(),
-        rule!(comment => NftExpr::ToLocal, NftExpr::WrongWay, Drop),
+        rule!(comment => NftExpr::ToLocal, NftExpr::FailsReversePath, Drop),
         // With br_netfilter, these may be frames that are only bridged. The `routed` chain drops
         // them if they are routed.
         rule!("bridged frames" => NftExpr::LinkKind(Source, "bridge"), Accept),
-        rule!(comment => NftExpr::WrongWay, Drop),
+        rule!(comment => NftExpr::FailsReversePath, Drop),
     ];
     regular_chain("forged", rules)
 }
@@ -160,7 +160,7 @@ pub(crate) fn build_unverified_vxlan_bridge_table(
         ));
     }
     NftTable {
-        layer: NftFamily::Bridge,
+        family: NftFamily::Bridge,
         ..build_table(ROUTER_TABLE, store, chains)
     }
 }
@@ -352,7 +352,7 @@ fn build_input_rules(
                 NftDataType::Address(family),
             );
             let too_many =
-                NftExpr::TooMany(set.name.clone(), ConnlimitGrouping::Client(family), limit);
+                NftExpr::OverConnLimit(set.name.clone(), ConnlimitGrouping::Client(family), limit);
             let port = NftExpr::Port(Tcp, Destination, port);
             let is_remote = match_not_ifname(Source, "lo");
             rules.push(

@@ -32,7 +32,7 @@ pub(super) fn apply_plans(
     report: &mut ApplyReport,
     progress: &dyn Fn(usize, usize),
 ) {
-    let total = plans.iter().map(|plan| plan.items.len()).sum();
+    let total = plans.iter().map(|plan| plan.tasks.len()).sum();
     let mut finished_count = 0;
     let (mut batch_queue, unbatchable): (VecDeque<_>, VecDeque<_>) =
         plans.into_iter().partition(is_target_plan_batchable);
@@ -48,12 +48,12 @@ pub(super) fn apply_plans(
 
     // Run the remaining plans one by one. Each queue keeps the order of the file.
     for plan in batch_queue.into_iter().chain(unbatchable) {
-        let task_count = plan.items.len();
+        let task_count = plan.tasks.len();
         if note_pending_signal_in_report(ctx, report) {
             let not_started = plan
-                .items
+                .tasks
                 .into_iter()
-                .map(|task| (task.change, ChangeResult::NotBegun));
+                .map(|task| (task.change, ChangeResult::NotStarted));
             report.changes.extend(not_started);
         } else {
             apply_target_plan(ctx, plan, options, report);
@@ -75,10 +75,10 @@ fn pending_signal(ctx: &Context) -> Option<i32> {
 /// Returns whether the plan has only plain new attachments, and fits into one transaction.
 fn is_target_plan_batchable(plan: &TargetChangePlan) -> bool {
     let mut op_count = 0;
-    plan.place.is_ok()
-        && plan.items.iter().all(|task| {
+    plan.resolved_target.is_ok()
+        && plan.tasks.iter().all(|task| {
             op_count += group::count_txn_ops(&task.request);
-            matches!(task.verdict, AttachmentAction::New)
+            matches!(task.action, AttachmentAction::New)
                 && group::is_request_batchable(&task.request)
         })
         && op_count <= MAX_TXN_OPS
@@ -93,11 +93,11 @@ fn take_next_batch(plans: &mut VecDeque<TargetChangePlan>) -> Option<Vec<TargetC
 
     while let Some(plan) = plans.front() {
         let op_count: usize = plan
-            .items
+            .tasks
             .iter()
             .map(|task| group::count_txn_ops(&task.request))
             .sum();
-        let resolved_target = plan.place.as_ref().ok();
+        let resolved_target = plan.resolved_target.as_ref().ok();
         let has_own_lock = resolved_target.is_none_or(|resolved_target| {
             lock_buckets.insert(lock::hash_name_to_lock_bucket(
                 &resolved_target.target.to_string(),
@@ -127,8 +127,8 @@ fn attach_batch(
     let mut tasks = Vec::new();
     let mut waits = Vec::new();
     for plan in batch {
-        resolved_targets.extend(plan.place);
-        tasks.push(plan.items);
+        resolved_targets.extend(plan.resolved_target);
+        tasks.push(plan.tasks);
         waits.push(plan.wait);
     }
 
@@ -136,19 +136,20 @@ fn attach_batch(
         .into_iter()
         .zip(&tasks)
         .map(|(resolved_target, tasks)| TargetAttachJob {
-            place: resolved_target,
+            resolved_target,
             requests: tasks.iter().map(|task| &task.request).collect(),
         })
         .collect();
     let outcomes = group::try_attach_targets(ctx, &jobs);
-    let resolved_targets: Vec<ResolvedTarget> = jobs.into_iter().map(|job| job.place).collect();
+    let resolved_targets: Vec<ResolvedTarget> =
+        jobs.into_iter().map(|job| job.resolved_target).collect();
 
     let Some(outcomes) = outcomes else {
         let plans = resolved_targets.into_iter().zip(tasks).zip(waits).map(
             |((resolved_target, tasks), wait)| TargetChangePlan {
-                place: Ok(resolved_target),
+                resolved_target: Ok(resolved_target),
                 wait,
-                items: tasks,
+                tasks,
             },
         );
         return apply_first_and_requeue_rest(ctx, plans.collect(), batch_queue, report);
@@ -171,7 +172,7 @@ fn apply_first_and_requeue_rest(
         batch_queue.push_front(plan);
     }
 
-    let count = first.items.len();
+    let count = first.tasks.len();
     apply_target_plan(ctx, first, &ApplyOptions::default(), report);
     count
 }
@@ -211,7 +212,7 @@ fn add_target_failure_to_report(
     let results = changes.map(|change| {
         let result = error
             .take()
-            .map_or(ChangeResult::TakenBack, ChangeResult::Failed);
+            .map_or(ChangeResult::RolledBack, ChangeResult::Failed);
         (change, result)
     });
     report.changes.extend(results);
@@ -222,7 +223,7 @@ fn move_rejected_task_first(tasks: Vec<AttachmentTask>) -> VecDeque<AttachmentTa
     let mut tasks = VecDeque::from(tasks);
     let rejected_index = tasks
         .iter()
-        .position(|task| matches!(task.verdict, AttachmentAction::Refused(_)));
+        .position(|task| matches!(task.action, AttachmentAction::Rejected(_)));
     if let Some(task) = rejected_index.and_then(|index| tasks.remove(index)) {
         tasks.push_front(task);
     }
@@ -239,17 +240,17 @@ fn apply_target_plan(
     let wait = plan.wait.or(options.wait);
     let options = &ApplyOptions { wait, ..*options };
 
-    if let Err(error) = plan.place {
-        let target = plan.items.first().map(|task| task.request.target.clone());
+    if let Err(error) = plan.resolved_target {
+        let target = plan.tasks.first().map(|task| task.request.target.clone());
         let target = target.map(|target| target.to_string()).unwrap_or_default();
         let error = error.with_prefix(&format!("cannot attach `{target}`"));
-        let changes = plan.items.into_iter().map(|task| task.change);
+        let changes = plan.tasks.into_iter().map(|task| task.change);
         return add_target_failure_to_report(changes, error, report);
     }
 
     let mut undos: Vec<AttachmentUndo> = Vec::new();
     let mut results: Vec<(super::ResourceChange, ChangeResult)> = Vec::new();
-    let mut tasks = move_rejected_task_first(plan.items);
+    let mut tasks = move_rejected_task_first(plan.tasks);
     while let Some(task) = tasks.pop_front() {
         let result = ctx.run_unless_interrupted(|| {
             apply_one_attachment_change(ctx, &task, options, &mut undos)
@@ -263,15 +264,15 @@ fn apply_target_plan(
 
                 let rolled_back = results
                     .into_iter()
-                    .map(|(change, _)| (change, ChangeResult::TakenBack));
+                    .map(|(change, _)| (change, ChangeResult::RolledBack));
                 report.changes.extend(rolled_back);
                 report
                     .changes
                     .push((task.change, ChangeResult::Failed(error)));
 
-                let not_run = tasks.into_iter().map(|task| match task.verdict {
-                    AttachmentAction::Refused(error) => (task.change, ChangeResult::Failed(error)),
-                    _ => (task.change, ChangeResult::TakenBack),
+                let not_run = tasks.into_iter().map(|task| match task.action {
+                    AttachmentAction::Rejected(error) => (task.change, ChangeResult::Failed(error)),
+                    _ => (task.change, ChangeResult::RolledBack),
                 });
                 report.changes.extend(not_run);
                 return;
@@ -340,13 +341,13 @@ fn apply_one_attachment_change(
     }
 
     let require_record = || record.as_ref().ok_or_else(missing_record_error);
-    let outcome = match &task.verdict {
-        AttachmentAction::Refused(error) => return Err(clone_error(error)),
+    let outcome = match &task.action {
+        AttachmentAction::Rejected(error) => return Err(clone_error(error)),
         AttachmentAction::New => attach::attach_target(ctx, request, options.wait)?,
         _ if task.services.is_some() => {
             rerun_attach_and_update_services(ctx, task, options, undos)?
         }
-        AttachmentAction::Mend => rerun_attach_and_update_services(ctx, task, options, undos)?,
+        AttachmentAction::Reattach => rerun_attach_and_update_services(ctx, task, options, undos)?,
         AttachmentAction::Replace => {
             let mut request = request.clone();
             request.replace = true;
@@ -362,7 +363,7 @@ fn apply_one_attachment_change(
         AttachmentAction::Update => {
             AttachOutcome::new(AttachChangeKind::Updated, require_record()?.clone())
         }
-        AttachmentAction::Same => {
+        AttachmentAction::Unchanged => {
             AttachOutcome::new(AttachChangeKind::Unchanged, require_record()?.clone())
         }
     };
@@ -439,7 +440,7 @@ fn apply_traffic_shaping(
 
     let owner = outcome.record.owner.clone();
     let may_clear = matches!(
-        task.verdict,
+        task.action,
         AttachmentAction::Reshape | AttachmentAction::Replace
     );
     let desired_shape = task.request.shape;
@@ -593,9 +594,9 @@ fn roll_back_added_addresses(
         .collect();
     pending.leasing.adding = after
         .leasing
-        .asks
+        .requested_kinds
         .iter()
-        .filter(|kind| !before.leasing.asks.contains(kind))
+        .filter(|kind| !before.leasing.requested_kinds.contains(kind))
         .copied()
         .collect();
 
@@ -625,14 +626,14 @@ fn restore_replaced_attachment(ctx: &Context, before: &AttachmentRecord) -> Resu
 pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChangePlan]) {
     let can_run = |plan: &TargetChangePlan| {
         let is_rejected =
-            |action: &AttachmentAction| matches!(action, AttachmentAction::Refused(_));
-        plan.place.is_ok() && !plan.items.iter().any(|task| is_rejected(&task.verdict))
+            |action: &AttachmentAction| matches!(action, AttachmentAction::Rejected(_));
+        plan.resolved_target.is_ok() && !plan.tasks.iter().any(|task| is_rejected(&task.action))
     };
 
     let tasks = plans
         .iter()
         .filter(|plan| can_run(plan))
-        .flat_map(|plan| &plan.items);
+        .flat_map(|plan| &plan.tasks);
     let requested_ports: Vec<(String, PortMapping)> = tasks
         .flat_map(|task| {
             task.request
@@ -643,8 +644,8 @@ pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChang
         .collect();
 
     let plans = plans.iter_mut().filter(|plan| can_run(plan));
-    for task in plans.flat_map(|plan| &mut plan.items) {
-        let (AttachmentAction::Replace, Some(record)) = (&task.verdict, &task.record) else {
+    for task in plans.flat_map(|plan| &mut plan.tasks) {
+        let (AttachmentAction::Replace, Some(record)) = (&task.action, &task.record) else {
             continue;
         };
 

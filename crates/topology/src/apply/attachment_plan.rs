@@ -29,25 +29,25 @@ use netpipe_tenants::ipam::network;
 /// The action that one attachment of a file needs.
 #[derive(Debug)]
 pub(super) enum AttachmentAction {
-    Same,
+    Unchanged,
     New,
     /// The record matches the file, but the kernel's state differs from the record.
     Repair,
     /// The record lacks something that running the attach again adds or recovers.
-    Mend,
+    Reattach,
     /// The attachment gets exactly the request's settings, in place if possible.
     Replace,
     Reshape,
     /// Only the attachment's access lists or services differ from the file.
     Update,
-    Refused(Error),
+    Rejected(Error),
 }
 
 /// One attachment of a file, with the action that it needs.
 #[derive(Debug)]
 pub(super) struct AttachmentTask {
     pub request: AttachRequest,
-    pub verdict: AttachmentAction,
+    pub action: AttachmentAction,
     pub record: Option<AttachmentRecord>,
     /// The new access lists, if they differ. They are set before `action` runs.
     pub lists: Option<AccessLists>,
@@ -59,10 +59,10 @@ pub(super) struct AttachmentTask {
 #[derive(Debug)]
 pub(super) struct TargetChangePlan {
     /// The resolved target, or the error that resolving it gave.
-    pub place: Result<ResolvedTarget>,
+    pub resolved_target: Result<ResolvedTarget>,
     pub wait: Option<Duration>,
     /// The target's attachments that need a change, in file order.
-    pub items: Vec<AttachmentTask>,
+    pub tasks: Vec<AttachmentTask>,
 }
 
 /// Returns the longest time to wait for a target's container that its attachments or the options
@@ -92,8 +92,8 @@ pub(super) fn plan_attachments(
         }
 
         let plan = plan_attachments_of_target(host_records, &mut checker, &target, &items);
-        report.unchanged += items.len() - plan.items.len();
-        if !plan.items.is_empty() {
+        report.unchanged += items.len() - plan.tasks.len();
+        if !plan.tasks.is_empty() {
             plans.push(plan);
         }
     }
@@ -128,9 +128,9 @@ fn build_attachment_task(
     decision: Result<(AttachmentAction, Vec<String>)>,
 ) -> Option<AttachmentTask> {
     let (action, reasons) = match decision {
-        Ok((AttachmentAction::Same, _)) => return None,
+        Ok((AttachmentAction::Unchanged, _)) => return None,
         Ok(decision) => decision,
-        Err(error) => (AttachmentAction::Refused(error), Vec::new()),
+        Err(error) => (AttachmentAction::Rejected(error), Vec::new()),
     };
 
     let mut lists = None;
@@ -145,7 +145,7 @@ fn build_attachment_task(
             (request.config.inbound, request.config.outbound) = (inbound, outbound);
             request.config.services = desired_services(host_records, &request, record);
         }
-        (AttachmentAction::Refused(_), _) | (_, None) => {}
+        (AttachmentAction::Rejected(_), _) | (_, None) => {}
         // Leave an unfinished record to the attach, which recovers it and then sets the file's
         // lists.
         (_, Some(record)) if record.is_unfinished() => {}
@@ -160,7 +160,7 @@ fn build_attachment_task(
     let change = build_attachment_report_entry(&request, record, &action, reasons);
     Some(AttachmentTask {
         request,
-        verdict: action,
+        action,
         record: record.cloned(),
         lists,
         services,
@@ -290,9 +290,9 @@ fn plan_attachments_of_target(
         assign_ifnames_to_new_links(host_records, resolved_target, &records, &mut tasks);
     }
     TargetChangePlan {
-        place: resolved_target,
+        resolved_target,
         wait,
-        items: tasks,
+        tasks,
     }
 }
 
@@ -314,7 +314,7 @@ fn build_attachment_report_entry(
 
     ResourceChange {
         action,
-        sort: ResourceKind::Attachment,
+        kind: ResourceKind::Attachment,
         name,
         what: format!(
             "in {} with {}",
@@ -457,11 +457,11 @@ fn describe_addresses_to_add(diff: &AttachRequestDiff) -> Vec<String> {
         .iter()
         .map(|ip| format!("it has no address {ip}"))
         .collect();
-    if diff.auto {
+    if diff.needs_auto_address {
         missing.push("it has no address chosen by netpipe".into());
     }
     missing.extend(
-        diff.asks
+        diff.missing_leases
             .iter()
             .map(|kind| kind.as_str())
             .map(|word| format!("it does not request {word}")),
@@ -561,7 +561,7 @@ fn decide_attachment_action(
 ) -> Result<(AttachmentAction, Vec<String>)> {
     if resolved_target.container != record.container {
         let reason = "it belongs to an earlier container".into();
-        return Ok((AttachmentAction::Mend, vec![reason]));
+        return Ok((AttachmentAction::Reattach, vec![reason]));
     }
 
     let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
@@ -571,7 +571,7 @@ fn decide_attachment_action(
         let action = if is_exact {
             AttachmentAction::Replace
         } else {
-            AttachmentAction::Mend
+            AttachmentAction::Reattach
         };
         return Ok((action, vec![format!("it is {}", record.state_label())]));
     }
@@ -623,12 +623,12 @@ fn decide_attachment_action(
     // A repair does not know if the file pins the interface name or turns probing off, so those
     // cases need an attach. Only an attach also waits for the peer's target.
     let pins_ifname = drift.restarted && request.ifname.is_some() && record.named != Some(true);
-    let needs_request = pins_ifname || request.no_probe && !record.leasing.unprobed;
+    let needs_request = pins_ifname || request.no_probe && !record.leasing.no_probe;
     let action = match drift.remedy {
         Some(DriftRemedy::Repair) if reasons.is_empty() && !needs_request => {
             AttachmentAction::Repair
         }
-        _ => AttachmentAction::Mend,
+        _ => AttachmentAction::Reattach,
     };
     reasons.extend(drift.lines);
 
@@ -640,7 +640,7 @@ fn decide_attachment_action(
         _ if !reasons.is_empty() => (action, reasons),
         Some(reason) => (AttachmentAction::Reshape, vec![reason]),
         None if !list_differences.is_empty() => (AttachmentAction::Update, Vec::new()),
-        None => (AttachmentAction::Same, Vec::new()),
+        None => (AttachmentAction::Unchanged, Vec::new()),
     };
     Ok((action, [reasons, list_differences].concat()))
 }
@@ -676,7 +676,7 @@ fn assign_ifnames_to_new_links(
     tasks: &mut [AttachmentTask],
 ) {
     let is_nameless = |task: &AttachmentTask| {
-        matches!(task.verdict, AttachmentAction::New) && task.request.ifname.is_none()
+        matches!(task.action, AttachmentAction::New) && task.request.ifname.is_none()
     };
     let nameless_count = tasks.iter().filter(|task| is_nameless(task)).count();
     if nameless_count == 0 || (nameless_count == 1 && records.is_empty()) {
@@ -696,7 +696,7 @@ fn assign_ifnames_to_new_links(
         .chain(tasks.iter().filter_map(|task| task.request.ifname.clone()))
         .collect();
     let veths = host_records
-        .veths
+        .veth_peers
         .get(&resolved_target.target)
         .into_iter()
         .flatten();
@@ -716,15 +716,15 @@ fn move_request_off_pruned_network(
     host_records: &HostRecordsSnapshot<'_>,
     request: &mut AttachRequest,
 ) -> Result<()> {
-    if host_records.leaving.is_empty() || request.no_register || request.network.is_some() {
+    if host_records.pruned_networks.is_empty() || request.no_register || request.network.is_some() {
         return Ok(());
     }
 
     let mut networks = host_records.network_specs();
     let current_network =
         network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
-    if host_records.leaving.contains(&current_network) && request.peer.is_none() {
-        networks.retain(|(name, _)| !host_records.leaving.contains(name));
+    if host_records.pruned_networks.contains(&current_network) && request.peer.is_none() {
+        networks.retain(|(name, _)| !host_records.pruned_networks.contains(name));
         let next_network =
             network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
         request.network =

@@ -23,18 +23,18 @@ use netpipe_spec::{AttachRequest, IfName, join_with_commas};
 pub(super) struct BridgeTask {
     name: IfName,
     /// The settings that the file has and the bridge's record lacks. `None` if nothing is missing.
-    more: Option<DesiredBridgeConfig>,
+    additions: Option<DesiredBridgeConfig>,
     /// The addresses that are added only after the file's attachments have released them.
-    pub later: Option<DesiredBridgeConfig>,
+    pub deferred_addresses: Option<DesiredBridgeConfig>,
     /// The NIC ports to add, because they have no record, or no record that can be repaired.
     ports: Vec<port::NicPortAddRequest>,
     /// The planned reconfiguration, if pruning removes settings from the existing bridge.
     /// `additions` then holds all of the bridge's settings.
-    exact: Option<PlannedBridgeChange>,
+    exact_change: Option<PlannedBridgeChange>,
     /// The recorded plain ports that are no longer in the file and no longer exist on the host.
-    gone: Vec<IfName>,
+    vanished_ports: Vec<IfName>,
     /// The ports that pruning removes, each as the request that would restore it.
-    pruned: Vec<port::NicPortAddRequest>,
+    pruned_ports: Vec<port::NicPortAddRequest>,
     repairs: PendingRepairs,
     pub commands: Vec<String>,
 }
@@ -63,19 +63,21 @@ pub(super) fn plan_creation_or_change(
 
     let task = build_bridge_task(host_records, item);
     if let Ok(task) = &task {
-        if task.commands.is_empty() && task.exact.is_none() && task.repairs.is_empty() {
+        if task.commands.is_empty() && task.exact_change.is_none() && task.repairs.is_empty() {
             return None;
         }
 
         change.reasons.clone_from(&task.repairs.reasons);
         change.reasons.extend(
-            task.pruned
+            task.pruned_ports
                 .iter()
                 .map(|port| format!("it has the port `{}`", port.nic)),
         );
-        change
-            .reasons
-            .extend(task.exact.iter().flat_map(|exact| exact.reasons.clone()));
+        change.reasons.extend(
+            task.exact_change
+                .iter()
+                .flat_map(|exact| exact.reasons.clone()),
+        );
     }
     Some((change, task))
 }
@@ -121,12 +123,12 @@ fn build_bridge_task(
 
     let mut task = BridgeTask {
         name: name.clone(),
-        more: Some(DesiredBridgeConfig::from(item)),
-        later: None,
+        additions: Some(DesiredBridgeConfig::from(item)),
+        deferred_addresses: None,
         ports: Vec::new(),
-        exact: None,
-        gone: Vec::new(),
-        pruned: list_ports_to_prune(host_records, item)?,
+        exact_change: None,
+        vanished_ports: Vec::new(),
+        pruned_ports: list_ports_to_prune(host_records, item)?,
         repairs: PendingRepairs::default(),
         commands: Vec::new(),
     };
@@ -139,22 +141,22 @@ fn build_bridge_task(
         immediate_config
             .addresses
             .retain(|ip| !will_attachment_release_ip(host_records, name, ip.ip()));
-        task.exact = change::reclaim_ips_and_plan_change(ctx, &immediate_config)?;
+        task.exact_change = change::reclaim_ips_and_plan_change(ctx, &immediate_config)?;
         if task
-            .exact
+            .exact_change
             .as_ref()
             .is_some_and(|exact| exact.commands.is_empty())
             && only_restates_current_settings(host_records, &immediate_config, record)?
         {
-            task.exact = None;
+            task.exact_change = None;
         }
     }
 
-    if task.exact.is_some() {
-        task.more = Some(all_options);
+    if task.exact_change.is_some() {
+        task.additions = Some(all_options);
     } else if let Some(record) = record
         && let Some(recorded) = record
-            .made
+            .config
             .as_ref()
             .filter(|recorded| recorded.ovs == item.ovs)
     {
@@ -173,8 +175,8 @@ fn build_bridge_task(
             }
         };
         if keeps_record {
-            task.gone = list_vanished_ports(ctx, item, recorded)?;
-            task.more = additions;
+            task.vanished_ports = list_vanished_ports(ctx, item, recorded)?;
+            task.additions = additions;
             // Read the record again, because applying the file's VLANs may have changed it since
             // the snapshot.
             let current_record = bridge::bridge_record::find(ctx, name)?;
@@ -186,14 +188,14 @@ fn build_bridge_task(
         }
     }
 
-    if let Some(additions) = &mut task.more {
+    if let Some(additions) = &mut task.additions {
         let all_addresses = std::mem::take(&mut additions.addresses).into_iter();
         let (addresses, immediate_addresses): (Vec<_>, _) =
             all_addresses.partition(|ip| will_attachment_release_ip(host_records, name, ip.ip()));
         additions.addresses = immediate_addresses;
         // Leave the MTU and MAC out of the deferred change: a tunnel may have lowered the MTU by
         // then.
-        task.later = (!addresses.is_empty()).then(|| DesiredBridgeConfig {
+        task.deferred_addresses = (!addresses.is_empty()).then(|| DesiredBridgeConfig {
             addresses,
             mtu: None,
             mac: None,
@@ -276,9 +278,9 @@ fn list_ports_to_prune(
     let requests = records.into_iter().map(|record| port::NicPortAddRequest {
         bridge: record.bridge,
         nic: record.nic,
-        take: record.moved.is_some(),
-        confirm: None,
-        firewall: false,
+        take_addresses: record.moved.is_some(),
+        confirm_seconds: None,
+        check_firewall: false,
     });
     Ok(requests.collect())
 }
@@ -292,20 +294,22 @@ fn plan_nic_port_adds_and_repairs(
     for port in &item.ports {
         if let Some(record) = records.iter().find(|record| record.nic == port.name) {
             task.repairs.add_if_drifted(ctx, ObjectKind::Port, record)?;
-            let is_same = port.take == Some(record.moved.is_some());
+            let is_same = port.take_address == Some(record.moved.is_some());
             if is_same && lifecycle::is_record_active_in_this_boot(ctx, record)? {
                 continue;
             }
         }
 
-        task.ports
-            .extend(port.take.map(|take_address| port::NicPortAddRequest {
-                bridge: item.name.clone(),
-                nic: port.name.clone(),
-                take: take_address,
-                confirm: port.confirm,
-                firewall: true,
-            }));
+        task.ports.extend(
+            port.take_address
+                .map(|take_address| port::NicPortAddRequest {
+                    bridge: item.name.clone(),
+                    nic: port.name.clone(),
+                    take_addresses: take_address,
+                    confirm_seconds: port.confirm,
+                    check_firewall: true,
+                }),
+        );
     }
     Ok(())
 }
@@ -318,7 +322,7 @@ fn only_restates_current_settings(
     request: &DesiredBridgeConfig,
     record: Option<&BridgeRecord>,
 ) -> Result<bool> {
-    let Some(recorded) = record.and_then(|record| record.made.as_ref()) else {
+    let Some(recorded) = record.and_then(|record| record.config.as_ref()) else {
         return Ok(false);
     };
     let link = links::find(&mut host_records.ctx.open_host_netlink()?, &request.name)?;
@@ -331,11 +335,11 @@ fn only_restates_current_settings(
 /// stays in the bridge if the file now gives it more options.
 fn build_exact_request(item: &BridgeItem, record: Option<&BridgeRecord>) -> DesiredBridgeConfig {
     let mut request = DesiredBridgeConfig::from(item);
-    if let Some(recorded) = record.and_then(|record| record.made.as_ref()) {
+    if let Some(recorded) = record.and_then(|record| record.config.as_ref()) {
         let staying = item
             .ports
             .iter()
-            .filter(|port| port.take.is_some() && recorded.ports.contains(&port.name));
+            .filter(|port| port.take_address.is_some() && recorded.ports.contains(&port.name));
         request.ports.extend(staying.map(|port| port.name.clone()));
     }
     request
@@ -344,16 +348,16 @@ fn build_exact_request(item: &BridgeItem, record: Option<&BridgeRecord>) -> Desi
 fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     let name = &task.name;
     let mut commands = Vec::new();
-    for port::NicPortAddRequest { nic, .. } in &task.pruned {
+    for port::NicPortAddRequest { nic, .. } in &task.pruned_ports {
         commands.push(format!("netpipe bridge port del {name} {nic}"));
     }
 
-    commands.extend(match (&task.exact, &task.more) {
+    commands.extend(match (&task.exact_change, &task.additions) {
         (Some(exact), _) => exact.commands.clone(),
         (None, Some(additions)) => bridge::dry_run_add(ctx, additions)?,
         (None, None) => Vec::new(),
     });
-    let vanished = task.gone.iter();
+    let vanished = task.vanished_ports.iter();
     commands.extend(vanished.map(|nic| format!("netpipe bridge port del {name} {nic}")));
 
     let mut follow_up_commands = task.repairs.dry_run_commands(ctx)?;
@@ -366,7 +370,11 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
             Err(_) if is_changed => follow_up_commands.push(format!(
                 "netpipe bridge port add {name} {}{}",
                 request.nic,
-                if request.take { " --take-address" } else { "" }
+                if request.take_addresses {
+                    " --take-address"
+                } else {
+                    ""
+                }
             )),
             Err(error) => return Err(error),
         }
@@ -378,7 +386,7 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
         }
     }
 
-    if let Some(deferred) = &task.later {
+    if let Some(deferred) = &task.deferred_addresses {
         commands.extend(steps_to_shell_commands(
             &bridge::plan_addresses_and_link_up(deferred, &[], true),
             "",
@@ -390,12 +398,12 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
 pub(super) fn apply_planned_bridge_change(ctx: &Context, task: &BridgeTask) -> Result<()> {
     // Remove pruned ports first: the bridge may have adopted their MAC and MTU, and a new port may
     // lead into the same LAN.
-    let mut pruned_ports = task.pruned.iter();
+    let mut pruned_ports = task.pruned_ports.iter();
     let removed = pruned_ports
         .try_for_each(|request| port::delete(ctx, &request.bridge, &request.nic).map(drop));
     removed
         .and_then(|()| create_or_update_bridge(ctx, task))
-        .map_err(|error| restore_pruned_ports_on_error(ctx, &task.pruned, error))
+        .map_err(|error| restore_pruned_ports_on_error(ctx, &task.pruned_ports, error))
 }
 
 fn restore_pruned_ports_on_error(
@@ -418,8 +426,8 @@ fn restore_pruned_ports_on_error(
 /// Creates or updates the bridge and its ports. The record is changed before the repair, which
 /// would otherwise restore settings that are being removed.
 fn create_or_update_bridge(ctx: &Context, task: &BridgeTask) -> Result<()> {
-    if let Some(additions) = &task.more {
-        if task.exact.is_some() {
+    if let Some(additions) = &task.additions {
+        if task.exact_change.is_some() {
             return change::create_or_reconfigure_bridge_then(ctx, additions, || {
                 add_and_repair_nic_ports(ctx, task)
             })
@@ -428,7 +436,7 @@ fn create_or_update_bridge(ctx: &Context, task: &BridgeTask) -> Result<()> {
         bridge::add(ctx, additions)?;
     }
 
-    for nic in &task.gone {
+    for nic in &task.vanished_ports {
         port::delete(ctx, &task.name, nic)?;
     }
     task.repairs

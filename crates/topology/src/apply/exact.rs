@@ -51,7 +51,7 @@ impl ExactObjectRequest {
     pub fn for_network(ctx: &Context, name: NetworkName, request: NetworkRequest) -> Result<Self> {
         let mut topology = Topology::default();
         topology.networks.push(NetworkItem {
-            spot: FilePosition::default(),
+            position: FilePosition::default(),
             name,
             request: request.validated()?,
         });
@@ -67,7 +67,7 @@ impl ExactObjectRequest {
     pub fn for_tunnel(ctx: &Context, spec: TunnelSpec) -> Result<Self> {
         let mut topology = Topology::default();
         topology.tunnels.push(TunnelItem {
-            spot: FilePosition::default(),
+            position: FilePosition::default(),
             spec: spec.validated()?,
         });
         Self::new(ctx, topology, None)
@@ -100,7 +100,7 @@ impl ExactObjectRequest {
 
         let mut topology = Topology::default();
         topology.attachments.push(AttachmentItem {
-            spot: FilePosition::default(),
+            position: FilePosition::default(),
             path: request.target.to_string(),
             link: LinkArg::Link(request.link.clone()),
             request,
@@ -139,7 +139,7 @@ impl ExactObjectRequest {
             ChangeResult::Done => None,
             ChangeResult::Attached(outcome) => Some(*outcome),
             ChangeResult::Failed(error) => return Err(error),
-            ChangeResult::TakenBack | ChangeResult::NotBegun => {
+            ChangeResult::RolledBack | ChangeResult::NotStarted => {
                 let not_started = || Error::failed("the change was not started");
                 return Err(report.signal.map_or_else(not_started, Error::interrupted));
             }

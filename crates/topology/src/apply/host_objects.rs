@@ -61,12 +61,12 @@ pub(super) fn apply_network_and_link_sections(
         report.unchanged += unchanged_count;
         for (change, task) in tasks {
             if report.signal.is_some() {
-                report.changes.push((change, ChangeResult::NotBegun));
+                report.changes.push((change, ChangeResult::NotStarted));
                 continue;
             }
 
             let deferred_addresses = match &task {
-                Ok(HostObjectTask::Bridge(bridge_task)) => bridge_task.later.clone(),
+                Ok(HostObjectTask::Bridge(bridge_task)) => bridge_task.deferred_addresses.clone(),
                 _ => None,
             };
             let result = ctx.run_unless_interrupted(|| apply_network_or_link_change(ctx, &task?));

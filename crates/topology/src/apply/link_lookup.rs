@@ -35,12 +35,12 @@ fn bridge_or_router_of_declared_network(
 
     // Fail if creating or changing the network failed earlier in this apply.
     if spec.is_managed()
-        && host_records.are_networks_made
+        && host_records.are_networks_applied
         && host_records.find_network(name).is_none()
     {
         return Err(Error::failed(format!("network `{name}` was not made")));
     }
-    if host_records.are_networks_made
+    if host_records.are_networks_applied
         && let Some(record) = host_records.find_network(name)
     {
         let applied_spec = network::resolve_bridge_altname(host_records.ctx, record.spec.clone())?;
@@ -55,7 +55,7 @@ fn bridge_or_router_of_declared_network(
             name: names::host_uplink_ifname(allocation::choose_tenant_number(
                 tenant,
                 &host_records.networks,
-                &host_records.numbers,
+                &host_records.tenant_numbers,
             )?),
         });
     }

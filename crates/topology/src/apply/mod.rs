@@ -111,7 +111,7 @@ impl ResourceKind {
 pub struct ResourceChange {
     pub action: ChangeAction,
     #[serde(rename = "kind")]
-    pub sort: ResourceKind,
+    pub kind: ResourceKind,
     pub name: String,
     /// A description of the object or the change, for the user.
     pub what: String,
@@ -129,7 +129,7 @@ impl ResourceChange {
     ) -> Self {
         Self {
             action,
-            sort: kind,
+            kind,
             name: name.to_string(),
             what: description,
             reasons: Vec::new(),
@@ -151,7 +151,7 @@ pub struct ApplyPlan {
     pub changes: Vec<ChangeWithCommands>,
     pub unchanged: usize,
     /// The additional objects that `--prune` would remove.
-    pub kept: Vec<String>,
+    pub prunable: Vec<String>,
 }
 
 /// The outcome of one change.
@@ -162,9 +162,9 @@ pub enum ChangeResult {
     /// The change failed and was rolled back.
     Failed(Error),
     /// The change was rolled back because another change of the same target failed.
-    TakenBack,
+    RolledBack,
     /// The change was not started because a signal arrived.
-    NotBegun,
+    NotStarted,
 }
 
 impl ChangeResult {
@@ -172,8 +172,8 @@ impl ChangeResult {
         match self {
             Self::Done | Self::Attached(_) => "done",
             Self::Failed(_) => "failed",
-            Self::TakenBack => "taken back",
-            Self::NotBegun => "not begun",
+            Self::RolledBack => "taken back",
+            Self::NotStarted => "not begun",
         }
     }
 }
@@ -235,7 +235,7 @@ pub fn apply(
         to_prune.remove_before_apply(ctx, &mut report);
         host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
     }
-    host_records.leaving.clone_from(&to_prune.networks);
+    host_records.pruned_networks.clone_from(&to_prune.networks);
 
     let deferred_ports = host_objects::apply_network_and_link_sections(&host_records, &mut report);
     ownership::claim_shared_objects_in_file(&host_records, &mut report);
@@ -247,7 +247,7 @@ pub fn apply(
         host_records.networks = current.networks;
         host_records.attachments = current.attachments;
     }
-    host_records.are_networks_made = true;
+    host_records.are_networks_applied = true;
 
     let mut plans = attachment_plan::plan_attachments(&host_records, &mut report);
     attachment_apply::unpublish_reassigned_ports(ctx, &mut plans);
@@ -271,6 +271,6 @@ pub fn plan(
 ) -> Result<ApplyPlan> {
     let ctx = &context_with_topology_as_owner(ctx, topology);
     let mut plan = preview::build_plan(ctx, topology, options)?;
-    plan.kept = preview::list_prunable_objects(ctx, topology, options, &plan);
+    plan.prunable = preview::list_prunable_objects(ctx, topology, options, &plan);
     Ok(plan)
 }

@@ -36,7 +36,7 @@ pub(super) struct NetworkEdit {
     before: NetworkRecord,
     after: NetworkRecord,
     /// The attachments that the file itself moves, and that therefore do not follow this change.
-    moving: Vec<AttachmentId>,
+    moved_by_file: Vec<AttachmentId>,
 }
 
 /// Returns whether a network is managed, now or in the file. A managed network needs its bridge to
@@ -131,7 +131,7 @@ fn plan_existing_network_edit(
     let edit = NetworkEdit {
         before: record.clone(),
         after,
-        moving: list_members_given_new_link_or_route(host_records, &record.spec, spec),
+        moved_by_file: list_members_given_new_link_or_route(host_records, &record.spec, spec),
     };
     Ok(NetworkTask::Change(name.clone(), Box::new(edit)))
 }
@@ -200,7 +200,11 @@ pub(super) fn with_kept_access_lists_and_excludes(
         return spec;
     };
 
-    for ip in record.kept_off.iter().map(|exclusion| exclusion.ip) {
+    for ip in record
+        .engine_exclusions
+        .iter()
+        .map(|exclusion| exclusion.ip)
+    {
         let is_excluded =
             spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip));
         let subnet = spec.subnets.iter().find(|subnet| subnet.contains(ip));
@@ -319,7 +323,7 @@ pub(super) fn apply_planned_network_change(ctx: &Context, task: &NetworkTask) ->
     match task {
         NetworkTask::Add(name, spec) => network::add(ctx, name, NetworkSpec::clone(spec)).map(drop),
         NetworkTask::Change(name, edit) => {
-            update_network_and_members(ctx, name, &edit.before, &edit.after, &edit.moving)
+            update_network_and_members(ctx, name, &edit.before, &edit.after, &edit.moved_by_file)
                 .map_err(|error| error.with_prefix(&format!("cannot change network `{name}`")))
         }
         NetworkTask::Repair(name, repairs) => {

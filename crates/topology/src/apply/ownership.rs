@@ -100,11 +100,10 @@ pub(super) fn claim_shared_objects_in_file(
 ) {
     let defined = list_objects_in_file(host_records.topology);
     let has_failed = |object: &NetworkBridgeOrTunnelName| {
-        let ResourceChange {
-            sort: kind, name, ..
-        } = build_report_entry_for_object(object, String::new());
+        let ResourceChange { kind, name, .. } =
+            build_report_entry_for_object(object, String::new());
         report.changes.iter().any(|(change, result)| {
-            !matches!(result, ChangeResult::Done) && change.sort == kind && change.name == name
+            !matches!(result, ChangeResult::Done) && change.kind == kind && change.name == name
         })
     };
 

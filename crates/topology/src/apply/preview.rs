@@ -34,7 +34,7 @@ pub(super) fn build_plan(
 ) -> Result<ApplyPlan> {
     let mut host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
     let to_prune = prune::select_objects_to_prune(&host_records)?;
-    host_records.leaving.clone_from(&to_prune.networks);
+    host_records.pruned_networks.clone_from(&to_prune.networks);
     let (early_removals, late_removals) = to_prune.dry_run_commands(ctx);
     let mut plan = ApplyPlan {
         changes: early_removals,
@@ -83,7 +83,7 @@ fn predict_new_bridge_links(
         mtu: 1500,
         up: true,
         alias: Some(PERMANENT_BRIDGE_OWNER_MARK.into()),
-        knows_vlans: true,
+        supports_vlan_filtering: true,
         default_pvid: VlanId::new(1),
         ..Link::default()
     };
@@ -96,7 +96,7 @@ fn predict_new_bridge_links(
     {
         let mut link = new_bridge_link(&item.name);
         link.mtu = item.mtu.map_or(link.mtu, |mtu| mtu.0);
-        link.vlan_filtering = item.vlans.is_some();
+        link.vlan_filtering = item.vlan_protocol.is_some();
         bridges.insert(item.name.clone(), link);
     }
 
@@ -122,11 +122,11 @@ fn dry_run_target_changes(
     new_bridges: &HashMap<IfName, Link>,
     plan: TargetChangePlan,
 ) -> Vec<ChangeWithCommands> {
-    let resolved_target = match plan.place {
+    let resolved_target = match plan.resolved_target {
         Ok(resolved_target) => resolved_target,
         Err(error) => {
             let mut error = Some(error);
-            let changes = plan.items.into_iter().map(|task| {
+            let changes = plan.tasks.into_iter().map(|task| {
                 let commands = error.take().map_or(Ok(Vec::new()), Err);
                 (task.change, commands)
             });
@@ -134,10 +134,10 @@ fn dry_run_target_changes(
         }
     };
 
-    let requests: Vec<_> = plan.items.iter().map(|task| &task.request).collect();
+    let requests: Vec<_> = plan.tasks.iter().map(|task| &task.request).collect();
     let mut simulated_target = SimulatedTarget::new(host_records, &resolved_target, &requests);
-    let changes = plan.items.into_iter().map(|task| {
-        if let AttachmentAction::Refused(error) = task.verdict {
+    let changes = plan.tasks.into_iter().map(|task| {
+        if let AttachmentAction::Rejected(error) = task.action {
             return (task.change, Err(error));
         }
         let commands = match &mut simulated_target {
@@ -153,9 +153,9 @@ fn dry_run_target_changes(
 
 /// A target's predicted state, updated as each attachment is simulated.
 struct SimulatedTarget<'a> {
-    site: OpenTarget<'a>,
+    open_target: OpenTarget<'a>,
     records: Vec<AttachmentRecord>,
-    common: HostLinksAndNetworks,
+    host_snapshot: HostLinksAndNetworks,
 }
 
 impl<'a> SimulatedTarget<'a> {
@@ -169,7 +169,10 @@ impl<'a> SimulatedTarget<'a> {
             .get(&resolved_target.target)
             .cloned();
         let records = records.unwrap_or_default();
-        let veths = host_records.veths.get(&resolved_target.target).cloned();
+        let veths = host_records
+            .veth_peers
+            .get(&resolved_target.target)
+            .cloned();
         let veths = veths.unwrap_or_default();
 
         let mut open_target = open_target_with_known_peer_ends(
@@ -180,11 +183,11 @@ impl<'a> SimulatedTarget<'a> {
             veths,
         )?;
 
-        host_records.hide_detached_links(&resolved_target.target, &mut open_target.inside);
+        host_records.hide_detached_links(&resolved_target.target, &mut open_target.netns_state);
         Ok(Self {
-            site: open_target,
+            open_target,
             records,
-            common: HostLinksAndNetworks::from_networks(host_records.networks_after_apply()),
+            host_snapshot: HostLinksAndNetworks::from_networks(host_records.networks_after_apply()),
         })
     }
 
@@ -200,7 +203,7 @@ impl<'a> SimulatedTarget<'a> {
             request.ifname = Some(record.owner.ifname.clone());
         }
 
-        match task.verdict {
+        match task.action {
             AttachmentAction::New if !request.needs_peer_nic_or_lease() => {}
             AttachmentAction::Replace => {
                 request.replace = true;
@@ -229,34 +232,40 @@ impl<'a> SimulatedTarget<'a> {
             _ => return attach::dry_run_attach(ctx, &request, None),
         }
 
-        let resolved_target = self.site.place;
-        let attach_point =
-            match predict_planned_bridge_or_router(ctx, new_bridges, &self.common, &request)? {
-                Some(attach_point) => attach_point,
-                None => self
-                    .common
-                    .resolve_link_cached(ctx, &mut self.site.host, &request)?,
-            };
+        let resolved_target = self.open_target.resolved_target;
+        let attach_point = match predict_planned_bridge_or_router(
+            ctx,
+            new_bridges,
+            &self.host_snapshot,
+            &request,
+        )? {
+            Some(attach_point) => attach_point,
+            None => self.host_snapshot.resolve_link_cached(
+                ctx,
+                &mut self.open_target.host_netlink,
+                &request,
+            )?,
+        };
 
-        let open_target = &mut self.site;
+        let open_target = &mut self.open_target;
         let draft = AttachmentDraft::new(
             ctx,
             open_target,
             &request,
             &self.records,
             attach_point,
-            &self.common,
+            &self.host_snapshot,
         )?;
         let planned = draft.choose_addresses_and_plan(ctx, open_target, &request)?;
         address::check_attachment_ips_for_dry_run(
             ctx,
             &planned.record,
-            &self.common.networks,
+            &self.host_snapshot.networks,
             |address_record| host_records.may_free_address(address_record),
         )?;
 
         group::add_planned_link_to_snapshot(
-            &mut open_target.inside,
+            &mut open_target.netns_state,
             &planned.record,
             &planned.steps,
         );
@@ -356,21 +365,21 @@ fn describe_prune_only_changes(
     (change, commands): &ChangeWithCommands,
     planned: &[ChangeWithCommands],
 ) -> Vec<String> {
-    let word = change.sort.section_name().trim_end_matches('s');
+    let word = change.kind.section_name().trim_end_matches('s');
     if change.action == ChangeAction::Remove {
         let text = format!("{word} {} {}", change.name, change.what);
         return vec![text.trim_end().to_owned()];
     }
 
     let is_same_object =
-        |(other, _): &&ChangeWithCommands| (other.sort, &other.name) == (change.sort, &change.name);
+        |(other, _): &&ChangeWithCommands| (other.kind, &other.name) == (change.kind, &change.name);
     let planned_change = planned.iter().find(is_same_object);
     let is_planned =
         |reason: &String| planned_change.is_some_and(|(other, _)| other.reasons.contains(reason));
     let mut details: Vec<&String> = change.reasons.iter().collect();
     details.retain(|reason| !is_planned(reason));
 
-    if change.sort == ResourceKind::Bridge || change.reasons.is_empty() {
+    if change.kind == ResourceKind::Bridge || change.reasons.is_empty() {
         // A bridge's reasons describe only its drift, so compare its commands instead.
         let planned_change = planned_change.and_then(|(_, commands)| commands.as_ref().ok());
         let commands = commands.iter().flatten();

@@ -32,7 +32,7 @@ pub(super) struct PruneSet {
     /// The managed networks among `networks`, each with whether it will have no attachments.
     /// Managed networks occupy subnets and VLANs, and have links in their bridges, so unused
     /// networks are removed early.
-    served: Vec<(NetworkName, bool)>,
+    managed: Vec<(NetworkName, bool)>,
     /// The objects that stay because they have other users.
     shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
     /// The topology that releases the objects. `None` if the objects are removed regardless of
@@ -146,7 +146,7 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
             .is_some_and(|item| item.spec.is_managed())
     };
     let managed = to_prune.networks.iter().filter(is_managed);
-    to_prune.served = managed
+    to_prune.managed = managed
         .map(|name| {
             (
                 name.clone(),
@@ -263,7 +263,7 @@ impl PruneSet {
     }
 
     fn managed_networks(&self, early: bool) -> impl Iterator<Item = &NetworkName> {
-        self.served
+        self.managed
             .iter()
             .filter(move |(_, is_unused)| *is_unused == early)
             .map(|(name, _)| name)
@@ -272,7 +272,7 @@ impl PruneSet {
     fn unmanaged_networks(&self) -> impl Iterator<Item = &NetworkName> {
         self.networks
             .iter()
-            .filter(|name| self.served.iter().all(|(managed, _)| managed != *name))
+            .filter(|name| self.managed.iter().all(|(managed, _)| managed != *name))
     }
 
     /// Returns whether anything is removed before new objects are created.
@@ -476,7 +476,9 @@ fn add_same_result_to_report(
         match (failed, error.take()) {
             (false, _) => report.add_result(change, Ok(())),
             (true, Some(error)) => report.add_result(change, Err(error)),
-            (true, None) => report.changes.push((change, super::ChangeResult::NotBegun)),
+            (true, None) => report
+                .changes
+                .push((change, super::ChangeResult::NotStarted)),
         }
     }
 }

@@ -21,20 +21,20 @@ pub(super) struct HostRecordsSnapshot<'a> {
     pub options: &'a ApplyOptions,
     pub attachments: BTreeMap<Target, Vec<AttachmentRecord>>,
     /// The peer ends of veth pairs by target, each with the attachment that owns the pair.
-    pub veths: BTreeMap<Target, Vec<(IfName, AttachmentId)>>,
+    pub veth_peers: BTreeMap<Target, Vec<(IfName, AttachmentId)>>,
     pub networks: Vec<(NetworkName, NetworkRecord)>,
-    pub numbers: UsedOrRetiredTenantNumbers,
+    pub tenant_numbers: UsedOrRetiredTenantNumbers,
     pub tunnels: Vec<TunnelRecord>,
     pub bridges: Vec<BridgeRecord>,
     /// The networks that pruning removes.
-    pub leaving: Vec<NetworkName>,
+    pub pruned_networks: Vec<NetworkName>,
     /// Whether the file's networks have been applied, so that a network without a record has
     /// failed.
-    pub are_networks_made: bool,
+    pub are_networks_applied: bool,
     /// In a dry run, the attachments that pruning would have removed.
     detached: Vec<AttachmentId>,
     /// The file's bridges that do not exist yet.
-    coming: Vec<&'a IfName>,
+    missing_bridges: Vec<&'a IfName>,
 }
 
 impl<'a> HostRecordsSnapshot<'a> {
@@ -46,7 +46,7 @@ impl<'a> HostRecordsSnapshot<'a> {
     ) -> Result<Self> {
         let registry = ctx.registry()?;
         let list = registry.attachments()?;
-        for unreadable in &list.broken {
+        for unreadable in &list.unreadable {
             ctx.warn(unreadable.to_string());
         }
 
@@ -83,9 +83,9 @@ impl<'a> HostRecordsSnapshot<'a> {
             topology,
             options,
             attachments,
-            veths: veth_peers,
+            veth_peers,
             networks: registry.network_records()?,
-            numbers: match ctx.fabric_overlay() {
+            tenant_numbers: match ctx.fabric_overlay() {
                 Some(_) => registry.used_tenant_numbers()?,
                 None => UsedOrRetiredTenantNumbers::default(),
             },
@@ -96,16 +96,16 @@ impl<'a> HostRecordsSnapshot<'a> {
                 netpipe_host::tunnel::list_recorded_and_unrecorded_ovs(ctx)?
             },
             bridges: bridges.into_iter().flatten().collect(),
-            leaving: Vec::new(),
-            are_networks_made: false,
+            pruned_networks: Vec::new(),
+            are_networks_applied: false,
             detached: Vec::new(),
-            coming: missing_bridges,
+            missing_bridges,
         })
     }
 
     /// Returns whether the file defines this bridge and the bridge does not exist yet.
     pub fn is_bridge_to_be_created(&self, bridge: &IfName) -> bool {
-        self.coming.contains(&bridge)
+        self.missing_bridges.contains(&bridge)
     }
 
     /// Removes the attachments for which `is_detached` holds from the snapshot, so that a dry run
@@ -149,7 +149,7 @@ impl<'a> HostRecordsSnapshot<'a> {
     /// Returns whether applying the file may free an address that currently has an owner.
     pub fn may_free_address(&self, record: &AddressRecord) -> bool {
         let Some(owner) = &record.owner else {
-            return record.holder.is_some() && self.options.prune.removes_objects();
+            return record.host_link.is_some() && self.options.prune.removes_objects();
         };
         if self.detached.contains(owner) {
             return true;

@@ -89,8 +89,8 @@ pub(super) fn dry_run_for_new_port(
     let desired = edits.applied_to(before.clone(), before.pvid);
     let step = VlanStep::SetPortVlans {
         port,
-        own: is_bridge_itself,
-        wanted: desired,
+        is_bridge_itself,
+        desired,
         before,
     };
     step.to_shell_command().lines().map(Into::into).collect()

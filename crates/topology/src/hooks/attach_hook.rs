@@ -34,7 +34,7 @@ pub(super) fn parse_hook_args(hook: &AttachHook) -> Result<AttachLinkArgs> {
     let command = clap::Command::new("attach")
         .no_binary_name(true)
         .disable_help_flag(true);
-    let matches = AttachLinkArgs::augment_args(command).try_get_matches_from(&hook.words);
+    let matches = AttachLinkArgs::augment_args(command).try_get_matches_from(&hook.args);
     matches
         .and_then(|matches| AttachLinkArgs::from_arg_matches(&matches))
         .map_err(|error| Error::usage(format_clap_error(&error)))

@@ -19,9 +19,9 @@ pub enum AttachOrShapeOutcome {
 #[derive(Default)]
 pub(super) struct HookTargets {
     /// The targets that the hook applies to.
-    pub served: Vec<Target>,
+    pub selected: Vec<Target>,
     /// One error for each running container that cannot get the hook.
-    pub unserved: Vec<Error>,
+    pub rejections: Vec<Error>,
 }
 
 /// Chooses the container for a hook that only one container can have: the container that has the
@@ -51,7 +51,7 @@ impl LockedProjectHooks {
         let service = match hook.target() {
             Some(HookTarget::Service(service)) => service,
             Some(HookTarget::Single(target)) => {
-                targets.served.push(target.clone());
+                targets.selected.push(target.clone());
                 return Ok(targets);
             }
             None => return Ok(targets),
@@ -69,7 +69,7 @@ impl LockedProjectHooks {
         let Some((resource, owner)) =
             exclusive.zip(choose_replica_for_exclusive_hook(&replicas, &owners))
         else {
-            targets.served.extend(
+            targets.selected.extend(
                 replicas
                     .iter()
                     .map(|container| Target::Container(container.name.clone())),
@@ -85,16 +85,16 @@ impl LockedProjectHooks {
                 "`{}` is not attached, because `{}` has {resource} of service `{service}`",
                 other.name, owner.name
             );
-            targets.unserved.push(
+            targets.rejections.push(
                 Error::conflict(message)
                     .with_hint("for replicas, write `auto` or `net:NAME` in the hook"),
             );
         }
 
-        targets.served.push(Target::Container(owner.name.clone()));
+        targets.selected.push(Target::Container(owner.name.clone()));
         self.record.hooks[position]
             .links
-            .retain(|link| targets.served.contains(&link.target));
+            .retain(|link| targets.selected.contains(&link.target));
         Ok(targets)
     }
 

@@ -127,11 +127,11 @@ impl HostObjectReplacedByHook {
             }
             Self::Port(old) => {
                 let request = port::NicPortAddRequest {
-                    take: old.moved.is_some(),
+                    take_addresses: old.moved.is_some(),
                     bridge: old.bridge,
                     nic: old.nic,
-                    confirm: None,
-                    firewall: false,
+                    confirm_seconds: None,
+                    check_firewall: false,
                 };
                 port::add(&ctx.for_origin(RequestOrigin::Netpipe), &request).map(drop)
             }

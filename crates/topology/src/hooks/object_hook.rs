@@ -212,7 +212,7 @@ impl LockedProjectHooks {
     /// tunnels still use.
     pub fn reset_bridge_settings(&self, name: &IfName) -> Result<()> {
         let settings = netpipe_host::bridge::bridge_record::find(&self.ctx, name)?
-            .and_then(|record| record.made);
+            .and_then(|record| record.config);
         let Some(settings) = settings else {
             return Ok(());
         };
@@ -221,7 +221,7 @@ impl LockedProjectHooks {
         }
 
         let item = BridgeItem {
-            spot: FilePosition::default(),
+            position: FilePosition::default(),
             name: name.clone(),
             ovs: settings.ovs,
             datapath: settings.datapath,
@@ -229,7 +229,7 @@ impl LockedProjectHooks {
             mtu: None,
             mac: None,
             stp: false,
-            vlans: settings.vlans,
+            vlan_protocol: settings.vlans,
             ports: Vec::new(),
         };
         ExactObjectRequest::for_bridge(&self.ctx, item)?

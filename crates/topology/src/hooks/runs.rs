@@ -154,7 +154,7 @@ mod tests {
                 hooks,
                 run,
                 HookCommand::Host {
-                    words: vec![letter.into()],
+                    args: vec![letter.into()],
                     objects: vec![HookHostObjectId::Bridge(
                         letter.to_string().parse().unwrap(),
                     )],
@@ -164,8 +164,8 @@ mod tests {
         mark_unrepeated_hooks_expired(hooks, run, &[]);
 
         let describe = |hook: &RecordedHook| match &hook.request {
-            HookCommand::Host { words: args, .. } if hook.expired => args[0].to_uppercase(),
-            HookCommand::Host { words: args, .. } => args[0].clone(),
+            HookCommand::Host { args, .. } if hook.expired => args[0].to_uppercase(),
+            HookCommand::Host { args, .. } => args[0].clone(),
             _ => String::new(),
         };
         hooks.iter().map(describe).collect()

@@ -44,7 +44,7 @@ const SHORT_ID_LEN: usize = 12;
 pub struct OwnComposeSidecarContext {
     sidecar: OwnSidecarContainer,
     /// The number of `post_start` hooks of each service, according to the Compose files.
-    outline: PostStartHookCountByService,
+    declared_hook_counts: PostStartHookCountByService,
 }
 
 /// A locked project whose record has just had a hook added.
@@ -77,7 +77,8 @@ impl OwnComposeSidecarContext {
             .connect_engine()?
             .find_own_sidecar(&ctx.interrupt)?
             .map(|sidecar| Self {
-                outline: count_hooks_in_compose_files(&sidecar.files).unwrap_or_default(),
+                declared_hook_counts: count_hooks_in_compose_files(&sidecar.files)
+                    .unwrap_or_default(),
                 sidecar,
             }))
     }
@@ -95,7 +96,11 @@ impl OwnComposeSidecarContext {
             HookTarget::Single(_) => None,
         });
 
-        let declared = self.outline.0.keys().chain(&self.sidecar.dependencies);
+        let declared = self
+            .declared_hook_counts
+            .0
+            .keys()
+            .chain(&self.sidecar.dependencies);
         for name in declared.chain(hook_services) {
             services.entry(name.to_string()).or_default();
         }
@@ -299,7 +304,7 @@ impl OwnComposeSidecarContext {
     /// trace, and its remaining hooks must not be treated as removed.
     fn check_all_hooks_ran(&self, hooks_run: usize) -> Result<()> {
         let declared = self
-            .outline
+            .declared_hook_counts
             .0
             .get(&self.sidecar.service)
             .copied()
@@ -346,7 +351,7 @@ impl LockedProjectHooks {
     fn apply_hook_to_all_targets(&mut self, position: usize) -> Result<Vec<AttachOrShapeOutcome>> {
         let targets = self.select_targets_and_trim_links(position)?;
         let mut effects = Vec::new();
-        for target in &targets.served {
+        for target in &targets.selected {
             match self.apply_hook(position, target)? {
                 Some(effect) => effects.push(effect),
                 None => self.keep_link_of_stopped_container(position, target)?,
@@ -357,7 +362,7 @@ impl LockedProjectHooks {
         }
         self.save()?;
 
-        for error in targets.unserved {
+        for error in targets.rejections {
             self.ctx
                 .warn(format!("{error}; {}", error.hints().join("; ")));
         }

@@ -117,8 +117,8 @@ impl LockedProjectHooks {
             }
 
             let targets = self.select_targets_and_trim_links(position)?;
-            report.errors.extend(targets.unserved);
-            for target in targets.served {
+            report.errors.extend(targets.rejections);
+            for target in targets.selected {
                 self.ctx.interrupt.fail_if_interrupted()?;
                 let is_blocked = failed_targets.contains(&target)
                     && self.is_container_new_to_hook(position, &target);

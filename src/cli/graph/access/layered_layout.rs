@@ -26,7 +26,7 @@ pub struct LayoutEdge {
     pub from: usize,
     pub to: usize,
     /// The width of the arrow's label, in pixels.
-    pub w: i32,
+    pub label_width: i32,
 }
 
 pub struct ArrowGeometry {
@@ -41,7 +41,7 @@ pub struct ArrowGeometry {
 #[derive(Default)]
 pub struct LayeredLayout {
     pub boxes: Vec<Rect>,
-    pub routes: Vec<ArrowGeometry>,
+    pub arrows: Vec<ArrowGeometry>,
     pub width: i32,
     pub height: i32,
 }
@@ -54,10 +54,10 @@ struct ColumnSlot {
     h: i32,
     /// The free space above and below the slot, in pixels.
     margin: i32,
-    middle: i32,
+    center_y: i32,
     /// The indices of the connected slots in the column to the left (`[0]`) and to the right
     /// (`[1]`).
-    sides: [Vec<usize>; 2],
+    neighbours: [Vec<usize>; 2],
 }
 
 impl ColumnSlot {
@@ -90,7 +90,7 @@ pub fn compute_layout(nodes: &[LayoutNode], arrows: &[LayoutEdge]) -> LayeredLay
     };
 
     let add_chain =
-        |(arrow, ends): (&LayoutEdge, &[usize; 2])| grid.add_arrow_slots(*ends, arrow.w);
+        |(arrow, ends): (&LayoutEdge, &[usize; 2])| grid.add_arrow_slots(*ends, arrow.label_width);
     let chains = Vec::from_iter(arrows.iter().zip(&ends).map(add_chain));
 
     grid.assign_slots_to_columns();
@@ -101,13 +101,17 @@ pub fn compute_layout(nodes: &[LayoutNode], arrows: &[LayoutEdge]) -> LayeredLay
         grid.straighten_arrow(&chain[1..chain.len() - 1]);
     }
 
-    let top = grid.slots.iter().map(|slot| slot.middle - slot.h / 2).min();
+    let top = grid
+        .slots
+        .iter()
+        .map(|slot| slot.center_y - slot.h / 2)
+        .min();
     for slot in &mut grid.slots {
-        slot.middle -= top.unwrap_or(0);
+        slot.center_y -= top.unwrap_or(0);
     }
 
     let spans = grid.column_x_ranges();
-    let bottoms = grid.slots.iter().map(|slot| slot.middle + slot.h / 2);
+    let bottoms = grid.slots.iter().map(|slot| slot.center_y + slot.h / 2);
     let mut layout = LayeredLayout {
         width: spans.last().map_or(0, |(_, right)| *right),
         height: bottoms.max().unwrap_or(0),
@@ -115,7 +119,7 @@ pub fn compute_layout(nodes: &[LayoutNode], arrows: &[LayoutEdge]) -> LayeredLay
     };
     for slot in &grid.slots[..nodes.len()] {
         let (left, right) = spans[slot.column];
-        let top = slot.middle - slot.h / 2;
+        let top = slot.center_y - slot.h / 2;
         layout
             .boxes
             .push(Rect::new(left, top, right - left, slot.h));
@@ -123,7 +127,7 @@ pub fn compute_layout(nodes: &[LayoutNode], arrows: &[LayoutEdge]) -> LayeredLay
 
     for (chain, arrow) in chains.iter().zip(arrows) {
         layout
-            .routes
+            .arrows
             .push(grid.compute_arrow_geometry(chain, arrow, &spans));
     }
     layout
@@ -209,8 +213,8 @@ impl ColumnGrid {
         chain.push(right);
 
         for pair in chain.windows(2) {
-            self.slots[pair[0]].sides[1].push(pair[1]);
-            self.slots[pair[1]].sides[0].push(pair[0]);
+            self.slots[pair[0]].neighbours[1].push(pair[1]);
+            self.slots[pair[1]].neighbours[0].push(pair[0]);
         }
         chain
     }
@@ -220,7 +224,7 @@ impl ColumnGrid {
         let columns = self.slots.iter().map(|slot| slot.column + 1).max();
         self.columns = vec![Vec::new(); columns.unwrap_or(0)];
         for (index, slot) in self.slots.iter_mut().enumerate() {
-            let ends = slot.sides[0].len().max(slot.sides[1].len());
+            let ends = slot.neighbours[0].len().max(slot.neighbours[1].len());
             if ends > 1 {
                 slot.h = slot.h.max(ARROW_END_SPACING_PX * (count_to_i32(ends) + 1));
             }
@@ -310,7 +314,7 @@ impl ColumnGrid {
     fn set_provisional_y_in_column(&mut self, column: usize) {
         let total = count_to_i32(self.columns[column].len());
         for (position, index) in (0..).zip(&self.columns[column]) {
-            self.slots[*index].middle = 10_000 * (2 * position + 1) / total;
+            self.slots[*index].center_y = 10_000 * (2 * position + 1) / total;
         }
     }
 
@@ -318,12 +322,12 @@ impl ColumnGrid {
     /// no neighbours.
     fn mean_neighbour_y(&self, index: usize, sides: &[usize]) -> i32 {
         let slot = &self.slots[index];
-        let neighbours = || sides.iter().flat_map(|side| &slot.sides[*side]);
+        let neighbours = || sides.iter().flat_map(|side| &slot.neighbours[*side]);
         let sum: i32 = neighbours()
-            .map(|neighbour| self.slots[*neighbour].middle)
+            .map(|neighbour| self.slots[*neighbour].center_y)
             .sum();
         sum.checked_div(count_to_i32(neighbours().count()))
-            .unwrap_or(slot.middle)
+            .unwrap_or(slot.center_y)
     }
 
     fn count_crossings(&self) -> usize {
@@ -331,9 +335,9 @@ impl ColumnGrid {
             let mut ends_above = Vec::new();
             let mut crossings = 0;
             for index in column {
-                let end_ys: Vec<_> = self.slots[*index].sides[1]
+                let end_ys: Vec<_> = self.slots[*index].neighbours[1]
                     .iter()
-                    .map(|neighbour| self.slots[*neighbour].middle)
+                    .map(|neighbour| self.slots[*neighbour].center_y)
                     .collect();
                 let count_crossed =
                     |end: &i32| ends_above.iter().filter(|other| *other > end).count();
@@ -348,7 +352,7 @@ impl ColumnGrid {
     /// Moves each slot as close to its neighbours' y as the order of its column permits.
     fn assign_y_positions(&mut self) {
         for slot in &mut self.slots {
-            slot.middle = 0;
+            slot.center_y = 0;
         }
 
         for pass in 0..2 * REFINEMENT_PASSES {
@@ -372,10 +376,10 @@ impl ColumnGrid {
                 (low, high, length) = (low.max(top), high.min(bottom), length + 1);
             }
 
-            let center_y = self.slots[*last].middle.max(low).min(high);
+            let center_y = self.slots[*last].center_y.max(low).min(high);
             let (rest, run) = slots.split_at(slots.len() - length);
             for index in run {
-                self.slots[*index].middle = center_y;
+                self.slots[*index].center_y = center_y;
             }
             slots = rest;
         }
@@ -391,10 +395,10 @@ impl ColumnGrid {
             .map(|other_index| &self.slots[*other_index])
         {
             let distance = slot.half_height_with_margin() + other.half_height_with_margin();
-            if other.middle < slot.middle {
-                range.0 = range.0.max(other.middle + distance);
-            } else if other.middle > slot.middle {
-                range.1 = range.1.min(other.middle - distance);
+            if other.center_y < slot.center_y {
+                range.0 = range.0.max(other.center_y + distance);
+            } else if other.center_y > slot.center_y {
+                range.1 = range.1.min(other.center_y - distance);
             }
         }
         range
@@ -425,7 +429,7 @@ impl ColumnGrid {
             .into_iter()
             .flat_map(|(sum, size)| std::iter::repeat_n(sum / count_to_i32(size), size));
         for ((index, offset), top) in self.columns[column].iter().zip(offsets).zip(tops) {
-            self.slots[*index].middle = top + offset;
+            self.slots[*index].center_y = top + offset;
         }
     }
 
@@ -438,8 +442,12 @@ impl ColumnGrid {
             let slots = || column.iter().map(|index| &self.slots[*index]);
             let right = left + slots().map(|slot| slot.w).max().unwrap_or(0);
             let max_rise = |slot: &ColumnSlot| {
-                let next_ys = slot.sides[1].iter().map(|other| self.slots[*other].middle);
-                next_ys.map(|center_y| (center_y - slot.middle).abs()).max()
+                let next_ys = slot.neighbours[1]
+                    .iter()
+                    .map(|other| self.slots[*other].center_y);
+                next_ys
+                    .map(|center_y| (center_y - slot.center_y).abs())
+                    .max()
             };
             ranges.push((left, right));
             left = right + (slots().filter_map(max_rise).max().unwrap_or(0) * 2 / 3).clamp(32, 110);
@@ -451,12 +459,12 @@ impl ColumnGrid {
     /// order of their next slots.
     fn arrow_end_y(&self, node: usize, side: usize, next: usize) -> i32 {
         let slot = &self.slots[node];
-        let next_y = self.slots[next].middle;
-        let neighbours = &slot.sides[side];
+        let next_y = self.slots[next].center_y;
+        let neighbours = &slot.neighbours[side];
         let above = neighbours
             .iter()
-            .filter(|neighbour| self.slots[**neighbour].middle < next_y);
-        slot.middle
+            .filter(|neighbour| self.slots[**neighbour].center_y < next_y);
+        slot.center_y
             + ARROW_END_SPACING_PX
                 * (2 * count_to_i32(above.count()) + 1 - count_to_i32(neighbours.len()))
                 / 2
@@ -472,7 +480,7 @@ impl ColumnGrid {
         let span = |index: usize| spans[self.slots[chain[index]].column];
         let mut points = vec![(span(0).1, self.arrow_end_y(chain[0], 1, chain[1]))];
         for (index, slot) in chain.iter().enumerate().take(last).skip(1) {
-            let center_y = self.slots[*slot].middle;
+            let center_y = self.slots[*slot].center_y;
             let (left, right) = span(index);
             points.extend([(left, center_y), (right, center_y)]);
         }
@@ -481,13 +489,18 @@ impl ColumnGrid {
             self.arrow_end_y(chain[last], 0, chain[last - 1]),
         ));
 
-        let center_y = self.slots[chain[last - 1]].middle;
+        let center_y = self.slots[chain[last - 1]].center_y;
         let (left, right) = span(last - 1);
-        let x = (left + right - arrow.w) / 2;
+        let x = (left + right - arrow.label_width) / 2;
         ArrowGeometry {
             points,
             is_backwards: chain[0] != arrow.from,
-            label: Rect::new(x, center_y - LABEL_HEIGHT_PX / 2, arrow.w, LABEL_HEIGHT_PX),
+            label: Rect::new(
+                x,
+                center_y - LABEL_HEIGHT_PX / 2,
+                arrow.label_width,
+                LABEL_HEIGHT_PX,
+            ),
         }
     }
 }

@@ -123,7 +123,7 @@ pub(super) fn lay_out_tenant_access_graph(graph: &AccessGraph) -> LayeredLayout 
     let to_layout_edge = |edge: &AllowedOrDeniedEdge| LayoutEdge {
         from: edge.from,
         to: edge.to,
-        w: FontStyle::Code.text_width(&format_edge_label(edge)) + 12,
+        label_width: FontStyle::Code.text_width(&format_edge_label(edge)) + 12,
     };
 
     let nodes = Vec::from_iter(graph.nodes.iter().enumerate().map(to_layout_node));
@@ -140,7 +140,7 @@ pub(super) fn lay_out_tenant_access_graph(graph: &AccessGraph) -> LayeredLayout 
 fn draw_tenant_graph(out: &mut String, graph: &AccessGraph, layout: &LayeredLayout) {
     for (edge, geometry) in sorted_edges_without_self_loops(graph)
         .into_iter()
-        .zip(&layout.routes)
+        .zip(&layout.arrows)
     {
         let from = &graph.nodes[edge.from].name;
         let to = &graph.nodes[edge.to].name;

@@ -96,7 +96,7 @@ fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
     let graph = parse_access_graph(SAMPLE_SHOP_EDGES);
     let layout = super::svg::lay_out_tenant_access_graph(&graph);
 
-    let labels = layout.routes.iter().map(|route| &route.label);
+    let labels = layout.arrows.iter().map(|route| &route.label);
     let areas = Vec::from_iter(layout.boxes.iter().chain(labels));
     for (index, area) in areas.iter().enumerate() {
         assert!(
@@ -111,14 +111,14 @@ fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
         (x == area.x || x == area.right()) && (area.y..area.bottom()).contains(&y)
     };
     for edge in graph.edges.iter().filter(|edge| edge.from != edge.to) {
-        assert!(layout.routes.iter().any(|route| {
+        assert!(layout.arrows.iter().any(|route| {
             let mut ends = [route.points[0], *route.points.last().unwrap()];
             ends.rotate_left(route.is_backwards.into());
             touches(ends[0], &layout.boxes[edge.from]) && touches(ends[1], &layout.boxes[edge.to])
         }));
     }
 
-    let backwards = layout.routes.iter().filter(|route| route.is_backwards);
+    let backwards = layout.arrows.iter().filter(|route| route.is_backwards);
     assert_eq!(backwards.count(), 1);
 }
 

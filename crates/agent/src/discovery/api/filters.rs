@@ -120,7 +120,7 @@ impl DockerFilters {
     }
 
     pub fn matches_container(&self, container: &DiscoveredContainer) -> bool {
-        let description = &container.about;
+        let description = &container.description;
         let health = container_health_status(container).unwrap_or("none");
         let is_in_network = |filter: &str| {
             let mut links = container.links.iter();
@@ -172,7 +172,7 @@ impl DockerFilters {
 
     /// Returns whether a container event passes the filters. Discovery has no other type of event.
     pub fn matches_event(&self, container: &DiscoveredContainer, action: &str) -> bool {
-        let description = &container.about;
+        let description = &container.description;
         let matches_container =
             |start: &str| description.id.starts_with(start) || description.name.starts_with(start);
         let verb = action.split(':').next().unwrap_or(action);
@@ -200,8 +200,8 @@ fn port_range_matches_filter(
 }
 
 fn matches_image_filter(container: &DiscoveredContainer, image: &str) -> bool {
-    let container_image = &container.about.image;
-    let repository = container.about.image_repository();
+    let container_image = &container.description.image;
+    let repository = container.description.image_repository();
     container_image == image
         || repository == image
         || image.strip_suffix(":latest") == Some(container_image)

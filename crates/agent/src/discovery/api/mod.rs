@@ -316,15 +316,15 @@ fn find_container_by_name_or_id(
     let containers = view
         .listed
         .values()
-        .chain(&view.own)
+        .chain(&view.client)
         .chain(view.unready.values());
     let mut matching = Vec::from_iter(
         containers
             .clone()
-            .filter(|container| container.about.name == text),
+            .filter(|container| container.description.name == text),
     );
     if matching.is_empty() {
-        matching.extend(containers.filter(|container| container.about.id.starts_with(text)));
+        matching.extend(containers.filter(|container| container.description.id.starts_with(text)));
     }
 
     let Some(first) = matching.first() else {
@@ -332,7 +332,7 @@ fn find_container_by_name_or_id(
     };
     let is_unique = matching
         .iter()
-        .all(|container| container.about.id == first.about.id);
+        .all(|container| container.description.id == first.description.id);
     let ambiguous_error = || {
         DiscoveryApiError::bad_request(format!(
             "`{}` matches several containers",

@@ -141,7 +141,7 @@ fn the_answers_are_those_of_the_specification() {
 
     let change = ContainerChange {
         time: std::time::Duration::from_secs(1),
-        step: ContainerChangeKind::Joined,
+        kind: ContainerChangeKind::Joined,
         container: containers[0].clone(),
     };
     let mut event = responses::container_event_json(&change, "start");

@@ -53,8 +53,8 @@ pub fn hash_network_name_to_id(link: &DiscoveredLink) -> String {
 /// Returns the image ID, or a hash of the image name for records from release 0.4, which lack the
 /// ID that clients need.
 fn image_id_or_name_hash(container: &DiscoveredContainer) -> String {
-    match container.about.image_id.trim_start_matches("sha256:") {
-        "" => format!("sha256:{:x}", Sha256::digest(&container.about.image)),
+    match container.description.image_id.trim_start_matches("sha256:") {
+        "" => format!("sha256:{:x}", Sha256::digest(&container.description.image)),
         digest => format!("sha256:{digest}"),
     }
 }
@@ -63,9 +63,10 @@ fn image_id_or_name_hash(container: &DiscoveredContainer) -> String {
 /// this object.
 pub fn image_json_if_matching(container: &DiscoveredContainer, name_or_id: &str) -> Option<Value> {
     let id = image_id_or_name_hash(container);
-    let name = &container.about.image;
+    let name = &container.description.image;
     let is_match = [name.as_str(), &id, id.trim_start_matches("sha256:")].contains(&name_or_id);
-    let latest = (container.about.image_repository() == name).then(|| format!("{name}:latest"));
+    let latest =
+        (container.description.image_repository() == name).then(|| format!("{name}:latest"));
     is_match.then(|| json!({"Id": id, "RepoTags": [latest.as_ref().unwrap_or(name)], "RepoDigests": [], "Config": {}}))
 }
 
@@ -76,16 +77,19 @@ fn container_network_mode(container: &DiscoveredContainer) -> Option<String> {
 
 /// Returns Docker's health status, or `None` if the container has no health check.
 pub fn container_health_status(container: &DiscoveredContainer) -> Option<&'static str> {
-    container.about.has_check.then_some(match container.health {
-        BackendHealth::Healthy => "healthy",
-        BackendHealth::Starting => "starting",
-        _ => "unhealthy",
-    })
+    container
+        .description
+        .has_check
+        .then_some(match container.health {
+            BackendHealth::Healthy => "healthy",
+            BackendHealth::Starting => "starting",
+            _ => "unhealthy",
+        })
 }
 
 /// Builds a container's entry in a list. `now` is in seconds since the Unix epoch.
 pub fn container_summary_json(container: &DiscoveredContainer, now: i64) -> Value {
-    let description = &container.about;
+    let description = &container.description;
     let ports = description
         .ports
         .iter()
@@ -104,7 +108,7 @@ pub fn container_summary_json(container: &DiscoveredContainer, now: i64) -> Valu
 }
 
 pub fn container_inspect_json(container: &DiscoveredContainer) -> Value {
-    let description = &container.about;
+    let description = &container.description;
     let ports = |value: Value| {
         Map::from_iter(
             description
@@ -166,10 +170,10 @@ pub fn network_json(
         let link = container.links.get(&client_link.name)?;
         let [v4, v6] = first_address_per_family(link).map(to_string_or_empty);
         let member = json!({
-            "Name": container.about.name, "EndpointID": "", "MacAddress": link.mac,
+            "Name": container.description.name, "EndpointID": "", "MacAddress": link.mac,
             "IPv4Address": v4, "IPv6Address": v6,
         });
-        Some((container.about.id.clone(), member))
+        Some((container.description.id.clone(), member))
     });
     let [has_ipv4, has_ipv6] =
         first_address_per_family(client_link).map(|address| address.is_some());
@@ -185,7 +189,7 @@ pub fn network_json(
 /// Returns Docker's event actions for a change. An unready container is absent from the usual list,
 /// so it appears to be created and destroyed as its readiness changes.
 pub fn change_to_docker_event_actions(change: &ContainerChange) -> &'static [&'static str] {
-    match (change.step, change.container.about.has_check) {
+    match (change.kind, change.container.description.has_check) {
         (ContainerChangeKind::Joined, false) => &["create", "start"],
         (ContainerChangeKind::Joined, true) => &["create", "start", "health_status: healthy"],
         // Report a change as `start`, on which all clients reread their list.
@@ -196,7 +200,7 @@ pub fn change_to_docker_event_actions(change: &ContainerChange) -> &'static [&'s
 }
 
 pub fn container_event_json(change: &ContainerChange, action: &str) -> Value {
-    let description = &change.container.about;
+    let description = &change.container.description;
     let mut attributes = description.labels.clone();
     attributes.insert("name".into(), description.name.clone());
     attributes.insert("image".into(), description.image.clone());

@@ -21,7 +21,7 @@ fn build_set_master_step(record: &AttachmentRecord, host: &HostSideState) -> Opt
         name,
         master: Some(record.link.clone()),
         before: match host {
-            HostSideState::Bridge(side) => side.elsewhere.clone(),
+            HostSideState::Bridge(side) => side.other_master.clone(),
             _ => None,
         },
     })
@@ -61,11 +61,13 @@ fn drift_to_repair_steps(
                 before: before.unwrap_or(record.mac),
             }]
         }
-        Drift::Manner(name, actual, expected) => vec![Step::Nic(NicSubinterfaceStep::SetManner {
-            name: name.clone(),
-            wanted: expected.clone(),
-            before: actual.clone(),
-        })],
+        Drift::SubinterfaceMode(name, actual, expected) => {
+            vec![Step::Nic(NicSubinterfaceStep::SetMode {
+                name: name.clone(),
+                desired: expected.clone(),
+                before: actual.clone(),
+            })]
+        }
         Drift::NoFiltering(name) => vec![Step::Vlan(VlanStep::SetFiltering {
             bridge: name.clone(),
             on: true,
@@ -73,8 +75,8 @@ fn drift_to_repair_steps(
         })],
         Drift::Vlans(port, actual, expected) => vec![Step::Vlan(VlanStep::SetPortVlans {
             port: port.clone(),
-            own: false,
-            wanted: (**expected).clone(),
+            is_bridge_itself: false,
+            desired: (**expected).clone(),
             before: (**actual).clone(),
         })],
         Drift::NoFlag(name, flag) => vec![Step::new_enable_bridge_flag(name, *flag)],
@@ -105,25 +107,25 @@ fn drift_to_repair_steps(
         | Drift::NoHostRoute(_)
         | Drift::NoAddress(_)
         | Drift::NoRoute(..)
-        | Drift::Overtaken(_)
+        | Drift::DefaultRouteOverridden(_)
         | Drift::NoPolicy(_)
         | Drift::Lease(..)
-        | Drift::NoHolder
+        | Drift::NoRenewer
         | Drift::DnsGuard { .. }
         | Drift::Sysctl(..)
         | Drift::TargetGone(_)
-        | Drift::Unseen(_)
+        | Drift::TargetUnreadable(_)
         | Drift::Stopped(_)
         | Drift::NewNamespace
         | Drift::NetworkChanged(_)
-        | Drift::LeftBehind
+        | Drift::NetworkMoved
         | Drift::NoHostLink(_)
         | Drift::NoLink(_)
         | Drift::NoParent(_)
-        | Drift::NotOn(_)
+        | Drift::WrongParent(_)
         | Drift::NoRouterPort(_)
-        | Drift::Switch(_)
-        | Drift::Far(_) => Vec::new(),
+        | Drift::Ovs(_)
+        | Drift::Peer(_) => Vec::new(),
     }
 }
 
@@ -141,7 +143,7 @@ pub(crate) fn plan_repair_steps(
     steps.extend(drift.iter().flat_map(to_steps));
 
     if let HostSideState::Ovs(side) = host
-        && drift.iter().any(|item| matches!(item, Drift::Switch(_)))
+        && drift.iter().any(|item| matches!(item, Drift::Ovs(_)))
     {
         steps.extend(ovs_side::plan_port_repair(record, side)?);
     }
@@ -160,13 +162,13 @@ pub(crate) fn plan_peer_repair_steps(
     drift: &[Drift],
     open_target: &OpenTarget<'_>,
 ) -> Result<Vec<Step>> {
-    let (Some(peer_record), Some(peer_target)) = (record.peer_view(), &open_target.far) else {
+    let (Some(peer_record), Some(peer_target)) = (record.peer_view(), &open_target.peer) else {
         return Ok(Vec::new());
     };
     let peer_drift: Vec<Drift> = drift
         .iter()
         .filter_map(|item| match item {
-            Drift::Far(peer_item) => Some((**peer_item).clone()),
+            Drift::Peer(peer_item) => Some((**peer_item).clone()),
             _ => None,
         })
         .collect();
@@ -179,11 +181,11 @@ pub(crate) fn plan_peer_repair_steps(
         &[],
         &peer_drift,
         &HostSideState::Nothing,
-        &peer_target.inside,
+        &peer_target.netns_state,
     )?;
     Ok(steps
         .into_iter()
-        .map(|step| veth_step::step_in_peer_netns(&peer_target.enter, step))
+        .map(|step| veth_step::step_in_peer_netns(&peer_target.exec_prefix, step))
         .collect())
 }
 
@@ -205,7 +207,7 @@ fn plan_ip_config_steps(
     // A link loses its routes when it goes down.
     let needs_routes = drift.iter().any(|item| match item {
         Drift::Down(name) => name == dev,
-        item => matches!(item, Drift::NoRoute(..) | Drift::Overtaken(_)),
+        item => matches!(item, Drift::NoRoute(..) | Drift::DefaultRouteOverridden(_)),
     });
 
     let index = netns_state.link(dev).map(|link| link.index);

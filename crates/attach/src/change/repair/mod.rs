@@ -79,11 +79,11 @@ impl NetAdminRepairMode {
             ))
         };
         if self == Self::Restore {
-            return find_all_drift(&open_target.inside);
+            return find_all_drift(&open_target.netns_state);
         }
 
-        let processes = open_target.place.container_processes();
-        let netns_state = &mut open_target.inside;
+        let processes = open_target.resolved_target.container_processes();
+        let netns_state = &mut open_target.netns_state;
         let drift = self_managed::find_drift_unless_self_managed(
             ctx,
             processes.as_ref(),
@@ -111,7 +111,7 @@ impl NetAdminRepairMode {
 
         missing.retain(|item| match item {
             Drift::Mtu(name, ..) | Drift::Mac(name) => name != dev,
-            item => !matches!(item, Drift::Overtaken(_)),
+            item => !matches!(item, Drift::DefaultRouteOverridden(_)),
         });
         Ok(missing)
     }
@@ -129,7 +129,8 @@ pub fn repair_attachment(
     records: &[AttachmentRecord],
     net_admin_mode: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
-    let relabelled = labels::save_lists_of_recreated_container(ctx, open_target.place, record)?;
+    let relabelled =
+        labels::save_lists_of_recreated_container(ctx, open_target.resolved_target, record)?;
     let record = relabelled.as_ref().unwrap_or(record);
     let with_services = match record.backend {
         Some(_) => Some(backend::restore_lost_service_records(ctx, &record.owner)?),
@@ -139,9 +140,9 @@ pub fn repair_attachment(
 
     netpipe_tenants::converge(ctx, ConvergeScope::ForRecord(record))?;
     let is_in_current_netns = !record.awaits_engine_move()
-        && record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie);
+        && record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie);
     if is_in_current_netns
-        && bypass_guard::sync_docker_dns_block(ctx, record, &open_target.place.netns)?
+        && bypass_guard::sync_docker_dns_block(ctx, record, &open_target.resolved_target.netns)?
     {
         bypass_guard::hide_or_show_resolv_conf_servers(ctx, record);
     }
@@ -150,7 +151,7 @@ pub fn repair_attachment(
         let outcome = try_repair_once(ctx, open_target, record, records, net_admin_mode);
         // Reset the flag for the caller: its next steps are a user's request, which applies even in
         // a self-managed container.
-        open_target.inside.is_self_managed = false;
+        open_target.netns_state.is_self_managed = false;
         match outcome {
             Err(_) if neighbour_probe::send_queued_address_probes(ctx)? => {}
             outcome => break outcome?,
@@ -160,7 +161,7 @@ pub fn repair_attachment(
     if repaired.is_some() {
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&[record]))?;
         // Check for a conflicting route last, because the attachment is usable without that route.
-        policy_routing_step::reject_route_held_by_other_link(record, &open_target.inside)?;
+        policy_routing_step::reject_route_held_by_other_link(record, &open_target.netns_state)?;
     }
     Ok(repaired)
 }
@@ -174,15 +175,15 @@ fn try_repair_once(
     records: &[AttachmentRecord],
     net_admin_mode: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
-    let host_side = read_host_side(ctx, &mut open_target.host, record)?;
+    let host_side = read_host_side(ctx, &mut open_target.host_netlink, record)?;
     let drift = net_admin_mode.find_drift(ctx, open_target, record, records, &host_side)?;
     if drift.is_empty() {
         return Ok(None);
     }
 
     warn_if_firewall_blocks(ctx, &drift);
-    if open_target.far.is_none() {
-        open_target.far = OpenVethPeerTarget::open_for_record(ctx, record)?;
+    if open_target.peer.is_none() {
+        open_target.peer = OpenVethPeerTarget::open_for_record(ctx, record)?;
     }
     if needs_new_link(record, &drift) {
         let renamed = name_clash::rename_if_ifname_taken(ctx, open_target, record, records)?;
@@ -197,7 +198,7 @@ fn try_repair_once(
 
     // Compare again while holding the bridge's lock, because the bridge may have to be created.
     let lock = ctx.lock_bridge(&record.link)?;
-    let host_side = read_host_side(ctx, &mut open_target.host, record)?;
+    let host_side = read_host_side(ctx, &mut open_target.host_netlink, record)?;
     let drift = net_admin_mode.find_drift(ctx, open_target, record, records, &host_side)?;
     if needs_new_link(record, &drift) {
         // The link was deleted while this process waited for the lock. A veth pair's ends are
@@ -210,12 +211,23 @@ fn try_repair_once(
         .iter()
         .any(|item| matches!(item, Drift::NoFiltering(_)))
     {
-        let bridge = nic::resolve_recorded_attach_point(ctx, &mut open_target.host, record)?;
-        vlan_filtering::check_can_enable(&mut open_target.host, &bridge, record.filters)?;
+        let bridge =
+            nic::resolve_recorded_attach_point(ctx, &mut open_target.host_netlink, record)?;
+        vlan_filtering::check_can_enable(
+            &mut open_target.host_netlink,
+            &bridge,
+            record.enabled_vlan_filtering,
+        )?;
     }
     check_lost_addresses_free(ctx, open_target, record, &drift)?;
 
-    let mut steps = plan_repair_steps(record, records, &drift, &host_side, &open_target.inside)?;
+    let mut steps = plan_repair_steps(
+        record,
+        records,
+        &drift,
+        &host_side,
+        &open_target.netns_state,
+    )?;
     steps.extend(plan_peer_repair_steps(record, &drift, open_target)?);
     let repaired = apply_repair_steps(ctx, open_target, record, &steps)?;
     drop(lock);
@@ -240,10 +252,11 @@ fn check_lost_addresses_free(
         return Ok(());
     }
 
-    let attach_point = nic::resolve_recorded_attach_point(ctx, &mut open_target.host, record)?;
+    let attach_point =
+        nic::resolve_recorded_attach_point(ctx, &mut open_target.host_netlink, record)?;
     neighbour_probe::reject_ips_taken_before_restore(
         ctx,
-        &mut open_target.host,
+        &mut open_target.host_netlink,
         record,
         &attach_point,
         lost_ips,
@@ -308,7 +321,7 @@ fn reacquire_leases(
     }
 
     let mut request_steps =
-        lease::dhcp_or_slaac_request_steps(&record, &kinds, &open_target.inside);
+        lease::dhcp_or_slaac_request_steps(&record, &kinds, &open_target.netns_state);
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, &record, &mut request_steps);
     dhcp::obtain_and_apply_leases(ctx, open_target, &record, &request_steps, None)
 }
@@ -319,9 +332,13 @@ fn remove_link_from_snapshot(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<Vec<IpAddr>> {
-    let index = find_link_ignoring_name(record, &mut open_target.host, &open_target.inside)?
-        .map(|link| link.index);
-    let netns_state = &mut open_target.inside;
+    let index = find_link_ignoring_name(
+        record,
+        &mut open_target.host_netlink,
+        &open_target.netns_state,
+    )?
+    .map(|link| link.index);
+    let netns_state = &mut open_target.netns_state;
     let addresses = index
         .iter()
         .flat_map(|index| netns_state.addresses_on_link(*index));
@@ -343,11 +360,21 @@ fn resolve_and_check_attach_point(
     record: &AttachmentRecord,
     pending: &mut AttachmentRecord,
 ) -> Result<AttachPoint> {
-    let mut attach_point = nic::resolve_recorded_attach_point(ctx, &mut open_target.host, record)?;
+    let mut attach_point =
+        nic::resolve_recorded_attach_point(ctx, &mut open_target.host_netlink, record)?;
     nic::refresh_record_parent_and_mac(pending, &attach_point)?;
-    nic::validate_parent_and_load_shim(ctx, &mut open_target.host, &mut attach_point, pending)?;
+    nic::validate_parent_and_load_shim(
+        ctx,
+        &mut open_target.host_netlink,
+        &mut attach_point,
+        pending,
+    )?;
     if record.vlan.is_some() {
-        vlan_filtering::check_can_enable(&mut open_target.host, &attach_point, record.filters)?;
+        vlan_filtering::check_can_enable(
+            &mut open_target.host_netlink,
+            &attach_point,
+            record.enabled_vlan_filtering,
+        )?;
     }
     Ok(attach_point)
 }
@@ -402,7 +429,7 @@ fn recreate_link(
     let mut steps = plan_teardown_and_return_nic(ctx, open_target, record, &mut pending)?;
     let attach_point = resolve_and_check_attach_point(ctx, open_target, record, &mut pending)?;
 
-    let same_netns = record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie);
+    let same_netns = record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie);
     let mut ips_to_probe = Vec::from_iter(pending.addresses.iter().map(|ip| ip.ip()));
     if same_netns {
         // Do not probe the addresses that the old link still has: it would answer the probe itself,
@@ -412,13 +439,13 @@ fn recreate_link(
     }
     neighbour_probe::reject_ips_taken_before_restore(
         ctx,
-        &mut open_target.host,
+        &mut open_target.host_netlink,
         record,
         &attach_point,
         ips_to_probe.into_iter(),
     )?;
     for address in &pending.addresses {
-        open_target.inside.check_address_free(
+        open_target.netns_state.check_address_free(
             *address,
             &record.owner.ifname,
             record.same_subnet,
@@ -429,9 +456,9 @@ fn recreate_link(
     // Remove the remains of the veth peer first: one end of a broken pair is useless.
     steps.extend(plan_peer_cleanup(open_target, record)?);
     let defaults = default_routes::list_not_displaced_by_other_attachment(&pending, records);
-    let netns_state = &open_target.inside;
+    let netns_state = &open_target.netns_state;
     let peer_target = open_target
-        .far
+        .peer
         .as_ref()
         .map(OpenVethPeerTarget::as_peer_end);
     let attach_steps = steps::plan_attachment(
@@ -448,9 +475,9 @@ fn recreate_link(
 
     let reservation = PendingRecordAndNewIps {
         pending: &pending,
-        known: Some(record),
+        previous: Some(record),
         // Reserve lost addresses again. This fails if another attachment has taken them meanwhile.
-        fresh: ctx.registry()?.find_lost_addresses(&pending)?,
+        new_ips: ctx.registry()?.find_lost_addresses(&pending)?,
     };
     if !same_netns {
         // Delete the link in the old namespace, which would otherwise answer for the same MAC and
@@ -479,17 +506,19 @@ fn plan_peer_cleanup(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
-    let Some(peer_target) = &mut open_target.far else {
+    let Some(peer_target) = &mut open_target.peer else {
         return Ok(Vec::new());
     };
 
     let deletion = veth::plan_stale_peer_deletion(record, peer_target);
     if let Some(peer) = &record.peer {
-        peer_target.inside.remove_link(&peer.ifname);
+        peer_target.netns_state.remove_link(&peer.ifname);
         for address in &peer.addresses {
-            peer_target
-                .inside
-                .check_address_free(*address, &peer.ifname, record.same_subnet)?;
+            peer_target.netns_state.check_address_free(
+                *address,
+                &peer.ifname,
+                record.same_subnet,
+            )?;
         }
     }
     Ok(deletion.into_iter().collect())
@@ -528,7 +557,7 @@ fn build_record_for_current_netns(
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
     let mut pending = record.clone();
-    let cookie = open_target.inside.cookie;
+    let cookie = open_target.netns_state.cookie;
     if record.kind.has_host_end() {
         let derived_name = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
         if record.host_ifname == Some(derived_name) {
@@ -544,29 +573,40 @@ fn build_record_for_current_netns(
 
     // A target resolved through the engine's socket has no `described_in` directory, so keep the
     // recorded directory for the same container.
-    if pending.container != open_target.place.container || open_target.place.described_in.is_some()
+    if pending.container != open_target.resolved_target.container
+        || open_target.resolved_target.described_in.is_some()
     {
         pending
             .described_in
-            .clone_from(&open_target.place.described_in);
+            .clone_from(&open_target.resolved_target.described_in);
     }
-    pending.container.clone_from(&open_target.place.container);
-    pending.engine.clone_from(&open_target.place.engine);
-    pending.service.clone_from(&open_target.place.service);
-    if open_target.place.container.is_some() {
-        pending.compose.clone_from(&open_target.place.compose);
+    pending
+        .container
+        .clone_from(&open_target.resolved_target.container);
+    pending
+        .engine
+        .clone_from(&open_target.resolved_target.engine);
+    pending
+        .service
+        .clone_from(&open_target.resolved_target.service);
+    if open_target.resolved_target.container.is_some() {
+        pending
+            .compose
+            .clone_from(&open_target.resolved_target.compose);
     }
     pending.netns_cookie = cookie;
 
-    if let (Some(peer), Some(peer_target)) = (&mut pending.peer, &open_target.far) {
-        peer.netns_cookie = peer_target.inside.cookie;
-        if peer.container != peer_target.place.container || peer_target.place.described_in.is_some()
+    if let (Some(peer), Some(peer_target)) = (&mut pending.peer, &open_target.peer) {
+        peer.netns_cookie = peer_target.netns_state.cookie;
+        if peer.container != peer_target.resolved_target.container
+            || peer_target.resolved_target.described_in.is_some()
         {
             peer.described_in
-                .clone_from(&peer_target.place.described_in);
+                .clone_from(&peer_target.resolved_target.described_in);
         }
-        peer.container.clone_from(&peer_target.place.container);
-        peer.engine.clone_from(&peer_target.place.engine);
+        peer.container
+            .clone_from(&peer_target.resolved_target.container);
+        peer.engine.clone_from(&peer_target.resolved_target.engine);
     }
 
     pending.host_cookie = ctx.host_cookie;
@@ -580,7 +620,7 @@ fn build_record_for_current_netns(
         // The listing belongs to an earlier run or to another container. The agent writes a new
         // listing.
         pending.listing = None;
-        health::set_initial_status(ctx, open_target.place, &mut pending);
+        health::set_initial_status(ctx, open_target.resolved_target, &mut pending);
     }
     Ok(pending)
 }

@@ -25,10 +25,10 @@ pub fn rename_if_ifname_taken(
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
 ) -> Result<Option<AttachmentRecord>> {
-    let is_taken = open_target.inside.link(&record.owner.ifname).is_some();
+    let is_taken = open_target.netns_state.link(&record.owner.ifname).is_some();
     if !is_taken
         || !can_rename_interface(record)
-        || record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie)
+        || record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie)
     {
         return Ok(None);
     }
@@ -42,8 +42,8 @@ pub fn rename_if_ifname_taken(
     let taken_names: Vec<IfName> = own_names.chain(peer_names).collect();
     let mut renamed = record.clone();
     renamed.owner.ifname = open_target
-        .inside
-        .first_free_ifname(open_target.place, &taken_names);
+        .netns_state
+        .first_free_ifname(open_target.resolved_target, &taken_names);
 
     if record.host_end().is_ok() {
         let cookie = record.netns_cookie;
@@ -82,6 +82,6 @@ fn can_rename_interface(record: &AttachmentRecord) -> bool {
     is_numbered
         && record.named == Some(false)
         && !is_used_in_sysctls
-        && record.leasing.asks.is_empty()
+        && record.leasing.requested_kinds.is_empty()
         && renamable_kinds.contains(&record.kind)
 }

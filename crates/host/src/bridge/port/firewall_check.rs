@@ -33,7 +33,7 @@ pub(super) fn require_same_verdicts_on_bridge_and_nic(
     previous: Option<&NicPortRecord>,
 ) -> Result<()> {
     let is_new = !record.was_port && previous.is_none_or(|previous| previous.moved.is_none());
-    if !request.firewall || !is_new {
+    if !request.check_firewall || !is_new {
         return Ok(());
     }
     let Some(moved) = &record.moved else {

@@ -40,21 +40,21 @@ pub struct NicPortAddRequest {
     pub bridge: IfName,
     pub nic: IfName,
     /// Whether to move the NIC's addresses and routes to the bridge.
-    pub take: bool,
+    pub take_addresses: bool,
     /// How many seconds to wait for the gateways to answer after the move. `None` skips that check.
-    pub confirm: Option<u32>,
+    pub confirm_seconds: Option<u32>,
     /// Whether to reject moving the addresses if that would change what the firewall allows.
-    pub firewall: bool,
+    pub check_firewall: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct PortAddOutcome {
     /// Whether the NIC was added. False if it already was a port.
-    pub made: bool,
+    pub created: bool,
     /// The IP configuration that was moved to the bridge, if any.
     pub moved: Option<MovedNicConfig>,
     /// The gateways that answered both before and after the move.
-    pub confirmed: Vec<IpAddr>,
+    pub confirmed_gateways: Vec<IpAddr>,
 }
 
 #[derive(Debug)]
@@ -150,7 +150,7 @@ fn enslave_nic_and_write_record(
 ) -> Result<PortAddOutcome> {
     let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &request.bridge, &request.nic)?;
     let mut record = preconditions::build_port_record(ctx, request, &snapshot, is_repair)?;
-    if is_repair && request.take {
+    if is_repair && request.take_addresses {
         network_managers::require_manager_done_with_nic(&record, &snapshot)?;
     }
 
@@ -179,9 +179,9 @@ fn enslave_nic_and_write_record(
     let steps = plan_enslave_nic(&record, &snapshot, confirm);
     install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)?;
     Ok(PortAddOutcome {
-        made: true,
+        created: true,
         moved: record.moved,
-        confirmed,
+        confirmed_gateways: confirmed,
     })
 }
 
@@ -227,7 +227,7 @@ fn check_existing_port_matches_request(
 ) -> Result<()> {
     let bridge = &record.bridge;
     let nic = &record.nic;
-    if record.moved.is_some() != request.take {
+    if record.moved.is_some() != request.take_addresses {
         let mode = match record.moved {
             Some(_) => "with its addresses",
             None => "without its addresses",
@@ -300,7 +300,7 @@ fn probe_gateways_before_move(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Result<Option<(Vec<NeighbourQuery>, u32)>> {
-    let (Some(seconds), Some(moved)) = (request.confirm, &record.moved) else {
+    let (Some(seconds), Some(moved)) = (request.confirm_seconds, &record.moved) else {
         return Ok(None);
     };
     let mut queries = preconditions::build_gateway_probes(moved, snapshot);
@@ -319,18 +319,18 @@ fn probe_gateways_before_move(
     let source = arp_probe::ProbeSourceInterface::new(nic.index, mac);
     let answers =
         arp_probe::probe_neighbours_by_arp_or_ndp(source, &queries, deadline, &ctx.interrupt)?;
-    process::close_sockets_in_background(answers.spent);
+    process::close_sockets_in_background(answers.used_sockets);
 
     for query in &queries {
         let gateway = query.neighbour;
-        if !answers.from.contains(&gateway) {
+        if !answers.responders.contains(&gateway) {
             ctx.warn(format!(
                 "gateway `{gateway}` does not answer before the move, so netpipe does not wait for \
                  it afterwards"
             ));
         }
     }
-    queries.retain(|query| answers.from.contains(&query.neighbour));
+    queries.retain(|query| answers.responders.contains(&query.neighbour));
     Ok((!queries.is_empty()).then_some((queries, seconds)))
 }
 
@@ -367,7 +367,7 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
             ctx.warn(advice.to_string());
         }
 
-        let confirm = record.moved.as_ref().zip(request.confirm);
+        let confirm = record.moved.as_ref().zip(request.confirm_seconds);
         let confirm = confirm.map(|(moved, seconds)| {
             (
                 preconditions::build_gateway_probes(moved, &snapshot),

@@ -24,7 +24,7 @@ pub(super) fn require_manager_done_with_nic(
     let management = detect_link_manager(snapshot.nic.as_ref());
     let has_no_addresses = snapshot.nic_addresses_to_move().is_empty();
     let manager_name = match &management {
-        LinkManagementState::Addressed(manager)
+        LinkManagementState::WithAddresses(manager)
             if has_no_addresses || manager.is_still_configuring() =>
         {
             manager.name()
@@ -58,7 +58,7 @@ pub(super) fn has_lost_dhcp_lease(record: &NicPortRecord, snapshot: &BridgeAndNi
         && has_lost_ipv4_lease(record, snapshot)
         && matches!(
             detect_link_manager(snapshot.nic.as_ref()),
-            LinkManagementState::Addressed(_) | LinkManagementState::Undecided
+            LinkManagementState::WithAddresses(_) | LinkManagementState::Undecided
         )
 }
 

@@ -57,8 +57,8 @@ pub fn read_bridge_and_nic(
         nic: nic_link,
         addresses,
         routes,
-        settings: settings.collect(),
-        follow: following_routes.collect(),
+        bridge_sysctls: settings.collect(),
+        separately_recorded: following_routes.collect(),
     })
 }
 
@@ -87,7 +87,7 @@ pub fn build_port_record(
     }
     reject_port_of_other_bridge(ctx, request)?;
 
-    let moved = if request.take {
+    let moved = if request.take_addresses {
         Some(collect_nic_ip_config_to_move(
             ctx, request, snapshot, bridge, nic, is_repair,
         )?)
@@ -262,7 +262,7 @@ fn collect_nic_ip_config_to_move(
     reject_if_direct_route_pinned_to_link(ctx, &request.nic)?;
 
     let settings = list_sysctls_to_copy(request, snapshot);
-    let mut saved = snapshot.settings.clone();
+    let mut saved = snapshot.bridge_sysctls.clone();
     saved.retain(|current| settings.iter().any(|setting| setting.key == current.key));
     Ok(MovedNicConfig {
         bridge_mac: bridge.mac,
@@ -353,7 +353,7 @@ fn list_sysctls_to_copy(
     request: &NicPortAddRequest,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<Sysctl> {
-    let to_copy = snapshot.settings.iter().filter_map(|current| {
+    let to_copy = snapshot.bridge_sysctls.iter().filter_map(|current| {
         let name = current.key.rsplit('/').next()?;
         let value = sysctl::get(&format!("net/ipv6/conf/{}/{name}", request.nic))?;
         // Never disable IPv6 on the bridge, which may have IPv6 addresses that did not come from

@@ -113,9 +113,9 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
             let request = NicPortAddRequest {
                 bridge: self.bridge.clone(),
                 nic: self.nic.clone(),
-                take: self.moved.is_some(),
-                confirm: None,
-                firewall: false,
+                take_addresses: self.moved.is_some(),
+                confirm_seconds: None,
+                check_firewall: false,
             };
             return enslave_nic_and_write_record(ctx, netlink, &request, Some(self), true)
                 .map(drop);

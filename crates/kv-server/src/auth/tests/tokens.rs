@@ -77,7 +77,7 @@ fn a_token_is_its_owner_until_the_owner_changes() {
 #[test]
 fn a_token_that_others_know_is_waited_for() {
     let mut auth = AuthStore::new(&MemberAuthConfig::default(), sample_enabled_state());
-    auth.token_wait = Duration::from_millis(50);
+    auth.token_timeout = Duration::from_millis(50);
 
     block_on(async {
         let credentials = build_credentials(Some("abc.7"), None);
@@ -95,7 +95,7 @@ fn a_token_that_others_know_is_waited_for() {
         let start = Instant::now();
         let result = block_on(auth.identify_user(&build_credentials(Some(token), None)));
         assert_eq!(result, Err(EtcdError::InvalidAuthToken), "{token}");
-        assert_eq!(start.elapsed() >= auth.token_wait, waits, "{token}");
+        assert_eq!(start.elapsed() >= auth.token_timeout, waits, "{token}");
     }
 }
 

@@ -10,7 +10,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 /// carries its own.
 #[derive(Clone)]
 pub struct DynamicCodec {
-    pub reads: MessageDescriptor,
+    pub decode_type: MessageDescriptor,
 }
 
 impl Codec for DynamicCodec {
@@ -46,7 +46,7 @@ impl Decoder for DynamicCodec {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<DynamicMessage>, Status> {
-        DynamicMessage::decode(self.reads.clone(), buffer)
+        DynamicMessage::decode(self.decode_type.clone(), buffer)
             .map(Some)
             .map_err(|error| Status::internal(error.to_string()))
     }

@@ -28,16 +28,14 @@ use netpipe_base::ResultExt as _;
 use netpipe_store::proto::FILE_DESCRIPTOR_SET;
 
 pub struct JsonGateway {
-    interface: DescriptorPool,
+    descriptors: DescriptorPool,
 }
 
 impl JsonGateway {
     pub fn new() -> netpipe_base::Result<Self> {
         let descriptors = DescriptorPool::decode(FILE_DESCRIPTOR_SET)
             .or_fail_with(|| "cannot read the description of etcd's interface".into())?;
-        Ok(Self {
-            interface: descriptors,
-        })
+        Ok(Self { descriptors })
     }
 
     /// Handles an HTTP request by making the gRPC call that its path maps to. `max_message_bytes`
@@ -68,7 +66,7 @@ impl JsonGateway {
 
     pub fn find_method(&self, grpc_path: &str) -> Option<MethodDescriptor> {
         let (service, name) = grpc_path.get(1..)?.split_once('/')?;
-        let service = self.interface.get_service_by_name(service)?;
+        let service = self.descriptors.get_service_by_name(service)?;
         service.methods().find(|method| method.name() == name)
     }
 }
@@ -110,7 +108,7 @@ async fn call_grpc_with_json_request<S: InProcessGrpcService>(
     let mut client = Grpc::new(service.clone()).max_decoding_message_size(usize::MAX);
     let path = PathAndQuery::from_static(grpc_path);
     let codec = DynamicCodec {
-        reads: method.output(),
+        decode_type: method.output(),
     };
 
     if method.is_client_streaming() {

@@ -13,39 +13,39 @@ use tonic::codegen::Body as _;
 /// the first invalid value.
 pub struct JsonMessageReader {
     body: Body,
-    ended: bool,
-    bytes: Vec<u8>,
-    end: JsonValueScanner,
-    kind: MessageDescriptor,
-    most: usize,
+    body_ended: bool,
+    buffer: Vec<u8>,
+    scanner: JsonValueScanner,
+    message_type: MessageDescriptor,
+    max_message_bytes: usize,
 }
 
 /// Finds the end of the first JSON value incrementally, so that a value that arrives in many frames
 /// is scanned only once.
 #[derive(Default)]
 struct JsonValueScanner {
-    at: usize,
+    offset: usize,
     /// The number of objects and arrays open at `offset`.
     depth: usize,
-    in_text: bool,
+    in_string: bool,
 }
 
 impl JsonValueScanner {
     /// Scans the new bytes, and returns whether the value may be complete. A number or literal may
     /// be complete after any byte.
     fn scan_to_value_end(&mut self, bytes: &[u8]) -> bool {
-        while let Some(byte) = bytes.get(self.at) {
+        while let Some(byte) = bytes.get(self.offset) {
             match byte {
                 // Skip the escaped byte, which may be a quote.
-                b'\\' if self.in_text => self.at += 1,
-                b'"' => self.in_text = !self.in_text,
-                _ if self.in_text => {}
+                b'\\' if self.in_string => self.offset += 1,
+                b'"' => self.in_string = !self.in_string,
+                _ if self.in_string => {}
                 b'{' | b'[' => self.depth += 1,
                 b'}' | b']' => self.depth = self.depth.saturating_sub(1),
                 _ => {}
             }
-            self.at += 1;
-            if self.depth == 0 && !self.in_text && !byte.is_ascii_whitespace() {
+            self.offset += 1;
+            if self.depth == 0 && !self.in_string && !byte.is_ascii_whitespace() {
                 return true;
             }
         }
@@ -59,11 +59,11 @@ impl JsonMessageReader {
     pub fn new(body: Body, message_type: MessageDescriptor, max_message_bytes: usize) -> Self {
         Self {
             body,
-            ended: false,
-            bytes: Vec::new(),
-            end: JsonValueScanner::default(),
-            kind: message_type,
-            most: max_message_bytes,
+            body_ended: false,
+            buffer: Vec::new(),
+            scanner: JsonValueScanner::default(),
+            message_type,
+            max_message_bytes,
         }
     }
 
@@ -72,24 +72,24 @@ impl JsonMessageReader {
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<DynamicMessage>, String>> {
         loop {
-            if (self.end.scan_to_value_end(&self.bytes) || self.ended)
+            if (self.scanner.scan_to_value_end(&self.buffer) || self.body_ended)
                 && let Some(length) = self.first_value_len()?
             {
                 return Poll::Ready(self.take_message(length).map(Some));
             }
-            if self.ended {
+            if self.body_ended {
                 return Poll::Ready(self.check_no_trailing_data());
             }
-            if self.bytes.len() > self.most {
+            if self.buffer.len() > self.max_message_bytes {
                 return Poll::Ready(Err("the request is too large".into()));
             }
 
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-                None => self.ended = true,
+                None => self.body_ended = true,
                 Some(Err(status)) => return Poll::Ready(Err(status.message().to_owned())),
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
-                        self.bytes.extend_from_slice(&data);
+                        self.buffer.extend_from_slice(&data);
                     }
                 }
             }
@@ -100,7 +100,7 @@ impl JsonMessageReader {
     /// value is incomplete.
     fn first_value_len(&self) -> Result<Option<usize>, String> {
         let mut values =
-            serde_json::Deserializer::from_slice(&self.bytes).into_iter::<IgnoredAny>();
+            serde_json::Deserializer::from_slice(&self.buffer).into_iter::<IgnoredAny>();
         match values.next() {
             Some(Ok(_)) => Ok(Some(values.byte_offset())),
             Some(Err(error)) if error.is_eof() => Ok(None),
@@ -110,19 +110,19 @@ impl JsonMessageReader {
     }
 
     fn take_message(&mut self, length: usize) -> Result<DynamicMessage, String> {
-        let rest = self.bytes.split_off(length);
-        let value = std::mem::replace(&mut self.bytes, rest);
-        self.end = JsonValueScanner::default();
+        let rest = self.buffer.split_off(length);
+        let value = std::mem::replace(&mut self.buffer, rest);
+        self.scanner = JsonValueScanner::default();
 
         let mut json = serde_json::Deserializer::from_slice(&value);
         let options = DeserializeOptions::new().deny_unknown_fields(false);
-        DynamicMessage::deserialize_with_options(self.kind.clone(), &mut json, &options)
+        DynamicMessage::deserialize_with_options(self.message_type.clone(), &mut json, &options)
             .map_err(|error| error.to_string())
     }
 
     /// Called at the end of the body. Fails if anything but whitespace remains.
     fn check_no_trailing_data(&self) -> Result<Option<DynamicMessage>, String> {
-        if self.bytes.iter().all(u8::is_ascii_whitespace) {
+        if self.buffer.iter().all(u8::is_ascii_whitespace) {
             Ok(None)
         } else {
             Err("unexpected EOF".into())

@@ -17,7 +17,7 @@ use super::codec::message_to_json;
 /// fails.
 pub struct JsonLinesBody {
     first: Option<Result<DynamicMessage, Status>>,
-    answers: Option<Streaming<DynamicMessage>>,
+    responses: Option<Streaming<DynamicMessage>>,
 }
 
 impl JsonLinesBody {
@@ -28,7 +28,7 @@ impl JsonLinesBody {
         responses: Streaming<DynamicMessage>,
     ) -> Self {
         Self {
-            answers: matches!(first, Ok(Some(_))).then_some(responses),
+            responses: matches!(first, Ok(Some(_))).then_some(responses),
             first: first.transpose(),
         }
     }
@@ -42,20 +42,20 @@ impl Body for JsonLinesBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let next = match (self.first.take(), &mut self.answers) {
+        let next = match (self.first.take(), &mut self.responses) {
             (Some(first), _) => Some(first),
             (None, Some(responses)) => ready!(Pin::new(responses).poll_next(cx)),
             (None, None) => None,
         };
         let Some(next) = next else {
-            self.answers = None;
+            self.responses = None;
             return Poll::Ready(None);
         };
 
         let line = match next.and_then(|message| message_to_json(&message)) {
             Ok(message) => format!("{{\"result\":{message}}}\n"),
             Err(status) => {
-                self.answers = None;
+                self.responses = None;
                 format_error_line(&status)
             }
         };

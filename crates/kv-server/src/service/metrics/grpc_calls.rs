@@ -42,7 +42,7 @@ pub struct GrpcMethodCounters {
     name: String,
     kind: &'static str,
     /// Whether the response is a stream, which can fail after it has started.
-    pub streams: bool,
+    pub is_server_streaming: bool,
     started: AtomicU64,
     handled: [AtomicU64; GRPC_CODE_NAMES.len()],
 }
@@ -81,7 +81,7 @@ impl GrpcCallCounters {
                 service,
                 name: method.name().to_owned(),
                 kind,
-                streams: method.is_server_streaming(),
+                is_server_streaming: method.is_server_streaming(),
                 started: AtomicU64::new(0),
                 handled: Default::default(),
             };

@@ -34,7 +34,7 @@ impl EtcdServices {
         self.write_store_metrics(&mut text);
         write_raft_and_client_counters(&mut text);
         write_disk_and_peer_rtt_histograms(&mut text);
-        self.calls.write_metrics(&mut text);
+        self.call_counters.write_metrics(&mut text);
         super::process::write_metrics(&mut text);
         text.into_string()
     }
@@ -83,9 +83,9 @@ impl EtcdServices {
                 "The total number of consensus proposals committed.";
             Gauge "etcd_server_proposals_applied_total" = raft_status.applied,
                 "The total number of consensus proposals applied.";
-            Counter "etcd_server_health_success" = self.counts.healthy.load(Ordering::Relaxed),
+            Counter "etcd_server_health_success" = self.health_counters.healthy.load(Ordering::Relaxed),
                 "The total number of successful health checks";
-            Counter "etcd_server_health_failures" = self.counts.unhealthy.load(Ordering::Relaxed),
+            Counter "etcd_server_health_failures" = self.health_counters.unhealthy.load(Ordering::Relaxed),
                 "The total number of failed health checks";
         }
     }
@@ -102,13 +102,13 @@ impl EtcdServices {
                 "The revision of the last compaction in store.";
         }
 
-        let (streams, watchers) = self.hub.count_streams_and_watchers();
+        let (streams, watchers) = self.watch_dispatcher.count_streams_and_watchers();
         write_scalar_metrics! { text:
             Gauge "etcd_debugging_mvcc_watch_stream_total" = streams,
                 "Total number of watch streams.";
             Gauge "etcd_debugging_mvcc_watcher_total" = watchers,
                 "Total number of watchers.";
-            Gauge "etcd_debugging_mvcc_slow_watcher_total" = self.hub.count_unsynced_watchers(),
+            Gauge "etcd_debugging_mvcc_slow_watcher_total" = self.watch_dispatcher.count_unsynced_watchers(),
                 "Total number of unsynced slow watchers.";
             Gauge "etcd_mvcc_db_total_size_in_bytes" = machine.db_size(),
                 "Total size of the underlying database physically allocated in bytes.";

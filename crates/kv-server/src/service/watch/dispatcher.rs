@@ -40,7 +40,7 @@ type WatcherId = (u64, i64);
 #[derive(Default)]
 pub struct WatchDispatcher {
     inner: Mutex<WatchDispatcherState>,
-    watchers: AtomicUsize,
+    watcher_count: AtomicUsize,
 }
 
 struct WatchDispatcherState {
@@ -62,7 +62,7 @@ impl Default for WatchDispatcherState {
 impl WatchDispatcher {
     pub fn count_streams_and_watchers(&self) -> (usize, usize) {
         let streams = lock_ignoring_poison(&self.inner).streams.len();
-        (streams, self.watchers.load(Ordering::Relaxed))
+        (streams, self.watcher_count.load(Ordering::Relaxed))
     }
 
     pub fn count_unsynced_watchers(&self) -> usize {
@@ -90,7 +90,8 @@ impl WatchDispatcher {
     ) {
         let mut inner = lock_ignoring_poison(&self.inner);
         inner.streams.remove(&stream_id);
-        self.watchers.fetch_sub(watchers.len(), Ordering::Release);
+        self.watcher_count
+            .fetch_sub(watchers.len(), Ordering::Release);
         for (id, key_range) in watchers {
             inner.watchers.remove(&key_range, &(stream_id, id));
         }
@@ -104,7 +105,7 @@ impl WatchDispatcher {
         id: i64,
         key_range: &WatchedKeyRange,
     ) {
-        self.watchers.fetch_add(1, Ordering::Release);
+        self.watcher_count.fetch_add(1, Ordering::Release);
         let watcher_id = (stream.stream_id(), id);
         let mut inner = lock_ignoring_poison(&self.inner);
         inner
@@ -113,7 +114,7 @@ impl WatchDispatcher {
     }
 
     pub fn remove_watcher(&self, stream_id: u64, id: i64, key_range: &WatchedKeyRange) {
-        self.watchers.fetch_sub(1, Ordering::Release);
+        self.watcher_count.fetch_sub(1, Ordering::Release);
         lock_ignoring_poison(&self.inner)
             .watchers
             .remove(key_range, &(stream_id, id));
@@ -128,7 +129,7 @@ impl fmt::Debug for WatchDispatcher {
 
 impl ApplyObserver for WatchDispatcher {
     fn needs_events(&self) -> bool {
-        self.watchers.load(Ordering::Acquire) > 0
+        self.watcher_count.load(Ordering::Acquire) > 0
     }
 
     fn on_events_applied(&self, revision: Revision, events: &Arc<[KvEvent]>) {

@@ -36,11 +36,11 @@ impl Watch for EtcdServices {
         request: Request<Streaming<WatchRequest>>,
     ) -> GrpcResult<WatchResponseStream> {
         let handler = WatchRequestHandler {
-            claim: self.extract_credentials(&request),
-            shared: self.hub.create_stream(),
+            credentials: self.extract_credentials(&request),
+            stream: self.watch_dispatcher.create_stream(),
             services: self.clone(),
         };
-        let shared = Arc::clone(&handler.shared);
+        let shared = Arc::clone(&handler.stream);
         let request_task = tokio::spawn(handler.serve_requests(request.into_inner()));
         let responses =
             WatchResponseStream::new(self.clone(), shared, Some(request_task.abort_handle()));
@@ -51,8 +51,8 @@ impl Watch for EtcdServices {
 /// Handles the requests on one client's watch stream.
 struct WatchRequestHandler {
     services: EtcdServices,
-    shared: Arc<SharedWatchStream>,
-    claim: RequestCredentials,
+    stream: Arc<SharedWatchStream>,
+    credentials: RequestCredentials,
 }
 
 impl WatchRequestHandler {
@@ -60,26 +60,26 @@ impl WatchRequestHandler {
     /// after that.
     async fn serve_requests(self, mut requests: Streaming<WatchRequest>) {
         loop {
-            self.shared.wait_for_queue_space().await;
+            self.stream.wait_for_queue_space().await;
             let result = match requests.message().await {
                 Ok(Some(request)) => self.handle_request(request).await,
                 Ok(None) => return,
                 Err(status) => Err(too_large_error_to_grpc_go(&status).unwrap_or(status)),
             };
             if let Err(status) = result {
-                return self.shared.end_with_error(status);
+                return self.stream.end_with_error(status);
             }
         }
     }
 
     async fn handle_request(&self, request: WatchRequest) -> Result<(), Status> {
-        let dispatcher = &self.services.hub;
+        let dispatcher = &self.services.watch_dispatcher;
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => return self.create_watch(create).await,
             Some(RequestUnion::CancelRequest(cancel))
-                if self.shared.cancel_watcher(dispatcher, cancel.watch_id) =>
+                if self.stream.cancel_watcher(dispatcher, cancel.watch_id) =>
             {
-                self.shared
+                self.stream
                     .lock_state()
                     .queue_control_response(WatchResponse {
                         header: self.services.response_header(self.revision()),
@@ -89,8 +89,8 @@ impl WatchRequestHandler {
                     });
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                let mut state = self.shared.lock_state();
-                state.progress_asked = true;
+                let mut state = self.stream.lock_state();
+                state.progress_requested = true;
                 state.wake();
             }
             // As in etcd, cancelling an unknown watch is ignored.
@@ -119,7 +119,7 @@ impl WatchRequestHandler {
             return Ok(());
         };
 
-        let dispatcher = &self.services.hub;
+        let dispatcher = &self.services.watch_dispatcher;
         let machine = self.services.node.state_machine();
         let created_response = |watch_id, revision| WatchResponse {
             header: self.services.response_header(revision),
@@ -127,7 +127,7 @@ impl WatchRequestHandler {
             created: true,
             ..WatchResponse::default()
         };
-        let result = self.shared.create_watcher(
+        let result = self.stream.create_watcher(
             dispatcher,
             machine,
             id,
@@ -147,7 +147,7 @@ impl WatchRequestHandler {
             return Ok(());
         }
 
-        let identity = auth.identify_user(&self.claim).await?;
+        let identity = auth.identify_user(&self.credentials).await?;
         let key = normalize_empty_key(&create.key);
         auth.state()
             .check_range(&identity, &key, &create.range_end, PermissionType::Read)
@@ -158,7 +158,7 @@ impl WatchRequestHandler {
     }
 
     fn send_create_rejection(&self, cancel_reason: String) {
-        self.shared
+        self.stream
             .lock_state()
             .queue_control_response(WatchResponse {
                 header: self.services.response_header(self.revision()),
@@ -179,9 +179,9 @@ fn request_to_watch_spec(create: WatchCreateRequest) -> Option<WatchSpec> {
         no_delete: has_filter(FilterType::Nodelete),
         prev_kv: create.prev_kv,
         fragment: create.fragment,
-        start: create.start_revision,
+        start_revision: create.start_revision,
         range: (normalize_empty_key(&create.key), create.range_end.clone()),
-        span: Arc::new(WatchedKeyRange::new(create.key, create.range_end)?),
+        key_range: Arc::new(WatchedKeyRange::new(create.key, create.range_end)?),
     })
 }
 

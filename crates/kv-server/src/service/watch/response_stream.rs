@@ -38,13 +38,13 @@ const MAX_EVENTS_SCANNED_PER_POLL: usize = 2048;
 
 pub struct WatchResponseStream {
     services: EtcdServices,
-    shared: Arc<SharedWatchStream>,
+    stream: Arc<SharedWatchStream>,
     /// Responses that are ready to send: the remaining fragments of a response, or progress
     /// notifications.
-    pieces: VecDeque<WatchResponse>,
+    pending_responses: VecDeque<WatchResponse>,
     /// The task that handles the client's requests; aborted when this stream is dropped.
-    reader: Option<AbortHandle>,
-    tick: Option<Pin<Box<Sleep>>>,
+    request_task: Option<AbortHandle>,
+    progress_timer: Option<Pin<Box<Sleep>>>,
     ended: bool,
 }
 
@@ -56,10 +56,10 @@ impl WatchResponseStream {
     ) -> Self {
         Self {
             services,
-            shared,
-            pieces: VecDeque::new(),
-            reader: request_task,
-            tick: None,
+            stream: shared,
+            pending_responses: VecDeque::new(),
+            request_task,
+            progress_timer: None,
             ended: false,
         }
     }
@@ -91,44 +91,48 @@ impl WatchResponseStream {
     ) -> Result<Self, Status> {
         let key_range = WatchedKeyRange::new(key.clone(), range_end.clone());
         let spec = WatchSpec {
-            span: Arc::new(key_range.ok_or_else(|| Status::from(EtcdError::EmptyKey))?),
+            key_range: Arc::new(key_range.ok_or_else(|| Status::from(EtcdError::EmptyKey))?),
             range: (key, range_end),
             no_put: false,
             no_delete: false,
             prev_kv: false,
             fragment: false,
-            start,
+            start_revision: start,
         };
 
-        let responses = Self::new(services.clone(), services.hub.create_stream(), None);
-        let dispatcher = &services.hub;
+        let responses = Self::new(
+            services.clone(),
+            services.watch_dispatcher.create_stream(),
+            None,
+        );
+        let dispatcher = &services.watch_dispatcher;
         let machine = services.node.state_machine();
         let created_response = |_, _| WatchResponse::default();
         responses
-            .shared
+            .stream
             .create_watcher(dispatcher, machine, 0, spec, false, created_response)?
             .map_err(Status::unknown)?;
         Ok(responses)
     }
 
     fn pop_queued_response(&mut self) -> Option<WatchResponse> {
-        if let Some(response) = self.pieces.pop_front() {
+        if let Some(response) = self.pending_responses.pop_front() {
             return Some(response);
         }
 
-        let mut state = self.shared.lock_state();
+        let mut state = self.stream.lock_state();
         loop {
             match state.pop_queued_item()? {
-                WatchQueueItem::Answer(response) => {
-                    self.shared.notify_queue_space(&state);
+                WatchQueueItem::Control(response) => {
+                    self.stream.notify_queue_space(&state);
                     return Some(response);
                 }
                 WatchQueueItem::Events(id, batch, selection) => {
                     let Some(watcher) = state.watchers.get_mut(&id) else {
                         continue;
                     };
-                    watcher.progress = watcher.progress.map(|_| false);
-                    let spec = Arc::clone(&watcher.wanted);
+                    watcher.progress_due = watcher.progress_due.map(|_| false);
+                    let spec = Arc::clone(&watcher.spec);
                     drop(state);
                     let events = batch
                         .selected_events(&selection)
@@ -163,30 +167,30 @@ impl WatchResponseStream {
         if !spec.fragment || response.encoded_len() < max_bytes {
             return response;
         }
-        self.pieces = split_into_fragments(response, max_bytes);
-        self.pieces.pop_front().unwrap_or_default()
+        self.pending_responses = split_into_fragments(response, max_bytes);
+        self.pending_responses.pop_front().unwrap_or_default()
     }
 
     /// Reads a batch of history for the next unsynced watcher. Returns `None` if all watchers are
     /// synced, and `Some(None)` if the batch produced no response.
     fn catch_up_next_watcher(&mut self) -> Option<Option<WatchResponse>> {
         let (id, spec, start_revision) = {
-            let mut state = self.shared.lock_state();
+            let mut state = self.stream.lock_state();
             let id = state.unsynced.pop_front()?;
             let Some(watcher) = state.watchers.get(&id) else {
                 return Some(None);
             };
-            (id, Arc::clone(&watcher.wanted), watcher.next)
+            (id, Arc::clone(&watcher.spec), watcher.next_revision)
         };
 
         let result = self.services.node.state_machine().with_reader(|reader| {
             let history = read_past_events_batch(reader, &spec, start_revision)?;
-            let mut state = self.shared.lock_state();
+            let mut state = self.stream.lock_state();
             if let Some(watcher) = state.watchers.get_mut(&id) {
-                watcher.next = history.next;
-                watcher.synced = history.next > history.revision;
+                watcher.next_revision = history.next_revision;
+                watcher.synced = history.next_revision > history.revision;
                 if !history.events.is_empty() {
-                    watcher.progress = watcher.progress.map(|_| false);
+                    watcher.progress_due = watcher.progress_due.map(|_| false);
                 }
                 if !watcher.synced {
                     state.unsynced.push_back(id);
@@ -205,7 +209,7 @@ impl WatchResponseStream {
             ))),
             Err(KvError::Compacted) => Some(self.cancel_compacted_watcher(id)),
             Err(error) => {
-                self.shared.end_with_error(EtcdError::from(error).into());
+                self.stream.end_with_error(EtcdError::from(error).into());
                 Some(None)
             }
         }
@@ -222,14 +226,14 @@ impl WatchResponseStream {
             .with_reader(read_compacted_revision)
             .unwrap_or(0);
 
-        let mut state = self.shared.lock_state();
+        let mut state = self.stream.lock_state();
         let watcher = state.watchers.get_mut(&id)?;
-        (watcher.compacted, watcher.progress) = (true, None);
-        let key_range = Arc::clone(&watcher.wanted.span);
+        (watcher.compacted, watcher.progress_due) = (true, None);
+        let key_range = Arc::clone(&watcher.spec.key_range);
         drop(state);
         self.services
-            .hub
-            .remove_watcher(self.shared.stream_id(), id, &key_range);
+            .watch_dispatcher
+            .remove_watcher(self.stream.stream_id(), id, &key_range);
 
         Some(WatchResponse {
             header: self.services.response_header(0),
@@ -244,22 +248,22 @@ impl WatchResponseStream {
     /// events are still outstanding, no watcher is active, or a watcher starts at a future
     /// revision.
     fn take_requested_progress(&mut self) -> Option<WatchResponse> {
-        if !self.shared.lock_state().progress_asked {
+        if !self.stream.lock_state().progress_requested {
             return None;
         }
 
         let result = self.services.node.state_machine().with_reader(|reader| {
-            let mut state = self.shared.lock_state();
+            let mut state = self.stream.lock_state();
             if !state.is_idle() {
                 return Ok(None);
             }
-            state.progress_asked = false;
+            state.progress_requested = false;
             let revision = reader.revision();
             let has_active_watcher = state.watchers.values().any(|watcher| !watcher.compacted);
             let starts_in_future = state
                 .watchers
                 .values()
-                .any(|watcher| watcher.wanted.start > revision);
+                .any(|watcher| watcher.spec.start_revision > revision);
             Ok((has_active_watcher && !starts_in_future).then_some(revision))
         });
         result
@@ -280,32 +284,37 @@ impl WatchResponseStream {
     /// interval. Returns whether the timer has fired.
     fn queue_periodic_progress(&mut self, cx: &mut Context<'_>) -> bool {
         let interval = self.services.node.config().watch_progress;
-        let timer = self.tick.get_or_insert_with(|| Box::pin(sleep(interval)));
+        let timer = self
+            .progress_timer
+            .get_or_insert_with(|| Box::pin(sleep(interval)));
         if timer.as_mut().poll(cx).is_pending() {
             return false;
         }
 
-        self.tick = Some(Box::pin(sleep(interval_with_jitter(
+        self.progress_timer = Some(Box::pin(sleep(interval_with_jitter(
             interval,
-            self.shared.stream_id(),
+            self.stream.stream_id(),
         ))));
 
         let result = self.services.node.state_machine().with_reader(|reader| {
             let revision = reader.revision();
-            let mut state = self.shared.lock_state();
+            let mut state = self.stream.lock_state();
             let idle = state.is_idle();
             let mut due_ids = Vec::new();
             for (id, watcher) in &mut state.watchers {
-                if idle && watcher.progress == Some(true) && watcher.wanted.start <= revision {
+                if idle
+                    && watcher.progress_due == Some(true)
+                    && watcher.spec.start_revision <= revision
+                {
                     due_ids.push(*id);
                 }
-                watcher.progress = watcher.progress.map(|_| true);
+                watcher.progress_due = watcher.progress_due.map(|_| true);
             }
             Ok((revision, due_ids))
         });
 
         if let Ok((revision, due_ids)) = result {
-            self.pieces = due_ids
+            self.pending_responses = due_ids
                 .into_iter()
                 .map(|id| self.progress_response(id, revision))
                 .collect();
@@ -322,7 +331,7 @@ fn interval_with_jitter(interval: Duration, stream_id: u64) -> Duration {
 #[derive(Default)]
 struct HistoryBatch {
     events: Vec<mvccpb::Event>,
-    next: Revision,
+    next_revision: Revision,
     revision: Revision,
 }
 
@@ -333,7 +342,7 @@ fn read_past_events_batch(
     start_revision: Revision,
 ) -> Result<HistoryBatch, KvError> {
     let mut history = HistoryBatch {
-        next: start_revision,
+        next_revision: start_revision,
         ..HistoryBatch::default()
     };
     let mut revisions = 0;
@@ -345,7 +354,7 @@ fn read_past_events_batch(
         let batch = reader.read_events(&EventHistoryRequest {
             key: spec.range.0.clone(),
             range_end: spec.range.1.clone(),
-            from: history.next,
+            start_revision: history.next_revision,
             prev_kv: spec.prev_kv,
             limit: HISTORY_EVENTS_PER_READ.min(MAX_REVISIONS_PER_RESPONSE - revisions),
         })?;
@@ -361,11 +370,14 @@ fn read_past_events_batch(
             history.events.push(event_to_proto(event, spec));
         }
 
-        (history.next, history.revision) = (batch.next, batch.revision);
+        (history.next_revision, history.revision) = (batch.next_revision, batch.revision);
         scanned += HISTORY_EVENTS_PER_READ;
         let is_full =
             revisions >= MAX_REVISIONS_PER_RESPONSE || bytes >= MAX_HISTORY_RESPONSE_BYTES;
-        if history.next > history.revision || is_full || scanned >= MAX_EVENTS_SCANNED_PER_POLL {
+        if history.next_revision > history.revision
+            || is_full
+            || scanned >= MAX_EVENTS_SCANNED_PER_POLL
+        {
             return Ok(history);
         }
     }
@@ -450,8 +462,8 @@ impl Stream for WatchResponseStream {
                 return Poll::Ready(Some(Ok(response)));
             }
 
-            let mut state = this.shared.lock_state();
-            if let Some(status) = state.failed.take() {
+            let mut state = this.stream.lock_state();
+            if let Some(status) = state.error.take() {
                 this.ended = true;
                 return Poll::Ready(Some(Err(status)));
             }
@@ -470,9 +482,9 @@ impl Stream for WatchResponseStream {
 
 impl Drop for WatchResponseStream {
     fn drop(&mut self) {
-        if let Some(reader) = &self.reader {
+        if let Some(reader) = &self.request_task {
             reader.abort();
         }
-        self.shared.close(&self.services.hub);
+        self.stream.close(&self.services.watch_dispatcher);
     }
 }

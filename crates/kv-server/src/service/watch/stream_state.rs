@@ -32,7 +32,7 @@ const WATCHER_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug, Clone)]
 pub struct WatchSpec {
-    pub span: Arc<WatchedKeyRange>,
+    pub key_range: Arc<WatchedKeyRange>,
     /// The request's `key` and `range_end`, for reading history.
     pub range: (Vec<u8>, Vec<u8>),
     pub no_put: bool,
@@ -41,14 +41,14 @@ pub struct WatchSpec {
     /// Whether a large response may be split into fragments.
     pub fragment: bool,
     /// The first revision to report; 0 means the next change.
-    pub start: Revision,
+    pub start_revision: Revision,
 }
 
 #[derive(Debug)]
 pub struct Watcher {
-    pub wanted: Arc<WatchSpec>,
+    pub spec: Arc<WatchSpec>,
     /// The first revision that has been neither queued nor sent.
-    pub next: Revision,
+    pub next_revision: Revision,
     /// Whether new events are queued directly; otherwise the watcher is still reading history.
     pub synced: bool,
     /// Whether the watcher was cancelled because of compaction. It stays in the map only to reserve
@@ -56,30 +56,30 @@ pub struct Watcher {
     pub compacted: bool,
     /// Whether a progress notification is due at the next tick; `None` if the client did not ask
     /// for notifications.
-    pub progress: Option<bool>,
+    pub progress_due: Option<bool>,
 }
 
 impl Watcher {
     /// Creates a watcher while the store is at `current_revision`.
     fn new(spec: WatchSpec, current_revision: Revision, progress_notify: bool) -> Self {
-        let from_now = spec.start == 0;
+        let from_now = spec.start_revision == 0;
         Self {
-            next: if from_now {
+            next_revision: if from_now {
                 current_revision + 1
             } else {
-                spec.start
+                spec.start_revision
             },
-            synced: from_now || spec.start > current_revision,
-            wanted: Arc::new(spec),
+            synced: from_now || spec.start_revision > current_revision,
+            spec: Arc::new(spec),
             compacted: false,
-            progress: progress_notify.then_some(true),
+            progress_due: progress_notify.then_some(true),
         }
     }
 }
 
 #[derive(Debug)]
 pub enum WatchQueueItem {
-    Answer(WatchResponse),
+    Control(WatchResponse),
     /// The events of one revision for the watcher with this id.
     Events(i64, RevisionEvents, SelectedEventIndexes),
 }
@@ -91,28 +91,28 @@ pub struct WatchStreamState {
     key_bytes: usize,
     pub queue: VecDeque<WatchQueueItem>,
     queue_bytes: usize,
-    answers: usize,
+    queued_control_responses: usize,
     /// The ids of the unsynced watchers, in the order in which they read history.
     pub unsynced: VecDeque<i64>,
     /// Whether the client has sent a progress request that is not answered yet.
-    pub progress_asked: bool,
+    pub progress_requested: bool,
     /// The error that ends the stream once the queue has been sent.
-    pub failed: Option<Status>,
+    pub error: Option<Status>,
     waker: Option<Waker>,
     closed: bool,
 }
 
 impl WatchStreamState {
     pub fn queue_control_response(&mut self, response: WatchResponse) {
-        self.answers += 1;
-        self.queue.push_back(WatchQueueItem::Answer(response));
+        self.queued_control_responses += 1;
+        self.queue.push_back(WatchQueueItem::Control(response));
         self.wake();
     }
 
     pub fn pop_queued_item(&mut self) -> Option<WatchQueueItem> {
         let item = self.queue.pop_front()?;
         match &item {
-            WatchQueueItem::Answer(_) => self.answers -= 1,
+            WatchQueueItem::Control(_) => self.queued_control_responses -= 1,
             WatchQueueItem::Events(_, batch, selection) => {
                 self.queue_bytes -= batch.selected_size_bytes(selection);
             }
@@ -128,7 +128,7 @@ impl WatchStreamState {
     pub fn has_progress_notify_watcher(&self) -> bool {
         self.watchers
             .values()
-            .any(|watcher| watcher.progress.is_some())
+            .any(|watcher| watcher.progress_due.is_some())
     }
 
     pub fn wake(&mut self) {
@@ -157,7 +157,7 @@ impl WatchStreamState {
 
     pub fn remove_watcher(&mut self, id: i64) -> Option<Watcher> {
         let watcher = self.watchers.remove(&id)?;
-        self.key_bytes -= watcher.wanted.span.size_bytes() + WATCHER_OVERHEAD_BYTES;
+        self.key_bytes -= watcher.spec.key_range.size_bytes() + WATCHER_OVERHEAD_BYTES;
         self.unsynced.retain(|other| *other != id);
 
         let queue_bytes = &mut self.queue_bytes;
@@ -174,24 +174,24 @@ impl WatchStreamState {
 
 /// A watch stream's state, shared by the dispatcher, the request handler and the response stream.
 pub struct SharedWatchStream {
-    number: u64,
+    stream_id: u64,
     state: Mutex<WatchStreamState>,
     /// Notified when control responses have been sent, so that the queue has space again.
-    room: Notify,
+    queue_space: Notify,
 }
 
 impl SharedWatchStream {
     pub fn new(stream_id: u64) -> Arc<Self> {
         Arc::new(Self {
-            number: stream_id,
+            stream_id,
             state: Mutex::default(),
-            room: Notify::new(),
+            queue_space: Notify::new(),
         })
     }
 
     /// Returns the stream's id in the dispatcher.
     pub fn stream_id(&self) -> u64 {
-        self.number
+        self.stream_id
     }
 
     pub fn lock_state(&self) -> MutexGuard<'_, WatchStreamState> {
@@ -200,8 +200,8 @@ impl SharedWatchStream {
 
     pub async fn wait_for_queue_space(&self) {
         loop {
-            let notified = self.room.notified();
-            if self.lock_state().answers < MAX_QUEUED_CONTROL_RESPONSES {
+            let notified = self.queue_space.notified();
+            if self.lock_state().queued_control_responses < MAX_QUEUED_CONTROL_RESPONSES {
                 return;
             }
             notified.await;
@@ -210,8 +210,8 @@ impl SharedWatchStream {
 
     /// Wakes the request handler if the queue has space for control responses again.
     pub fn notify_queue_space(&self, state: &WatchStreamState) {
-        if state.answers < MAX_QUEUED_CONTROL_RESPONSES {
-            self.room.notify_one();
+        if state.queued_control_responses < MAX_QUEUED_CONTROL_RESPONSES {
+            self.queue_space.notify_one();
         }
     }
 
@@ -232,7 +232,7 @@ impl SharedWatchStream {
         created_response: impl FnOnce(i64, Revision) -> WatchResponse,
     ) -> Result<Result<i64, &'static str>, Status> {
         let mut state = self.lock_state();
-        let bytes = spec.span.size_bytes() + WATCHER_OVERHEAD_BYTES;
+        let bytes = spec.key_range.size_bytes() + WATCHER_OVERHEAD_BYTES;
         if state.key_bytes + bytes > MAX_KEY_BYTES_PER_STREAM {
             return Err(Status::resource_exhausted("etcdserver: too many watchers"));
         }
@@ -241,7 +241,7 @@ impl SharedWatchStream {
         };
         drop(state);
 
-        let key_range = Arc::clone(&spec.span);
+        let key_range = Arc::clone(&spec.key_range);
         let result = machine.with_reader(|reader| {
             let revision = reader.revision();
             dispatcher.add_watcher(self, id, &key_range);
@@ -263,7 +263,7 @@ impl SharedWatchStream {
         let removed = self.lock_state().remove_watcher(id);
         let Some(watcher) = removed else { return false };
         if !watcher.compacted {
-            dispatcher.remove_watcher(self.number, id, &watcher.wanted.span);
+            dispatcher.remove_watcher(self.stream_id, id, &watcher.spec.key_range);
         }
         true
     }
@@ -284,22 +284,22 @@ impl SharedWatchStream {
         let Some(watcher) = watchers.get_mut(&id) else {
             return;
         };
-        if !watcher.synced || batch.revision < watcher.next {
+        if !watcher.synced || batch.revision < watcher.next_revision {
             return;
         }
 
-        let Some(selection) = batch.filter_selection(selection, &watcher.wanted) else {
-            watcher.next = batch.revision + 1;
+        let Some(selection) = batch.filter_selection(selection, &watcher.spec) else {
+            watcher.next_revision = batch.revision + 1;
             return;
         };
         if queue_full {
             watcher.synced = false;
-            watcher.next = batch.revision;
+            watcher.next_revision = batch.revision;
             unsynced.push_back(id);
             return;
         }
 
-        watcher.next = batch.revision + 1;
+        watcher.next_revision = batch.revision + 1;
         state.queue_bytes += batch.selected_size_bytes(&selection);
         state
             .queue
@@ -324,7 +324,7 @@ impl SharedWatchStream {
 
     pub fn end_with_error(&self, status: Status) {
         let mut state = self.lock_state();
-        state.failed = Some(status);
+        state.error = Some(status);
         state.wake();
     }
 
@@ -339,9 +339,9 @@ impl SharedWatchStream {
         let key_ranges: Vec<_> = watchers
             .into_iter()
             .filter(|(_, watcher)| !watcher.compacted)
-            .map(|(id, watcher)| (id, Arc::clone(&watcher.wanted.span)))
+            .map(|(id, watcher)| (id, Arc::clone(&watcher.spec.key_range)))
             .collect();
-        dispatcher.remove_stream(self.number, key_ranges.into_iter());
+        dispatcher.remove_stream(self.stream_id, key_ranges.into_iter());
     }
 }
 

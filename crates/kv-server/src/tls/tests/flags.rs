@@ -138,7 +138,7 @@ fn members_without_certificates_make_their_own() {
     let directory = tempfile::tempdir().unwrap();
     let self_signed_tls = |name: &str| {
         let flags = MemberTlsConfig {
-            auto: Some(365),
+            self_signed_days: Some(365),
             ..MemberTlsConfig::default()
         };
         let result =

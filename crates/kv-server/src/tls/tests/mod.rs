@@ -126,7 +126,7 @@ fn who_has_a_certificate_of_the_ca_gets_in() {
         assert_eq!(root.common_name.as_deref(), Some("root"));
 
         let only_13 = TlsPathsAndPolicy {
-            terms: TlsVersionsAndCiphers::new("TLS1.3", "", &[]).unwrap(),
+            policy: TlsVersionsAndCiphers::new("TLS1.3", "", &[]).unwrap(),
             ..build_tls_options(trusted_pki, "peer")
         };
         assert!(server.try_connect_client(only_13).await.is_some());
@@ -152,7 +152,7 @@ fn who_has_a_certificate_of_the_ca_gets_in() {
 
         // The distrusting client connects if it skips server verification.
         let unverified_client = TlsPathsAndPolicy {
-            unchecked: true,
+            skip_verification: true,
             ..distrusting_client
         };
         assert!(server.try_connect_client(unverified_client).await.is_some());
@@ -370,7 +370,7 @@ fn revoked_certificates_are_refused() {
         ] {
             std::fs::write(pki.join(file), bytes).unwrap();
             let with_crl = TlsPathsAndPolicy {
-                revoked: Some(pki.join(file)),
+                crl: Some(pki.join(file)),
                 ..build_tls_options(pki, "server")
             };
             let mut server = TestTlsServer::start(&ReloadingTls::load(with_crl).unwrap()).await;

@@ -164,16 +164,16 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
     let mut request = EventHistoryRequest {
         key: vec![0],
         range_end: vec![0],
-        from: 2,
+        start_revision: 2,
         prev_kv: true,
         limit: 7,
     };
     let mut from_history = Vec::new();
-    while request.from <= machine.revision() {
+    while request.start_revision <= machine.revision() {
         let batch = machine.read_events(&request).unwrap();
-        assert!(batch.next > request.from, "it goes on");
+        assert!(batch.next_revision > request.start_revision, "it goes on");
         from_history.extend(batch.events);
-        request.from = batch.next;
+        request.start_revision = batch.next_revision;
     }
     assert_eq!(live, from_history);
 
@@ -188,7 +188,7 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
     let in_range = machine.read_events(&EventHistoryRequest {
         key: b"kkey/3".to_vec(),
         range_end: b"kkey/4".to_vec(),
-        from: 2,
+        start_revision: 2,
         prev_kv: false,
         limit: usize::MAX,
     });
@@ -225,7 +225,7 @@ async fn an_event_at_the_compacted_revision_is_told_and_none_before() {
         machine.read_events(&EventHistoryRequest {
             key: b"key".to_vec(),
             range_end: Vec::new(),
-            from,
+            start_revision: from,
             prev_kv: true,
             limit: 100,
         })

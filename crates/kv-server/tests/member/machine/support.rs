@@ -19,7 +19,7 @@ use crate::disk::FaultDisk;
 
 /// A seeded generator of commands, and the commands generated so far.
 pub struct RandomCommandLog {
-    dice: Box<dyn FnMut() -> u64>,
+    rng: Box<dyn FnMut() -> u64>,
     pub changes: Vec<StateMachineOperation>,
     revision: i64,
 }
@@ -27,7 +27,7 @@ pub struct RandomCommandLog {
 impl RandomCommandLog {
     pub fn new(seed: u64) -> Self {
         Self {
-            dice: Box::new(seeded_rng(seed)),
+            rng: Box::new(seeded_rng(seed)),
             changes: Vec::new(),
             revision: 1,
         }
@@ -43,7 +43,7 @@ impl RandomCommandLog {
     }
 
     fn random_below(&mut self, bound: u64) -> u64 {
-        (self.dice)() % bound
+        (self.rng)() % bound
     }
 
     fn random_key(&mut self) -> Vec<u8> {
@@ -217,7 +217,7 @@ pub fn format_full_state(machine: &StateMachine) -> String {
         let request = EventHistoryRequest {
             key: vec![0],
             range_end: vec![0],
-            from: reader.compacted_revision(),
+            start_revision: reader.compacted_revision(),
             prev_kv: true,
             limit: usize::MAX,
         };

@@ -22,12 +22,12 @@ struct FileSystemState {
     files: Vec<FileContent>,
     names: FileIndexByName,
     /// The directory's names at its last sync, followed by the names after each later change.
-    durable: Vec<FileIndexByName>,
-    left: Option<usize>,
-    done: usize,
-    room: Option<usize>,
+    name_history: Vec<FileIndexByName>,
+    fail_after: Option<usize>,
+    operation_count: usize,
+    capacity: Option<usize>,
     /// Whether the next file sync fails, once.
-    sync_fails: bool,
+    fail_next_sync: bool,
 }
 
 type FileIndexByName = BTreeMap<String, usize>;
@@ -36,7 +36,7 @@ type FileIndexByName = BTreeMap<String, usize>;
 struct FileContent {
     durable: Vec<u8>,
     cached: Vec<u8>,
-    unsynced: BTreeMap<usize, ()>,
+    unsynced_sectors: BTreeMap<usize, ()>,
 }
 
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl FaultyFileSystem {
                 ..FileContent::default()
             });
         }
-        state.durable.push(state.names.clone());
+        state.name_history.push(state.names.clone());
         Self(Arc::new(Mutex::new(state)))
     }
 
@@ -65,22 +65,22 @@ impl FaultyFileSystem {
     /// Makes every write and sync fail after this many more operations.
     pub fn fail_after_ops(&self, operations: usize) {
         let mut state = self.lock_state();
-        (state.left, state.done) = (Some(operations), 0);
+        (state.fail_after, state.operation_count) = (Some(operations), 0);
     }
 
     /// Returns the number of writes and syncs since creation or [`Self::fail_after_ops`].
     pub fn operation_count(&self) -> usize {
-        self.lock_state().done
+        self.lock_state().operation_count
     }
 
     /// Makes the next file sync fail.
     pub fn fail_next_sync(&self) {
-        self.lock_state().sync_fails = true;
+        self.lock_state().fail_next_sync = true;
     }
 
     /// Limits the total size of all files in bytes; `None` removes the limit.
     pub fn set_capacity(&self, capacity: Option<usize>) {
-        self.lock_state().room = capacity;
+        self.lock_state().capacity = capacity;
     }
 
     /// Returns the total size of all files in bytes.
@@ -116,13 +116,13 @@ impl FaultyFileSystem {
     pub fn image_after_power_cut(&self, mut survives: impl FnMut() -> bool) -> DirectoryImage {
         let state = self.lock_state();
         let surviving_changes = state
-            .durable
+            .name_history
             .iter()
             .skip(1)
             .take_while(|_| survives())
             .count();
         let names = state
-            .durable
+            .name_history
             .get(surviving_changes)
             .cloned()
             .unwrap_or_default();
@@ -140,7 +140,7 @@ impl FileContent {
             bytes.resize(self.cached.len(), 0);
         }
 
-        for &sector in self.unsynced.keys() {
+        for &sector in self.unsynced_sectors.keys() {
             let start = sector * SECTOR_BYTES;
             let end = (start + SECTOR_BYTES)
                 .min(self.cached.len())
@@ -155,15 +155,15 @@ impl FileContent {
 
 impl FileSystemState {
     fn count_operation_or_fail(&mut self) -> Result<()> {
-        if self.left == Some(self.done) {
+        if self.fail_after == Some(self.operation_count) {
             return Err(Error::other("the power is gone"));
         }
-        self.done += 1;
+        self.operation_count += 1;
         Ok(())
     }
 
     fn record_directory_change(&mut self) {
-        self.durable.push(self.names.clone());
+        self.name_history.push(self.names.clone());
     }
 
     fn write(&mut self, file: usize, offset: u64, data: &[u8]) -> Result<()> {
@@ -175,7 +175,8 @@ impl FileSystemState {
         let file = &mut self.files[file];
         file.cached[start..end].copy_from_slice(data);
         let sectors = start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES);
-        file.unsynced.extend(sectors.map(|sector| (sector, ())));
+        file.unsynced_sectors
+            .extend(sectors.map(|sector| (sector, ())));
         Ok(())
     }
 
@@ -187,7 +188,7 @@ impl FileSystemState {
             .sum();
         let growth = len.saturating_sub(self.files[file].cached.len());
         if self
-            .room
+            .capacity
             .is_some_and(|capacity| growth > 0 && total + growth > capacity)
         {
             return Err(ErrorKind::StorageFull.into());
@@ -242,7 +243,7 @@ impl LogFileSystem for FaultyFileSystem {
     fn sync(&self) -> Result<()> {
         let mut state = self.lock_state();
         state.count_operation_or_fail()?;
-        state.durable = vec![state.names.clone()];
+        state.name_history = vec![state.names.clone()];
         Ok(())
     }
 
@@ -279,12 +280,12 @@ impl StorageFile for FaultyFile {
     fn sync(&self) -> Result<()> {
         let mut state = self.0.lock_state();
         state.count_operation_or_fail()?;
-        if std::mem::take(&mut state.sync_fails) {
+        if std::mem::take(&mut state.fail_next_sync) {
             return Err(Error::other("input/output error"));
         }
         let file = &mut state.files[self.1];
         file.durable = file.cached.clone();
-        file.unsynced.clear();
+        file.unsynced_sectors.clear();
         Ok(())
     }
 }

@@ -205,7 +205,7 @@ fn a_power_cut_after_a_power_cut() {
 fn a_note_before_a_new_segment_is_there_with_it() {
     let files = FaultyFileSystem::default();
     let settings = RaftLogSizeConfig {
-        alone: false,
+        run_inline: false,
         ..SMALL_SEGMENT_SETTINGS
     };
     block_on(async {

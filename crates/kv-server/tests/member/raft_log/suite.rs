@@ -23,7 +23,7 @@ impl StoreBuilder<TypeConfig, RaftLog, StubStateMachine, TempDir> for TempStoreB
     ) -> Result<(TempDir, RaftLog, StubStateMachine), StorageError<TypeConfig>> {
         let directory = tempfile::tempdir().unwrap();
         let settings = RaftLogSizeConfig {
-            alone: false,
+            run_inline: false,
             ..SMALL_SEGMENT_SETTINGS
         };
         let log = open_log_in_dir(&directory, settings);

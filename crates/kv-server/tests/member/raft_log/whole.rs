@@ -35,9 +35,9 @@ pub fn open_log_in_dir(directory: &TempDir, settings: RaftLogSizeConfig) -> Raft
 fn appends_at_once_share_syncs() {
     let directory = tempfile::tempdir().unwrap();
     let settings = RaftLogSizeConfig {
-        segment: 64 << 10,
-        cache: 16 << 10,
-        alone: false,
+        segment_bytes: 64 << 10,
+        cache_bytes: 16 << 10,
+        run_inline: false,
         ..SMALL_SEGMENT_SETTINGS
     };
 
@@ -112,7 +112,7 @@ fn appends_at_once_share_syncs() {
 fn a_runtime_that_ends_takes_no_flush_with_it() {
     let directory = tempfile::tempdir().unwrap();
     let settings = RaftLogSizeConfig {
-        alone: false,
+        run_inline: false,
         ..SMALL_SEGMENT_SETTINGS
     };
     let mut log = open_log_in_dir(&directory, settings);
@@ -131,7 +131,7 @@ fn a_runtime_that_ends_takes_no_flush_with_it() {
 fn what_is_committed_is_written_though_nothing_else_is() {
     let directory = tempfile::tempdir().unwrap();
     let settings = RaftLogSizeConfig {
-        alone: false,
+        run_inline: false,
         ..SMALL_SEGMENT_SETTINGS
     };
     let file = directory.path().join("raft/0000000001.log");
@@ -267,7 +267,7 @@ fn an_append_waits_while_there_are_too_many_open_files() {
         failures_left.clone(),
     );
     let settings = RaftLogSizeConfig {
-        alone: false,
+        run_inline: false,
         ..SMALL_SEGMENT_SETTINGS
     };
 

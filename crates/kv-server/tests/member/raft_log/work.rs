@@ -22,10 +22,10 @@ pub type Vote = VoteOf<TypeConfig>;
 
 /// Settings with segments so small that a few entries fill a segment.
 pub const SMALL_SEGMENT_SETTINGS: RaftLogSizeConfig = RaftLogSizeConfig {
-    segment: 8 << 10,
-    first: 4 << 10,
-    cache: 2 << 10,
-    alone: true,
+    segment_bytes: 8 << 10,
+    first_segment_bytes: 4 << 10,
+    cache_bytes: 2 << 10,
+    run_inline: true,
 };
 
 /// An operation that a test applies to the log.

@@ -18,7 +18,7 @@ use netpipe_sys::procfile::OpenFileCache;
 /// The measurements of one cgroup.
 struct CgroupMeasurements<'a> {
     labels: MetricLabels,
-    used: CgroupUsage,
+    usage: CgroupUsage,
     detail: CgroupDetailedStats,
     interfaces: Vec<&'a InterfaceStats>,
     /// When the container started, in seconds since boot.
@@ -32,7 +32,7 @@ impl<'a> CgroupMeasurements<'a> {
         controllers: &CgroupControllerMounts,
         files: &OpenFileCache,
     ) -> Option<Self> {
-        let group = container.group.as_ref()?;
+        let group = container.cgroup.as_ref()?;
         let mut labels = MetricLabels::default();
         // Prometheus rejects the whole scrape if two labels have the same sanitised name.
         let container_labels = container
@@ -48,7 +48,7 @@ impl<'a> CgroupMeasurements<'a> {
         labels.add("name", &container.target);
         Some(Self {
             labels,
-            used: container.used?,
+            usage: container.cgroup_usage?,
             detail: controllers.read_detailed_stats(files, group),
             interfaces: container.interfaces.iter().collect(),
             started: controllers.read_container_start_secs(files, group),
@@ -71,7 +71,7 @@ impl<'a> CgroupMeasurements<'a> {
 
         Self {
             labels: MetricLabels::from_pairs(&[("id", "/")]),
-            used: usage,
+            usage,
             detail: CgroupDetailedStats {
                 swap_limit: host.memory.swap_total_bytes,
                 ..controllers.read_detailed_stats(files, Path::new(""))
@@ -149,7 +149,7 @@ const CGROUP_METRICS: [CgroupMetricDef; 22] = [
     (
         "container_memory_cache",
         "Number of bytes of page cache memory.",
-        |cgroup| Some(cgroup.used.memory.cache as f64),
+        |cgroup| Some(cgroup.usage.memory.cache as f64),
     ),
     (
         "container_memory_failcnt",
@@ -159,30 +159,30 @@ const CGROUP_METRICS: [CgroupMetricDef; 22] = [
     (
         "container_memory_mapped_file",
         "Size of memory mapped files in bytes.",
-        |cgroup| Some(cgroup.used.memory.mapped as f64),
+        |cgroup| Some(cgroup.usage.memory.mapped as f64),
     ),
     (
         "container_memory_max_usage_bytes",
         "Maximum memory usage recorded in bytes",
-        |cgroup| Some(cgroup.detail.most_memory as f64),
+        |cgroup| Some(cgroup.detail.peak_memory as f64),
     ),
     ("container_memory_rss", "Size of RSS in bytes.", |cgroup| {
-        Some(cgroup.used.memory.anonymous as f64)
+        Some(cgroup.usage.memory.anonymous as f64)
     }),
     (
         "container_memory_swap",
         "Container swap usage in bytes.",
-        |cgroup| Some(cgroup.used.memory.swap as f64),
+        |cgroup| Some(cgroup.usage.memory.swap as f64),
     ),
     (
         "container_memory_usage_bytes",
         "Current memory usage in bytes, including all memory regardless of when it was accessed",
-        |cgroup| Some(cgroup.used.memory.usage as f64),
+        |cgroup| Some(cgroup.usage.memory.usage as f64),
     ),
     (
         "container_memory_working_set_bytes",
         "Current working set in bytes.",
-        |cgroup| Some(cgroup.used.memory.working_set() as f64),
+        |cgroup| Some(cgroup.usage.memory.working_set() as f64),
     ),
     (
         "container_spec_cpu_period",
@@ -202,7 +202,7 @@ const CGROUP_METRICS: [CgroupMetricDef; 22] = [
     (
         "container_spec_memory_limit_bytes",
         "Memory limit for the container.",
-        |cgroup| Some(cgroup.used.memory.limit.unwrap_or(0) as f64),
+        |cgroup| Some(cgroup.usage.memory.limit.unwrap_or(0) as f64),
     ),
     (
         "container_spec_memory_reservation_limit_bytes",
@@ -258,7 +258,7 @@ pub(super) fn append_metrics(
     }
 
     let is_unread =
-        |container: &ContainerStats| container.group.is_some() && container.used.is_none();
+        |container: &ContainerStats| container.cgroup.is_some() && container.cgroup_usage.is_none();
     let name = "container_scrape_error";
     let help = "Whether a container could not be read.";
     let has_failed = stats.containers.iter().any(is_unread);
@@ -276,7 +276,7 @@ fn append_cpu_metrics(
     for (labels, cgroup) in cgroups {
         if cgroup.detail.by_processor.is_empty() {
             let labels = labels.with_label("cpu", "total");
-            text.write_sample(name, &labels, cgroup.used.cpu.as_secs_f64());
+            text.write_sample(name, &labels, cgroup.usage.cpu.as_secs_f64());
         }
         for (cpu, time) in cgroup.detail.by_processor.iter().enumerate() {
             if !time.is_zero() {
@@ -295,7 +295,7 @@ fn append_page_fault_metrics(
     let help = "Cumulative count of memory allocation failures.";
     text.write_header(MetricKind::Counter, name, help);
     for (labels, cgroup) in cgroups {
-        let memory = &cgroup.used.memory;
+        let memory = &cgroup.usage.memory;
         for (kind, value) in [
             ("pgfault", memory.faults),
             ("pgmajfault", memory.major_faults),

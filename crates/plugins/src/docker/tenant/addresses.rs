@@ -136,11 +136,11 @@ pub fn replace_docker_ips_with_recorded(
 ) -> Result<()> {
     let resolved_target = ifname::resolve_sandbox_target(&sandbox.to_string_lossy())?;
     let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
-    let Some(link) = open_target.inside.link_by_mac(record.mac) else {
+    let Some(link) = open_target.netns_state.link_by_mac(record.mac) else {
         return Ok(());
     };
     let link_ips: Vec<_> = open_target
-        .inside
+        .netns_state
         .addresses
         .iter()
         .filter(|address| address.link == link.index && !address.link_scope)

@@ -59,9 +59,9 @@ pub(super) fn handle_create_network(
         };
         let network = DockerNetworkRecord {
             declaration: Some(declaration),
-            words: [
+            attach_args: [
                 vec![format!("net:{PLACEHOLDER_NETWORK_NAME}")],
-                options.words.clone(),
+                options.args.clone(),
             ]
             .concat(),
             ..request.build_base_record(ctx, options)
@@ -158,7 +158,7 @@ pub(super) fn create_or_join_network(
         let listed = listed.ok_or_else(|| Error::not_found("Docker does not list the network"))?;
         let link = format!("net:{}", NetworkName::parse_or_shorten(&listed.name)?);
         *network = update_docker_network_record(ctx, &network.id, |network| {
-            network.words.splice(..1, [link]);
+            network.attach_args.splice(..1, [link]);
         })?;
     }
 

@@ -27,7 +27,7 @@ const CONCURRENT_CREATION_WINDOW: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct PendingTenantNetworks {
     /// The start time of each tenant network that Docker is creating.
-    begun: Mutex<Vec<Instant>>,
+    start_times: Mutex<Vec<Instant>>,
     /// The gateway of each pending pool, with the pool's token.
     gateways: Mutex<Vec<(IpAddr, String)>>,
 }
@@ -37,7 +37,7 @@ impl PendingTenantNetworks {
     /// expires older pending entries, whose creation must have failed, so that its pools are not
     /// mistaken for a tenant's.
     pub(in super::super) fn mark_creation_started(&self, options: &DockerNetworkOptions) {
-        let mut start_times = lock_ignoring_poison(&self.begun);
+        let mut start_times = lock_ignoring_poison(&self.start_times);
         // Ignore mirrored networks: the agent creates them at any time, and their pools name their
         // network.
         let is_mirror = options
@@ -53,12 +53,12 @@ impl PendingTenantNetworks {
     }
 
     pub fn mark_creation_finished(&self) {
-        lock_ignoring_poison(&self.begun).pop();
+        lock_ignoring_poison(&self.start_times).pop();
     }
 
     /// Drops expired entries, and returns the number of tenant networks that Docker is creating.
     pub fn expire_and_count(&self) -> usize {
-        let mut start_times = lock_ignoring_poison(&self.begun);
+        let mut start_times = lock_ignoring_poison(&self.start_times);
         start_times.retain(|since| since.elapsed() < NETWORK_CREATION_TIMEOUT);
         start_times.len()
     }

@@ -9,7 +9,7 @@ use netpipe_store::{KeyRange, Kv, KvCache, KvCacheEvent, Op, RangeRequest, Store
 /// A cache of the prefixes `a/` and `c/`, with the events that its subscriber receives.
 pub struct ObservedCache {
     pub cache: KvCache,
-    told: Receiver<String>,
+    events: Receiver<String>,
 }
 
 impl ObservedCache {
@@ -23,20 +23,21 @@ impl ObservedCache {
 
         cache.subscribe(move |change, _| {
             let _ = sender.send(match change {
-                KvCacheEvent::Key { key, before, now } => {
+                KvCacheEvent::Key {
+                    key,
+                    before,
+                    after: now,
+                } => {
                     format!("{} {} {}", text(Some(key)), text(before), text(now))
                 }
                 other => format!("{other:?}"),
             });
         });
-        Self {
-            cache,
-            told: events,
-        }
+        Self { cache, events }
     }
 
     pub fn next_event(&self) -> String {
-        self.told.recv_timeout(Duration::from_secs(40)).unwrap()
+        self.events.recv_timeout(Duration::from_secs(40)).unwrap()
     }
 
     #[track_caller]

@@ -248,7 +248,7 @@ pub(super) fn emit_connlimit(
             NftExpr::IsFamily(family).encode(attrs);
             emit_address_load(attrs, family, PacketSide::Source, 0);
         }
-        ConnlimitGrouping::InTurn(groups) => emit_numgen(attrs, NFT_NG_INCREMENTAL, groups, 0),
+        ConnlimitGrouping::RoundRobin(groups) => emit_numgen(attrs, NFT_NG_INCREMENTAL, groups, 0),
     }
 
     emit_named_expr_element(attrs, "dynset", |data| {

@@ -76,7 +76,7 @@ impl NftExpr {
                 let local = libc::RTN_LOCAL.into();
                 emit_fib_match(attrs, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_SADDR, local);
             }
-            Self::WrongWay => {
+            Self::FailsReversePath => {
                 let flags = NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF | NFTA_FIB_F_PRESENT;
                 emit_fib_match(attrs, NFT_FIB_RESULT_OIF, flags, 0);
             }
@@ -107,7 +107,7 @@ impl NftExpr {
                 emit_set_key_load(attrs, key);
                 emit_inverted_set_lookup(attrs, set);
             }
-            Self::Note(ref set, ref key, seconds) => {
+            Self::TrackAndCount(ref set, ref key, seconds) => {
                 emit_set_key_load(attrs, key);
                 emit_dynset_update(attrs, set, seconds, |data| {
                     data.put_nested(NFTA_DYNSET_EXPR, |counter| {
@@ -115,11 +115,11 @@ impl NftExpr {
                     });
                 });
             }
-            Self::Renew(ref set, ref key, seconds) => {
+            Self::Track(ref set, ref key, seconds) => {
                 emit_set_key_load(attrs, key);
                 emit_dynset_update(attrs, set, seconds, |_| {});
             }
-            Self::TooOften {
+            Self::OverKeyRateLimit {
                 ref set,
                 ref key,
                 seconds,
@@ -177,8 +177,8 @@ impl NftExpr {
                 emit_meta_load(attrs, NFT_META_PRIORITY, 0);
                 emit_cmp(attrs, NFT_CMP_NEQ, &priority.to_ne_bytes());
             }
-            Self::TooMany(ref set, group, max) => emit_connlimit(attrs, set, group, max),
-            Self::TooFast { per_minute, burst } => {
+            Self::OverConnLimit(ref set, group, max) => emit_connlimit(attrs, set, group, max),
+            Self::OverRateLimit { per_minute, burst } => {
                 emit_over_rate_limit_match(attrs, per_minute, burst);
             }
             Self::SetHops(family, hops) => emit_ttl_rewrite(attrs, family, hops),
@@ -195,7 +195,7 @@ impl NftExpr {
                 emit_meta_set_from_register(attrs, NFT_META_MARK);
             }
             Self::ClampMss => emit_mss_clamp(attrs),
-            Self::TakeAsOwn => {
+            Self::SetPacketTypeHost => {
                 emit_meta_set_to_constant(attrs, NFT_META_PKTTYPE, &[libc::PACKET_HOST]);
             }
             Self::Count => emit_named_expr_element(attrs, "counter", |_| {}),
@@ -247,7 +247,7 @@ impl NftExpr {
                 emit_immediate(attrs, &ip.octets());
                 emit_nat(attrs, NFT_NAT_SNAT, IpFamily::V6, false);
             }
-            Self::Help(helper) => helper.encode_objref(attrs),
+            Self::SetHelper(helper) => helper.encode_objref(attrs),
             Self::Masquerade => emit_named_expr_element(attrs, "masq", |_| {}),
             Self::NoTrack => emit_named_expr_element(attrs, "notrack", |_| {}),
             Self::Accept => emit_verdict(attrs, &NftVerdict::Accept),

@@ -107,7 +107,7 @@ pub enum ConnlimitGrouping {
     /// One group per source address. Restricts the rule to packets of this family.
     Client(IpFamily),
     /// A fixed number of groups, to which packets are assigned round-robin.
-    InTurn(u32),
+    RoundRobin(u32),
 }
 
 /// One match or action of an nftables rule. Evaluation of a rule stops at the first match that
@@ -137,7 +137,7 @@ pub enum NftExpr {
     FromLocal,
     /// Matches if the reverse path check fails: no route to the packet's source uses the link on
     /// which it arrived.
-    WrongWay,
+    FailsReversePath,
     /// Matches an ICMPv6 message of this type.
     Icmp6(u8),
     Port(L4Protocol, PacketSide, u16),
@@ -148,13 +148,13 @@ pub enum NftExpr {
     NotIn(String, Vec<SetKeyField>),
     /// Adds or refreshes the key in the named [set](super::NftSet::new_with_timeouts), with a
     /// timeout in seconds, and counts the key's packets. Matches unless the set is full.
-    Note(String, Vec<SetKeyField>, u32),
+    TrackAndCount(String, Vec<SetKeyField>, u32),
     /// Adds or refreshes the key in the named set, with a timeout in seconds, without counting
     /// packets.
-    Renew(String, Vec<SetKeyField>, u32),
+    Track(String, Vec<SetKeyField>, u32),
     /// Rate-limits per key: tracks the key in `set` for `seconds`, and matches if its packets
     /// exceed `per_minute` after an initial `burst`.
-    TooOften {
+    OverKeyRateLimit {
         set: String,
         key: Vec<SetKeyField>,
         seconds: u32,
@@ -199,9 +199,9 @@ pub enum NftExpr {
     /// Counts the packet's connection in a group of the named [dynamic
     /// set](super::NftSet::new_dynamic). Matches if the group then has more open connections than
     /// the limit.
-    TooMany(String, ConnlimitGrouping, u32),
+    OverConnLimit(String, ConnlimitGrouping, u32),
     /// Matches if packets exceed the rate `per_minute`, after an initial `burst`.
-    TooFast {
+    OverRateLimit {
         per_minute: u32,
         burst: u32,
     },
@@ -214,7 +214,7 @@ pub enum NftExpr {
     /// Lowers the TCP maximum segment size to fit the MTU of the packet's route.
     ClampMss,
     /// Makes the kernel treat a multicast frame as if it were addressed to the link's own MAC.
-    TakeAsOwn,
+    SetPacketTypeHost,
     Count,
     /// Rewrites a port statelessly: in this packet only, without connection tracking.
     SetPort(L4Protocol, PacketSide, u16),
@@ -242,7 +242,7 @@ pub enum NftExpr {
     Snat6(Ipv6Addr),
     Masquerade,
     /// Assigns this conntrack helper to the connection.
-    Help(ConntrackHelper),
+    SetHelper(ConntrackHelper),
     NoTrack,
     Accept,
     /// Counts the packet, and drops it.
@@ -264,7 +264,7 @@ impl NftExpr {
     pub(super) fn is_rate_or_conn_limit(&self) -> bool {
         matches!(
             self,
-            Self::TooMany(..) | Self::TooFast { .. } | Self::TooOften { .. }
+            Self::OverConnLimit(..) | Self::OverRateLimit { .. } | Self::OverKeyRateLimit { .. }
         )
     }
 
@@ -288,7 +288,7 @@ impl NftExpr {
     /// Returns the conntrack helper that this expression needs, if any.
     pub(super) fn conntrack_helper(&self) -> Option<ConntrackHelper> {
         match self {
-            Self::Help(helper) => Some(*helper),
+            Self::SetHelper(helper) => Some(*helper),
             _ => None,
         }
     }

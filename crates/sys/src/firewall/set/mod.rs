@@ -399,8 +399,8 @@ impl SetElement {
 /// lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SetElementChanges {
-    pub gone: Vec<SetElement>,
-    pub new: Vec<SetElement>,
+    pub removed: Vec<SetElement>,
+    pub added: Vec<SetElement>,
 }
 
 #[cfg(test)]

@@ -56,7 +56,10 @@ impl FirewallBlockerAdvice {
     ) -> Self {
         let chain = drop_location.chain.as_str();
         let cause = drop_location.cause;
-        let position = (drop_location.remedy.0.as_str(), drop_location.remedy.1);
+        let position = (
+            drop_location.accept_position.0.as_str(),
+            drop_location.accept_position.1,
+        );
         if base.table == DOCKER_NFT_TABLE {
             return Self::from_docker_isolation(flow, chain);
         }
@@ -140,13 +143,13 @@ impl FirewallBlockerAdvice {
         } else {
             ""
         };
-        let detail = format!("{blocker} drops {}{by_policy}", flow.what);
+        let detail = format!("{blocker} drops {}{by_policy}", flow.description);
         Self {
             cause,
             detail,
             fix,
             is_command,
-            position: Some(drop_location.remedy.clone()),
+            position: Some(drop_location.accept_position.clone()),
         }
     }
 
@@ -186,7 +189,7 @@ impl FirewallBlockerAdvice {
             detail: format!(
                 "Docker keeps its networks apart: chain `{}` of table `{DOCKER_NFT_TABLE}` drops {}",
                 escape_and_truncate(chain),
-                flow.what
+                flow.description
             ),
             fix: "connect both to one network with `docker network connect`, or publish the port"
                 .to_owned(),

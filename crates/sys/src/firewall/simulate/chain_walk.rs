@@ -39,7 +39,7 @@ pub(super) struct RuleVerdictWithCertainty {
     pub(super) reads_transport_header: bool,
     /// The 1-based number of the last earlier rule in this chain that may drop any packet, or 0 if
     /// there is none.
-    pub(super) behind: usize,
+    pub(super) last_drop_rule: usize,
 }
 
 impl RuleVerdictWithCertainty {
@@ -50,7 +50,7 @@ impl RuleVerdictWithCertainty {
             has_condition: false,
             is_stateful: false,
             reads_transport_header: false,
-            behind: 0,
+            last_drop_rule: 0,
         }
     }
 
@@ -66,7 +66,7 @@ impl RuleVerdictWithCertainty {
 
         for ((matched, may_drop), number) in rules.chain([end]).zip(1..) {
             matching_rules.extend(matched.map(|matched| Self {
-                behind: last_drop_rule,
+                last_drop_rule,
                 ..matched
             }));
             last_drop_rule = if may_drop { number } else { last_drop_rule };
@@ -102,7 +102,7 @@ pub(super) struct DropLocation {
     pub(super) cause: DropCause,
     /// The chain and rule number after which an `accept` rule would prevent this drop, without
     /// overriding any earlier rule.
-    pub(super) remedy: (String, usize),
+    pub(super) accept_position: (String, usize),
 }
 
 impl DropLocation {
@@ -110,7 +110,7 @@ impl DropLocation {
         Self {
             chain: chain.to_owned(),
             cause,
-            remedy: (chain.to_owned(), last_drop_rule),
+            accept_position: (chain.to_owned(), last_drop_rule),
         }
     }
 }
@@ -218,21 +218,32 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             continues = !rule.is_certain;
             match &rule.verdict {
                 NftVerdict::Accept => outcome.may_pass = true,
-                NftVerdict::Return => outcome.returns = outcome.returns.or(Some(rule.behind)),
+                NftVerdict::Return => {
+                    outcome.returns = outcome.returns.or(Some(rule.last_drop_rule));
+                }
                 NftVerdict::Drop if rule.has_condition => {
-                    outcome.stop = Some(DropLocation::new(chain, DropCause::Rule, rule.behind));
+                    outcome.stop = Some(DropLocation::new(
+                        chain,
+                        DropCause::Rule,
+                        rule.last_drop_rule,
+                    ));
                 }
                 NftVerdict::Drop => {
-                    outcome.stop = Some(DropLocation::new(chain, DropCause::LastRule, rule.behind));
+                    outcome.stop = Some(DropLocation::new(
+                        chain,
+                        DropCause::LastRule,
+                        rule.last_drop_rule,
+                    ));
                 }
                 NftVerdict::Jump(target) | NftVerdict::Goto(target) => {
                     let mut target_outcome = self.evaluate_chain(target, depth + 1)?;
                     // Put the accept rule in the calling chain: a chain that only logs and drops
                     // may be shared by other rules.
                     if let Some(drop_location) = &mut target_outcome.stop
-                        && (drop_location.cause, drop_location.remedy.1) == (DropCause::LastRule, 0)
+                        && (drop_location.cause, drop_location.accept_position.1)
+                            == (DropCause::LastRule, 0)
                     {
-                        drop_location.remedy = (chain.to_owned(), rule.behind);
+                        drop_location.accept_position = (chain.to_owned(), rule.last_drop_rule);
                     }
 
                     outcome.may_pass |= target_outcome.may_pass;
@@ -242,7 +253,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
                         _ => {
                             outcome.returns = outcome
                                 .returns
-                                .or(target_outcome.returns.and(Some(rule.behind)));
+                                .or(target_outcome.returns.and(Some(rule.last_drop_rule)));
                         }
                     }
                 }

@@ -48,7 +48,7 @@ pub struct AllowRuleLinksAndSubnets {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SimulatedFlow {
     /// The description of the flow in messages to the user.
-    pub what: String,
+    pub description: String,
     pub hook: FilterHook,
     /// The input interface's name, or empty if the hook has none. The same applies to `output`.
     pub input: String,
@@ -78,7 +78,7 @@ impl SimulatedFlow {
     /// Creates a flow between two ports of a bridge.
     pub fn new_bridged(bridge: &str, source: IpAddr, destination: IpAddr) -> Self {
         Self {
-            what: format!("traffic between the ports of `{bridge}`"),
+            description: format!("traffic between the ports of `{bridge}`"),
             is_bridged: true,
             gets_rule: true,
             ..Self::new_routed(bridge, source, bridge, destination)
@@ -94,7 +94,7 @@ impl SimulatedFlow {
         service: FlowProtocol,
     ) -> Self {
         Self {
-            what: description,
+            description,
             hook: FilterHook::Input,
             service,
             scope: AllowRuleLinksAndSubnets {
@@ -109,7 +109,7 @@ impl SimulatedFlow {
     /// Creates a flow that the host routes from one interface to another.
     pub fn new_routed(input: &str, source: IpAddr, output: &str, destination: IpAddr) -> Self {
         Self {
-            what: format!("traffic that is routed from `{input}` to `{output}`"),
+            description: format!("traffic that is routed from `{input}` to `{output}`"),
             hook: FilterHook::Forward,
             input: input.to_owned(),
             output: output.to_owned(),
@@ -134,7 +134,7 @@ impl SimulatedFlow {
     #[must_use]
     pub fn reply_flow(&self) -> Self {
         Self {
-            what: format!("the answers to {}", self.what),
+            description: format!("the answers to {}", self.description),
             hook: match self.hook {
                 FilterHook::Input => FilterHook::Output,
                 FilterHook::Forward => FilterHook::Forward,

@@ -185,7 +185,7 @@ fn nft_and_legacy_rules_evaluate_alike() {
             flow.family(),
             &format!("-A FORWARD {listed_rule}"),
         )
-        .listed;
+        .entries;
         let foreign_entry = foreign_rules::parse_rule_if_it_may_block(AttributeReader(&rule));
         assert_eq!(
             foreign_entry.is_some(),
@@ -265,7 +265,7 @@ fn own_rules_accept_and_are_recognised() {
             flow.family(),
             &format!("-A FORWARD {listed_rule}"),
         )
-        .listed;
+        .entries;
         assert!(
             foreign_rules::is_own_rule_after_blockers(&entries, &subject),
             "{listed_rule}"
@@ -367,7 +367,7 @@ fn legacy_rule_is_own_only_with_owner_comment() {
     netpipe_fuzz::fuzz_bytes(500, &samples, &|listing| {
         let listing = String::from_utf8_lossy(listing);
         let entries =
-            iptables_legacy::parse_forward_policy_and_rules(IpFamily::V4, &listing).listed;
+            iptables_legacy::parse_forward_policy_and_rules(IpFamily::V4, &listing).entries;
         assert!(entries.len() <= listing.matches("-A ").count());
         for rule in entries {
             if let ForwardChainEntry::Own { subject, .. } = rule {

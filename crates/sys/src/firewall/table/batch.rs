@@ -22,7 +22,7 @@ const MAX_ELEMENTS_PER_MESSAGE: usize = 180;
 
 /// A batch of changes to one table, which the kernel applies atomically.
 pub(super) struct TableBatch<'a> {
-    layer: NftFamily,
+    family: NftFamily,
     table: &'a str,
     pub(super) requests: Vec<NetlinkRequest>,
 }
@@ -30,7 +30,7 @@ pub(super) struct TableBatch<'a> {
 impl<'a> TableBatch<'a> {
     pub(super) fn new(family: NftFamily, table: &'a str) -> Self {
         Self {
-            layer: family,
+            family,
             table,
             requests: Vec::new(),
         }
@@ -113,7 +113,7 @@ impl<'a> TableBatch<'a> {
         template: Option<&NftChain>,
         port: Option<&str>,
     ) {
-        let family = self.layer;
+        let family = self.family;
         self.push_request(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
             body.put_str(NFTA_CHAIN_NAME, name);
             let Some((hook_point, priority)) = template.and_then(|chain| chain.hook) else {
@@ -180,7 +180,7 @@ impl<'a> TableBatch<'a> {
         flags: u16,
         write_attributes: impl FnOnce(&mut AttributeWriter),
     ) {
-        let request = nfnetlink::build_acked_nft_request(kind, flags, self.layer as u8, |body| {
+        let request = nfnetlink::build_acked_nft_request(kind, flags, self.family as u8, |body| {
             body.put_str(NFTA_TABLE, self.table);
             write_attributes(body);
         });

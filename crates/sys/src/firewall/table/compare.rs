@@ -46,8 +46,8 @@ impl NftTableSnapshot {
 
     fn diff_elements(&self, desired: &BTreeSet<SetElement>) -> SetElementChanges {
         SetElementChanges {
-            gone: self.elements.difference(desired).cloned().collect(),
-            new: desired.difference(&self.elements).cloned().collect(),
+            removed: self.elements.difference(desired).cloned().collect(),
+            added: desired.difference(&self.elements).cloned().collect(),
         }
     }
 }
@@ -65,7 +65,7 @@ pub struct NftTablePatch {
     /// The table's layout: its name, sets and base chains.
     pub(super) table: NftTable,
     /// Whether the patch creates or replaces the table.
-    pub is_anew: bool,
+    pub recreates_table: bool,
     /// The chains to create or rewrite, each with its new rules.
     pub(super) written: Vec<(String, Vec<NftRule>)>,
     pub(super) deleted: BTreeSet<String>,
@@ -74,7 +74,7 @@ pub struct NftTablePatch {
     /// The interval sets that are emptied and then refilled, because the kernel rejects overlapping
     /// ranges even for a moment.
     pub(super) refilled: BTreeSet<String>,
-    pub edit: SetElementChanges,
+    pub element_changes: SetElementChanges,
     /// The connection mark for connections that the table [allows from now
     /// on](super::build_skip_if_allowed_nft_rules).
     pub(super) generation: u32,
@@ -87,7 +87,10 @@ impl NftTablePatch {
         let chains = patch.table.chains.iter_mut();
         patch.written =
             Vec::from_iter(chains.map(|chain| (chain.name.into(), take(&mut chain.rules))));
-        patch.edit.new.extend(take(&mut patch.table.elements));
+        patch
+            .element_changes
+            .added
+            .extend(take(&mut patch.table.elements));
         patch
     }
 
@@ -95,7 +98,7 @@ impl NftTablePatch {
     /// contents.
     pub fn new_replacement(layout: NftTable, desired: DesiredChainsAndElements) -> Self {
         Self {
-            is_anew: true,
+            recreates_table: true,
             ..Self::from_diff(layout, &NftTableSnapshot::default(), desired)
         }
     }
@@ -117,9 +120,9 @@ impl NftTablePatch {
         let mut element_changes = snapshot.diff_elements(&desired.elements);
         let has_changes = |set: &String| {
             element_changes
-                .gone
+                .removed
                 .iter()
-                .chain(&element_changes.new)
+                .chain(&element_changes.added)
                 .any(|element| element.set == *set)
         };
         let interval_sets = layout.sets.iter().filter(|set| set.has_ranges);
@@ -130,22 +133,22 @@ impl NftTablePatch {
         );
         if !refilled.is_empty() {
             element_changes
-                .gone
+                .removed
                 .retain(|element| !refilled.contains(&element.set));
             let is_new = |element: &SetElement| {
                 refilled.contains(&element.set) || !snapshot.elements.contains(element)
             };
-            element_changes.new = desired.elements.into_iter().filter(is_new).collect();
+            element_changes.added = desired.elements.into_iter().filter(is_new).collect();
         }
 
         Self {
             table: layout,
-            is_anew: false,
+            recreates_table: false,
             flushed: flushed.cloned().collect(),
             written,
             deleted,
             refilled,
-            edit: element_changes,
+            element_changes,
             generation: 0,
         }
     }
@@ -155,7 +158,7 @@ impl NftTablePatch {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.written.is_empty() && self.edit.new.is_empty() && !self.has_deletions()
+        self.written.is_empty() && self.element_changes.added.is_empty() && !self.has_deletions()
     }
 
     /// Returns the names of the chains that the patch writes or deletes.
@@ -167,7 +170,9 @@ impl NftTablePatch {
     }
 
     pub(super) fn has_deletions(&self) -> bool {
-        !(self.flushed.is_empty() && self.refilled.is_empty() && self.edit.gone.is_empty())
+        !(self.flushed.is_empty()
+            && self.refilled.is_empty()
+            && self.element_changes.removed.is_empty())
     }
 }
 
@@ -175,15 +180,15 @@ impl fmt::Display for NftTablePatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let table = format!(
             "the nftables table {} {}",
-            self.table.layer,
+            self.table.family,
             self.table_name()
         );
-        if self.is_anew {
+        if self.recreates_table {
             return write!(f, "write {table}");
         }
 
         let chains = self.changed_chain_names().count();
-        let elements = self.edit.new.len() + self.edit.gone.len();
+        let elements = self.element_changes.added.len() + self.element_changes.removed.len();
         write!(
             f,
             "change {chains} chains and {elements} elements of {table}"
@@ -236,10 +241,7 @@ mod tests {
         let after = sample_table(NftExpr::Accept, &[(1, "a"), (2, "x"), (4, "d")]);
         let removed = port_to_link_elements(&[(2, "b"), (3, "c")]);
         let added = port_to_link_elements(&[(2, "x"), (4, "d")]);
-        let element_changes = NftTableDiff::Elements(SetElementChanges {
-            gone: removed,
-            new: added,
-        });
+        let element_changes = NftTableDiff::Elements(SetElementChanges { removed, added });
         let mut snapshot = table_to_snapshot(&before);
 
         assert_eq!(snapshot.diff_against_desired(&before), None);

@@ -68,7 +68,11 @@ impl NftTablePatch {
     /// must only ever allow more. Interval sets may forbid traffic, but every change empties them,
     /// which counts as a deletion.
     fn may_deny_allowed_flows(&self) -> bool {
-        let mut values = self.edit.new.iter().flat_map(|element| &element.value);
+        let mut values = self
+            .element_changes
+            .added
+            .iter()
+            .flat_map(|element| &element.value);
         self.is_empty()
             || self.has_deletions()
             || !self.written.is_empty()
@@ -134,7 +138,7 @@ impl NftTable {
     ) -> KernelResult<bool> {
         let expected = self.rule_comments_with_digest(chain, std::slice::from_ref(rule));
         let matching_rules =
-            nf.table_reader(self.layer as u8, self.name)
+            nf.table_reader(self.family as u8, self.name)
                 .list_rules(chain, &|kernel_rule| {
                     let comment = kernel_rule
                         .find(NFTA_RULE_USERDATA)

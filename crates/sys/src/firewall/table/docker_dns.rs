@@ -33,11 +33,11 @@ const RULES_REMOVED_MARKER_TABLE: &str = "netpipe-docker-dns";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DockerDnsNatRemovalState {
     /// The namespace has Docker's DNS rules in nf_tables, and no other rules.
-    Alone,
+    OnlyDockerRules,
     Removed,
     /// netpipe has removed the rules, but the container has since added other rules, which may
     /// depend on them.
-    Missed,
+    RemovedButNeeded,
     Unknown,
 }
 
@@ -65,9 +65,9 @@ fn read_nat_removal_state_on_socket(
             base_chains::list_foreign_tables(nf)?.len(),
             has_inet_table_named(nf, RULES_REMOVED_MARKER_TABLE)?,
         ) {
-            (1, _) if has_only_docker_rules => DockerDnsNatRemovalState::Alone,
+            (1, _) if has_only_docker_rules => DockerDnsNatRemovalState::OnlyDockerRules,
             (0, true) => DockerDnsNatRemovalState::Removed,
-            (_, true) => DockerDnsNatRemovalState::Missed,
+            (_, true) => DockerDnsNatRemovalState::RemovedButNeeded,
             (_, false) => DockerDnsNatRemovalState::Unknown,
         },
     )
@@ -80,11 +80,12 @@ pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
     let generation = nf.get_ruleset_generation()?;
     let state = read_nat_removal_state_on_socket(&mut nf)?;
 
-    let mut deleted =
-        Vec::from_iter((state == DockerDnsNatRemovalState::Alone).then_some((NFPROTO_IPV4, "nat")));
+    let mut deleted = Vec::from_iter(
+        (state == DockerDnsNatRemovalState::OnlyDockerRules).then_some((NFPROTO_IPV4, "nat")),
+    );
     let will_be_removed = matches!(
         state,
-        DockerDnsNatRemovalState::Alone | DockerDnsNatRemovalState::Removed
+        DockerDnsNatRemovalState::OnlyDockerRules | DockerDnsNatRemovalState::Removed
     );
     deleted.extend(
         (will_be_removed && has_inet_table_named(&mut nf, guard)?).then_some((NFPROTO_INET, guard)),

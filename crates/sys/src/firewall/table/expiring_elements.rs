@@ -21,7 +21,7 @@ pub struct ExpiringSetElement {
     pub key: Vec<NftValue>,
     pub packets: u64,
     /// The time until the element expires.
-    pub left: Duration,
+    pub expires_in: Duration,
 }
 
 fn parse_time_to_expiry(element: AttributeReader<'_>) -> Option<Duration> {
@@ -38,7 +38,7 @@ impl OpenNftTable {
                     .find_nested(NFTA_SET_ELEM_EXPR)
                     .and_then(parse_counter_packets)
                     .unwrap_or(0),
-                left: parse_time_to_expiry(element)?,
+                expires_in: parse_time_to_expiry(element)?,
             })
         })?;
 
@@ -77,7 +77,7 @@ impl OpenNftTable {
         to_delete: &[SetElement],
         lifetime: Duration,
     ) -> KernelResult<()> {
-        let mut batch = TableBatch::new(self.layer, self.name);
+        let mut batch = TableBatch::new(self.family, self.name);
         let timeout = Some(lifetime + TIMEOUT_MARGIN);
         let mut has_deletions = false;
 

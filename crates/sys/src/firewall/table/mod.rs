@@ -138,7 +138,7 @@ impl NftChain {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NftTable {
-    pub layer: NftFamily,
+    pub family: NftFamily,
     pub name: &'static str,
     /// The owner mark, which is stored as the table's comment.
     pub owner: String,
@@ -156,7 +156,7 @@ impl NftTable {
     /// Creates an unpatched table of the family `inet`, without sets.
     pub fn new(name: &'static str, owner: String, chains: Vec<NftChain>) -> Self {
         Self {
-            layer: NftFamily::Inet,
+            family: NftFamily::Inet,
             name,
             owner,
             is_patched: false,

@@ -73,7 +73,7 @@ impl NftTableSnapshot {
 /// A handle to an existing nftables table, in the network namespace of the thread that opened it.
 pub struct OpenNftTable {
     pub(super) nf: NfnetlinkSocket,
-    pub(super) layer: NftFamily,
+    pub(super) family: NftFamily,
     pub(super) name: &'static str,
     owner: Option<String>,
     pub is_dormant: bool,
@@ -105,7 +105,7 @@ impl OpenNftTable {
                 })?;
                 Ok(header.map(|(owner, flags, size)| Self {
                     nf,
-                    layer: family,
+                    family,
                     name,
                     owner,
                     is_dormant: flags & NFT_TABLE_F_DORMANT != 0,
@@ -121,7 +121,7 @@ impl OpenNftTable {
     }
 
     pub(super) fn reader(&mut self) -> NftTableReader<'_> {
-        self.nf.table_reader(self.layer as u8, self.name)
+        self.nf.table_reader(self.family as u8, self.name)
     }
 
     /// Reads all chains of a patched table, and the set elements that have no timeout. Returns

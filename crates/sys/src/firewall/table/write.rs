@@ -73,10 +73,10 @@ impl NftTablePatch {
     }
 
     fn apply_without_features(&self, omitted_features: &[NeedsFeatureFn]) -> KernelResult<()> {
-        let mut nf = NfnetlinkSocket::open_optionally_ignored_by_agent(!self.is_anew)?;
+        let mut nf = NfnetlinkSocket::open_optionally_ignored_by_agent(!self.recreates_table)?;
         let next_patch = self.with_next_generation(&mut nf)?;
         let patch = next_patch.as_ref().unwrap_or(self);
-        if patch.is_empty() && !patch.is_anew {
+        if patch.is_empty() && !patch.recreates_table {
             return Ok(());
         }
         patch.build_and_commit_batch(nf, omitted_features)
@@ -93,12 +93,12 @@ impl NftTablePatch {
                 .any(|needs_feature| rule.terms.iter().any(needs_feature))
         };
         let table = &self.table;
-        let mut batch = TableBatch::new(table.layer, table.name);
+        let mut batch = TableBatch::new(table.family, table.name);
 
-        if self.is_anew {
+        if self.recreates_table {
             // Delete the table only if it exists, because closing the socket takes about 15 ms
             // after a deletion.
-            let mut reader = nf.table_reader(table.layer as u8, table.name);
+            let mut reader = nf.table_reader(table.family as u8, table.name);
             if reader.get_table(&|_| Some(()))?.is_some() {
                 batch.delete_table();
             }
@@ -117,7 +117,7 @@ impl NftTablePatch {
             // Omit a dynamic set if the rule that fills it is omitted, because the kernel would
             // reject the set.
             let is_needed = |set: &&NftSet| {
-                let fills = |term: &&NftExpr| matches!(term, NftExpr::TooMany(set_name, ..) if *set_name == set.name);
+                let fills = |term: &&NftExpr| matches!(term, NftExpr::OverConnLimit(set_name, ..) if *set_name == set.name);
                 !set.is_dynamic || terms.iter().any(fills)
             };
             batch.add_sets(table.sets.iter().filter(is_needed));
@@ -129,7 +129,7 @@ impl NftTablePatch {
         for name in &self.refilled {
             batch.flush_set(name);
         }
-        batch.delete_elements(&self.edit.gone);
+        batch.delete_elements(&self.element_changes.removed);
 
         for (name, _) in &self.written {
             if !self.flushed.contains(name) {
@@ -157,7 +157,7 @@ impl NftTablePatch {
 
         // An element's verdict may refer to a chain, so add elements after creating chains, and
         // before deleting chains.
-        batch.add_elements(&self.edit.new, None);
+        batch.add_elements(&self.element_changes.added, None);
         for name in &self.deleted {
             batch.delete_chain(name);
         }
@@ -217,8 +217,8 @@ impl SetElementChanges {
         }
 
         let mut batch = TableBatch::new(family, table);
-        batch.delete_elements(&self.gone);
-        batch.add_elements(&self.new, None);
+        batch.delete_elements(&self.removed);
+        batch.add_elements(&self.added, None);
         batch.commit(&mut NfnetlinkSocket::open_optionally_ignored_by_agent(
             ignored_by_agent,
         )?)

@@ -143,7 +143,7 @@ impl UnmatchedPacketAction {
                 0
             }
             | if self.is_watched { WATCH_MODE_FLAG } else { 0 };
-        let too_often = NftExpr::TooOften {
+        let too_often = NftExpr::OverKeyRateLimit {
             per_minute: 1,
             set: log_rate_limit_set(family).name,
             key: vec![
@@ -175,7 +175,10 @@ impl UnmatchedPacketAction {
             ];
             for (comment, terms) in [
                 ("too many pairs", skip),
-                ("note", vec![NftExpr::Note(set, key, DENY_LOG_TIMEOUT_SECS)]),
+                (
+                    "note",
+                    vec![NftExpr::TrackAndCount(set, key, DENY_LOG_TIMEOUT_SECS)],
+                ),
             ] {
                 let terms = [protocol_match.clone(), terms].concat();
                 rules.push(NftRule {
@@ -285,7 +288,7 @@ impl DeniedFlowLogEntry {
             protocol,
             port: if let [Port(port)] = port { *port } else { 0 },
             packets: element.packets,
-            age: DENY_LOG_TIMEOUT.saturating_sub(element.left),
+            age: DENY_LOG_TIMEOUT.saturating_sub(element.expires_in),
         })
     }
 }

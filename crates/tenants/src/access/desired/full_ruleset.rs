@@ -35,7 +35,7 @@ pub fn has_access_lists<'r>(
 
 /// Everything from which a router's access list table is computed.
 pub struct AccessTableInputs<'f> {
-    pub served: &'f ManagedNetworks,
+    pub managed_networks: &'f ManagedNetworks,
     pub tenant: &'f TenantName,
     pub lan: HostLanAddresses,
     /// The tenant's attachments on this host.
@@ -46,7 +46,7 @@ pub struct AccessTableInputs<'f> {
     /// that leads to it.
     pub routes: BTreeMap<IpAddr, String>,
     /// The tenant's containers on other hosts, by address.
-    pub far: BTreeMap<IpAddr, AttachmentIdAndAccessListNames>,
+    pub remote_members: BTreeMap<IpAddr, AttachmentIdAndAccessListNames>,
     /// Whether `remote_members` was just read from the store. If not, the kernel's table may be
     /// more recent.
     pub is_current: bool,
@@ -67,7 +67,8 @@ impl AccessTableInputs<'_> {
                 .map(|address| address.ip())
             {
                 let is_routed = port.is_some() && self.routes.get(&ip).map(String::as_str) == port;
-                let is_unclaimed = !self.far.contains_key(&ip) && !self.routes.contains_key(&ip);
+                let is_unclaimed =
+                    !self.remote_members.contains_key(&ip) && !self.routes.contains_key(&ip);
                 if has_link || is_starting || is_unclaimed && !record.detaching {
                     claims.push(((is_starting, is_routed, has_link), ip, record));
                 }
@@ -89,7 +90,7 @@ impl AccessTableInputs<'_> {
         &self,
         snapshot: &mut NftTableSnapshot,
     ) -> Vec<(AccessDirection, IpNetwork)> {
-        let networks = self.served.networks_of_tenant(self.tenant);
+        let networks = self.managed_networks.networks_of_tenant(self.tenant);
         let known_subnets = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.subnets));
         let is_orphaned = |ip: &&IpAddr| !known_subnets.iter().any(|subnet| subnet.contains(**ip));
         let orphaned_ips = Vec::from_iter(self.routes.keys().filter(is_orphaned));
@@ -128,7 +129,7 @@ impl AccessTableInputs<'_> {
             .collect();
 
         let mut is_needed = has_access_lists(
-            self.served,
+            self.managed_networks,
             self.tenant,
             local_attachments.values().copied(),
         );
@@ -143,7 +144,7 @@ impl AccessTableInputs<'_> {
             .iter()
             .filter(|(ip, _)| self.routes.contains_key(*ip))
         {
-            is_needed |= preserve_lost_network_chains(snapshot, self.served, record, *ip);
+            is_needed |= preserve_lost_network_chains(snapshot, self.managed_networks, record, *ip);
         }
         let kept = self.preserve_lost_network_defaults(snapshot);
         if !is_needed && kept.is_empty() {
@@ -154,7 +155,7 @@ impl AccessTableInputs<'_> {
             member_address_in_element(element).is_none_or(|ip| !unknown_ips.contains(&ip))
         });
         let remote_ownerships = self
-            .far
+            .remote_members
             .iter()
             .map(|(ip, member)| (*ip, AddressOwnerAndNames::new(member, false)));
         let mut ownerships = BTreeMap::from_iter(remote_ownerships);
@@ -162,11 +163,11 @@ impl AccessTableInputs<'_> {
             let kernel_ownerships =
                 AddressOwnerAndNames::parse_map_elements(&snapshot.elements).into_iter();
             ownerships
-                .extend(kernel_ownerships.filter(|(_, ownership)| !ownership.holder.is_local()));
+                .extend(kernel_ownerships.filter(|(_, ownership)| !ownership.owner.is_local()));
         }
         ownerships.retain(|ip, _| !unknown_ips.contains(ip));
 
-        let mut ruleset = build_base_ruleset(self.served, self.tenant, &self.lan, &kept);
+        let mut ruleset = build_base_ruleset(self.managed_networks, self.tenant, &self.lan, &kept);
         ruleset.chains.extend(build_log_only_chains());
         for (ip, record) in local_attachments {
             ownerships.insert(
@@ -176,7 +177,7 @@ impl AccessTableInputs<'_> {
                     true,
                 ),
             );
-            add_desired_chains_for_attachment_ip(&mut ruleset, self.served, record, ip);
+            add_desired_chains_for_attachment_ip(&mut ruleset, self.managed_networks, record, ip);
         }
         ruleset.elements.extend(
             ownerships
@@ -212,7 +213,11 @@ pub fn describe_access_list_drift(patch: &NftTablePatch) -> String {
                 None => "the common rules".to_owned(),
             });
 
-    let elements = patch.edit.new.iter().chain(&patch.edit.gone);
+    let elements = patch
+        .element_changes
+        .added
+        .iter()
+        .chain(&patch.element_changes.removed);
     let elements = elements.map(|element| {
         match (
             address_in_element(element),

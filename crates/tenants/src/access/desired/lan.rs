@@ -27,7 +27,7 @@ pub const PRIVATE_SUBNETS: [(IpAddr, u8); 5] = [
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostLanAddresses {
     /// The host's addresses, each with its prefix length.
-    own: BTreeSet<IpNetwork>,
+    addresses: BTreeSet<IpNetwork>,
 }
 
 pub(super) fn lan_subnets_nft_set(family: IpFamily) -> NftSet {
@@ -59,16 +59,16 @@ impl HostLanAddresses {
         };
 
         let addresses = host_addresses.into_iter().filter(is_lan_address).collect();
-        Self { own: addresses }
+        Self { addresses }
     }
 
     fn subnets(&self) -> impl Iterator<Item = IpNetwork> {
         let private = PRIVATE_SUBNETS.map(|(ip, length)| build_ip_network(ip, length));
-        private.into_iter().chain(self.own.iter().copied())
+        private.into_iter().chain(self.addresses.iter().copied())
     }
 
     fn host_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.own
+        self.addresses
             .iter()
             .map(IpNetwork::ip)
             .chain([HOST_LOOPBACK_SNAT_ADDRESS.into()])
@@ -124,7 +124,7 @@ impl HostLanAddresses {
         for (first, last) in sorted {
             match merged.last_mut() {
                 Some((_, range_end)) if first <= range_end.saturating_add(1) => {
-                    *range_end = last.max(*range_end)
+                    *range_end = last.max(*range_end);
                 }
                 _ => merged.push((first, last)),
             }

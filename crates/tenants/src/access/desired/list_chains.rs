@@ -280,7 +280,7 @@ fn inbound_source_to_nft_matches(
         }
         InboundSource::Subnet(subnet) => Vec::from_iter(subnet_match_exprs(family, side, *subnet)),
         InboundSource::Network(name) => {
-            let spec = tenant.served.networks.get(name);
+            let spec = tenant.managed_networks.networks.get(name);
             let spec = spec.filter(|spec| spec.tenant.as_ref() == Some(tenant.name));
             let subnets = spec.into_iter().flat_map(|spec| &spec.subnets);
             subnets

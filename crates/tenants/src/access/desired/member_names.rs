@@ -51,7 +51,7 @@ impl AddressOwnerHash {
 /// The owner and the hashed names of one address, as the access list table stores them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressOwnerAndNames {
-    pub holder: AddressOwnerHash,
+    pub owner: AddressOwnerHash,
     names: Vec<NameHash>,
 }
 
@@ -96,7 +96,7 @@ pub(super) fn address_in_element(element: &SetElement) -> Option<IpAddr> {
 impl AddressOwnerAndNames {
     pub fn new(member: &AttachmentIdAndAccessListNames, is_local: bool) -> Self {
         Self {
-            holder: AddressOwnerHash::new(member, is_local),
+            owner: AddressOwnerHash::new(member, is_local),
             names: member
                 .names
                 .iter()
@@ -122,7 +122,13 @@ impl AddressOwnerAndNames {
             if position == 0 {
                 let holder = AddressOwnerHash(digest);
                 let names = Vec::new();
-                ownerships.insert(ip, Self { holder, names });
+                ownerships.insert(
+                    ip,
+                    Self {
+                        owner: holder,
+                        names,
+                    },
+                );
             } else if let Some(ownership) = ownerships.get_mut(&ip) {
                 ownership.names.push(digest);
             }
@@ -139,7 +145,7 @@ impl AddressOwnerAndNames {
     }
 
     pub fn build_set_elements(&self, ip: IpAddr) -> Vec<SetElement> {
-        let digests = std::iter::once(&self.holder.0).chain(&self.names);
+        let digests = std::iter::once(&self.owner.0).chain(&self.names);
         let index = (0..).zip(digests).map(|(position, digest)| {
             let (set, key) = owner_map_key_at_position(ip, position);
             SetElement::new(set.name, &key, &digest.to_nft_values())
@@ -157,25 +163,25 @@ pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> VacatedAndTake
     let ips_and_ports = |elements: &[SetElement]| -> BTreeSet<_> {
         AddressOwnerAndNames::parse_map_elements(elements)
             .into_iter()
-            .map(|(ip, ownership)| (ip, ownership.holder.router_port_hash()))
+            .map(|(ip, ownership)| (ip, ownership.owner.router_port_hash()))
             .collect()
     };
-    let removed = ips_and_ports(&patch.edit.gone);
-    let added = ips_and_ports(&patch.edit.new);
+    let removed = ips_and_ports(&patch.element_changes.removed);
+    let added = ips_and_ports(&patch.element_changes.added);
 
     let vacated = BTreeSet::from_iter(removed.difference(&added).map(|entry| entry.0));
-    let removed_local = AddressOwnerAndNames::parse_map_elements(&patch.edit.gone)
+    let removed_local = AddressOwnerAndNames::parse_map_elements(&patch.element_changes.removed)
         .into_iter()
-        .filter(|(_, entry)| entry.holder.is_local());
+        .filter(|(_, entry)| entry.owner.is_local());
     VacatedAndTakenAddresses {
         ended: removed_local
             .map(|(ip, _)| ip)
             .filter(|ip| vacated.contains(ip))
             .collect(),
-        learnt: IpFamily::ALL.map(resolved_ips_set).into(),
+        resolved_address_sets: IpFamily::ALL.map(resolved_ips_set).into(),
         vacated,
         taken: added.difference(&removed).map(|entry| entry.0).collect(),
-        notes: Vec::from_iter(deny_log_sets()),
-        noted_for: DENY_LOG_TIMEOUT,
+        pair_sets: Vec::from_iter(deny_log_sets()),
+        pair_timeout: DENY_LOG_TIMEOUT,
     }
 }

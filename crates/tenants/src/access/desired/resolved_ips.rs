@@ -44,7 +44,7 @@ pub enum ResolvedIpOrCnameTarget {
 pub struct AllowedDnsAnswer {
     pub domain: DomainPattern,
     pub client: IpAddr,
-    pub told: ResolvedIpOrCnameTarget,
+    pub answer: ResolvedIpOrCnameTarget,
 }
 
 impl AllowedDnsAnswer {
@@ -53,7 +53,7 @@ impl AllowedDnsAnswer {
     pub fn to_set_element(&self) -> Option<SetElement> {
         let Self { domain, client, .. } = self;
         let family = IpFamily::from_ip(self.client);
-        let (text, address) = match &self.told {
+        let (text, address) = match &self.answer {
             ResolvedIpOrCnameTarget::Address(address) => (domain.to_string(), *address),
             ResolvedIpOrCnameTarget::Name(name) => (format!("{domain} {name}"), *client),
         };
@@ -103,7 +103,7 @@ pub(super) fn build_domain_accept_rules(
     let resolved = [
         NftExpr::In(set.clone(), key.clone()),
         NftExpr::Connection(ConntrackExpr::SetMark(mark)),
-        NftExpr::Renew(set, key, USED_ENTRY_TIMEOUT_SECS),
+        NftExpr::Track(set, key, USED_ENTRY_TIMEOUT_SECS),
     ];
     let marked = [
         NftExpr::Connection(ConntrackExpr::HasMark(mark)),

@@ -99,7 +99,7 @@ fn build_sample_ruleset(
     let (managed_networks, tenant): (_, TenantName) =
         (ManagedNetworks::default(), "acme".parse().unwrap());
     let mut inputs = AccessTableInputs {
-        served: &managed_networks,
+        managed_networks: &managed_networks,
         tenant: &tenant,
         lan: HostLanAddresses::default(),
         records: vec![sample_attachment(
@@ -110,7 +110,7 @@ fn build_sample_ruleset(
         )],
         links: ["db".into()].into(),
         routes: [(parse_ip("10.0.0.5"), "db".into())].into(),
-        far: BTreeMap::new(),
+        remote_members: BTreeMap::new(),
         is_current: true,
     };
     change(&mut inputs);
@@ -138,7 +138,10 @@ fn names_of_other_hosts_go_only_if_the_store_says_so() {
         &json!({}),
     ));
     let before = ruleset_to_kernel_table(
-        build_sample_ruleset(&mut NftTableSnapshot::default(), |inputs| inputs.far = api).unwrap(),
+        build_sample_ruleset(&mut NftTableSnapshot::default(), |inputs| {
+            inputs.remote_members = api;
+        })
+        .unwrap(),
     );
 
     for (is_current, count) in [(false, 2), (true, 1)] {
@@ -157,7 +160,7 @@ fn a_list_stays_as_long_as_its_port() {
         build_sample_ruleset(&mut NftTableSnapshot::default(), |_| {}).unwrap(),
     );
     let detaching = build_sample_ruleset(&mut before.clone(), |inputs| {
-        inputs.records[0].detaching = true
+        inputs.records[0].detaching = true;
     });
     assert!(detaching.unwrap().chains.contains_key("in-10.0.0.5"));
 

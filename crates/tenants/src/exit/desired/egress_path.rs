@@ -24,7 +24,7 @@ pub struct HostRoutingState {
     pub routes: Vec<Route>,
     /// The index of the link through which the host itself reaches the internet: `[IPv4, IPv6]`.
     /// `None` if there is no route.
-    pub usual: [Option<u32>; 2],
+    pub default_links: [Option<u32>; 2],
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct EgressSourceIpAndLink {
     pub source: IpAddr,
     /// The link through which the packets must leave. `None` if the host's own routes choose the
     /// link.
-    pub bound: Option<EgressLink>,
+    pub required_link: Option<EgressLink>,
 }
 
 /// The only link by which a tenant's packets may leave.
@@ -52,9 +52,9 @@ pub enum ExitUnavailable {
     Down(String),
     NoAddressOn(IfName),
     /// The exit lists no address of this IP family.
-    NotNamed,
+    NoAddressOfFamily,
     /// The host has none of the addresses that the exit lists for this IP family.
-    NotHeld,
+    AddressNotOnHost,
 }
 
 impl fmt::Display for ExitUnavailable {
@@ -63,8 +63,8 @@ impl fmt::Display for ExitUnavailable {
             Self::NoLink(name) => write!(f, "this host has no link `{name}`"),
             Self::Down(name) => write!(f, "`{}` is down", escape_and_truncate(name)),
             Self::NoAddressOn(name) => write!(f, "`{name}` has no address of that family"),
-            Self::NotNamed => f.write_str("the exit has no address of that family"),
-            Self::NotHeld => {
+            Self::NoAddressOfFamily => f.write_str("the exit has no address of that family"),
+            Self::AddressNotOnHost => {
                 f.write_str("this host has none of the exit's addresses of that family")
             }
         }
@@ -97,7 +97,7 @@ impl HostRoutingState {
         ipv6: bool,
     ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
         let is_named = |link: &&Link| {
-            let mut names = link.other_names.iter().chain([&link.name]);
+            let mut names = link.altnames.iter().chain([&link.name]);
             names.any(|link_name| link_name == name.as_str())
         };
         let link = self
@@ -118,7 +118,7 @@ impl HostRoutingState {
             // address first.
             link_addresses
                 .rev()
-                .min_by_key(|address| (address.left.1 == 0, is_private(address.ip.ip())))
+                .min_by_key(|address| (address.lifetimes.1 == 0, is_private(address.ip.ip())))
         } else {
             link_addresses.next()
         };
@@ -127,7 +127,9 @@ impl HostRoutingState {
         let required_link = self.compute_egress_link_routes(link, ipv6);
         Ok(EgressSourceIpAndLink {
             source: source.ip.ip(),
-            bound: Some(required_link.ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?),
+            required_link: Some(
+                required_link.ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?,
+            ),
         })
     }
 
@@ -138,7 +140,7 @@ impl HostRoutingState {
         addresses: &[IpAddr],
         ipv6: bool,
     ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
-        let mut reason = ExitUnavailable::NotNamed;
+        let mut reason = ExitUnavailable::NoAddressOfFamily;
         for &source in addresses.iter().filter(|ip| ip.is_ipv6() == ipv6) {
             let has_source = |link: &&Link| {
                 let mut usable = self.usable_addresses(ipv6);
@@ -147,18 +149,21 @@ impl HostRoutingState {
             let candidate_links = self.links.iter().filter(has_source);
             match candidate_links.min_by_key(|link| !link.up) {
                 Some(link) if link.up => {
-                    let is_secondary_uplink = self.usual[usize::from(ipv6)] != Some(link.index)
+                    let is_secondary_uplink = self.default_links[usize::from(ipv6)]
+                        != Some(link.index)
                         && self.routes_on_link(link, ipv6).any(Route::is_default);
                     let required_link = self
                         .compute_egress_link_routes(link, ipv6)
                         .filter(|_| is_secondary_uplink);
                     return Ok(EgressSourceIpAndLink {
                         source,
-                        bound: required_link,
+                        required_link,
                     });
                 }
                 Some(link) => reason = ExitUnavailable::Down(link.name.clone()),
-                None if reason == ExitUnavailable::NotNamed => reason = ExitUnavailable::NotHeld,
+                None if reason == ExitUnavailable::NoAddressOfFamily => {
+                    reason = ExitUnavailable::AddressNotOnHost;
+                }
                 None => {}
             }
         }
@@ -248,7 +253,7 @@ mod tests {
             prefix_route: true,
             link_scope: false,
             temporary: false,
-            left: (u32::MAX, u32::MAX),
+            lifetimes: (u32::MAX, u32::MAX),
         };
         let route = |(to, via, link): (&str, &str, u32)| {
             Route::new(to.parse().unwrap(), via.parse().ok(), link, None)
@@ -265,7 +270,7 @@ mod tests {
             links: Vec::from_iter((1..).zip(["eth0", "eth1", "eth2", "eth3", "wg0"]).map(link)),
             addresses: Vec::from_iter((1..=5).map(address)),
             routes: routes.map(route).into(),
-            usual: [Some(1), None],
+            default_links: [Some(1), None],
         }
     }
 
@@ -274,7 +279,7 @@ mod tests {
             Err(reason) => reason.to_string(),
             Ok(EgressSourceIpAndLink {
                 source,
-                bound: required_link,
+                required_link,
             }) => required_link.map_or(source.to_string(), |required_link| {
                 let routes = netpipe_spec::join_with_commas(&required_link.routes);
                 let gateway_marker = if required_link.lacks_gateway { "?" } else { "" };
@@ -306,11 +311,11 @@ mod tests {
 
         assert_eq!(
             describe_egress_path("10.0.1.2", true),
-            ExitUnavailable::NotNamed.to_string()
+            ExitUnavailable::NoAddressOfFamily.to_string()
         );
         assert_eq!(
             describe_egress_path("2001:db8::1", true),
-            ExitUnavailable::NotHeld.to_string()
+            ExitUnavailable::AddressNotOnHost.to_string()
         );
         assert!(describe_egress_path("wg0", true).starts_with("`wg0` has no address"));
     }

@@ -43,7 +43,7 @@ pub struct ResolvedExit {
     pub exit: TenantExitSelector,
     /// The source address that the tenant's packets have when they reach the host.
     pub address: IpAddr,
-    pub way: Result<EgressSourceIpAndLink, ExitUnavailable>,
+    pub egress_path: Result<EgressSourceIpAndLink, ExitUnavailable>,
 }
 
 impl ManagedNetworks {
@@ -65,9 +65,9 @@ impl ManagedNetworks {
                         number,
                         exit: exit.clone(),
                         address: self
-                            .uplinks
+                            .snat_range
                             .tenant_address(number, IpFamily::from_is_ipv6(ipv6)),
-                        way: host.resolve_egress_path(exit, ipv6),
+                        egress_path: host.resolve_egress_path(exit, ipv6),
                     }),
             );
         }
@@ -95,7 +95,7 @@ impl ResolvedExit {
     /// Returns the link through which the tenant's packets must leave. `None` if the exit is
     /// unavailable or the host's own routes choose the link.
     pub fn required_egress_link(&self) -> Option<&EgressLink> {
-        self.way.as_ref().ok()?.bound.as_ref()
+        self.egress_path.as_ref().ok()?.required_link.as_ref()
     }
 
     fn routing_table_id(&self) -> u32 {

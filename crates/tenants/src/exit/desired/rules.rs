@@ -99,7 +99,7 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
         rule!("segments that fit" => tcp, syn, NftExpr::ClampMss),
     ];
 
-    for exit in exits.iter().filter(|exit| exit.way.is_ok()) {
+    for exit in exits.iter().filter(|exit| exit.egress_path.is_ok()) {
         let mut terms = vec![
             match_from_tenant_uplink(exit),
             NftExpr::IsFamily(IpFamily::from_ip(exit.address)),
@@ -126,7 +126,7 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
 
 fn build_snat_chain(exits: &[ResolvedExit]) -> NftChain {
     let snat_rule = |exit: &ResolvedExit| {
-        let snat = match exit.way.as_ref().ok()?.source {
+        let snat = match exit.egress_path.as_ref().ok()?.source {
             IpAddr::V4(ip) => NftExpr::Snat(ip),
             IpAddr::V6(ip) => NftExpr::Snat6(ip),
         };
@@ -192,7 +192,7 @@ pub fn build_exit_nft_table(
     store: StoreId,
 ) -> NftTable {
     let from_exit_tenant = NftExpr::In(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]);
-    let unseal = rule!("these frames are not forwarded without this table" => from_exit_tenant, NftExpr::TakeAsOwn);
+    let unseal = rule!("these frames are not forwarded without this table" => from_exit_tenant, NftExpr::SetPacketTypeHost);
     let chains = vec![
         base_chain("unseal", NfHook::Prerouting, RAW_PRIORITY, vec![unseal]),
         base_chain(
@@ -238,7 +238,7 @@ pub fn build_exit_nft_table(
         table
             .elements
             .insert(SetElement::new(TENANT_UPLINKS_SET, &[uplink()], &[]));
-        if let Ok(egress_path) = &exit.way {
+        if let Ok(egress_path) = &exit.egress_path {
             let set = NftSet::name_with_family_suffix(
                 SOURCE_ADDRESSES_SET,
                 IpFamily::from_ip(egress_path.source),

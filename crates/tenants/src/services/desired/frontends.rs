@@ -144,10 +144,10 @@ impl BackendsByFrontend {
 /// Describes, for the user, the difference that `patch` removes.
 pub fn describe_nft_table_difference(patch: &NftTablePatch) -> String {
     let frontends: BTreeSet<_> = patch
-        .edit
-        .new
+        .element_changes
+        .added
         .iter()
-        .chain(&patch.edit.gone)
+        .chain(&patch.element_changes.removed)
         .filter_map(Frontend::from_set_element)
         .map(|(frontend, _)| frontend)
         .collect();
@@ -187,10 +187,11 @@ pub fn conntrack_flows_made_stale_by_edit(edit: &SetElementChanges) -> StaleServ
     };
 
     let mut stale = StaleServiceFlows {
-        first_served: &addresses_with_backends(&edit.new) - &addresses_with_backends(&edit.gone),
+        first_served: &addresses_with_backends(&edit.added)
+            - &addresses_with_backends(&edit.removed),
         ..StaleServiceFlows::default()
     };
-    for (frontend, backend) in &backends(&edit.gone) - &backends(&edit.new) {
+    for (frontend, backend) in &backends(&edit.removed) - &backends(&edit.added) {
         match frontend {
             Frontend::Address(ip) => stale.left_addresses.insert((ip, backend.ip())),
             Frontend::Port(_, protocol, port) | Frontend::FabricPort(_, protocol, port) => {

@@ -57,7 +57,7 @@ fn stale_flows_after_change(before: &[u8], after: &[u8]) -> StaleServiceFlows {
             &snapshot,
             desired,
         )
-        .edit,
+        .element_changes,
     )
 }
 

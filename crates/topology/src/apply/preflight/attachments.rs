@@ -47,7 +47,7 @@ pub(super) fn check_networks_and_ports(
             .and_then(|()| {
                 reject_ports_in_use(host_records, attachment, &port_owners, &future_host_ips)
             });
-        problems.ok_or_add(attachment.item.spot, &attachment.item.path, result);
+        problems.ok_or_add(attachment.item.position, &attachment.item.path, result);
         if !attachment.request.publish.is_empty() {
             earlier_publishers.push(attachment);
         }
@@ -106,14 +106,14 @@ fn list_requested_attachments<'s>(
                     });
                 }
                 Err(error) if error.kind() == ErrorKind::Usage => {
-                    problems.add(item.spot, &item.path, error);
+                    problems.add(item.position, &item.path, error);
                 }
                 Err(_) => {}
             }
         }
     }
 
-    requested.sort_by_key(|attachment| attachment.item.spot);
+    requested.sort_by_key(|attachment| attachment.item.position);
     requested
 }
 

@@ -130,7 +130,7 @@ fn resolve_link_altnames(ctx: &Context, mut topology: Topology) -> Result<Topolo
         ctx.records.link_names.insert_link(link);
     }
 
-    if links.iter().all(|link| link.other_names.is_empty()) {
+    if links.iter().all(|link| link.altnames.is_empty()) {
         return Ok(topology);
     }
     for name in mut_refs_to_host_ifnames_in_file(&mut topology) {

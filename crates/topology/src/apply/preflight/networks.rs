@@ -47,7 +47,7 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
         }
         let result = complete_and_check_spec(host_records, to_prune, item, &networks);
         if let Some(spec) =
-            problems.ok_or_add(item.spot, &format!("networks.{}", item.name), result)
+            problems.ok_or_add(item.position, &format!("networks.{}", item.name), result)
         {
             networks.retain(|(name, _)| *name != item.name);
             networks.push(spec_to_named_network_record(
@@ -79,7 +79,11 @@ fn copy_exit_to_tenant_specs(
                 "another network gives this tenant the exit `{first}`"
             ))
             .with_hint("an exit applies to the whole tenant, so specify it once");
-            problems.add(item.spot, &format!("networks.{}.exit", item.name), error);
+            problems.add(
+                item.position,
+                &format!("networks.{}.exit", item.name),
+                error,
+            );
         }
     }
 
@@ -127,7 +131,7 @@ fn spec_to_named_network_record(name: NetworkName, spec: NetworkSpec) -> NamedNe
         original: None,
         router: None,
         users: Vec::new(),
-        kept_off: Vec::new(),
+        engine_exclusions: Vec::new(),
         compose: false,
         topology: None,
         sharing: Default::default(),
