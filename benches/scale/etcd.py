@@ -41,7 +41,7 @@ class Etcd:
                 return self
             time.sleep(0.05)
         self.process.kill()
-        fail("etcd does not answer")
+        fail("etcd does not respond")
 
     def __exit__(self, *_: object) -> None:
         self.process.kill()

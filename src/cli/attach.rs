@@ -186,7 +186,7 @@ impl AttachCommand {
                 .iter()
                 .all(|address| LeaseKind::from_address_spec(address).is_none())
         {
-            return Err(Error::usage("--hold needs an address with a lease")
+            return Err(Error::usage("--hold requires an address with a lease")
                 .with_hint("specify `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
         }
 
@@ -301,7 +301,7 @@ fn apply_exact_attachment(
 ) -> Result<AttachOutcome> {
     let result = object.apply(ctx)?;
     let mut outcome = result.attachment.ok_or_else(|| {
-        Error::conflict("another command has attached the container meanwhile")
+        Error::conflict("another command has attached the container in the meantime")
             .with_hint("try again")
     })?;
 

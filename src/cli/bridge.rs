@@ -255,7 +255,7 @@ fn format_vlan_protocol(view: &BridgeView<'_>) -> String {
 }
 
 fn not_found_error(name: &IfName) -> Error {
-    Error::not_found(format!("there is no bridge `{name}`")).with_hint("see `netpipe bridge list`")
+    Error::not_found(format!("no such bridge: {name}")).with_hint("see `netpipe bridge list`")
 }
 
 fn print_linux_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {

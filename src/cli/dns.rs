@@ -50,7 +50,7 @@ impl RunCommand for ListDnsRecordsCommand {
         if let Some(tenant) = &self.tenant
             && selected_tables.is_empty()
         {
-            let error = Error::not_found(format!("there is no tenant `{tenant}`"));
+            let error = Error::not_found(format!("no such tenant: {tenant}"));
             return Err(error.with_hint("list the tenants with: netpipe tenant list"));
         }
 

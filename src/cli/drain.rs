@@ -172,10 +172,7 @@ fn require_known_host(ctx: &Context, host: &str) -> Result<()> {
         Some(similar) => format!("did you mean `{}`?", escape_and_truncate(similar)),
         None => "see `netpipe host list`".into(),
     };
-    Err(
-        Error::not_found(format!("there is no host `{}`", escape_and_truncate(host)))
-            .with_hint(hint),
-    )
+    Err(Error::not_found(format!("no such host: {}", escape_and_truncate(host))).with_hint(hint))
 }
 
 /// Fails if the drain was undone during the wait. The backends then receive new connections, so a

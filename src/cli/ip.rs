@@ -218,10 +218,10 @@ fn format_table_row(view: &RegisteredAddressView<'_>) -> Vec<String> {
     let ip = view.address.to_string();
     let note = match view.note.map(ReservationNote::from) {
         Some(ReservationNote::Docker(_, container)) if container.name.is_empty() => {
-            "a container of Docker".to_owned()
+            "a Docker container".to_owned()
         }
         Some(ReservationNote::Docker(_, container)) => {
-            format!("container {} of Docker", container.name)
+            format!("Docker container {}", container.name)
         }
         Some(ReservationNote::Service(_)) => comma_list_or_dash(None::<&str>),
         _ => comma_list_or_dash(view.note),

@@ -55,11 +55,8 @@ impl ManCommand {
         for name in &self.subcommand {
             parents.push(page_name(command));
             command = command.find_subcommand(name).ok_or_else(|| {
-                Error::usage(format!(
-                    "there is no subcommand `{}`",
-                    escape_and_truncate(name)
-                ))
-                .with_hint("`netpipe --help` lists the commands")
+                Error::usage(format!("no such subcommand: {}", escape_and_truncate(name)))
+                    .with_hint("`netpipe --help` lists the commands")
             })?;
         }
 

@@ -150,7 +150,7 @@ impl RunCommand for NetworkCommand {
             }
             Self::Show(NetworkNameArg { name }) => {
                 let spec = network::find(ctx, &name)?.ok_or_else(|| {
-                    Error::not_found(format!("there is no network `{name}`"))
+                    Error::not_found(format!("no such network: {name}"))
                         .with_hint("see `netpipe network list`")
                 })?;
                 let allocations = ip::read_allocated_ips_with_owners(ctx, Some(&name))?;

@@ -221,7 +221,7 @@ impl SetupCommand {
         }
         if let Err(error) = converge_result {
             out.print_warning(&format!(
-                "the host did not follow: {error}; run `netpipe check --repair`"
+                "cannot update the host: {error}; run `netpipe check --repair`"
             ));
         }
     }
@@ -362,7 +362,7 @@ fn require_runc_wrapper_file_exists() -> Result<()> {
 
     let path = runtime.path().display();
     Err(
-        Error::not_found(format!("there is no `{path}`")).with_hint(format!(
+        Error::not_found(format!("`{path}` does not exist")).with_hint(format!(
             "make it a link to this program: ln -s netpipe {path}"
         )),
     )

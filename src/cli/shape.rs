@@ -100,7 +100,7 @@ impl RunCommand for ShapeCommand {
             _ if is_change => Err(Error::usage("no target is specified").with_hint(
                 "specify a target: netpipe shape TARGET …; `netpipe list` shows the targets",
             )),
-            _ if self.dry_run => Err(Error::usage("--dry-run needs a change to show")
+            _ if self.dry_run => Err(Error::usage("--dry-run requires a change to show")
                 .with_hint("add an option such as --rate 10mbit, or --clear")),
             (Some(target), Some(ifname)) => print_interface_shaping(ctx, out, target, ifname),
             (target, _) => print_shaping_table(ctx, out, target.as_ref()),

@@ -159,7 +159,7 @@ fn find_attachments_by_name(
         && let Some((network, owner)) = ip::find_address_owner(ctx, address)?
     {
         let message =
-            format!("{address} of `{network}` is taken, but not by an attachment: {owner}");
+            format!("{address} of `{network}` is in use, but not by an attachment: {owner}");
         return Err(
             Error::not_found(message).with_hint("see `netpipe ip list` and `netpipe network list`")
         );

@@ -56,7 +56,7 @@ impl StatusCommand {
             HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())?;
         // Print the notice only on a terminal, because cron would mail any output on stderr.
         if std::io::stderr().is_terminal() && health.findings.iter().any(Finding::is_problem) {
-            ConsolePrinter::print_notice("checking whether the problems last");
+            ConsolePrinter::print_notice("checking whether the problems persist");
         }
         let health = health.recheck_until_confirmed(&mut ctx, HealthCheckScope::Full)?;
 
@@ -136,7 +136,7 @@ fn format_host_row(
 fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static str, String)> {
     let store = &summary.store;
     let location = match &store.copies[..] {
-        _ if !store.answers => return vec![("store", "does not answer".into())],
+        _ if !store.answers => return vec![("store", "does not respond".into())],
         [] => store.place.clone(),
         copies => format!(
             "on {}",

@@ -95,7 +95,7 @@ impl TopologyApplyArgs {
             out.print_error(&error);
         }
         Error::usage(format!(
-            "`{file_name}` has {count} mistakes, and nothing was changed"
+            "`{file_name}` has {count} errors, and nothing was changed"
         ))
     }
 

@@ -79,7 +79,7 @@ fn a_start_waits_for_a_store_that_has_just_gone() {
         "ls /var/lib/netpipe/locks/silence-*; touch -d '-1 min' /var/lib/netpipe/locks/answered-*",
     );
     let late = machine.run(&format!("timeout 20 {docker}"));
-    late.status(125).stderr_has("does not answer");
+    late.status(125).stderr_has("does not respond");
 }
 
 #[test]

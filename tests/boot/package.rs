@@ -127,7 +127,7 @@ fn it_is_upgraded_removed_and_purged_beside_running_containers() {
         machine
             .run("dpkg --remove netpipe")
             .status(0)
-            .stderr_has("cannot start any more: lan\n");
+            .stderr_has("can no longer start: lan\n");
         nothing_runs(&machine);
         machine.run("dpkg -i /new.deb").status(0).stderr("");
         machine.sh(&format!("{}; netpipe check", all_are("active")));

@@ -60,7 +60,7 @@ const FAULTS: [[&str; 3]; 11] = [
     ],
     [
         "systemctl stop netpipe-agent.socket netpipe-agent",
-        "problem: h2: its agent does not run",
+        "problem: h2: its agent is not running",
         "systemctl start netpipe-agent",
     ],
     [
@@ -164,7 +164,7 @@ fn names_mean_what_the_client_gets(h1: &Machine) {
     h1.until("netpipe show blog-app | grep unnumbered");
     h1.run("netpipe trace app db:5432")
         .status(2)
-        .stderr_has("`app` means several containers");
+        .stderr_has("`app` matches several containers");
     h1.sh("docker rm -f stale unnumbered");
 }
 
@@ -180,7 +180,7 @@ fn status_names_the_faults_of_the_other_host() {
         h1.until("netpipe status");
     }
     h1.sh("docker stop shop-db-1");
-    h2.until("netpipe status | grep 'warning: h1: stopped containers do not answer: shop-db-1$'");
+    h2.until("netpipe status | grep 'warning: h1: stopped containers do not respond: shop-db-1$'");
     h2.run("runuser -u nobody -- /usr/local/bin/netpipe status")
         .status(1)
         .stdout("")
@@ -191,7 +191,7 @@ fn status_names_the_faults_of_the_other_host() {
     h1.power_off();
     h2.run("netpipe status")
         .status(1)
-        .stdout_has("the store does not answer")
+        .stdout_has("the store does not respond")
         .stdout_has("problem: h1: no packet passes");
     h2.run("docker run -d --network shop busybox").status(125);
 }

@@ -142,7 +142,7 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
 
     // Nor for one that is gone.
     let undone = machine.run("netpipe setup --undo").status(0);
-    undone.stderr_has("cannot start any more: dn\n");
+    undone.stderr_has("can no longer start: dn\n");
     machine.sh(
         "test -e /etc/docker/plugins/netpipe.json; netpipe setup; test ! -e /etc/docker/plugins",
     );

@@ -232,7 +232,7 @@ async fn finish(
         let mut connection = Connection::new(stage, member);
         let read = Op::new(40, vec![TxnStep::Prefix("r/".into())]);
         if connection.run_and_record(stage, read).await.is_none() {
-            faults.push(format!("member {} does not answer at the end", member + 1));
+            faults.push(format!("member {} does not respond at the end", member + 1));
         }
         let fresh = WatcherConfig {
             name: format!("afterwards at {}", member + 1),

@@ -228,7 +228,7 @@ async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
     cluster.start_member(thief, &[]);
     assert!(!cluster.members[thief].wait_for_exit().success());
     let log = cluster.members[thief].read_log();
-    assert!(log.contains("is of the member m0"), "{log}");
+    assert!(log.contains("belongs to the member m0"), "{log}");
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ say() { printf '\n# %s\n' "$*"; }
 answered() {
   local end=$((SECONDS + ${RETRY_SECONDS:-180}))
   until "$@" 2>&1 | tee said; do
-    grep -qE 'no answer within|store .* does not answer' said && ((SECONDS < end)) || return 1
+    grep -qE 'no response within|store .* does not respond' said && ((SECONDS < end)) || return 1
     sleep 1
   done
 }

@@ -19,11 +19,11 @@ pub fn spawn_and_supervise(
     logs_json: bool,
 ) -> Result<()> {
     let shared = shared.ok_or_else(|| {
-        Error::usage("--kv-proxy needs a shared store")
+        Error::usage("--kv-proxy requires a shared store")
             .with_hint("specify its members with --kv (NETPIPE_KV)")
     })?;
     let url = MemberEndpointUrl::from_socket_path(socket)
-        .ok_or_else(|| Error::usage("--kv-proxy needs the absolute path of a socket"))?;
+        .ok_or_else(|| Error::usage("--kv-proxy requires the absolute path of a socket"))?;
     if !socket.parent().is_some_and(Path::is_dir) {
         let message = format!(
             "there is no directory for the socket `{}`",
@@ -35,7 +35,7 @@ pub fn spawn_and_supervise(
     }
 
     let program =
-        std::env::current_exe().or_fail_with(|| "cannot find this program's file".into())?;
+        std::env::current_exe().or_fail_with(|| "cannot find this program's executable".into())?;
     let mut args = shared.to_cli_args()?;
     args.extend(["kv", "proxy", "--with-parent", "--listen-addr"].map(Into::into));
     args.push(url.to_string().into());

@@ -82,7 +82,8 @@ pub fn run_agent(
     let docker = &plugin.driver;
 
     let _agent_locks = agent::try_acquire_agent_locks(&settings.state_dir)?.ok_or_else(|| {
-        Error::conflict("another agent runs on this host").with_hint("netpipe agent status")
+        Error::conflict("another agent is already running on this host")
+            .with_hint("netpipe agent status")
     })?;
     process::mark_process_long_running();
     let dns_ready = dns::start_or_stop_server(dns, options, &settings, interrupt.clone());

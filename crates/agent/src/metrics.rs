@@ -68,7 +68,7 @@ pub fn start_server(
 
     std::thread::spawn(move || {
         if let Err(error) = runtime.block_on(serve_http_connections(listener, settings, cadvisor)) {
-            tracing::error!(%error, "cannot serve metrics any more");
+            tracing::error!(%error, "the metrics server has stopped");
         }
     });
     Ok(())
@@ -110,7 +110,7 @@ async fn serve_http_connections(
                 .header_read_timeout(HEADER_READ_TIMEOUT)
                 .serve_connection(TokioIo::new(stream), service);
             if let Some(Err(error)) = quota_slot.run_until_evicted(connection).await {
-                tracing::debug!(%error, "a connection of Prometheus");
+                tracing::debug!(%error, "a metrics connection has failed");
             }
         });
     }

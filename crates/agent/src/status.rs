@@ -123,7 +123,10 @@ impl AgentReporter {
             WorkHealthChange::Failed(reason) => (AgentEventKind::Failed, reason),
             WorkHealthChange::Contested(differences) => (
                 AgentEventKind::Contested,
-                format!("another program undoes each repair, so they slow down: {differences}"),
+                format!(
+                    "another program undoes each repair, so the agent retries less often: \
+                     {differences}"
+                ),
             ),
         };
 

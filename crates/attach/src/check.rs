@@ -317,9 +317,9 @@ pub fn list_attachments_with_drift(
         });
         return Err(
             match spelling::find_similar_target(ctx, target).filter(|_| !target_exists) {
-                _ if is_network => {
-                    error.with_hint(format!("for the network: netpipe network show {target}"))
-                }
+                _ if is_network => error.with_hint(format!(
+                    "to show the network: netpipe network show {target}"
+                )),
                 Some(similar) => {
                     error.with_hint(format!("did you mean `{}`?", escape_and_truncate(&similar)))
                 }
@@ -394,7 +394,7 @@ pub fn repair_attachment_and_renewer(
 
 fn lock_and_repair_attachment(ctx: &Context, unlocked_record: &AttachmentRecord) -> Result<()> {
     let Some(locked) = target_state::query_and_lock_attachment(ctx, unlocked_record)? else {
-        return Err(Error::failed("it was detached meanwhile"));
+        return Err(Error::failed("it was detached in the meantime"));
     };
     let record = &locked.record;
     let resolved_target = locked
@@ -411,7 +411,7 @@ fn lock_and_repair_attachment(ctx: &Context, unlocked_record: &AttachmentRecord)
             None if record.detaching => return Ok(()),
             None => {
                 return Err(Error::failed(
-                    "the command that made it did not finish, so it was rolled back",
+                    "the command that created it did not finish, so it was rolled back",
                 ));
             }
         }

@@ -61,7 +61,8 @@ pub fn create_or_extend_network(
             let message =
                 format!("network `{name}` would get its gateway on every host of the store");
             return Err(Error::conflict(message).with_hint(format!(
-                "if that is meant: netpipe network add {name} --bridge {bridge} --nat --subnet SUBNET"
+                "if that is intended: netpipe network add {name} --bridge {bridge} --nat \
+                 --subnet SUBNET"
             )));
         }
         return network::add_on_behalf_of_engine(ctx, name, spec, &[NetworkRecord::CNI_USER])
@@ -74,7 +75,8 @@ pub fn create_or_extend_network(
     if !existing.is_for_cni() {
         let message = format!("network `{name}` is registered without NAT for these addresses");
         return Err(Error::conflict(message).with_hint(format!(
-            "write false, or register it with --nat: see `netpipe network show {name}`"
+            "set it to false, or register the network with --nat: see `netpipe network show \
+             {name}`"
         )));
     }
 

@@ -75,7 +75,7 @@ pub(crate) fn write_eviction_marker(
     let directory = eviction_markers_dir_path(ctx);
     file::create_private_dir(&directory).or_file_error("create", &directory)?;
     let path = directory.join(format!("{}-{}", marker.netns_cookie, record.mac));
-    let text = serde_json::to_vec(&marker).or_fail_with(|| "cannot write a note".into())?;
+    let text = serde_json::to_vec(&marker).or_fail_with(|| "cannot write a state file".into())?;
     file::write_atomically(&path, &text, FileMode::Private, Durability::Unsynced)
 }
 

@@ -246,7 +246,9 @@ fn record_to_container_id_target(record: &AttachmentRecord) -> Result<Option<Tar
 const FULL_CONTAINER_ID_LEN: usize = 64;
 
 pub fn name_taken_by_container_error(AttachmentId { ifname, target, .. }: &AttachmentId) -> Error {
-    Error::conflict(format!("`{ifname}` of `{target}` is another container's"))
+    Error::conflict(format!(
+        "`{ifname}` of `{target}` belongs to another container"
+    ))
 }
 
 /// Moves a record to another target name.

@@ -29,9 +29,7 @@ pub fn validate_fabric_ports(ports: &[PortMapping], service: Option<&ServiceId>)
         (Some(port), None) => Err(Error::usage(format!(
             "port {port} cannot be published: a port on every host needs a service"
         ))
-        .with_hint(
-            "specify one with --service or the label netpipe.service, or leave `fabric:` out",
-        )),
+        .with_hint("specify one with --service or the label netpipe.service, or omit `fabric:`")),
         (_, Some(service)) => port_claims::check_fabric_port_limit(
             &FabricPortClaims::from_published_ports(service, ports),
         ),
@@ -143,7 +141,7 @@ fn reject_ports_used_by_netpipe(ctx: &Context, ports: &[PortMapping]) -> Result<
             mapping.fabric && mapping.protocol == protocol && mapping.host_ports().contains(&port)
         };
         if ports.iter().any(covers_port) {
-            let message = format!("port {port}/{protocol} is taken by {user}");
+            let message = format!("port {port}/{protocol} is already in use by {user}");
             return Err(Error::conflict(message).with_hint("publish another port"));
         }
     }

@@ -148,7 +148,7 @@ fn update_members_restoring_former_ips(
         let AttachmentId { target, ifname, .. } = &member.owner;
         apply_network_settings_to_member(ctx, &member, &network, &former_record.addresses)
             .map_err(|error| {
-                error.with_prefix(&format!("`{ifname}` of `{target}` cannot follow"))
+                error.with_prefix(&format!("`{ifname}` of `{target}` cannot be updated"))
             })?;
     }
     Ok(())

@@ -184,8 +184,10 @@ pub(super) fn find_attachment_with_clashing_port<'r>(
 }
 
 fn port_in_use_error(port: u16, protocol: PortProtocol, user: &str) -> Error {
-    Error::conflict(format!("port {port}/{protocol} is taken by {user}"))
-        .with_hint("publish another port of the host")
+    Error::conflict(format!(
+        "port {port}/{protocol} is already in use by {user}"
+    ))
+    .with_hint("publish another port of the host")
 }
 
 /// Rejects ports that are in use by another attachment, by a socket on the host, or as a service's
@@ -283,7 +285,7 @@ pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) ->
             return Err(Error::usage(format!(
                 "port {mapping} cannot be published: {ip} is not an address of this host"
             ))
-            .with_hint("see `ip address`, or leave the address out")
+            .with_hint("see `ip address`, or omit the address")
             .with_hint("for a floating address, set the sysctl `ip_nonlocal_bind`"));
         }
 
@@ -293,7 +295,8 @@ pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) ->
                 .any(|record| record.has_address(record.network.as_ref(), ip))
         {
             return Err(Error::usage(format!(
-                "port {mapping} cannot be published: {ip} is the host's address inside a tenant"
+                "port {mapping} cannot be published: {ip} is the host's address in a tenant's \
+                 network"
             ))
             .with_hint("specify another address of the host, or none"));
         }

@@ -65,7 +65,7 @@ pub(super) fn update_attachment_and_host(
     Err(match rollback {
         Ok(()) => error.with_hint(format!("{subject} have not changed")),
         Err(rollback_error) => error.with_hint(format!(
-            "not all was taken back ({rollback_error}): netpipe check --repair"
+            "the rollback was incomplete ({rollback_error}): netpipe check --repair"
         )),
     })
 }

@@ -34,7 +34,7 @@ impl AttachmentEnd {
         } else {
             Some(self.record.clone())
         };
-        view.ok_or_else(|| Error::failed("its record names no other end"))
+        view.ok_or_else(|| Error::failed("its record has no veth peer"))
     }
 
     fn with_shape(&self, shape: Option<TrafficShape>) -> Self {
@@ -74,7 +74,7 @@ fn find_attachment_or_veth_peer(
         is_peer: true,
     })
     .ok_or_else(|| {
-        let message = format!("nothing of netpipe's is attached to `{target}` as `{ifname}`");
+        let message = format!("`{target}` has no netpipe attachment `{ifname}`");
         Error::not_found(message).with_hint(format!(
             "`netpipe list` shows all attachments; to shape another link: netpipe tc {target} \
              qdisc add dev {ifname} …"
@@ -108,7 +108,7 @@ pub fn set_or_clear_shaping(
         // Lock the attachment and reread its record, but keep the end (own or peer) that was found
         // before locking.
         let locked = target_state::query_and_lock_attachment(ctx, &unlocked_end.record)?;
-        let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
+        let locked = locked.ok_or_else(|| Error::not_found("it was detached in the meantime"))?;
         let record = locked.record;
         let _locks = locked.locks;
         let resolved_target = locked

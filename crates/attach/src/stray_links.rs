@@ -370,14 +370,15 @@ impl StrayLink {
             Some(_) => format!("`ip link del {name}` in its namespace"),
         };
         Error::failed(format!(
-            "its record cannot be made, because {reason}: remove it with {remedy}, and attach it again"
+            "its record cannot be recreated, because {reason}: remove it with {remedy}, and \
+             attach it again"
         ))
     }
 
     fn build_record_from_kernel(&self, ctx: &Context) -> Result<AttachmentRecord> {
         let owner = self.owner.as_ref();
         let owner =
-            owner.ok_or_else(|| self.cannot_adopt_error("its mark does not name its owner"))?;
+            owner.ok_or_else(|| self.cannot_adopt_error("its alias does not name its owner"))?;
         let resolved_target = ctx.resolve_target(&owner.target, None);
         let resolved_target =
             resolved_target.map_err(|error| self.cannot_adopt_error(&error.to_string()))?;
@@ -388,7 +389,9 @@ impl StrayLink {
             Some(cookie) => cookie == netns_state.cookie && link.index == self.link.index,
         };
         let link = netns_state.link(&owner.ifname).filter(is_this_link);
-        let link = link.ok_or_else(|| self.cannot_adopt_error("it is not where its mark says"))?;
+        let link = link.ok_or_else(|| {
+            self.cannot_adopt_error("it is not in the namespace that its alias names")
+        })?;
 
         let addresses: Vec<IpNetwork> = netns_state
             .addresses_on_link(link.index)
@@ -542,16 +545,15 @@ impl StrayLink {
                     );
                 }
             }
-            return Err(self.cannot_adopt_error("it is in no bridge"));
+            return Err(self.cannot_adopt_error("it is not a port of a bridge"));
         }
 
         if self.link.kind.as_deref() == Some("dummy") {
             return build(LinkKind::Dummy, owner.ifname.as_str(), None, None);
         }
         let (Some(mode), Some(parent)) = (self.link.nic_mode, link_by_index(self.link.peer)) else {
-            return Err(
-                self.cannot_adopt_error("the kernel does not tell enough of a link of its kind")
-            );
+            return Err(self
+                .cannot_adopt_error("the kernel does not report enough about this kind of link"));
         };
 
         let nic = MacvlanOrIpvlanRecord {

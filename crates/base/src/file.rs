@@ -69,7 +69,7 @@ fn is_same_inode_as_path(file: &File, path: &Path) -> bool {
 impl AtomicFile {
     pub fn create(path: &Path, mode: FileMode) -> io::Result<Self> {
         if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
-            return Err(io::Error::other("it is no regular file"));
+            return Err(io::Error::other("not a regular file"));
         }
 
         let name = path.file_name().unwrap_or_default();

@@ -172,7 +172,7 @@ impl EngineApiClient {
                 ..
             } => Ok(container),
             _ => Err(EngineApiError::from_cause(anyhow::anyhow!(
-                "no container in the answer"
+                "the engine's response has no container"
             ))),
         }
     }
@@ -496,7 +496,7 @@ impl AsyncRead for SizeLimitedReader {
     ) -> Poll<io::Result<()>> {
         let allowance = self.1.remaining_bytes.load(Relaxed);
         if allowance == 0 {
-            return Poll::Ready(Err(io::Error::other("the answer is too long")));
+            return Poll::Ready(Err(io::Error::other("the engine's response is too large")));
         }
 
         let filled_before = buffer.filled().len();

@@ -179,8 +179,9 @@ impl EngineClient {
             service,
             config_hash: hash.clone(),
             is_one_off: is_one_off(&labels),
-            started: started
-                .ok_or_else(|| Error::failed("the engine does not say when the sidecar started"))?,
+            started: started.ok_or_else(|| {
+                Error::failed("the engine does not report when the sidecar started")
+            })?,
             dependencies: dependencies
                 .filter_map(|entry| entry.split(':').next()?.parse().ok())
                 .collect(),

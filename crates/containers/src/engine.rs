@@ -141,8 +141,11 @@ async fn wait_for_interrupt(interrupt: &Interrupt) {
 }
 
 pub(super) fn engine_timeout_error(socket: &Path) -> Error {
-    Error::unreachable(format!("the engine at {} did not answer", socket.display()))
-        .with_hint("see whether it runs: `docker version`")
+    Error::unreachable(format!(
+        "the engine at {} did not respond",
+        socket.display()
+    ))
+    .with_hint("is Docker running? Try `docker version`")
 }
 
 impl EngineClient {
@@ -416,7 +419,10 @@ impl EngineClient {
         Err(Error::usage(format!(
             "{engine} runs in a virtual machine, where its containers are too"
         ))
-        .with_hint("run netpipe in that machine, or give --engine the socket of one on this host"))
+        .with_hint(
+            "run netpipe in that machine, or pass the socket of an engine on this host to \
+             --engine",
+        ))
     }
 
     pub fn wait_until_container_runs(
@@ -442,13 +448,12 @@ impl EngineClient {
     fn explain_api_error(&self, name: &str, error: EngineApiError) -> Error {
         let socket = self.socket.display();
         match error {
-            error if error.is_not_found() => Error::not_found(format!(
-                "there is no container `{}`",
-                escape_and_truncate(name)
-            ))
-            .with_hint(format!(
-                "the engine at {socket} does not know it; see `docker ps -a`"
-            )),
+            error if error.is_not_found() => {
+                Error::not_found(format!("no such container: {}", escape_and_truncate(name)))
+                    .with_hint(format!(
+                        "the engine at {socket} does not know it; see `docker ps -a`"
+                    ))
+            }
             EngineApiError::Refused { message, .. } => Error::unreachable(format!(
                 "the engine refused `{}`: {}",
                 escape_and_truncate(name),
@@ -456,9 +461,11 @@ impl EngineClient {
             )),
             EngineApiError::NoResponse => engine_timeout_error(&self.socket),
             EngineApiError::Broken(cause) => {
-                Error::unreachable(format!("cannot talk to the engine at {socket}"))
+                Error::unreachable(format!("cannot connect to the engine at {socket}"))
                     .with_cause(cause)
-                    .with_hint("see whether it runs, and whether you may use its socket")
+                    .with_hint(
+                        "is the engine running, and do you have permission to use its socket?",
+                    )
             }
         }
     }

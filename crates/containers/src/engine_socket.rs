@@ -125,7 +125,7 @@ fn url_to_socket_path(url: &str) -> Result<PathBuf> {
         "engine `{}` is not a unix socket of this host",
         escape_and_truncate(url)
     ))
-    .with_hint("netpipe enters namespaces, so it runs where the engine runs: unix:///PATH"))
+    .with_hint("netpipe enters namespaces, so it must run on the engine's host: unix:///PATH"))
 }
 
 /// Reads one of Docker's JSON files. Returns `None` if it is missing or invalid.
@@ -160,7 +160,7 @@ fn active_docker_context_url() -> Result<Option<String>> {
                     "docker context `{}` has no docker endpoint",
                     escape_and_truncate(name)
                 ))
-                .with_hint("see `docker context ls`, or give the socket with --engine")
+                .with_hint("see `docker context ls`, or pass the socket with --engine")
             }),
     }
 }

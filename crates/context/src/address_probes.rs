@@ -69,6 +69,6 @@ impl ProbeResultsAndQueue {
             return Ok(());
         }
         self.scheduled.replace(requested);
-        Err(Error::failed("the neighbours have not been asked yet"))
+        Err(Error::failed("the addresses have not been probed yet"))
     }
 }

@@ -363,17 +363,17 @@ fn connect_and_read_lines(
 ) -> Result<impl Iterator<Item = std::io::Result<String>>> {
     let stream = UnixStream::connect(socket_path(state_dir)).map_err(|error| {
         if error.kind() == std::io::ErrorKind::PermissionDenied {
-            let denied = Error::unreachable("cannot ask the agent").with_cause(error);
+            let denied = Error::unreachable("cannot connect to the agent").with_cause(error);
             return denied.with_hint("run it as root");
         }
-        Error::unreachable("no agent runs on this host")
+        Error::unreachable("no agent is running on this host")
             .with_cause(error)
             .with_hint("start it: systemctl start netpipe-agent, or `netpipe agent`")
     })?;
 
     stream
         .set_read_timeout(timeout)
-        .or_fail_with(|| "cannot ask the agent".into())?;
+        .or_fail_with(|| "cannot connect to the agent".into())?;
     Ok(BufReader::new(stream).lines())
 }
 
@@ -382,7 +382,7 @@ pub fn query_status(state_dir: &Path) -> Result<AgentStatus> {
 }
 
 pub fn query_status_with_timeout(state_dir: &Path, timeout: Duration) -> Result<AgentStatus> {
-    let error_message = || "the agent did not answer".to_owned();
+    let error_message = || "the agent did not respond".to_owned();
     let line = connect_and_read_lines(state_dir, Some(timeout))?.next();
     let line = line.ok_or_else(|| Error::unreachable(error_message()))?;
     serde_json::from_str(&line.or_fail_with(error_message)?).or_fail_with(error_message)
@@ -391,9 +391,9 @@ pub fn query_status_with_timeout(state_dir: &Path, timeout: Duration) -> Result<
 /// Calls `on_event` for each event of the agent, until the agent exits or the callback fails.
 pub fn follow_events(state_dir: &Path, on_event: &dyn Fn(&AgentEvent) -> Result<()>) -> Result<()> {
     for line in connect_and_read_lines(state_dir, None)?.skip(1) {
-        let line = line.or_fail_with(|| "the connection to the agent broke".into())?;
+        let line = line.or_fail_with(|| "the connection to the agent was lost".into())?;
         let event = serde_json::from_str(&line);
-        on_event(&event.or_fail_with(|| "the agent sent something unknown".into())?)?;
+        on_event(&event.or_fail_with(|| "the agent sent an invalid response".into())?)?;
     }
-    Err(Error::unreachable("the agent has ended"))
+    Err(Error::unreachable("the agent has exited"))
 }

@@ -290,6 +290,6 @@ impl Context {
     }
 
     pub fn open_host_netlink(&self) -> Result<NetlinkSocket> {
-        NetlinkSocket::open().or_fail_with(|| "cannot open netlink".into())
+        NetlinkSocket::open().or_fail_with(|| "cannot open a netlink socket".into())
     }
 }

@@ -92,8 +92,7 @@ pub fn has_owner_mark(link: &Link) -> bool {
 /// Looks up a host link that must exist.
 pub fn require_link(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Link> {
     find(netlink, name)?.ok_or_else(|| {
-        Error::not_found(format!("there is no link `{name}` on this host"))
-            .with_hint("see `ip link`")
+        Error::not_found(format!("no such link on this host: {name}")).with_hint("see `ip link`")
     })
 }
 

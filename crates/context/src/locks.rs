@@ -30,7 +30,7 @@ impl Context {
 
         let new_lock = if self.target_locks.would_break_lock_order(bucket) {
             lock::try_acquire_exclusive(&self.state_dir, "target", &name)?.ok_or_else(|| {
-                Error::failed(format!("another netpipe works on `{target}`"))
+                Error::failed(format!("another netpipe process is working on `{target}`"))
                     .with_hint("repeat the command when that process has finished")
             })?
         } else {

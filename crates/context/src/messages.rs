@@ -34,15 +34,15 @@ pub fn describe_drift_fixed_by_step(step: &Step) -> String {
             name,
             master: Some(master),
             ..
-        } => format!("`{name}` is no port of `{master}`"),
+        } => format!("`{master}` is not a port of `{master}`"),
         Step::SetMtu { mtu, before, .. } => format!("its MTU is {before}, not {mtu}"),
         Step::SetUp { name, .. } => format!("`{name}` is down"),
         Step::AddAddress { ip, .. } => format!("address {ip} is missing"),
         Step::Lan(HostIpConfigStep::AddRoute { route, .. }) => {
             format!("route `{route}` is missing")
         }
-        Step::SetStp { name, .. } => format!("`{name}` runs no spanning tree"),
-        Step::SetAlias { name, .. } => format!("`{name}` has lost its mark"),
+        Step::SetStp { name, .. } => format!("`{name}` has STP off"),
+        Step::SetAlias { name, .. } => format!("`{name}` has lost its netpipe alias"),
         Step::Vlan(VlanStep::SetFiltering { bridge, .. }) => {
             format!("bridge `{bridge}` has VLAN filtering off")
         }
@@ -59,9 +59,11 @@ pub fn describe_drift_fixed_by_step(step: &Step) -> String {
         },
         Step::SetFlag { name, flag, .. } => format!("`{name}` has lost its flag `{flag}`"),
         Step::Ovs(OvsStep::AddPort { port, .. }) => {
-            format!("`{}` is no port of `{}`", port.name, port.bridge)
+            format!("`{}` is not a port of `{}`", port.name, port.bridge)
         }
-        Step::Tunnel(TunnelStep::Mark { name, .. }) => format!("`{name}` has lost its mark"),
+        Step::Tunnel(TunnelStep::Mark { name, .. }) => {
+            format!("`{name}` has lost its netpipe alias")
+        }
         Step::Tunnel(TunnelStep::BridgeMtu {
             bridge,
             mtu,

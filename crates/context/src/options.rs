@@ -185,7 +185,7 @@ impl HostGlobalOptions {
                 .ok()
                 .filter(|absolute| absolute.to_str().is_some());
             let not_utf8_error =
-                || Error::usage(format!("`{}` is no path in UTF-8", path.display()));
+                || Error::usage(format!("`{}` is not a valid UTF-8 path", path.display()));
             *path = absolute.ok_or_else(not_utf8_error)?;
         }
 
@@ -286,9 +286,9 @@ impl SharedStoreOptions {
     pub(super) fn member_urls(&self) -> Result<Vec<MemberEndpointUrl>> {
         let to_member_url = |store: &KvOptionValue| match store {
             KvOptionValue::Member(url) => Ok(url.clone()),
-            KvOptionValue::Embedded => {
-                Err(Error::usage("`embedded` stands alone: it is no member"))
-            }
+            KvOptionValue::Embedded => Err(Error::usage(
+                "`embedded` cannot be combined with the URLs of members",
+            )),
         };
         if self.is_embedded() {
             Ok(Vec::new())
@@ -354,11 +354,9 @@ impl SharedStoreOptions {
             ("--kv-timeout", self.kv_timeout.is_some()),
         ];
         match options.into_iter().find(|(_, options)| *options) {
-            Some((name, _)) => Err(
-                Error::usage(format!("{name} says how to use --kv")).with_hint(
-                    "pass --kv URL or set NETPIPE_KV, or leave it out (see also the environment)",
-                ),
-            ),
+            Some((name, _)) => Err(Error::usage(format!("{name} requires --kv")).with_hint(
+                "pass --kv URL or set NETPIPE_KV, or omit it (see also the environment)",
+            )),
             None => Ok(None),
         }
     }

@@ -105,7 +105,7 @@ impl HostGlobalOptions {
                     "this host is in a fabric, whose store is not the one at {}",
                     configured.format_member_urls()
                 ))
-                .with_hint("leave --kv and NETPIPE_KV out, or name the fabric's own URLs too"));
+                .with_hint("omit --kv and NETPIPE_KV, or specify the fabric's own URLs too"));
             }
             None => settings.remote = Some(fabric_store),
         }

@@ -128,7 +128,7 @@ impl SettingsFile {
             for hint in error.hints() {
                 located_error = located_error.with_hint(hint);
             }
-            located_error.with_hint("mend the file; nothing was changed")
+            located_error.with_hint("correct the file; nothing was changed")
         };
 
         let document = Document::parse(text.as_str()).map_err(|error| {
@@ -194,7 +194,7 @@ impl SettingsFile {
         };
         value.ok_or_else(|| {
             Error::usage(format!(
-                "`{}` is no text, number or list",
+                "`{}` is not a string, a number or a list",
                 escape_and_truncate(key)
             ))
             .with_hint(format!("the only table is `[{MEMBER_TOML_TABLE}]`"))
@@ -215,9 +215,12 @@ impl SettingsFile {
             ("engine", Some(url)) => engine_socket::find(Some(url)).map(drop),
             ("kv", _) => self.options.remote.member_urls().map(drop),
             ("kv-user", Some(user)) if user.contains(':') => Err(Error::usage(
-                "a password is not for this file, which everybody may read",
+                "a password cannot be stored in this world-readable file",
             )
-            .with_hint("put it into a file of root's, and name that in `kv-password-file`")),
+            .with_hint(
+                "put it into a file that only root can read, and set `kv-password-file` to that \
+                 file",
+            )),
             _ => Ok(()),
         }
     }
@@ -238,10 +241,7 @@ fn list_prerequisite_keys(key: &str) -> impl Iterator<Item = &'static str> {
 }
 
 fn unknown_setting_error<'a>(key: &str, known_keys: impl Iterator<Item = &'a str>) -> Error {
-    let error = Error::usage(format!(
-        "there is no setting `{}`",
-        escape_and_truncate(key)
-    ));
+    let error = Error::usage(format!("unknown setting `{}`", escape_and_truncate(key)));
     match find_similar_name(key, known_keys) {
         Some(similar_key) => error.with_hint(format!("did you mean `{similar_key}`?")),
         None => error.with_hint("the settings have the names of the options, without the dashes"),
@@ -265,7 +265,7 @@ pub fn parse_kv_serve_option(key: &str, value: &Value) -> Result<(&'static str, 
     };
 
     if flag.kind == FlagValueKind::Switch && text.parse::<bool>().is_err() {
-        return Err(Error::usage(format!("`{key}` is true or false")));
+        return Err(Error::usage(format!("`{key}` must be true or false")));
     }
     if flag.name == "force-new-cluster" && text == "true" {
         let message = "`force-new-cluster` would drop the other members at every start";
@@ -303,10 +303,9 @@ fn read_settings_text(path: &Path) -> Result<Option<String>> {
 
     let metadata = file.metadata().or_fail_with(error_context)?;
     if metadata.is_file() && metadata.permissions().mode() & 0o002 != 0 {
-        let message = format!("`{shown_path}` is refused, because everybody can write it");
-        return Err(
-            Error::usage(message).with_hint(format!("read it, and then: chmod go-w {shown_path}"))
-        );
+        let message = format!("`{shown_path}` is refused, because it is world-writable");
+        return Err(Error::usage(message)
+            .with_hint(format!("review it, and then run: chmod go-w {shown_path}")));
     }
 
     let bytes =
@@ -382,12 +381,12 @@ mod tests {
             ("kv = 'a:1'\n\nkv = 'b:1'", "line 3: duplicate key"),
             (
                 "#\nkv_cert = 'a'",
-                "line 2: there is no setting `kv_cert`; did you mean `kv-cert`?",
+                "line 2: unknown setting `kv_cert`; did you mean `kv-cert`?",
             ),
             ("kv = 'ftp://a'", "line 1: option `kv`: "),
             (
                 "kv = ['embedded', 'a:1']",
-                "line 1: `embedded` stands alone",
+                "line 1: `embedded` cannot be combined",
             ),
             (
                 "kv = 'a:1'\nkv-timeout = 0",
@@ -395,11 +394,11 @@ mod tests {
             ),
             (
                 "kv = 'a:1'\nkv-timeout = 1.5",
-                "line 2: `kv-timeout` is no text",
+                "line 2: `kv-timeout` is not a string",
             ),
             (
                 "kv = 'a:1'\nkv-user = 'a:b'",
-                "line 2: a password is not for this file",
+                "line 2: a password cannot be stored in this world-readable file",
             ),
             (
                 "kv = 'a:1'\nkv-cert = 'c'",
@@ -412,15 +411,15 @@ mod tests {
             ),
             (
                 "state-dir = ''",
-                "line 1: the option `state-dir` needs a text",
+                "line 1: the option `state-dir` must be a string",
             ),
             (
                 "host-name = true",
-                "line 1: the option `host-name` needs a text",
+                "line 1: the option `host-name` must be a string",
             ),
             (
                 "\n[store]\nkv = 'a:1'",
-                "line 2: `store` is no text, number or list",
+                "line 2: `store` is not a string, a number or a list",
             ),
         ] {
             let error = parse(text).unwrap_err();
@@ -445,13 +444,10 @@ mod tests {
         );
 
         for (text, expected) in [
-            (
-                "[member]\n\nnmae = 'a'",
-                "line 3: there is no setting `nmae`",
-            ),
+            ("[member]\n\nnmae = 'a'", "line 3: unknown setting `nmae`"),
             (
                 "[member]\ninsecure = 'yes'",
-                "line 2: `insecure` is true or false",
+                "line 2: `insecure` must be true or false",
             ),
             (
                 "[member]\nforce-new-cluster = true",

@@ -50,7 +50,7 @@ pub fn add_failed_undo_hints(
     match record_result {
         Ok(()) => error,
         Err(cause) => error.with_hint(format!(
-            "the reservation stays ({cause}); `netpipe gc` removes it"
+            "the reservation remains ({cause}); `netpipe gc` removes it"
         )),
     }
 }

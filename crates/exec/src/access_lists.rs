@@ -63,7 +63,7 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
 pub fn delete_conntrack_flows_of_ips(vacated: &BTreeSet<IpAddr>) -> Result<()> {
     conntrack::delete_flows_by_address(vacated)
         .map(drop)
-        .or_fail_with(|| "cannot delete stale entries of connection tracking".into())
+        .or_fail_with(|| "cannot delete stale conntrack entries".into())
 }
 
 /// Deletes the elements of the timeout sets `sets` whose key contains one of `addresses`.

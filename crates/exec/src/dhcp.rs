@@ -65,7 +65,7 @@ impl Executor<'_> {
                 self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, index| {
                     addr::add_with_lifetimes(netlink, index, ip, valid, preferred, address.replace)
                 })?
-                .or_fail_with(|| format!("cannot give `{dev}` the address {ip}"))
+                .or_fail_with(|| format!("cannot add address {ip} to `{dev}`"))
                 .map(|()| true)
             }
         }
@@ -154,7 +154,7 @@ impl Executor<'_> {
         };
         if !self.wait_for_forwarding_until(port, start + forwarding_timeout)? {
             let seconds = forwarding_timeout.as_secs();
-            let message = format!("the bridge port `{port}` does not forward after {seconds} s");
+            let message = format!("the bridge port `{port}` is not forwarding after {seconds} s");
             return Err(Error::failed(message)
                 .with_hint("see `bridge -d link`: the spanning tree takes twice the forward delay")
                 .with_hint("pass a longer --dhcp-timeout, or none"));
@@ -339,7 +339,7 @@ impl Executor<'_> {
         let message =
             format!("no router advertised a prefix for addresses on `{dev}` in {seconds} s");
         Err(Error::failed(message).with_hint(
-            "check that a router serves that link, or pass --dhcp-timeout to wait longer",
+            "check that there is a router on that link, or pass --dhcp-timeout to wait longer",
         ))
     }
 

@@ -138,7 +138,7 @@ impl Executor<'_> {
     ) -> Result<bool> {
         let index = self
             .cached_ifindex(NetnsSide::Host, dev)?
-            .or_fail_with(|| format!("cannot ask neighbours on `{dev}`"))?;
+            .or_fail_with(|| format!("cannot probe neighbours on `{dev}`"))?;
         let deadline = Instant::now() + Duration::from_secs(seconds.into());
         let source = arp_probe::ProbeSourceInterface::new(index, mac);
         let answers =
@@ -156,7 +156,7 @@ impl Executor<'_> {
         }
 
         Err(Error::failed(format!(
-            "gateway {} does not answer through `{dev}` within {seconds} seconds",
+            "gateway {} does not respond through `{dev}` within {seconds} seconds",
             unanswered.join(" and ")
         ))
         .with_hint(
@@ -214,7 +214,7 @@ fn host_ip_config_step_error(step: &HostIpConfigStep, error: KernelError) -> Err
             format!("cannot give `{dev}` the address {}", address.ip)
         }
         HostIpConfigStep::DelAddress { dev, address } => {
-            format!("cannot take the address {} from `{dev}`", address.ip)
+            format!("cannot delete address {} from `{dev}`", address.ip)
         }
         HostIpConfigStep::SetPrefix { dev, ip, before } => {
             format!("cannot change the address {before} of `{dev}` to {ip}")
@@ -228,8 +228,8 @@ fn host_ip_config_step_error(step: &HostIpConfigStep, error: KernelError) -> Err
         HostIpConfigStep::SetMac { name, mac, .. } => {
             format!("cannot set the MAC of `{name}` to {mac}")
         }
-        HostIpConfigStep::SetAdmin { name, up: true } => format!("cannot set `{name}` up"),
-        HostIpConfigStep::SetAdmin { name, up: false } => format!("cannot set `{name}` down"),
+        HostIpConfigStep::SetAdmin { name, up: true } => format!("cannot bring `{name}` up"),
+        HostIpConfigStep::SetAdmin { name, up: false } => format!("cannot bring `{name}` down"),
         other => format!("cannot run `{}`", other.to_shell_command()),
     };
 

@@ -221,8 +221,8 @@ impl Executor<'_> {
 
     pub(super) fn set_master(&mut self, name: &IfName, master: Option<&IfName>) -> Result<bool> {
         let error_message = || match master {
-            Some(master) => format!("cannot make `{name}` a port of `{master}`"),
-            None => format!("cannot take `{name}` out of its bridge"),
+            Some(master) => format!("cannot add `{name}` to `{master}`"),
+            None => format!("cannot remove `{name}` from its bridge"),
         };
         let index = match master {
             Some(master) => self.cached_ifindex(NetnsSide::Host, master)?,
@@ -243,8 +243,8 @@ impl Executor<'_> {
                      sends four addresses: iw dev IF set 4addr on",
                 ),
                 libc::EBUSY => wrapped.with_hint(
-                    "something else receives its frames: a macvlan, ipvlan, bond, team or \
-                     Open vSwitch on it; see `ip -d link`",
+                    "it is in use by a macvlan, ipvlan, bond, team or Open vSwitch; see `ip -d \
+                     link`",
                 ),
                 libc::EINVAL => wrapped.with_hint("only an Ethernet interface can be a port"),
                 _ => wrapped,
@@ -286,7 +286,7 @@ impl Executor<'_> {
                 .with_cause(error.clone());
             match error.errno {
                 libc::ENODEV => add_link_vanished_hint(wrapped),
-                libc::EEXIST => wrapped.with_hint("the target has such a route already"),
+                libc::EEXIST => wrapped.with_hint("the target already has such a route"),
                 libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL => {
                     wrapped.with_hint("the gateway must be in a subnet of this link")
                 }
@@ -306,13 +306,13 @@ fn link_step_error(step: &Step, error: KernelError) -> Error {
                 pair.host_ifname, pair.ifname
             )
         }
-        Step::SetUp { name, .. } => format!("cannot set `{name}` up"),
+        Step::SetUp { name, .. } => format!("cannot bring `{name}` up"),
         Step::SetAlias { name, .. } => format!("cannot mark `{name}`"),
         Step::SetMtu { name, mtu, .. } => format!("cannot set the MTU of `{name}` to {mtu}"),
         Step::Rename { name, before } => format!("cannot rename `{before}` to `{name}`"),
         Step::SetMac { name, mac, .. } => format!("cannot set the MAC of `{name}` to {mac}"),
-        Step::AddAddress { dev, ip, .. } => format!("cannot give `{dev}` the address {ip}"),
-        Step::DelAddress { dev, ip, .. } => format!("cannot take the address {ip} from `{dev}`"),
+        Step::AddAddress { dev, ip, .. } => format!("cannot add address {ip} to `{dev}`"),
+        Step::DelAddress { dev, ip, .. } => format!("cannot delete address {ip} from `{dev}`"),
         other => format!("cannot run `{}`", other.to_shell_command("")),
     };
 

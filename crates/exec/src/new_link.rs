@@ -138,7 +138,7 @@ fn link_creation_error(spec: &NewTargetLink, error: KernelError) -> Error {
              interface can be a bridge port, or have macvlans, or have ipvlans"
         )),
         (libc::EINVAL, Some(parent)) if module == "macvlan" => wrapped.with_hint(format!(
-            "or a macvlan in mode `passthru` uses `{parent}` alone"
+            "or a macvlan in mode `passthru` uses `{parent}` exclusively"
         )),
         _ => wrapped,
     }
@@ -153,7 +153,7 @@ fn ipoib_creation_error(child: &IpoibChild, error: KernelError) -> Error {
             "`{ifname}` already exists in the target; specify another name with --ifname"
         )),
         libc::ENOTUNIQ => wrapped.with_hint(format!(
-            "`{parent}` has a link of that partition already; pass another --pkey"
+            "`{parent}` already has a link in that partition; pass another --pkey"
         )),
         libc::EOPNOTSUPP => wrapped.with_hint("kernel has no IPoIB support: modprobe ib_ipoib"),
         libc::ENODEV => wrapped.with_hint(format!("or `{parent}` is not an InfiniBand interface")),

@@ -175,13 +175,13 @@ fn vlan_or_shim_step_error(step: &NicSubinterfaceStep, error: KernelError) -> Er
                 VlanProtocol::Dot1ad => "802.1ad ",
             };
             wrapped.with_hint(format!(
-                "another program created {proto}VLAN {} of `{}` meanwhile, or moved it into a \
-                 container",
+                "another program created {proto}VLAN {} of `{}` in the meantime, or moved it \
+                 into a container",
                 vlan.id, vlan.parent
             ))
         }
         (libc::EEXIST, NicSubinterfaceStep::AddHostRoute(route)) => wrapped.with_hint(format!(
-            "remove the existing route, or leave --host-shim out; to see it: ip route show {}",
+            "remove the existing route, or omit --host-shim; to see it: ip route show {}",
             route.ip
         )),
         (libc::EOPNOTSUPP, NicSubinterfaceStep::AddShim { shim }) => {

@@ -53,7 +53,7 @@ impl Executor<'_> {
             .is_some()
         {
             return Err(Error::conflict(error_message())
-                .with_cause(Error::failed(format!("`{}` is there already", nic.ifname)))
+                .with_cause(Error::failed(format!("`{}` already exists", nic.ifname)))
                 .with_hint("specify another name with --ifname"));
         }
 
@@ -84,7 +84,7 @@ impl Executor<'_> {
     /// Gives the NIC its name in the target, if the move did not. On failure, returns the NIC to
     /// the host, because the whole step has failed.
     fn rename_nic_in_target(&mut self, nic: &NicMovedIntoTarget) -> Result<()> {
-        let error_message = || format!("cannot name `{}` in the target", nic.ifname);
+        let error_message = || format!("cannot rename `{}` in the target", nic.ifname);
         let result = match self.find_nic_by_owner_mark(NetnsSide::Target, nic)? {
             None => Err(Error::failed(error_message()).with_hint(
                 "another program removed it while netpipe was working: find that program",
@@ -283,7 +283,7 @@ fn nic_return_error(nic: &NicMovedIntoTarget, error: KernelError) -> Error {
     let wrapped = Error::failed(format!("cannot return `{name}` to the host")).with_cause(error);
     if exists {
         wrapped.with_hint(format!(
-            "another link of the host is named `{name}` or `{ifname}` by now: rename it, and \
+            "another link of the host is now named `{name}` or `{ifname}`: rename it, and \
              repeat the command"
         ))
     } else {
@@ -296,8 +296,8 @@ fn nic_move_error(message: String, error: KernelError) -> Error {
     let wrapped = Error::failed(message).with_cause(error);
     match errno {
         libc::EPERM => wrapped.with_hint("run as root, or with CAP_NET_ADMIN"),
-        libc::EINVAL => wrapped.with_hint("a link of this kind belongs to its namespace"),
-        libc::EOPNOTSUPP => wrapped.with_hint("its driver cannot do that"),
+        libc::EINVAL => wrapped.with_hint("a link of this kind cannot move to another namespace"),
+        libc::EOPNOTSUPP => wrapped.with_hint("its driver does not support that"),
         _ => wrapped,
     }
 }

@@ -36,7 +36,7 @@ impl Executor<'_> {
             return Err(match restore_qdiscs(netlink, index, &current) {
                 Ok(()) => wrapped,
                 Err((_, restore_error)) => wrapped.with_hint(format!(
-                    "its previous shape could not be restored: {restore_error}"
+                    "its previous traffic shaping could not be restored: {restore_error}"
                 )),
             });
         }
@@ -46,7 +46,7 @@ impl Executor<'_> {
 
 pub fn foreign_qdisc_error(dev: &IfName, root: &RootQdiscOwnership) -> Error {
     Error::conflict(format!(
-        "`{dev}` has a queueing discipline that is not netpipe's: `{root}`"
+        "`{dev}` has a qdisc that netpipe does not manage: `{root}`"
     ))
     .with_hint(format!(
         "remove it in the target, if nothing needs it: tc qdisc del dev {dev} root"

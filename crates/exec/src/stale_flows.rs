@@ -112,7 +112,7 @@ impl StaleFlowFilter {
     /// Deletes the matching flows in this thread's network namespace, which `netlink` must belong
     /// to.
     pub(super) fn delete_matching_flows(&self, netlink: &mut NetlinkSocket) -> Result<()> {
-        let error_message = || "cannot delete stale entries of connection tracking".to_owned();
+        let error_message = || "cannot delete stale conntrack entries".to_owned();
         match self {
             Self::Ports(change) => {
                 let addresses = addr::list(netlink).or_fail_with(error_message)?;

@@ -105,7 +105,7 @@ impl Executor<'_> {
             None => group != 0 && tunnel_link.group == group,
         };
         if !is_owned {
-            tracing::info!(%name, "another link has the name now, so it stays");
+            tracing::info!(%name, "another link has the name now, so it was not deleted");
             return Ok(false);
         }
 
@@ -120,7 +120,7 @@ impl Executor<'_> {
     }
 
     fn set_tunnel_remote(&mut self, name: &IfName, remote: IpAddr) -> Result<()> {
-        let error_message = || format!("cannot point the tunnel `{name}` at {remote}");
+        let error_message = || format!("cannot set the remote of tunnel `{name}` to {remote}");
         let kernel_tunnel = self.read_tunnel(name)?;
 
         match (kernel_tunnel.encap.kind, kernel_tunnel.encap.remote) {
@@ -199,11 +199,11 @@ impl Executor<'_> {
         match result {
             Err(error) if !add && error.is_not_found() => Ok(false),
             Err(error) if error.is_already_exists() => Err(Error::conflict(format!(
-                "the host has a route to {destination} already"
+                "the host already has a route to {destination}"
             ))
             .with_hint(format!("see `ip route show {destination}`"))),
             result => result
-                .or_fail_with(|| format!("cannot change the route to {destination} by `{name}`")),
+                .or_fail_with(|| format!("cannot change the route to {destination} dev `{name}`")),
         }
     }
 
@@ -294,7 +294,7 @@ fn tunnel_creation_error(new: &NewTunnelLink, error: KernelError) -> Error {
     match error.errno {
         // Geneve returns EBUSY for a duplicate (`geneve_configure` in drivers/net/geneve.c).
         libc::EEXIST | libc::EBUSY => Error::conflict(format!(
-            "{message}: the kernel has `{}` or {} already",
+            "{message}: the kernel already has `{}` or {}",
             new.name,
             encap.describe_key_or_vni()
         ))

@@ -218,7 +218,8 @@ impl FabricAdminClient {
         Err(match self.roll_back_admission(joining_host, &undo_log) {
             Ok(()) => error,
             Err(rollback_error) => error.with_hint(format!(
-                "not all was taken back ({rollback_error}); on a manager: netpipe host del {}",
+                "the rollback was incomplete ({rollback_error}); on a manager: netpipe host del \
+                 {}",
                 joining_host.name
             )),
         })

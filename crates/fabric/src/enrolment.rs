@@ -290,7 +290,7 @@ impl<'o> LockedLocalHost<'o> {
             Ok(()) if error.hints().iter().any(|hint| hint.starts_with("nothing")) => error,
             Ok(()) => error.with_hint("nothing has changed"),
             Err(rollback_error) => {
-                error.with_hint(format!("not all was taken back: {rollback_error}"))
+                error.with_hint(format!("the rollback was incomplete: {rollback_error}"))
             }
         }
     }
@@ -403,7 +403,7 @@ fn add_open_store_ports_hint(ctx: &Context, error: Error) -> Error {
 pub(super) fn converge_host_or_warn(ctx: &Context) {
     if let Err(error) = netpipe_tenants::converge(ctx, ConvergeScope::Host) {
         ctx.warn(format!(
-            "the host did not follow: {error}; see `netpipe check`"
+            "cannot update the host: {error}; see `netpipe check`"
         ));
     }
     setup::sync_cdi_and_podman_networks_or_warn(ctx);
@@ -445,7 +445,8 @@ impl UnderlayOptions {
             Ok((local, address))
         } else {
             Err(Error::usage(format!(
-                "{address} is not an address of this host, and has another IP version than {local}"
+                "{address} is not an address of this host, and has a different IP version than \
+                 {local}"
             )))
         }
     }

@@ -297,8 +297,9 @@ pub fn change_etcd_credentials_hint(etcd: &SharedStoreConfig) -> String {
 
     if changes.is_empty() {
         return format!(
-            "the etcd at {members} asks for no credential, so whoever has the removed host can still write to it: \
-             block that host in the etcd's firewall, or turn on authentication"
+            "the etcd at {members} requires no credentials, so whoever has the removed host can \
+             still write to it: block that host in the etcd's firewall, or turn on \
+             authentication"
         );
     }
 

@@ -270,7 +270,7 @@ fn bootstrap_store_with_first_host(
     let if_no_fabric = Txn::when([Compare::key_missing(keys::fabric_settings_key())]);
     let put = Op::put(keys::fabric_settings_key(), encode(&membership.fabric)?);
     if !admin.kv.txn(&if_no_fabric.then([put]))?.succeeded {
-        return Err(Error::conflict("this store has a fabric already")
+        return Err(Error::conflict("this store already has a fabric")
             .with_hint("join it with a token from one of its managers, or pass another --kv-prefix")
             .with_hint("if all its hosts are lost: netpipe kv del --prefix /netpipe/v1/fabric/"));
     }

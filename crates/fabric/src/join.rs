@@ -227,9 +227,10 @@ fn build_membership_from_offer(
 }
 
 fn other_store_configured_error() -> Error {
-    Error::conflict("this host is set to another shared store than the fabric's").with_hint(
-        "pass the fabric's own URLs to --kv, or leave that store: netpipe setup --kv embedded",
-    )
+    Error::conflict("this host is configured with a different shared store than the fabric's")
+        .with_hint(
+            "pass the fabric's own URLs to --kv, or leave that store: netpipe setup --kv embedded",
+        )
 }
 
 /// Fails if the host's settings name a different store than the fabric's files, because the

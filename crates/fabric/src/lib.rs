@@ -86,7 +86,7 @@ pub fn sync_ca_and_detect_own_removal(
 
 /// Builds the error for a command that needs a fabric, on a host that is in none.
 pub fn not_in_fabric_error() -> Error {
-    Error::not_found("this host is in no fabric").with_hint(
+    Error::not_found("this host is not in a fabric").with_hint(
         "create one with `netpipe fabric add HOST` or `netpipe fabric init`, or join one \
             with `netpipe fabric join TOKEN`",
     )

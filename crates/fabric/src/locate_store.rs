@@ -58,7 +58,7 @@ impl MovedStoreAddressPoller {
             let running_tx = running_tx.clone();
             let _ = std::thread::Builder::new().spawn(move || {
                 if let Err(error) = adopt_newer_fabric_record(&state_dir, &membership, ip) {
-                    tracing::debug!(%error, "{ip} does not say where the managers are");
+                    tracing::debug!(%error, "{ip} did not report the managers' addresses");
                 }
                 drop(running_tx);
             });

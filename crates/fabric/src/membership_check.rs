@@ -51,7 +51,7 @@ pub(super) fn sync_ca_and_removal_from_managers(state_dir: &Path, managers: &[So
                         tracing::warn!("cannot get the membership from manager {manager}: {error}");
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "a manager does not tell this host's standing");
+                        tracing::debug!(%error, "a manager did not report this host's membership");
                     }
                     Ok(()) => {}
                 },

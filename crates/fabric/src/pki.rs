@@ -40,7 +40,7 @@ fn certificate_creation_error(cause: rcgen::Error) -> Error {
 pub fn random_bytes<const N: usize>() -> Result<[u8; N]> {
     let bytes = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
     let bytes = bytes
-        .map_err(|_| Error::failed("the kernel gives no random bytes"))?
+        .map_err(|_| Error::failed("cannot get random bytes from the kernel"))?
         .expose();
     Ok(std::array::from_fn(|index| bytes[index]))
 }
@@ -159,7 +159,7 @@ impl CaSigner {
         if PublicKey::from_certificate(&pem_to_der(&certificate)?)
             != Some(PublicKey::from_pair(&key))
         {
-            return Err(Error::failed("the CA's key is not that of its certificate"));
+            return Err(Error::failed("the CA's key does not match its certificate"));
         }
         Ok(Self::new(certificate, key))
     }

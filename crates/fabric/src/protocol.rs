@@ -111,7 +111,7 @@ impl JoinOffer {
             return Ok(());
         }
         Err(Error::failed(
-            "the manager has sent another CA than its own",
+            "the manager has sent a CA that is not its own",
         ))
     }
 }
@@ -284,7 +284,9 @@ impl ControlChannel {
                         && retry_timer.sleep_before_retry()? => {}
                 opened => {
                     return opened.map_err(|error| {
-                        Error::unreachable(format!("no controller answers: {error}"))
+                        Error::unreachable(format!(
+                            "the fabric's controller does not respond: {error}"
+                        ))
                     });
                 }
             }
@@ -420,7 +422,7 @@ pub fn call_first_reachable_manager<T: DeserializeOwned>(
     let port = managers.first().map_or(0, SocketAddr::port);
     Err(auth_error.unwrap_or_else(|| {
         Error::unreachable(format!(
-            "no manager of the fabric answers ({})",
+            "no manager of the fabric responds ({})",
             failures.join("; ")
         ))
         .with_hint(format!(

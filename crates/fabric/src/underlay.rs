@@ -51,7 +51,7 @@ const VPN_LINK_KINDS: [&str; 7] = [
 ];
 
 fn open_netlink() -> Result<NetlinkSocket> {
-    NetlinkSocket::open().or_fail_with(|| "cannot open netlink".into())
+    NetlinkSocket::open().or_fail_with(|| "cannot open a netlink socket".into())
 }
 
 pub fn is_local_address(ip: IpAddr) -> Result<bool> {
@@ -298,7 +298,8 @@ pub fn warn_if_old_hosts_ignore_custom_port(ctx: &Context, membership: &FabricMe
     let old_hosts = Vec::from_iter(old_hosts.map(|(name, _)| escape_and_truncate(name)));
     if !old_hosts.is_empty() {
         ctx.warn(format!(
-            "an earlier netpipe does not know this host's UDP port {port}, and loses packets to it now and then; upgrade {}",
+            "an earlier netpipe does not know this host's UDP port {port}, and intermittently \
+             loses packets to it; upgrade {}",
             join_with_commas(&old_hosts)
         ));
     }

@@ -473,7 +473,7 @@ pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     let mut netlink = ctx.open_host_netlink()?;
     let read_record = || ctx.registry()?.get_record::<T>(&listed_record.key());
     let Some(record) = read_record()? else {
-        return Err(Error::failed("it was removed meanwhile"));
+        return Err(Error::failed("it was removed in the meantime"));
     };
 
     let is_leaving = record.lifecycle().phase() == LifecyclePhase::Leaving;
@@ -488,7 +488,7 @@ pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     match (read_record()?, recovered) {
         (Some(record), _) => record.repair(ctx, &mut netlink),
         (None, CrashRecoveryOutcome::RolledBack) => Err(Error::failed(
-            "the command that made it did not finish, so it was rolled back",
+            "the command that created it did not finish, so it was rolled back",
         )),
         (None, _) => Ok(()),
     }

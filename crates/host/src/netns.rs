@@ -39,7 +39,7 @@ fn lock_and_delete(ctx: &Context, name: &str) -> Result<()> {
     let _lock = ctx.lock_target(&target)?;
     if !named_netns::exists(name) {
         return Err(
-            Error::not_found(format!("there is none at `{NETNS_DIR}/{name}`"))
+            Error::not_found(format!("no such namespace: {NETNS_DIR}/{name}"))
                 .with_hint("`netpipe netns list` shows the existing ones"),
         );
     }

@@ -15,7 +15,7 @@ const RESERVED_FDS: u64 = 150;
 pub fn raise_fd_limit_for_clients() -> Result<usize> {
     let resource = Resource::RLIMIT_NOFILE;
     let (soft, hard) =
-        getrlimit(resource).or_fail_with(|| "cannot read the limit of files".into())?;
+        getrlimit(resource).or_fail_with(|| "cannot read the open file limit".into())?;
     let limit = if setrlimit(resource, hard, hard).is_ok() {
         hard
     } else {

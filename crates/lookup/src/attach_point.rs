@@ -118,7 +118,7 @@ pub fn resolve_from_link_spec(
         Some(LinkKind::Dummy) => return Ok(AttachPoint::Nothing),
         Some(LinkKind::Veth) => return Ok(AttachPoint::Veth),
         Some(LinkKind::Routed) => {
-            return Err(Error::usage("a routed link needs its network")
+            return Err(Error::usage("a routed link requires a network")
                 .with_hint("specify that network: `net:NAME`"));
         }
         _ => {}
@@ -168,7 +168,7 @@ fn resolve_non_ovs_link(spec: &LinkSpec, host_link: Option<Link>) -> Result<Atta
 }
 
 fn link_not_found_error(LinkSpec { kind, name }: &LinkSpec) -> Error {
-    let error = Error::not_found(format!("there is no link `{name}` on this host"));
+    let error = Error::not_found(format!("no such link on this host: {name}"));
     let is_nic = NIC_NAME_PREFIXES
         .iter()
         .any(|prefix| name.as_str().starts_with(prefix));

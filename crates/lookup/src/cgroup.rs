@@ -17,7 +17,7 @@ const LXC_MONITOR_PREFIX: &str = "lxc.monitor";
 /// hierarchy and the v1 `devices` hierarchy.
 pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netns)> {
     let roots = cgroup::v2_and_v1_devices_mount_points()
-        .or_fail_with(|| "cannot read what is mounted".into())?;
+        .or_fail_with(|| "cannot read the mount table".into())?;
     let mut groups: Vec<PathBuf> = Vec::new();
     for root in &roots {
         groups.extend(cgroup::list_topmost_matching(root, |path| {
@@ -27,7 +27,7 @@ pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netn
 
     if groups.is_empty() {
         let name = escape_and_truncate(name);
-        let error = Error::not_found(format!("there is no control group `{name}`"));
+        let error = Error::not_found(format!("no such control group: {name}"));
         return Err(if roots.is_empty() {
             error.with_hint("no cgroup file system is mounted here: see cgroups(7)")
         } else {
@@ -55,7 +55,7 @@ pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netn
             let groups = matches.iter().map(|(_, _, group)| group.display());
             let paths = join_with_commas(groups.map(|path| format!("`{path}`")));
             Err(Error::conflict(format!(
-                "several control groups are called `{name}`: {paths}"
+                "several control groups are named `{name}`: {paths}"
             ))
             .with_hint("specify more of the path, as in `cgroup:lxc/web`, or `pid:N`"))
         }

@@ -43,8 +43,9 @@ impl NetnsSnapshot {
         // lookup of the current namespace.
         netns.run_inside(|| {
             let mut netlink = NetlinkSocket::open()
-                .or_fail_with(|| "cannot open netlink inside the namespace".into())?;
-            let error_message = || "cannot read what is inside the namespace".to_owned();
+                .or_fail_with(|| "cannot open a netlink socket inside the namespace".into())?;
+            let error_message =
+                || "cannot read the network configuration of the namespace".to_owned();
             let (routes, policy) =
                 policy_routing::list_routes_and_rules(&mut netlink).or_fail_with(error_message)?;
             let mut snapshot = Self {

@@ -112,7 +112,7 @@ impl ParentNic {
                     "`{name}` is {}, not VLAN {id} ({protocol}) of `{parent_name}`",
                     describe_link_kind(other, &links)
                 ))
-                .with_hint("give that another name, or delete it if nothing needs it"));
+                .with_hint("rename that link, or delete it if nothing needs it"));
             }
 
             lower = existing.clone();
@@ -161,10 +161,11 @@ impl HostShimKernelState {
         let parent = link::find(netlink, shim.parent.as_str()).or_fail_with(error_message)?;
         let is_owned = |link: &Link| link.matches_mac_or_owner_mark(shim.mac, Some(&shim.mark));
         if existing.as_ref().is_some_and(|link| !is_owned(link)) {
-            return Err(
-                Error::conflict(format!("there is a link `{}`, not netpipe's", shim.name))
-                    .with_hint("give it another name, or delete it if nothing needs it"),
-            );
+            return Err(Error::conflict(format!(
+                "link `{}` already exists, and is not managed by netpipe",
+                shim.name
+            ))
+            .with_hint("rename it, or delete it if nothing needs it"));
         }
 
         let nic_addresses = list_nic_addresses(netlink, parent.as_ref())?;

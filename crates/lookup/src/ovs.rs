@@ -102,7 +102,7 @@ pub fn resolve_link_spec_as_bridge(
             let kind = link.kind.as_deref().unwrap_or("network interface");
             Err(
                 Error::conflict(format!("`{name}` is a {kind}, not an Open vSwitch bridge"))
-                    .with_hint("name one, or a new name to create one"),
+                    .with_hint("specify an Open vSwitch bridge, or a new name to create one"),
             )
         }
         (None, Some(_)) => Ok(Err(host_link)),

@@ -74,7 +74,8 @@ impl RouterNetnsHandle {
             return Ok(None);
         };
         let netlink = netns.run_inside(NetlinkSocket::open)?;
-        let netlink = netlink.or_fail_with(|| format!("cannot open netlink in `{name}`"))?;
+        let netlink =
+            netlink.or_fail_with(|| format!("cannot open a netlink socket in `{name}`"))?;
         Ok(Some(Self { netns, netlink }))
     }
 

@@ -109,7 +109,7 @@ pub fn canonicalize_netns_path(target: &Target) -> Target {
 impl ResolvedTarget {
     pub fn open_netlink(&self) -> Result<NetlinkSocket> {
         let netlink = self.netns.run_inside(NetlinkSocket::open)?;
-        netlink.or_fail_with(|| "cannot open netlink inside the namespace".into())
+        netlink.or_fail_with(|| "cannot open a netlink socket inside the namespace".into())
     }
 
     /// Resolves a target to its network namespace. If an engine is queried, `while_waiting` runs
@@ -171,7 +171,7 @@ impl ResolvedTarget {
         sandbox: &Target,
         wait: &ContainerWaitOptions,
     ) -> Result<Self> {
-        let no_engine = || Err(Error::failed("a sandbox is no container"));
+        let no_engine = || Err(Error::failed("a sandbox is not a container"));
         let resolved = Self::resolve(sandbox, &no_engine, wait, &|| ())?;
         Ok(Self {
             target: target.clone(),
@@ -338,7 +338,7 @@ impl ResolvedTarget {
     pub fn require_alive(&self) -> Result<()> {
         match &self.process {
             Some(process) if !process.is_alive() => Err(Error::failed(format!(
-                "`{}` ended while netpipe worked on it",
+                "`{}` exited while netpipe was working on it",
                 self.target
             ))
             .with_hint("start it again and repeat the command")),
@@ -396,7 +396,7 @@ fn reject_reused_pid(process: &PinnedProcDir, container: &Container) -> Result<(
         .any(|part| part.len() == 64);
     if names_other_container {
         return Err(
-            Error::failed(format!("container `{}` ended just now", container.name))
+            Error::failed(format!("container `{}` has just exited", container.name))
                 .with_hint("start it; `netpipe attach --wait` waits for it"),
         );
     }

@@ -60,7 +60,7 @@ pub fn resolve_for_tunnel_spec(
         && find_address(local).is_none()
     {
         return Err(
-            Error::not_found(format!("--local `{local}` is no address of this host"))
+            Error::not_found(format!("--local `{local}` is not an address of this host"))
                 .with_hint("see `ip address`"),
         );
     }
@@ -84,7 +84,7 @@ pub fn resolve_for_tunnel_spec(
         (None, Some(index)) => link::get_by_index(netlink, index).or_fail_with(error_message)?,
         (None, None) => None,
     };
-    let link = link.ok_or_else(|| Error::failed("the link below the tunnel no longer exists"))?;
+    let link = link.ok_or_else(|| Error::failed("the tunnel's underlay link no longer exists"))?;
 
     let source = route.and_then(|route| route.source);
     check_geneve_source(spec, source)?;
@@ -109,7 +109,7 @@ pub fn resolve_for_tunnel_peer(
         .transpose()?;
     let route = find_route_to_remote(netlink, host, dev.as_ref())?;
     let link = link::get_by_index(netlink, route.link).ok().flatten();
-    let link = link.ok_or_else(|| Error::failed("the link below the tunnel no longer exists"))?;
+    let link = link.ok_or_else(|| Error::failed("the tunnel's underlay link no longer exists"))?;
     Ok(UnderlayInterface {
         local: route.source,
         link: link.name,
@@ -121,7 +121,7 @@ fn require_underlay_link(netlink: &mut NetlinkSocket, dev: &IfName) -> Result<Li
     link::find(netlink, dev.as_str())
         .or_fail_with(|| format!("cannot look up the link `{dev}`"))?
         .ok_or_else(|| {
-            Error::not_found(format!("there is no link `{dev}` on this host")).with_hint(
+            Error::not_found(format!("no such link on this host: {dev}")).with_hint(
                 "--dev specifies the outgoing link of the tunnel's packets; see `ip link`",
             )
         })
@@ -156,7 +156,9 @@ fn check_geneve_source(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> 
             Err(Error::usage(format!(
                 "a geneve tunnel to this remote is sent from {source}, not from {local}"
             ))
-            .with_hint("the route decides: leave --local out, or give the route another `src`"))
+            .with_hint(
+                "the route selects the source: omit --local, or give the route another `src`",
+            ))
         }
         _ => Ok(()),
     }
@@ -250,7 +252,7 @@ fn require_link_is_bridge(bridge: &IfName, link: Link) -> Result<Link> {
 pub fn foreign_link_error(link: &Link) -> Error {
     let kind = link.kind.as_deref().unwrap_or("network interface");
     Error::conflict(format!(
-        "there is a link `{}`, a {kind}, and it is not this tunnel",
+        "link `{}` already exists as a {kind}, and is not this tunnel",
         link.name
     ))
     .with_hint("specify another name, or remove that link if nothing needs it")

@@ -71,7 +71,7 @@ pub fn list_by_host(
 pub fn warn_of_missing_agents(ctx: &Context, hosts: &[RemoteHostAttachments]) {
     for host in hosts.iter().filter(|host| !host.has_agent) {
         ctx.warn(format!(
-            "no agent runs on host `{}`, so its containers may have stopped",
+            "no agent is running on host `{}`, so its containers may have stopped",
             escape_and_truncate(&host.name)
         ));
     }

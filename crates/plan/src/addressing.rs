@@ -236,8 +236,8 @@ fn requested_sysctl_steps(
     for setting in desired.sysctls {
         let key = sysctl_key_for_link_or_default(&setting.key, desired.dev, link_exists);
         let before = netns_state.sysctls.get(&key).ok_or_else(|| {
-            Error::not_found(format!("the kernel has no setting `{}`", setting.key))
-                .with_hint("see /proc/sys/net for those it has")
+            Error::not_found(format!("no such sysctl: {}", setting.key))
+                .with_hint("see /proc/sys/net for the available ones")
         })?;
         if !sysctl_values_equal(before, &setting.value) {
             steps.push(Step::new_set_sysctl(

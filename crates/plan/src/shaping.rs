@@ -78,7 +78,7 @@ fn compute_tbf_params(shape: &TrafficShape, rate: BytesPerSecond, mtu: u32) -> R
     let burst = match shape.burst {
         Some(ByteSize(burst)) if burst < min_burst => {
             return Err(Error::usage(format!(
-                "a burst of {} holds no packet of the link's MTU, {mtu}: none would be sent",
+                "a burst of {} is smaller than the link's MTU, {mtu}: no packet would be sent",
                 ByteSize(burst)
             ))
             .with_hint(format!("specify at least {min_burst}b")));
@@ -304,7 +304,10 @@ mod tests {
                 .to_string()
         };
         let message = error_message(r#"{"rate":"10mbit","burst":"1500"}"#, 1500);
-        assert!(message.contains("holds no packet"), "{message}");
+        assert!(
+            message.contains("is smaller than the link's MTU"),
+            "{message}"
+        );
         let message = error_message(r#"{"rate":"1kbit"}"#, 65535);
         assert!(message.contains("274 seconds"), "{message}");
     }

@@ -83,10 +83,10 @@ fn rename_macvlan_or_ipvlan_mode_key(options: &mut DriverOptionMap, kind: LinkKi
     match options.insert("mode".into(), mode_text.as_str().into()) {
         Some(previous_mode) if json_to_string(&previous_mode) != mode_text => {
             let message = format!(
-                "`{key}` names a second mode beside `{}`",
+                "`{key}` specifies a second mode in addition to `{}`",
                 escape_and_truncate(&json_to_string(&previous_mode))
             );
-            Err(Error::usage(message).with_hint("leave one of the two out"))
+            Err(Error::usage(message).with_hint("use only one of them"))
         }
         _ => Ok(()),
     }
@@ -119,7 +119,7 @@ pub(super) fn take_bool_option(options: &mut DriverOptionMap, key: &str) -> Resu
     };
 
     let value = parse_go_bool(&text)
-        .ok_or_else(|| Error::usage(format!("the option `{key}` is true or false")))?;
+        .ok_or_else(|| Error::usage(format!("the option `{key}` must be true or false")))?;
     Ok(Some(value))
 }
 
@@ -143,7 +143,7 @@ pub(super) fn take_option_with_one_allowed_value(
 
 pub(super) fn unsupported_option_error(key: &str, value: &str, hint: &str) -> Error {
     Error::usage(format!(
-        "netpipe cannot do `{key}={}`",
+        "netpipe does not support `{key}={}`",
         escape_and_truncate(value)
     ))
     .with_hint(hint)

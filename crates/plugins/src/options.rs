@@ -48,8 +48,9 @@ impl PluginNetworkOptions {
         driver_options.take_flag("json")?;
         driver_options.take_flag("verbose")?;
         if let Some(key) = driver_options.first_present_key::<TunnelEncapOptions>() {
-            let message =
-                format!("`{key}` is for a tunnel, which this engine's networks do not have");
+            let message = format!(
+                "`{key}` applies only to a tunnel, which this engine's networks do not have"
+            );
             let hint = "create it first, with the network's bridge: netpipe tunnel add";
             return Err(Error::usage(message).with_hint(hint));
         }
@@ -66,7 +67,8 @@ impl PluginNetworkOptions {
     ) -> Result<AttachLinkArgs> {
         let link = self.link.clone();
         Ok(AttachLinkArgs {
-            link: link.ok_or_else(|| Error::usage("the network names no link").with_hint(hint))?,
+            link: link
+                .ok_or_else(|| Error::usage("the network specifies no link").with_hint(hint))?,
             addresses,
             options: self.attach.clone(),
         })
@@ -101,10 +103,10 @@ pub(super) fn take_link_option(options: &mut DriverOptions) -> Result<Option<Str
         };
         if let Some(previous) = link.replace(link_arg) {
             let message = format!(
-                "`{key}` names a second link beside `{}`",
+                "`{key}` specifies a second link in addition to `{}`",
                 escape_and_truncate(&previous)
             );
-            return Err(Error::usage(message).with_hint("leave one of the two out"));
+            return Err(Error::usage(message).with_hint("use only one of them"));
         }
     }
 
@@ -129,7 +131,7 @@ pub(super) fn take_attach_options(options: &mut DriverOptions) -> Result<AttachL
 }
 
 pub(super) fn cli_only_option_error(key: &str) -> Error {
-    Error::usage(format!("--{key} is not for a container that starts"))
+    Error::usage(format!("--{key} cannot be used for a starting container"))
 }
 
 /// Sets an option to the engine's per-container value. Fails if the network's options already set
@@ -139,7 +141,7 @@ pub(super) fn set_or_fail_if_present<T>(key: &str, option: &mut Option<T>, value
         None => Ok(()),
         Some(_) => Err(
             Error::usage(format!("the engine gives the container its `{key}`"))
-                .with_hint(format!("leave the option `{key}` out of the network")),
+                .with_hint(format!("remove the option `{key}` from the network")),
         ),
     }
 }
@@ -152,7 +154,7 @@ pub(super) fn push_valid_aliases(ctx: &Context, aliases: &mut Vec<DnsAlias>, nam
             Ok(alias) if aliases.contains(&alias) => {}
             Ok(alias) => aliases.push(alias),
             Err(_) => ctx.warn(format!(
-                "the alias `{}` is no DNS name",
+                "the alias `{}` is not a valid DNS name",
                 escape_and_truncate(name)
             )),
         }
@@ -208,19 +210,19 @@ mod tests {
         for (json, message) in [
             (
                 json!({ "vlann": 1 }),
-                "there is no option `vlann`; did you mean `vlan`?",
+                "unknown option `vlann`; did you mean `vlan`?",
             ),
             (
                 json!({ "vlan": {} }),
-                "the option `vlan` needs a text or a number; ",
+                "the option `vlan` must be a string or a number; ",
             ),
             (
                 json!({ "default-route": 7 }),
-                "the option `default-route` is true or false; ",
+                "the option `default-route` must be true or false; ",
             ),
             (
                 json!({ "bridge": "a", "parent": "b" }),
-                "`parent` names a second link beside `bridge:a`; leave one of the two out",
+                "`parent` specifies a second link in addition to `bridge:a`; use only one of them",
             ),
             (
                 json!({ "vlan": [1, 2] }),
@@ -228,7 +230,7 @@ mod tests {
             ),
             (
                 json!({ "vlan": 1, "trunk": 2 }),
-                "the option `vlan` cannot be used with `trunk`; leave one of the two out",
+                "the option `vlan` cannot be used with `trunk`; use only one of them",
             ),
             (
                 json!({ "mtu": 1 }),
@@ -236,13 +238,16 @@ mod tests {
             ),
             (
                 json!({ "wait": 5 }),
-                "--wait is not for a container that starts; ",
+                "--wait cannot be used for a starting container; ",
             ),
         ] {
             assert_eq!(parse_json_options(json).unwrap_err(), message);
         }
 
         let message = parse_json_options(json!({ "vni": 5 })).unwrap_err();
-        assert!(message.starts_with("`vni` is for a tunnel"), "{message}");
+        assert!(
+            message.starts_with("`vni` applies only to a tunnel"),
+            "{message}"
+        );
     }
 }

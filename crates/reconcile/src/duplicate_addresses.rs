@@ -48,11 +48,11 @@ impl ReconciledObject for DuplicateAddress {
         let [first, second] = self.owners.each_ref().map(AddressRecord::describe_owner);
         let ip = self.ip;
         let segment = &self.segment;
-        let line = format!("{ip} is twice on {segment}: {first} has it, and {second}");
+        let line = format!("{ip} is a duplicate on {segment}: {first} has it, and {second}");
         Ok(ObjectDiff::from_lines(vec![line]).with_remedy(Some(DriftRemedy::ChooseAddressOwner)))
     }
 
     fn repair(&self, _ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        Err(Error::failed("netpipe takes it from neither"))
+        Err(Error::failed("netpipe removes it from neither"))
     }
 }

@@ -181,8 +181,8 @@ impl DriftRemedy {
                 "`netpipe gc` removes the records of targets that no longer exist".into()
             }
             Self::ChooseAddressOwner => {
-                "detach one holder of each address in conflict; if its host is permanently lost, \
-                             run: netpipe host del HOST"
+                "detach one owner of each conflicting address; if its host is permanently lost, \
+                 run: netpipe host del HOST"
                     .into()
             }
             Self::FreePort => "free the port, or publish the service on another port".into(),

@@ -156,7 +156,7 @@ fn parse_target_from_mark(name: &IfName, mark: &str, owner: &str) -> Result<Targ
     let target = parts.and_then(|(target, _)| target.parse().ok());
     target.ok_or_else(|| {
         Error::failed(format!(
-            "link `{name}` has no record, and its mark `{}` does not name its owner",
+            "link `{name}` has no record, and its alias `{}` does not name its owner",
             escape_and_truncate(mark)
         ))
         .with_hint(format!("if nothing needs it: ip link del {name}"))

@@ -88,7 +88,7 @@ impl ReconciledObject for StoreMissingChanges {
     }
 }
 
-const UNRECORDED_LINK_MESSAGE: &str = "the link has netpipe's mark, but no record";
+const UNRECORDED_LINK_MESSAGE: &str = "the link has netpipe's alias, but no record";
 
 impl ReconciledObject for StrayLink {
     fn label(&self) -> String {

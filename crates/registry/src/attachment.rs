@@ -469,7 +469,7 @@ impl AttachmentRecord {
         match (&self.host_ifname, self.host_mac) {
             (Some(name), Some(mac)) => Ok((name, mac)),
             _ => Err(Error::failed(format!(
-                "the record of `{}` names no end on the host",
+                "the record of `{}` has no host-side interface",
                 self.owner
             ))),
         }

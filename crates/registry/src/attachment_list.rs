@@ -80,11 +80,11 @@ pub fn decode_attachment(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
         // Reject a misplaced record: later updates would be written to the key that the record
         // names, not to this key.
         Err(Error::failed(format!(
-            "the record `{}` is of another attachment, `{}`",
+            "the record `{}` belongs to another attachment, `{}`",
             netpipe_spec::escape_and_truncate(&String::from_utf8_lossy(key)),
             record.owner
         ))
-        .with_hint("something else wrote it; delete it if nothing needs it"))
+        .with_hint("another program wrote it; delete it if nothing needs it"))
     }
 }
 

@@ -228,7 +228,7 @@ impl FabricHosts {
              of netpipe runs on {hosts}"
         ))
         .with_hint(format!(
-            "upgrade netpipe on {hosts}, or leave them out; containers may still have their own lists"
+            "upgrade netpipe on {hosts}, or omit them; containers may still have their own lists"
         )))
     }
 

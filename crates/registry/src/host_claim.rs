@@ -125,7 +125,8 @@ impl StoredHostRegistration {
             && probe_or_evict_agent(kv, pair, agent, claimant)?
         {
             return Err(Error::conflict(format!(
-                "host `{}` is running already, in another boot: this machine is a clone of it",
+                "host `{}` is already running, with another boot ID: this machine is a clone of \
+                 it",
                 claimant.host
             ))
             .with_hint(

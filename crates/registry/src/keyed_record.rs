@@ -50,10 +50,10 @@ pub(super) fn decode_and_verify_key<T: KeyedRecord>(pair: &KeyValue) -> Result<T
         Ok(record)
     } else {
         Err(Error::failed(format!(
-            "the record `{}` is of another place",
+            "the record `{}` does not match its key",
             escape_and_truncate(&String::from_utf8_lossy(&pair.key))
         ))
-        .with_hint("something else wrote it; delete it if nothing needs it"))
+        .with_hint("another program wrote it; delete it if nothing needs it"))
     }
 }
 

@@ -130,7 +130,7 @@ impl From<AddressConflict> for Error {
         let (ownership, hint) = match (&existing.host_link, &existing.owner, note) {
             (Some(link), ..) => (belongs_to, free_hint(&link.host, link.delete_command_hint())),
             (.., ReservationNote::Docker(owner_host, DockerContainerReservation { name, .. })) => (
-                format!("is of the container `{name}` of Docker on that network"),
+                format!("belongs to the Docker container `{name}` on that network"),
                 free_hint(owner_host, "remove the container, then run `netpipe gc`".to_owned()),
             ),
             (_, Some(owner), _) => {

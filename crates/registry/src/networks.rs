@@ -342,7 +342,7 @@ impl Registry<'_> {
 
         if let Some((_, ip, _)) = outside {
             return Err(Error::conflict(format!(
-                "{ip} is taken, and would be in no subnet of network `{name}`"
+                "{ip} is in use, and would be outside the subnets of network `{name}`"
             ))
             .with_hint(format!(
                 "see `netpipe ip list {name}`; detach the container that has it"

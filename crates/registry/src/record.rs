@@ -153,9 +153,12 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
 
     let key_text = || escape_and_truncate(&String::from_utf8_lossy(key));
     let unreadable = |error| {
-        Error::failed(format!("the record `{}` is not netpipe's", key_text()))
-            .with_cause(error)
-            .with_hint("something else wrote it; delete it if nothing needs it")
+        Error::failed(format!(
+            "the record `{}` is not a netpipe record",
+            key_text()
+        ))
+        .with_cause(error)
+        .with_hint("another program wrote it; delete it if nothing needs it")
     };
 
     // Skip the separate parse of the version if the prefix shows version 1. That parse would take a
@@ -175,13 +178,11 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
         RECORD_VERSION
     };
     if version > max_version {
-        return Err(Error::failed(format!(
-            "the record `{}` is of version {version}",
-            key_text()
-        ))
-        .with_hint(format!(
-            "this netpipe knows up to version {max_version}: upgrade it"
-        )));
+        return Err(
+            Error::failed(format!("the record `{}` has version {version}", key_text())).with_hint(
+                format!("this netpipe supports up to version {max_version}: upgrade it"),
+            ),
+        );
     }
 
     serde_json::from_slice(value).map_err(unreadable)

@@ -107,10 +107,10 @@ fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
 /// # Errors
 /// A usage error that names the reason.
 pub fn check_assignable_address(address: IpNetwork) -> Result<()> {
-    const UNICAST_HINT: &str = "pick a unicast address";
+    const UNICAST_HINT: &str = "choose a unicast address";
     let network = address.network();
     let length = address.prefix();
-    let in_subnet_hint = || format!("pick a host address inside {network}/{length}");
+    let in_subnet_hint = || format!("choose a host address inside {network}/{length}");
 
     let (reason, hint): (&str, String) = match address.ip() {
         ip if ip.is_unspecified() => (
@@ -143,7 +143,7 @@ pub fn check_assignable_address(address: IpNetwork) -> Result<()> {
 pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result<()> {
     if address.is_ipv4() != gateway.is_ipv4() {
         return Err(Error::usage(format!(
-            "gateway `{gateway}` is not of the family of `{address}`"
+            "gateway `{gateway}` has a different address family than `{address}`"
         ))
         .with_hint("give each family its own gateway"));
     }

@@ -206,7 +206,7 @@ impl AttachRequest {
         if self.wants_auto_address() && self.no_register {
             return Err(
                 Error::usage("`auto` needs the registry, which --no-register turns off")
-                    .with_hint("specify the address itself, or leave --no-register out"),
+                    .with_hint("specify the address itself, or omit --no-register"),
             );
         }
         self.check_reserved_option()?;
@@ -214,7 +214,7 @@ impl AttachRequest {
         let has_ipv6 = self.static_addresses().any(|address| address.ip.is_ipv6());
         self.check_mtu(has_ipv6 || self.wants_ipv6_lease())?;
         if self.vlan_filtering && self.port_vlan().is_none() {
-            return Err(Error::usage("--vlan-filtering needs a port with VLANs")
+            return Err(Error::usage("--vlan-filtering requires a port with VLANs")
                 .with_hint("pass --vlan or --trunk as well"));
         }
         self.check_dhcp()?;
@@ -239,12 +239,12 @@ impl AttachRequest {
 
         if self.no_register {
             return Err(
-                Error::usage("--reserved and --no-register exclude each other")
-                    .with_hint("leave one of them out"),
+                Error::usage("--reserved and --no-register cannot be used together")
+                    .with_hint("use only one of them"),
             );
         }
         if self.requested_reserved_ips().is_empty() {
-            return Err(Error::usage("--reserved needs a fixed address")
+            return Err(Error::usage("--reserved requires a fixed address")
                 .with_hint("specify the reserved address, such as 10.0.0.5/24"));
         }
         Ok(())
@@ -261,11 +261,11 @@ impl AttachRequest {
                 "both ends of the veth pair would be in `{}`",
                 self.target
             ))
-            .with_hint("specify another target behind `veth:`"));
+            .with_hint("specify another target after `veth:`"));
         }
         if self.port_vlan().is_some() {
             return Err(Error::usage("a veth pair between two targets has no VLANs")
-                .with_hint("leave out --vlan and --trunk, or plug both targets into a bridge"));
+                .with_hint("omit --vlan and --trunk, or plug both targets into a bridge"));
         }
 
         self.check_peer_addresses()?;
@@ -353,7 +353,7 @@ impl AttachRequest {
         match self.sysctls.iter().find(is_slaac_sysctl) {
             Some(sysctl) if self.count_addresses_of_kind(AddressSpec::Slaac) > 0 => Err(
                 Error::usage(format!("`slaac` sets `{}` itself", sysctl.key))
-                    .with_hint("leave one of them out"),
+                    .with_hint("use only one of them"),
             ),
             _ => Ok(()),
         }
@@ -387,7 +387,9 @@ impl AttachRequest {
         }
 
         if self.addresses.contains(&AddressSpec::None) && self.addresses.len() > 1 {
-            return Err(Error::usage("`none` excludes other addresses"));
+            return Err(Error::usage(
+                "`none` cannot be combined with other addresses",
+            ));
         }
         if let Some(ip) = first_duplicate(self.static_addresses().map(|address| address.ip.ip())) {
             return Err(Error::usage(format!("address `{ip}` is given twice")));
@@ -397,7 +399,9 @@ impl AttachRequest {
                 .with_hint("one `auto` assigns an address from each of the network's subnets"));
         }
         if !self.subnets.is_empty() && !self.wants_auto_address() {
-            return Err(Error::usage("--subnet is for `auto`, which was not given"));
+            return Err(Error::usage(
+                "--subnet applies only to `auto`, which was not given",
+            ));
         }
         Ok(())
     }
@@ -444,7 +448,7 @@ impl AttachRequest {
             && !self.default_route
             && !self.wants_lease()
         {
-            return Err(Error::usage("--metric needs a default route")
+            return Err(Error::usage("--metric requires a default route")
                 .with_hint("pass --gateway or --default-route, or `--route DST,metric=N`"));
         }
         Ok(())
@@ -470,8 +474,10 @@ impl AttachRequest {
         }
 
         Err(reasons.into_iter().next().unwrap_or_else(|| {
-            Error::usage(format!("gateway `{gateway}` is in no subnet of this link"))
-                .with_hint("specify an address of its subnet as well")
+            Error::usage(format!(
+                "gateway `{gateway}` is outside the subnets of this link"
+            ))
+            .with_hint("specify an address of its subnet as well")
         }))
     }
 
@@ -488,7 +494,7 @@ impl AttachRequest {
         Err(Error::usage(format!(
             "the table of route `{destination}` needs an address of the same family on the interface"
         ))
-        .with_hint("specify an ADDRESS of its family, or leave `table=` out"))
+        .with_hint("specify an ADDRESS of its family, or omit `table=`"))
     }
 
     fn check_routes(&self) -> Result<()> {
@@ -506,7 +512,7 @@ impl AttachRequest {
                 self.check_route_table_has_source(destination)?;
             } else if route.is_default() {
                 return Err(Error::usage(
-                    "a default route is given with --gateway or --default-route",
+                    "specify a default route with --gateway or --default-route",
                 ));
             }
         }

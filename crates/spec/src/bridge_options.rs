@@ -71,12 +71,12 @@ impl BridgeOptions {
         }
 
         if self.datapath.is_some() && !ovs {
-            let message = "`datapath` is for an Open vSwitch bridge";
+            let message = "`datapath` applies only to an Open vSwitch bridge";
             return usage_error(message, "write the bridge's name as `ovs:NAME`");
         }
         if ovs && self.vlan_protocol != VlanProtocol::Dot1q {
             return usage_error(
-                "`vlan-protocol` is for a Linux bridge",
+                "`vlan-protocol` applies only to a Linux bridge",
                 "on Open vSwitch, set the protocol for each port: `ovs-vsctl set Port … \
                  vlan_mode=dot1q-tunnel`",
             );

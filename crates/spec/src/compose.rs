@@ -185,10 +185,10 @@ impl DeclaredNetworkResources {
                 |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
             match reservation.ip {
                 Some(ip) if !is_in_network(&ip) => {
-                    return Err(
-                        Error::usage(format!("{ip} is in no subnet of network `{name}`"))
-                            .with_hint("add its subnet, or specify another address"),
-                    );
+                    return Err(Error::usage(format!(
+                        "{ip} is outside the subnets of network `{name}`"
+                    ))
+                    .with_hint("add its subnet, or specify another address"));
                 }
                 Some(ip) if !ips.insert(ip) => {
                     return Err(Error::usage(format!("address {ip} is given twice")));

@@ -90,7 +90,7 @@ impl FromStr for DhcpClientId {
             0 => invalid("it is empty"),
             length if length >= Self::MAX_BYTES => invalid("it is longer than 127 characters"),
             _ if !text.bytes().all(|b| b.is_ascii_graphic()) => {
-                invalid("a text has letters, digits and signs of ASCII only")
+                invalid("a text ID may have only ASCII letters, digits and punctuation")
             }
             _ => Ok(Self::from_opaque_bytes(text.as_bytes())),
         }

@@ -199,7 +199,7 @@ impl AttachLinkOptions {
             && requested.access_vlan() != network_vlan
         {
             let message = format!("the network is in VLAN {vlan_id}, not in `{requested}`");
-            let hint = "leave --vlan and --trunk out, or specify the bridge itself";
+            let hint = "omit --vlan and --trunk, or specify the bridge itself";
             return Err(Error::usage(message).with_hint(hint));
         }
 
@@ -234,9 +234,7 @@ impl AttachLinkOptions {
             None if self.sysctls.iter().any(randomises_link_local) => {
                 let message =
                     "port security would block a random or stable-privacy link-local address";
-                return Err(
-                    Error::usage(message).with_hint("leave out addr_gen_mode and stable_secret")
-                );
+                return Err(Error::usage(message).with_hint("omit addr_gen_mode and stable_secret"));
             }
             None => return Ok(()),
         };

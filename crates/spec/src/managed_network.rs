@@ -65,7 +65,7 @@ impl NetworkRequest {
     pub fn validated(mut self) -> Result<Self> {
         if self.ipv6 && !self.spec.is_managed() {
             return Err(
-                Error::usage("--ipv6 is for a network with --tenant or --nat")
+                Error::usage("--ipv6 applies only to a network with --tenant or --nat")
                     .with_hint("specify the subnet with --subnet"),
             );
         }
@@ -122,38 +122,38 @@ impl NetworkSpec {
 
         if has_tenant && self.nat {
             return usage_error(
-                "--nat is for a network without a tenant",
-                "leave it out: a tenant's network has NAT unless it is --internal",
+                "--nat applies only to a network without a tenant",
+                "omit it: a tenant's network has NAT unless it is --internal",
             );
         }
         if self.internal && !has_tenant {
             return usage_error(
-                "--internal is for a tenant's network",
+                "--internal applies only to a tenant's network",
                 "pass --tenant; any other network has no outbound access unless it has --nat",
             );
         }
         if self.exit.is_some() && !has_tenant {
             return usage_error(
-                "--exit is for a tenant's network",
+                "--exit applies only to a tenant's network",
                 "pass --tenant, which has NAT too",
             );
         }
         if self.layer2 && !has_tenant {
             return usage_error(
-                "--layer2 is for a tenant's network",
+                "--layer2 applies only to a tenant's network",
                 "pass --tenant; a network on a bridge has broadcasts anyway",
             );
         }
         if self.nat && (!has_bridge || has_vlan) {
             return usage_error(
-                "--nat needs a bridge without a VLAN, which gets the gateway",
+                "--nat requires --bridge, without --vlan",
                 "pass only --bridge, or --tenant instead of --nat",
             );
         }
         if has_tenant && has_bridge && !has_vlan {
             return usage_error(
-                "a tenant's network on a bridge needs a VLAN, which keeps others out",
-                "pass --vlan N or --vlan auto, or leave --bridge out",
+                "a tenant's network on a bridge requires a VLAN, which isolates it",
+                "pass --vlan N or --vlan auto, or omit --bridge",
             );
         }
 
@@ -179,9 +179,9 @@ impl NetworkSpec {
         let is_outside = |ip: &&_| !self.subnets.iter().any(|subnet| subnet.contains(**ip));
         match self.gateways.iter().find(is_outside) {
             Some(gateway) => Err(Error::usage(format!(
-                "gateway `{gateway}` is in no subnet of the network"
+                "gateway `{gateway}` is outside the subnets of the network"
             ))
-            .with_hint("leave --gateway out: netpipe uses the subnet's first address")),
+            .with_hint("omit --gateway: netpipe uses the subnet's first address")),
             None => Ok(()),
         }
     }

@@ -108,14 +108,16 @@ impl FromStr for AddressRange {
         };
 
         let (first, last) = text.split_once('-').unwrap_or((text, text));
-        let first: IpAddr = first.parse().map_err(|_| invalid("bad first address"))?;
-        let last: IpAddr = last.parse().map_err(|_| invalid("bad last address"))?;
+        let first: IpAddr = first
+            .parse()
+            .map_err(|_| invalid("invalid first address"))?;
+        let last: IpAddr = last.parse().map_err(|_| invalid("invalid last address"))?;
 
         if first.is_ipv4() != last.is_ipv4() {
             return Err(invalid("it mixes address families"));
         }
         if first > last {
-            return Err(invalid("it runs backwards"));
+            return Err(invalid("its first address is greater than its last"));
         }
         Ok(Self { first, last })
     }
@@ -216,13 +218,13 @@ impl NetworkSpec {
             let subnet = self.require_containing_subnet(range.first, "range")?;
             if !subnet.contains(range.last) {
                 return Err(Error::usage(format!(
-                    "range `{range}` leaves subnet {subnet}"
+                    "range `{range}` is not within subnet {subnet}"
                 )));
             }
         }
 
         if self.default_route && self.gateways.is_empty() && !self.is_managed() {
-            let error = Error::usage("--default-route needs the network's router");
+            let error = Error::usage("--default-route requires the network's router");
             return Err(error
                 .with_hint("specify it with --gateway, or make the host the router with --nat"));
         }
@@ -260,7 +262,7 @@ impl NetworkSpec {
         let ipv6_subnets: Vec<_> = self.subnets.iter().filter(|ip| ip.is_ipv6()).collect();
         let Some(first) = ipv6_subnets.first() else {
             return Err(Error::usage(format!(
-                "gateway `{gateway}` is for IPv6, and the network has no subnet of it"
+                "gateway `{gateway}` is an IPv6 address, and the network has no IPv6 subnet"
             ))
             .with_hint("add its subnet with --subnet, such as 2001:db8:5::/64"));
         };
@@ -279,8 +281,10 @@ impl NetworkSpec {
     fn require_containing_subnet(&self, ip: IpAddr, role: &str) -> Result<IpNetwork> {
         let mut subnets = self.subnets.iter().copied();
         subnets.find(|subnet| subnet.contains(ip)).ok_or_else(|| {
-            Error::usage(format!("{role} `{ip}` is in no subnet of the network"))
-                .with_hint("add its subnet with --subnet")
+            Error::usage(format!(
+                "{role} `{ip}` is outside the subnets of the network"
+            ))
+            .with_hint("add its subnet with --subnet")
         })
     }
 

@@ -110,10 +110,10 @@ impl AttachLinkOptions {
             )
             .with_hint("pass --source-mac MAC once for each MAC")),
             (Some(NicSubinterfaceMode::Source), false) | (_, true) => Ok(()),
-            (_, false) => Err(
-                Error::usage("--source-mac is for a macvlan in mode `source`")
-                    .with_hint("pass --mode source as well"),
-            ),
+            (_, false) => Err(Error::usage(
+                "--source-mac applies only to a macvlan in mode `source`",
+            )
+            .with_hint("pass --mode source as well")),
         }
     }
 
@@ -135,8 +135,8 @@ impl AttachLinkOptions {
             {
                 None => Ok(None),
                 Some((_, option)) => Err(Error::usage(format!(
-                    "{option} is for a macvlan or ipvlan on a network interface, and this is a \
-                     {kind}"
+                    "{option} applies only to a macvlan or ipvlan on a network interface, and \
+                     this is a {kind}"
                 ))),
             };
         };
@@ -148,7 +148,7 @@ impl AttachLinkOptions {
                 mode.link_kind()
             ))
             .with_hint(format!(
-                "the modes of {kind} are {}; for that one write LINK as `{}:…`",
+                "the modes of {kind} are {}; to use this mode, write LINK as `{}:…`",
                 format_modes_for_link_kind(kind),
                 mode.link_kind()
             )));
@@ -158,7 +158,7 @@ impl AttachLinkOptions {
             return Err(Error::usage(format!(
                 "--host-shim cannot reach a {kind} in mode `{mode}`"
             ))
-            .with_hint("it is for macvlan in mode `bridge` and for ipvlan in mode `l2`"));
+            .with_hint("it requires macvlan in mode `bridge`, or ipvlan in mode `l2`"));
         }
         Ok(Some(mode))
     }
@@ -192,8 +192,8 @@ impl FromStr for LinkMode {
         nic_mode
             .or_else(|_| text.parse().map(Self::Ipoib))
             .map_err(|_| {
-                let hint = "those of macvlan are bridge, private, vepa, passthru, source; those of \
-                        ipvlan l2, l3, l3s; those of ipoib datagram, connected";
+                let hint = "macvlan has the modes bridge, private, vepa, passthru, source; ipvlan has \
+                     l2, l3, l3s; ipoib has datagram, connected";
                 invalid_value_error(text, "a mode", hint)
             })
     }

@@ -293,7 +293,7 @@ impl DriverOptions {
             if let Some(other) = conflicting_args.find(|other| is_given(other)) {
                 let [key, other_key] = [arg, other].map(|arg| arg.get_long().unwrap_or_default());
                 let message = format!("the option `{key}` cannot be used with `{other_key}`");
-                return Err(Error::usage(message).with_hint("leave one of the two out"));
+                return Err(Error::usage(message).with_hint("use only one of them"));
             }
         }
 
@@ -337,7 +337,7 @@ impl DriverOptions {
             return Ok(());
         };
 
-        let error = Error::usage(format!("there is no option `{}`", escape_and_truncate(key)));
+        let error = Error::usage(format!("unknown option `{}`", escape_and_truncate(key)));
         Err(
             match find_similar_name(key, self.known_keys.iter().map(String::as_str)) {
                 Some(similar_key) => error.with_hint(format!("did you mean `{similar_key}`?")),
@@ -367,7 +367,7 @@ fn json_to_string(key: &str, value: &Value) -> Result<String> {
     };
     if text.is_empty() || text.len() > MAX_VALUE_BYTES {
         Err(Error::usage(format!(
-            "the option `{key}` needs a text or a number"
+            "the option `{key}` must be a string or a number"
         )))
     } else {
         Ok(text)
@@ -381,7 +381,9 @@ fn json_to_bool(key: &str, value: &Value) -> Result<bool> {
         Value::Bool(is_set) => Ok(*is_set),
         Value::String(text) if ["", "true"].contains(&text.as_str()) => Ok(true),
         Value::String(text) if text == "false" => Ok(false),
-        _ => Err(Error::usage(format!("the option `{key}` is true or false"))),
+        _ => Err(Error::usage(format!(
+            "the option `{key}` must be true or false"
+        ))),
     }
 }
 

@@ -44,11 +44,13 @@ impl FromStr for OvsdbRemote {
 
         let path = match text.split_once(':') {
             Some(("unix", path)) => path.strip_prefix("//").unwrap_or(path),
-            Some(("ssl", _)) => return Err(invalid("netpipe speaks no TLS to it")),
+            Some(("ssl", _)) => return Err(invalid("netpipe does not support TLS for OVSDB")),
             Some(("punix" | "ptcp" | "pssl", _)) => {
-                return Err(invalid("it is one that a server listens at"));
+                return Err(invalid("it is a listening address, not one to connect to"));
             }
-            Some((method, _)) if !method.starts_with('/') => return Err(invalid("no such method")),
+            Some((method, _)) if !method.starts_with('/') => {
+                return Err(invalid("unknown connection method"));
+            }
             _ => text,
         };
 
@@ -78,7 +80,7 @@ fn parse_loopback_tcp_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
     if address.ip().is_loopback() && address.port() != 0 {
         Ok(OvsdbRemote::Tcp(address))
     } else {
-        Err("it is not this host's own")
+        Err("it is not a loopback address")
     }
 }
 

@@ -108,7 +108,7 @@ impl FromStr for AnnouncedPort {
         });
 
         parsed.ok_or_else(|| {
-            Error::usage(format!("`{}` is no service and its port", escape_and_truncate(text)))
+            Error::usage(format!("`{}` is not a valid service and port", escape_and_truncate(text)))
                 .with_hint("write NAME for a service address, or NAME:PORT to announce a port, such as shop:8080")
         })
     }

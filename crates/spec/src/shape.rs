@@ -104,7 +104,7 @@ impl TrafficShape {
     pub fn validated(self) -> Result<Self> {
         if self.is_empty() {
             return Err(
-                Error::usage("a shape needs at least one option").with_hint(format!(
+                Error::usage("traffic shaping requires at least one option").with_hint(format!(
                     "they are: {}",
                     join_with_commas(Self::option_names())
                 )),

@@ -78,7 +78,7 @@ fn split_and_check_assignment(text: &str) -> Result<(String, &str)> {
     let is_valid_part =
         |part: &&str| is_valid_name(part, 128, "_-.@", "_-.@") && !matches!(*part, "." | "..");
     if parts.len() < 3 || parts[0] != "net" || key.len() > 128 || !parts.iter().all(is_valid_part) {
-        return Err(invalid_sysctl_error(text, "the key is not one below `net`"));
+        return Err(invalid_sysctl_error(text, "the key is not below `net`"));
     }
     Ok((key, value))
 }

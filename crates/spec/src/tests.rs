@@ -298,8 +298,8 @@ fn vlans() {
     assert_rejects_with_reason::<VlanSet>(&[
         ("", "it is empty"),
         ("10-5", "`10-5` is not ascending"),
-        ("10,10", "10 is in it twice"),
-        ("10-20,15", "15 is in it twice"),
+        ("10,10", "10 is listed twice"),
+        ("10-20,15", "15 is listed twice"),
         ("10,", "`` is not a VLAN"),
         (",10", "`` is not a VLAN"),
         ("10-", "`` is not a VLAN"),

@@ -131,8 +131,8 @@ impl TunnelSpec {
 
         if *kind == TunnelKind::Geneve && dev.is_some() {
             return Err(usage_error(
-                "a geneve tunnel takes no --dev",
-                "the kernel's route to the remote decides; see `ip route get`",
+                "--dev cannot be used with a geneve tunnel",
+                "the kernel's route to the remote selects it; see `ip route get`",
             ));
         }
         Ok(())
@@ -148,7 +148,7 @@ impl TunnelSpec {
                 "pass --remote; only vxlan accepts --group",
             )),
             Some(_) if self.remote.is_some() => Err(usage_error(
-                "--group and --remote exclude each other",
+                "--group and --remote cannot be used together",
                 "with --group, single hosts are added with `netpipe tunnel peer add`",
             )),
             Some(group) if !group.is_multicast() => Err(usage_error(
@@ -164,7 +164,7 @@ impl TunnelSpec {
                 "specify the other host's address",
             )),
             None if self.remote.is_none() && self.local.is_none() => Err(usage_error(
-                "the tunnel has no other end",
+                "the tunnel has no remote endpoint",
                 "pass --remote or --group, or --local and then `netpipe tunnel peer add`",
             )),
             _ => Ok(()),
@@ -177,14 +177,14 @@ impl TunnelSpec {
         let ipv6 = families.next().unwrap_or_default();
         if families.any(|family| family != ipv6) {
             return Err(usage_error(
-                "the tunnel's ends are of different address families",
+                "the tunnel's endpoints have different address families",
                 "specify both as IPv4 or both as IPv6 addresses",
             ));
         }
 
         if self.kind == TunnelKind::Ip6gretap && !ipv6 {
             return Err(usage_error(
-                "an ip6gretap tunnel goes over IPv6, and its ends are IPv4 addresses",
+                "an ip6gretap tunnel requires IPv6 endpoints, and these are IPv4 addresses",
                 "write gretap, or specify IPv6 addresses",
             ));
         }
@@ -210,7 +210,7 @@ impl TunnelSpec {
             if self.port.is_some() {
                 return Err(usage_error(
                     format!("a {kind} tunnel has no UDP port"),
-                    "GRE is a protocol of its own, beside UDP",
+                    "GRE is an IP protocol, and does not use UDP",
                 ));
             }
         } else if self.key.is_some() {
@@ -228,7 +228,7 @@ impl TunnelSpec {
         if !self.learning && kind != TunnelKind::Vxlan {
             return Err(usage_error(
                 format!("a {kind} tunnel does not learn MACs, so --no-learning has no effect"),
-                "leave it out",
+                "omit it",
             ));
         }
         Ok(())
@@ -238,7 +238,7 @@ impl TunnelSpec {
         let Self { kind, bridge, .. } = self;
         if bridge.is_some() && !kind.carries_ethernet() {
             return Err(usage_error(
-                "a gre tunnel carries IP packets, no Ethernet frames, so it cannot be a \
+                "a gre tunnel carries IP packets, not Ethernet frames, so it cannot be a \
                  bridge's port",
                 "write gretap, or give it --address and --route",
             ));
@@ -247,12 +247,12 @@ impl TunnelSpec {
         if self.vlan.is_some() && bridge.is_none() {
             return Err(usage_error(
                 "--vlan needs --bridge",
-                "it says which VLAN of the bridge the tunnel's port is in",
+                "it selects the VLAN of the tunnel's bridge port",
             ));
         }
         if !self.vlans.is_empty() && (bridge.is_none() || self.vlan.is_some()) {
             return Err(usage_error(
-                "--trunk needs --bridge, and cannot be used with --vlan",
+                "--trunk requires --bridge, and cannot be used with --vlan",
                 "--trunk carries several VLANs of a bridge with tags, and --vlan one without",
             ));
         }
@@ -278,8 +278,9 @@ impl TunnelSpec {
     fn check_addresses(&self) -> Result<()> {
         if !self.routes.is_empty() && self.kind.carries_ethernet() {
             return Err(usage_error(
-                format!("--route needs a gre tunnel, and this is {}", self.kind),
-                "a route over frames needs a next hop: `ip route add SUBNET via HOST`",
+                format!("--route requires a gre tunnel, and this is {}", self.kind),
+                "a route over an Ethernet tunnel requires a next hop: `ip route add SUBNET via \
+                 HOST`",
             ));
         }
         if let Some(address) = self

@@ -109,7 +109,7 @@ impl FromStr for VlanProtocol {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let hint = "write 802.1Q, or 802.1ad for VLANs that have VLANs in them";
+        let hint = "write 802.1Q, or 802.1ad for stacked VLANs (QinQ)";
         Self::ALL
             .into_iter()
             .find(|protocol| protocol.as_str().eq_ignore_ascii_case(text))
@@ -465,7 +465,7 @@ impl FromStr for VlanSet {
             // the input is.
             for id in (first.get()..=last.get()).filter_map(VlanId::new) {
                 if !set.insert(id) {
-                    return Err(invalid(format!("{id} is in it twice")));
+                    return Err(invalid(format!("{id} is listed twice")));
                 }
             }
         }

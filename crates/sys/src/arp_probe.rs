@@ -120,7 +120,7 @@ pub fn probe_macs_using_ip(
     interface: ProbeSourceInterface,
     interrupt: &Interrupt,
 ) -> Result<Vec<Mac>> {
-    let error_context = || "cannot ask the neighbours".to_owned();
+    let error_context = || "cannot probe the neighbours".to_owned();
     let query = NeighbourQuery::new_dad_probe(ip);
     let sockets = open_reply_sockets(interface.index, &[query]).or_fail_with(error_context)?;
 
@@ -169,7 +169,7 @@ fn query_with_retransmits(
     deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<NeighbourReplies> {
-    let error_context = || "cannot ask the neighbours".to_owned();
+    let error_context = || "cannot probe the neighbours".to_owned();
     let mut replies = NeighbourReplies {
         used_sockets: open_reply_sockets(interface.index, queries).or_fail_with(error_context)?,
         ..NeighbourReplies::default()

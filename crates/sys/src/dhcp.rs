@@ -269,7 +269,7 @@ fn no_lease_error(
         ),
         None => Error::failed(format!("no DHCP server answered on `{dev}` in {seconds} s"))
             .with_hint(
-                "check that a server serves that link, or pass --dhcp-timeout to wait longer",
+                "check that there is a server on that link, or pass --dhcp-timeout to wait longer",
             ),
     }
 }

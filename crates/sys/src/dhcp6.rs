@@ -120,7 +120,7 @@ pub fn request_lease(
                 client_config.dev,
                 timeout.as_secs()
             ))
-            .with_hint("check that a server serves that link, or pass --dhcp-timeout to wait longer")),
+            .with_hint("check that there is a server on that link, or pass --dhcp-timeout to wait longer")),
             result = request_lease_async(client_config) => result.map(Some),
         }
     })

@@ -161,8 +161,8 @@ impl ScratchNetns {
     pub fn open(namespace: OwnedFd) -> Result<Self> {
         let namespace = Netns::from_fd(namespace, "the scratch namespace")?;
         let netlink = namespace.run_inside(NetlinkSocket::open)?;
-        let mut netlink =
-            netlink.or_fail_with(|| "cannot open netlink in a scratch namespace".into())?;
+        let mut netlink = netlink
+            .or_fail_with(|| "cannot open a netlink socket in a scratch namespace".into())?;
 
         // Macvlan, ipvlan and VLAN links need a parent link. If creating the parent fails, their
         // tests will fail too.

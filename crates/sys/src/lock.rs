@@ -267,7 +267,7 @@ fn print_holder_and_wait_for_lock(
 
         if holder != Some(std::process::id()) {
             wait_notice::print(&format!(
-                "waiting for {holder_description}, which works on `{name}`"
+                "waiting for {holder_description}, which is working on `{name}`"
             ));
         }
         if interrupt.wait_readable(finished, LOCK_WAIT_TIMEOUT)? {
@@ -280,7 +280,7 @@ fn print_holder_and_wait_for_lock(
         "{holder_description} has been working on `{name}` for {} seconds",
         LOCK_WAIT_TIMEOUT.as_secs()
     ))
-    .with_hint("end that process, or repeat the command when it has ended"))
+    .with_hint("stop that process, or repeat the command when it has finished"))
 }
 
 #[cfg(test)]

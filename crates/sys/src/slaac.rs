@@ -47,7 +47,7 @@ pub fn wait_for_link_local_address(
         wait_for_usable_addresses(link, deadline, interrupt, None, &select_link_local)?.into_iter();
     addresses.next().ok_or_else(|| {
         Error::failed("the link has no link-local IPv6 address that can be used")
-            .with_hint("see that the kernel has IPv6, and `ip -6 address` in the target")
+            .with_hint("check that the kernel supports IPv6, and see `ip -6 address` in the target")
     })
 }
 

@@ -98,7 +98,8 @@ fn hosts_behind_revision(
 
 fn format_ip_cut_off_from_host(ip: IpAddr, host: &str) -> String {
     format!(
-        "{ip} is cut off from host `{}` until that host learns that the address has a new holder",
+        "{ip} is unreachable from host `{}` until that host learns that the address has a new \
+         owner",
         escape_and_truncate(host)
     )
 }

@@ -53,7 +53,7 @@ impl PlannedChange {
     }
 
     pub(crate) fn for_extra_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
-        let line = format!("no record asks for {item}");
+        let line = format!("no record requires {item}");
         Self::from_step(line, netns, RouterStep::Del(item.clone()))
     }
 

@@ -50,7 +50,7 @@ impl FlowJournalEntry {
         // closed.
         Self::create_locked_file(&journal_dir(&ctx.state_dir), cleanups)
             .inspect_err(
-                |error| tracing::warn!(%error, "cannot write the note of stale connections"),
+                |error| tracing::warn!(%error, "cannot write the state file of stale connections"),
             )
             .ok()
     }

@@ -81,7 +81,7 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
                 escape_and_truncate(host)
             ));
         }),
-        Err(error) => ctx.warn(format!("cannot tell whether the other hosts have applied this change: {error}")),
+        Err(error) => ctx.warn(format!("cannot determine whether the other hosts have applied this change: {error}")),
     }
 }
 

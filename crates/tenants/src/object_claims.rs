@@ -110,7 +110,7 @@ pub fn release_and_delete_if_last_user(
         && ctx.records.up_to_date_registry()?.is_none()
     {
         return Err(Error::conflict(format!(
-            "another host may use network `{name}`, and the store does not answer"
+            "another host may use network `{name}`, and the store does not respond"
         )));
     }
 

@@ -186,7 +186,7 @@ impl Exporter<'_> {
             for port_vlans in &record.port_vlans {
                 if !links().any(|link| link.name == port_vlans.port.as_str()) {
                     ctx.warn(format!(
-                        "left out: the VLANs of `{}`, which is no port of `{}` now",
+                        "left out: the VLANs of `{}`, which is no longer a port of `{}`",
                         port_vlans.port, record.name
                     ));
                 } else if self.select_if_in_topology(port_vlans.topology.as_ref()) {

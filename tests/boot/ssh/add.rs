@@ -164,7 +164,7 @@ impl Scene<'_> {
             r#"cp ~/.ssh/authorized_keys /run/keys
             sed -i 's/^/command="echo Please login as the user ubuntu" /' ~/.ssh/authorized_keys"#,
             "cp /run/keys ~/.ssh/authorized_keys",
-            "the host says: Please login as the user ubuntu",
+            "the host reports: Please login as the user ubuntu",
         );
         let table = "table inet own { chain input { type filter hook input priority 0; udp dport 4789 drop; }; }";
         while_h3_has(

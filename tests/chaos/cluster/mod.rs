@@ -65,7 +65,7 @@ impl Cluster {
                 if begin.elapsed() > longest {
                     let log = log.display();
                     return Err(format!(
-                        "member {name} does not answer after {longest:?}: {log}"
+                        "member {name} does not respond after {longest:?}: {log}"
                     ));
                 }
                 if let Some(status) = member.exit_status() {

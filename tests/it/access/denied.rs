@@ -413,6 +413,6 @@ fn every_host_of_a_fabric_is_asked_and_a_silent_one_is_named() {
     fabric.kill_host_processes(1);
     fabric.kill_host_processes(2);
     let run = fabric.netpipe(2, "denied").status(0);
-    let run = run.stderr_has("host `h1` was not asked, because the store does not answer");
+    let run = run.stderr_has("host `h1` was not queried, because the store does not respond");
     run.stdout_has("in of shop-6").stdout_has("192.0.1.1:80\n");
 }

@@ -179,7 +179,7 @@ fn the_host_is_refused_where_it_does_not_fit() {
     host.sh("ip route add 10.7.0.0/24 via 192.168.7.9; ip route add 10.8.0.0/16 via 192.168.7.9 table 52
         ip route add 0.0.0.0/1 via 192.168.7.9");
     let before = host.snapshot();
-    let option = |name: &str| format!("{name} is not for the host");
+    let option = |name: &str| format!("{name} cannot be used when the target is the host");
     for (words, code, why) in [
         ("net:shop --out none", 2, option("--out")),
         ("net:shop -p 80:80", 2, option("--publish")),

@@ -89,12 +89,12 @@ fn a_host_without_its_agent_is_cut_off_from_a_reused_address() {
     scene.run_until_ok(1, "detach netns:shop-6");
     scene.run_until_ok(1, "detach netns:shop-7");
     let attached = scene.run_until_ok(1, &format!("attach netns:shop-7 {AT_SIX}"));
-    attached.stderr_has("10.1.0.6 is cut off from host `h2`");
+    attached.stderr_has("10.1.0.6 is unreachable from host `h2`");
     scene
         .netpipe(1, "doctor")
-        .stdout_has("10.1.0.6 is cut off from host `h2`");
+        .stdout_has("10.1.0.6 is unreachable from host `h2`");
     let traced = scene.netpipe(1, "trace netns:shop-7 10.1.0.8").status(1);
-    traced.stdout_has("the address has a new holder");
+    traced.stdout_has("the address has a new owner");
     inherits_nothing(&all);
     // The block is repaired like the rest of the router, and nft can load its own listing of it.
     let router = format!(

@@ -2,7 +2,7 @@
 
 use super::{BadInputCase, assert_all_rejected, bad, new_test_host};
 
-const UNICAST: &str = "pick a unicast address";
+const UNICAST: &str = "choose a unicast address";
 
 /// Attaches with one address.
 macro_rules! address {
@@ -77,12 +77,12 @@ pub const CASES: &[BadInputCase<'_>] = &[
     address!(
         "10.0.0.0/24",
         "it is the subnet's own address",
-        "pick a host address inside 10.0.0.0/24"
+        "choose a host address inside 10.0.0.0/24"
     ),
     address!(
         "10.0.0.255/24",
         "it is the subnet's broadcast address",
-        "pick a host address inside 10.0.0.0/24"
+        "choose a host address inside 10.0.0.0/24"
     ),
     address!("fd00::/64", "it is the subnet's own address", "fd00::/64"),
     address!("224.0.0.1/24", "it is a multicast address", UNICAST),
@@ -105,7 +105,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     ),
     address!(
         "10.0.0.5/24@fd00::1",
-        "is not of the family of",
+        "has a different address family than",
         "give each family its own gateway"
     ),
     address!("10.0.0.5/24@", "is not an IP address, so not a gateway", ""),
@@ -138,7 +138,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(
         &["attach", "netns:blue", "br0", "none", "10.0.0.5/24"],
         2,
-        "`none` excludes other addresses",
+        "`none` cannot be combined with other addresses",
         "",
     ),
     bad(
@@ -176,7 +176,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     with!(
         "--gateway",
         "fd00::1",
-        "is in no subnet of this link",
+        "is outside the subnets of this link",
         "specify"
     ),
     with!(
@@ -188,7 +188,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     with!(
         "--subnet",
         "10.0.0.0/24",
-        "--subnet is for `auto`, which was not given",
+        "--subnet applies only to `auto`, which was not given",
         ""
     ),
     with!(
@@ -268,14 +268,26 @@ pub const CASES: &[BadInputCase<'_>] = &[
     network!("--subnet", "10.0.0.0/25", "overlap"),
     network!("--subnet", "10.1.0.0", "write 10.1.0.0/16"),
     network!("--gateway", "10.0.0.255", "cannot be a host's address"),
-    network!("--gateway", "fe80::1", "has no subnet of it"),
+    network!("--gateway", "fe80::1", "has no IPv6 subnet"),
     network!("--subnet", "0.0.0.0/0", "is not a subnet for hosts"),
     network!("--subnet", "224.0.0.0/8", "is not a subnet for hosts"),
-    network!("--gateway", "10.0.1.1", "is in no subnet of the network"),
-    network!("--range", "10.0.0.9-10.0.0.1", "it runs backwards"),
+    network!(
+        "--gateway",
+        "10.0.1.1",
+        "is outside the subnets of the network"
+    ),
+    network!(
+        "--range",
+        "10.0.0.9-10.0.0.1",
+        "its first address is greater than its last"
+    ),
     network!("--range", "10.0.0.9-fd00::1", "it mixes address families"),
-    network!("--range", "10.0.0.9-10.0.1.9", "leaves subnet 10.0.0.0/24"),
-    network!("--exclude", "x", "bad first address"),
+    network!(
+        "--range",
+        "10.0.0.9-10.0.1.9",
+        "is not within subnet 10.0.0.0/24"
+    ),
+    network!("--exclude", "x", "invalid first address"),
     bad(&["ip", "reserve", "br0", "10.0.0.300"], 2, "10.0.0.300", ""),
     bad(
         &["ip", "release", "br0", "10.0.0.5"],

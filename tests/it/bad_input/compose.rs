@@ -75,19 +75,19 @@ const ROWS: &[Row] = &[
     (
         &["--bridge-address=10.0.0.1/24", "net"],
         2,
-        "options of a bridge",
+        "options for a bridge",
         "option `bridge`",
     ),
     (
         &["--bridge=br0", "--datapath=netdev", "net"],
         2,
-        "is for an Open vSwitch bridge",
+        "applies only to an Open vSwitch bridge",
         "ovs:NAME",
     ),
     (
         &["--bridge=br0", "--bridge-port=nic9", "net"],
         4,
-        "there is no link `nic9`",
+        "no such link on this host: nic9",
         "ip link",
     ),
     (
@@ -99,7 +99,7 @@ const ROWS: &[Row] = &[
     (
         &["--bridge=lan9", "--bridge-address=10.0.0.1/24", "net"],
         3,
-        "was there before and has no address 10.0.0.1/24",
+        "already existed, and has no address 10.0.0.1/24",
         "ip address add",
     ),
     (
@@ -117,7 +117,7 @@ const ROWS: &[Row] = &[
     (
         &["--subnet=10.0.0.0/24", "net"],
         2,
-        "options of a network",
+        "options for a network",
         "option `network`",
     ),
     (
@@ -141,7 +141,7 @@ const ROWS: &[Row] = &[
             "net",
         ],
         2,
-        "is in no subnet",
+        "is outside the subnets",
         "subnet",
     ),
     (
@@ -158,7 +158,7 @@ const ROWS: &[Row] = &[
             "net",
         ],
         2,
-        "is in no subnet of network `x`",
+        "is outside the subnets of network `x`",
         "subnet",
     ),
     (
@@ -223,7 +223,7 @@ const ROWS: &[Row] = &[
     (
         &["--remote=192.0.2.2", "net"],
         2,
-        "options of a tunnel",
+        "options for a tunnel",
         "option `tunnel`",
     ),
     (&["--tunnel=t1", "net"], 2, "needs --remote", "other host's"),
@@ -393,9 +393,11 @@ fn a_record_that_cannot_be_read_is_reported() {
     });
     host.netpipe("compose --project-name=a down net")
         .status(1)
-        .stdout_has("is not netpipe's");
+        .stdout_has("is not a netpipe record");
     host.netpipe("compose list").status(0).stdout_has("br-b");
-    host.netpipe("gc").status(1).stderr_has("is not netpipe's");
+    host.netpipe("gc")
+        .status(1)
+        .stderr_has("is not a netpipe record");
     host.netpipe("compose --project-name=b down net").status(0);
     host.try_sh("ip link show br-b").status(1);
 }

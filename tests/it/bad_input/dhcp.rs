@@ -16,7 +16,11 @@ pub const CASES: &[BadInputCase<'_>] = &[
     to!(["dhcp@10.0.0.1"], "is not an IP address", ""),
     to!(["dhcp", "dhcp"], "`dhcp` is given twice", ""),
     to!(["dhcp6", "slaac", "dhcp6"], "`dhcp6` is given twice", ""),
-    to!(["dhcp", "none"], "`none` excludes other addresses", ""),
+    to!(
+        ["dhcp", "none"],
+        "`none` cannot be combined with other addresses",
+        ""
+    ),
     to!(
         ["dhcp", "--dhcp-timeout", "0"],
         "`0` is not a time to wait",
@@ -52,7 +56,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "octets of two hex digits",
         "01:02"
     ),
-    to!(["dhcp", "--dhcp-client-id", "a b"], "ASCII only", "01:02"),
+    to!(["dhcp", "--dhcp-client-id", "a b"], "only ASCII", "01:02"),
     to!(
         ["10.0.0.5/24", "--dhcp-hostname", "web"],
         "--dhcp options need",
@@ -60,13 +64,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
     ),
     to!(
         ["10.0.0.5/24", "--hold"],
-        "--hold needs an address with a lease",
+        "--hold requires an address with a lease",
         "specify `dhcp`"
     ),
     to!(["dhcp", "--hold=there"], "there", ""),
     to!(
         ["dhcp", "--gateway", "fd00::1"],
-        "in no subnet of this link",
+        "outside the subnets of this link",
         "specify an address of its subnet"
     ),
     to!(
@@ -77,7 +81,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     to!(
         ["slaac", "--sysctl", "net.ipv6.conf.eth1.accept_ra=0"],
         "`slaac` sets `net/ipv6/conf/eth1/accept_ra` itself",
-        "leave one of them out"
+        "use only one of them"
     ),
     bad(
         &["dhcp", "hold", "netns:blue"],

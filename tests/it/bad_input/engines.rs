@@ -158,8 +158,8 @@ fn an_engine_that_hangs_is_given_up_in_time() {
     attach(&host, |call| call.env("NETPIPE_ENGINE", &url))
         .status(1)
         .stderr_has("waiting for the container engine at ")
-        .stderr_has("did not answer")
-        .stderr_has("hint: see whether it runs");
+        .stderr_has("did not respond")
+        .stderr_has("hint: is Docker running?");
     assert!(start.elapsed() < Duration::from_secs(12));
 }
 
@@ -218,8 +218,8 @@ fn an_engine_that_takes_no_connection_is_given_up_in_time() {
     let start = Instant::now();
     attach(&host, |call| call.env("NETPIPE_ENGINE", &url))
         .status(1)
-        .stderr_has("did not answer")
-        .stderr_has("hint: see whether it runs");
+        .stderr_has("did not respond")
+        .stderr_has("hint: is Docker running?");
     assert!(start.elapsed() < Duration::from_secs(12));
     let start = Instant::now();
     host.command("doctor").env("NETPIPE_ENGINE", &url).run();
@@ -286,6 +286,6 @@ fn gc_asks_an_engine_that_hangs_only_once() {
         .env("NETPIPE_ENGINE", &url)
         .run()
         .status(1);
-    assert_eq!(run.err.matches("did not answer").count(), 1, "{}", run.err);
+    assert_eq!(run.err.matches("did not respond").count(), 1, "{}", run.err);
     assert!(start.elapsed() < Duration::from_secs(12));
 }

@@ -25,13 +25,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
         ["none"],
         2,
         "`lan9` is a bridge, not a network interface",
-        "plug the target into it: `bridge:lan9`"
+        "attach the target to the bridge: `bridge:lan9`"
     ),
     attach!(
         "phys:nic7",
         ["none"],
         4,
-        "there is no link `nic7` on this host",
+        "no such link on this host: nic7",
         "see `ip link`"
     ),
     attach!(
@@ -39,41 +39,41 @@ pub const CASES: &[BadInputCase<'_>] = &[
         ["none"],
         3,
         "`port0` is a port of `lan9`",
-        "take it out first: ip link set port0 nomaster"
+        "remove it from the bridge first: ip link set port0 nomaster"
     ),
     attach!(
         "phys:card0",
         ["none"],
         3,
         "`card0` carries `card0mac`, which would be cut off",
-        "delete what is on it first"
+        "delete the links on top of it first"
     ),
     attach!(
         "phys:up0",
         ["10.0.0.5/24"],
         3,
-        "the host's default route leaves by `up0`: default via 192.168.3.1",
+        "the host's default route uses `up0`: default via 192.168.3.1",
         "pass --take-default-route"
     ),
     attach!(
         "phys:nic0",
         ["none", "--vlan", "10"],
         2,
-        "--vlan is not for a network interface that moves",
+        "--vlan cannot be used with a network interface that moves",
         "phys:eth1.10"
     ),
     attach!(
         "phys:nic0",
         ["none", "--host-ifname", "x"],
         2,
-        "--host-ifname is for a bridge",
+        "--host-ifname requires a bridge",
         ""
     ),
     attach!(
         "phys:nic0",
         ["none", "-i", "lo"],
         3,
-        "the target already has `lo`",
+        "the target already has an interface `lo`",
         "--ifname"
     ),
     attach!(
@@ -122,7 +122,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "veth:netns:nobody",
         ["none"],
         4,
-        "the other end: there is no namespace at `/run/netns/nobody`",
+        "the other end: no such namespace: /run/netns/nobody",
         "netpipe netns list"
     ),
     attach!(
@@ -172,7 +172,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         ["10.0.0.1/30", "--peer-address", "10.0.0.0/30"],
         2,
         "it is the subnet's own address",
-        "pick a host address"
+        "choose a host address"
     ),
     attach!(
         "veth:netns:red",
@@ -212,7 +212,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "veth:netns:red",
         ["none", "--peer-ifname", "lo"],
         3,
-        "`lo` is in `netns:red` already",
+        "`lo` already exists in `netns:red`",
         "--peer-ifname"
     ),
     // Of a usage error and a conflict, the usage error is reported.
@@ -234,7 +234,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "veth:netns:red",
         ["none", "--host-ifname", "x"],
         2,
-        "--host-ifname is for a bridge",
+        "--host-ifname requires a bridge",
         ""
     ),
     attach!(

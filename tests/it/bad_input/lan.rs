@@ -43,7 +43,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     port!(
         ["add", "none0", "eth0"],
         4,
-        "there is no bridge `none0`",
+        "no such bridge: none0",
         "netpipe bridge add none0"
     ),
     port!(
@@ -55,7 +55,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     port!(
         ["add", "br0", "none0"],
         4,
-        "there is no link `none0`",
+        "no such link on this host: none0",
         "see `ip link`"
     ),
     port!(
@@ -69,7 +69,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     port!(
         ["add", "br0", "nic2"],
         3,
-        "`nic2` is a port of `lan9` already",
+        "`nic2` is already a port of `lan9`",
         "ip link set nic2 nomaster"
     ),
     port!(
@@ -87,7 +87,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     port!(
         ["add", "lan9", "eth0", "--take-address"],
         3,
-        "bridge `lan9` is not netpipe's",
+        "bridge `lan9` is not managed by netpipe",
         "netpipe bridge add"
     ),
     port!(
@@ -135,13 +135,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
     port!(
         ["del", "none0", "eth0"],
         4,
-        "there is no bridge `none0`",
+        "no such bridge: none0",
         "see `ip link`"
     ),
     port!(
         ["del", "br0", "none0"],
         4,
-        "there is no link `none0`",
+        "no such link on this host: none0",
         "see `ip link`"
     ),
     port!(
@@ -159,7 +159,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     port!(
         ["list", "none0"],
         4,
-        "there is no bridge `none0`",
+        "no such bridge: none0",
         "netpipe bridge list"
     ),
     port!(["list", "eth0"], 3, "`eth0` is a veth, not a bridge", ""),
@@ -298,7 +298,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     route!(
         ["10.2.0.0/24", "via", "192.168.99.1"],
         3,
-        "is in no subnet of this host's links",
+        "is outside the subnets of this host's links",
         "across routers use a tunnel"
     ),
     route!(
@@ -316,7 +316,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     route!(
         ["10.2.0.0/24", "via", "192.168.7.9", "--dev", "none0"],
         4,
-        "there is no link `none0`",
+        "no such link on this host: none0",
         "see `ip link`"
     ),
     route!(

@@ -89,7 +89,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     link!(
         "lan7",
         4,
-        "there is no link `lan7` on this host",
+        "no such link on this host: lan7",
         "to create a Linux bridge, write `bridge:lan7`"
     ),
     link!("net:nobody", 4, "nobody", "netpipe network"),
@@ -144,19 +144,19 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(
         &["bridge", "add", "lan9"],
         3,
-        "it is not netpipe's",
+        "is not managed by netpipe",
         "specify another name",
     ),
     bad(
         &["bridge", "del", "lan9"],
         3,
-        "it is not netpipe's, so it stays",
+        "it is not managed by netpipe, so it was not removed",
         "ip link del lan9",
     ),
     bad(
         &["bridge", "show", "br5"],
         4,
-        "there is no bridge `br5`",
+        "no such bridge: br5",
         "netpipe bridge list",
     ),
     bad(

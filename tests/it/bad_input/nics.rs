@@ -17,7 +17,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         ["nic0", "none", "--mode", "l2"],
         2,
         "`l2` is a mode of ipvlan, and this is a macvlan",
-        "for that one write LINK as `ipvlan:…`"
+        "to use this mode, write LINK as `ipvlan:…`"
     ),
     to!(
         ["ipvlan:nic0", "none", "--mode", "vepa"],
@@ -28,7 +28,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     to!(
         ["lan9", "none", "--mode", "bridge"],
         2,
-        "--mode is for a macvlan or ipvlan on a network interface",
+        "--mode applies only to a macvlan or ipvlan on a network interface",
         ""
     ),
     to!(
@@ -41,13 +41,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
         ["nic0", "none", "--mode", "nonsense"],
         2,
         "`nonsense` is not a mode",
-        "those of macvlan are bridge, private, vepa, passthru, source"
+        "macvlan has the modes bridge, private, vepa, passthru, source"
     ),
     to!(
         ["nic0", "none", "--mode", ""],
         2,
         "`` is not a mode",
-        "those of macvlan"
+        "macvlan has the modes"
     ),
     to!(
         ["nic0", "none", "--mode", "source"],
@@ -58,7 +58,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     to!(
         ["nic0", "none", "--source-mac", "02:00:00:00:00:01"],
         2,
-        "--source-mac is for a macvlan in mode `source`",
+        "--source-mac applies only to a macvlan in mode `source`",
         "pass --mode source as well"
     ),
     to!(
@@ -92,8 +92,8 @@ pub const CASES: &[BadInputCase<'_>] = &[
     to!(
         ["ipvlan:nic0", "none", "--mac", "02:00:00:00:00:05"],
         2,
-        "--mac is not for an ipvlan: it has the MAC of `nic0`",
-        "leave --mac out"
+        "--mac cannot be used with an ipvlan: it shares the MAC of `nic0`",
+        "omit --mac"
     ),
     to!(
         [
@@ -105,8 +105,8 @@ pub const CASES: &[BadInputCase<'_>] = &[
             "02:00:00:00:00:05"
         ],
         2,
-        "--mac is not for a macvlan in mode `passthru`",
-        "leave --mac out"
+        "--mac cannot be used with a macvlan in mode `passthru`",
+        "omit --mac"
     ),
     to!(
         ["nic0", "none", "--vlan", "0"],
@@ -147,19 +147,19 @@ pub const CASES: &[BadInputCase<'_>] = &[
     to!(
         ["lan9", "none", "--svlan", "100", "--vlan", "10"],
         2,
-        "--svlan is for a macvlan or ipvlan on a network interface",
+        "--svlan applies only to a macvlan or ipvlan on a network interface",
         ""
     ),
     to!(
         ["nic0", "none", "--trunk", "10,20"],
         2,
-        "--trunk is for bridge ports, and `nic0` is a network interface",
+        "--trunk applies only to bridge ports, and `nic0` is a network interface",
         "with --vlan"
     ),
     to!(
         ["dummy", "none", "--vlan", "10"],
         2,
-        "a dummy has no link",
+        "a dummy interface has no parent link",
         ""
     ),
     to!(
@@ -177,26 +177,26 @@ pub const CASES: &[BadInputCase<'_>] = &[
     to!(
         ["nic0", "none", "--host-ifname", "foo"],
         2,
-        "--host-ifname is for a bridge",
+        "--host-ifname requires a bridge",
         ""
     ),
     to!(
         ["lan9", "none", "--host-shim"],
         2,
-        "--host-shim is for a macvlan or ipvlan",
+        "--host-shim applies only to a macvlan or ipvlan",
         ""
     ),
     to!(
         ["nic0", "none", "--host-shim", "--mode", "private"],
         2,
         "--host-shim cannot reach a macvlan in mode `private`",
-        "for ipvlan in mode `l2`"
+        "or ipvlan in mode `l2`"
     ),
     to!(
         ["ipvlan:nic0", "none", "--host-shim", "--mode", "l3"],
         2,
         "--host-shim cannot reach a ipvlan in mode `l3`",
-        "for ipvlan in mode `l2`"
+        "or ipvlan in mode `l2`"
     ),
     to!(
         ["mac:02:00:00:00:00:77", "none"],
@@ -233,7 +233,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     to!(
         ["macvlan:none0", "none"],
         4,
-        "there is no link `none0`",
+        "no such link on this host: none0",
         "see `ip link`"
     ),
     to!(
@@ -276,7 +276,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     to!(
         ["nic3", "none"],
         3,
-        "which uses the network interface alone",
+        "which uses the network interface exclusively",
         "ip link del mv1"
     ),
     to!(

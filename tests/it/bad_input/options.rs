@@ -48,13 +48,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
     with!(
         "--metric",
         "5",
-        "--metric needs a default route",
+        "--metric requires a default route",
         "pass --gateway or --default-route"
     ),
     with!(
         "--sysctl",
         "kernel.panic=1",
-        "the key is not one below `net`",
+        "the key is not below `net`",
         SYSCTL
     ),
     with!("--sysctl", "net.ipv4.ip_forward", "there is no `=`", SYSCTL),
@@ -67,7 +67,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     with!(
         "--sysctl",
         "net/../kernel/panic=1",
-        "the key is not one",
+        "the key is not below",
         SYSCTL
     ),
     with!("--sysctl", "net.ipv4.x=1\n2", "control characters", SYSCTL),
@@ -81,7 +81,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
             "net.ipv4.nonsense=1",
         ],
         4,
-        "the kernel has no setting `net/ipv4/nonsense`",
+        "no such sysctl: net/ipv4/nonsense",
         "see /proc/sys/net",
     ),
     bad(
@@ -114,7 +114,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(
         &["man", "nosuch"],
         2,
-        "no subcommand `nosuch`",
+        "no such subcommand: nosuch",
         "netpipe --help",
     ),
     bad(
@@ -126,13 +126,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(
         &["bridge", "add", "br1", "--port", "none0"],
         4,
-        "there is no link `none0` on this host",
+        "no such link on this host: none0",
         "see `ip link`",
     ),
     bad(
         &["attach", "--reserved", "netns:blue", "br0", "auto"],
         2,
-        "--reserved needs a fixed address",
+        "--reserved requires a fixed address",
         "specify the reserved address",
     ),
     bad(
@@ -145,8 +145,8 @@ pub const CASES: &[BadInputCase<'_>] = &[
             "10.0.0.9/24",
         ],
         2,
-        "--reserved and --no-register exclude each other",
-        "leave one of them out",
+        "--reserved and --no-register cannot be used together",
+        "use only one of them",
     ),
     bad(
         &["ip", "reserve", "br0", "10.0.0.5", "--note", "a\nb"],

@@ -33,13 +33,16 @@ macro_rules! with {
 const VLAN: &str = "a VLAN is a number from 1 to 4094";
 
 pub const CASES: &[BadInputCase<'_>] = &[
-    address!("tcp:10.0.0.1:6640", "it is not this host's own"),
-    address!("tcp:127.0.0.1:0", "it is not this host's own"),
+    address!("tcp:10.0.0.1:6640", "it is not a loopback address"),
+    address!("tcp:127.0.0.1:0", "it is not a loopback address"),
     address!("tcp:localhost", "`tcp:` needs an IP address"),
-    address!("ssl:127.0.0.1:6640", "netpipe speaks no TLS to it"),
-    address!("punix:/run/db.sock", "one that a server listens at"),
+    address!(
+        "ssl:127.0.0.1:6640",
+        "netpipe does not support TLS for OVSDB"
+    ),
+    address!("punix:/run/db.sock", "it is a listening address"),
     address!("unix:db.sock", "the path is not absolute"),
-    address!("http://127.0.0.1", "no such method"),
+    address!("http://127.0.0.1", "unknown connection method"),
     address!("", "the path is not absolute"),
     with!("--vlan", "0", "0 means no VLAN", VLAN),
     with!("--vlan", "4095", "4095 is reserved", VLAN),
@@ -76,13 +79,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
         &["attach", "netns:blue", "ovs:lan9", "none"],
         3,
         "`lan9` is a bridge, not an Open vSwitch bridge",
-        "name one, or a new name",
+        "specify an Open vSwitch bridge, or a new name",
     ),
     bad(
         &["attach", "netns:blue", "ovs:nic0", "none"],
         3,
         "`nic0` is a veth, not an Open vSwitch bridge",
-        "name one, or a new name",
+        "specify an Open vSwitch bridge, or a new name",
     ),
     bad(
         &["attach", "netns:blue", "bridge:theirs", "none"],
@@ -111,7 +114,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(
         &["bridge", "add", "br1", "--datapath", "netdev"],
         2,
-        "`datapath` is for an Open vSwitch bridge",
+        "`datapath` applies only to an Open vSwitch bridge",
         "`ovs:NAME`",
     ),
     bad(
@@ -123,31 +126,31 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(
         &["bridge", "add", "theirs", "--ovs"],
         3,
-        "there is an Open vSwitch bridge `theirs`, and it is not netpipe's",
+        "Open vSwitch bridge `theirs` already exists, and is not managed by netpipe",
         "attach to it as it is",
     ),
     bad(
         &["bridge", "del", "theirs"],
         3,
-        "it is not netpipe's, so it stays",
+        "it is not managed by netpipe, so it was not removed",
         "ovs-vsctl del-br theirs",
     ),
     bad(
         &["bridge", "add", "ovs1", "--port", "taken0"],
         3,
-        "`taken0` is a port of the Open vSwitch bridge `theirs` already",
+        "`taken0` is already a port of the Open vSwitch bridge `theirs`",
         "ovs-vsctl del-port taken0",
     ),
     bad(
         &["bridge", "add", "ovs1", "--port", "none0"],
         4,
-        "there is no link `none0` on this host",
+        "no such link on this host: none0",
         "see `ip link`",
     ),
     bad(
         &["bridge", "add", "ovs1", "--port", "inlan0"],
         3,
-        "`inlan0` is a port of another device already",
+        "`inlan0` is already a port of another device",
         "ip link set inlan0 nomaster",
     ),
     bad(
@@ -160,7 +163,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
             "gone0",
         ],
         3,
-        "`gone0` is a port of the Open vSwitch bridge `theirs` already",
+        "`gone0` is already a port of the Open vSwitch bridge `theirs`",
         "ovs-vsctl del-port gone0",
     ),
 ];
@@ -264,8 +267,8 @@ fn older(stream: UnixStream) {
     );
 }
 
-const ELSEWHERE: &str = "give the socket of ovsdb-server with --ovs-db unix:/PATH";
-const HANGS: &str = "see if ovsdb-server hangs";
+const ELSEWHERE: &str = "pass the socket of ovsdb-server with --ovs-db unix:/PATH";
+const HANGS: &str = "check whether ovsdb-server hangs";
 /// What netpipe waits for a database that is silent.
 const SOON: Duration = Duration::from_secs(5);
 const LATE: Duration = Duration::from_secs(9);
@@ -275,7 +278,7 @@ type Row = (&'static str, Act, &'static str, &'static str, Duration);
 
 const SOCKETS: &[Row] = &[
     ("garbage", garbage, "does not speak OVSDB", ELSEWHERE, SOON),
-    ("hangs", hangs, "does not answer", HANGS, LATE),
+    ("hangs", hangs, "does not respond", HANGS, LATE),
     (
         "closes",
         closes,
@@ -290,8 +293,8 @@ const SOCKETS: &[Row] = &[
         ELSEWHERE,
         SOON,
     ),
-    ("trickles", trickles, "does not answer", HANGS, LATE),
-    ("chatters", chatters, "does not answer", HANGS, LATE),
+    ("trickles", trickles, "does not respond", HANGS, LATE),
+    ("chatters", chatters, "does not respond", HANGS, LATE),
     ("nests", nests, "does not speak OVSDB", ELSEWHERE, SOON),
     (
         "another",
@@ -384,7 +387,7 @@ fn a_socket_of_somebody_elses_needs_their_permission() {
         .run()
         .status(1)
         .stderr_has("Permission denied")
-        .stderr_has("hint: run as root, whose socket it is");
+        .stderr_has("hint: run as root: the socket belongs to root");
 }
 
 #[test]

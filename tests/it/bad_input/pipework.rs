@@ -19,7 +19,7 @@ const ROWS: &[BadInputCase<'_>] = &[
     line!(["br1", "netns:blue", ""], "no ADDRESS is given", FORMS),
     line!(
         ["--direct-phys"],
-        "--direct-phys needs a network interface",
+        "--direct-phys requires a network interface",
         FORMS
     ),
     line!(["br1", "-i"], "-i needs a value", FORMS),
@@ -30,7 +30,7 @@ const ROWS: &[BadInputCase<'_>] = &[
     ),
     line!(
         ["br1", "--mtu", "netns:blue", "0/0"],
-        "there is no option `--mtu`",
+        "unknown option `--mtu`",
         FORMS
     ),
     line!(
@@ -45,7 +45,7 @@ const ROWS: &[BadInputCase<'_>] = &[
     ),
     line!(
         ["br1", "-l", "nic0", "netns:blue", "0/0"],
-        "`nic0` is on the host already",
+        "`nic0` already exists on the host",
         "-i specifies another interface"
     ),
     line!(
@@ -56,12 +56,12 @@ const ROWS: &[BadInputCase<'_>] = &[
     line!(
         ["br1", "-a", "6", "netns:blue", "10.0.0.5/24"],
         "is IPv4, and -a 6 is given",
-        "leave -a out"
+        "omit -a"
     ),
     line!(
         ["br1", "-a", "inet", "netns:blue", "fd00::5/64"],
         "is IPv6, and -a 4 is given",
-        "leave -a out"
+        "omit -a"
     ),
     line!(
         ["br1", "netns:blue", "10.0.0.5"],
@@ -81,7 +81,7 @@ const ROWS: &[BadInputCase<'_>] = &[
     line!(
         ["br1", "netns:blue", "10.0.0.0/24"],
         "it is the subnet's own address",
-        "pick a host address"
+        "choose a host address"
     ),
     line!(
         ["br1", "netns:blue", "10.0.0.5/24@gw"],
@@ -95,7 +95,7 @@ const ROWS: &[BadInputCase<'_>] = &[
     ),
     line!(
         ["br1", "netns:blue", "10.0.0.5/24@fd00::1"],
-        "is not of the family",
+        "has a different address family",
         "each family"
     ),
     line!(
@@ -147,7 +147,7 @@ const ROWS: &[BadInputCase<'_>] = &[
     line!(["br1", "netns:blue", "0/0", "@ten"], "`ten`", ""),
     line!(
         ["nope", "netns:blue", "0/0"],
-        "there is no link `nope` on this host",
+        "no such link on this host: nope",
         "is called `br"
     ),
     line!(
@@ -178,7 +178,7 @@ const ROWS: &[BadInputCase<'_>] = &[
     ),
     line!(
         ["br1", "cgroup:no-such-group", "0/0"],
-        "there is no control group `no-such-group`",
+        "no such control group: no-such-group",
         "cgroup"
     ),
     line!(

@@ -105,7 +105,7 @@ const ROWS: &[BadInputCase<'_>] = &[
     ),
     with!(
         ["--dry-run"],
-        "--dry-run needs a change to show",
+        "--dry-run requires a change to show",
         "such as --rate 10mbit"
     ),
     bad(
@@ -129,19 +129,19 @@ const ROWS: &[BadInputCase<'_>] = &[
     bad(
         &["shape", "netns:blue", "eth7", "--rate", "1mbit"],
         4,
-        "nothing of netpipe's is attached to `netns:blue` as `eth7`",
+        "`netns:blue` has no netpipe attachment `eth7`",
         "netpipe tc netns:blue qdisc add dev eth7",
     ),
     bad(
         &["shape", "netns:blue", "lo", "--clear"],
         4,
-        "nothing of netpipe's is attached to `netns:blue` as `lo`",
+        "`netns:blue` has no netpipe attachment `lo`",
         "`netpipe list` shows all attachments",
     ),
     bad(
         &["shape", "netns:none", "eth1"],
         4,
-        "nothing of netpipe's is attached to `netns:none`",
+        "`netns:none` has no netpipe attachment",
         "",
     ),
 ];
@@ -149,7 +149,7 @@ const ROWS: &[BadInputCase<'_>] = &[
 const OF_A_LINK: &[BadInputCase<'_>] = &[
     with!(
         ["--rate", "1mbit", "--burst", "1500"],
-        "a burst of 1500b holds no packet of the link's MTU, 1500",
+        "a burst of 1500b is smaller than the link's MTU, 1500",
         "specify at least 1522b"
     ),
     with!(

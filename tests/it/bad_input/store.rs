@@ -93,11 +93,11 @@ fn a_record_of_a_newer_version() {
         host.netpipe(line)
             .status(1)
             .stdout("")
-            .stderr_has(&format!("the record `{RECORD}` is of version 2"))
-            .stderr_has("hint: this netpipe knows up to version 1: upgrade it");
+            .stderr_has(&format!("the record `{RECORD}` has version 2"))
+            .stderr_has("hint: this netpipe supports up to version 1: upgrade it");
         before.assert_same(&host.snapshot());
     }
-    let says = format!("the record `{RECORD}` is of version 2; this netpipe knows up to");
+    let says = format!("the record `{RECORD}` has version 2; this netpipe supports up to");
     host.netpipe("list").status(0).stderr_has(&says);
     host.netpipe("check").status(1).stdout_has(&says);
     host.netpipe("show netns:blue").status(1).stderr_has(RECORD);
@@ -119,7 +119,7 @@ fn the_others_are_served_beside_a_record_that_is_none() {
     }
     put(&host, RECORD, "garbage");
     let before = host.snapshot();
-    let says = format!("the record `{RECORD}` is not netpipe's");
+    let says = format!("the record `{RECORD}` is not a netpipe record");
     for line in ["list", "list netns:blue", "show netns:blue"] {
         host.netpipe(line)
             .status(0)
@@ -171,7 +171,7 @@ fn an_address_that_is_no_record_keeps_gc_from_no_other() {
     host.netpipe("gc --force")
         .status(1)
         .stdout_has("address 10.0.0.5 of br0: freed")
-        .stderr_has("10.0.0.1` is not netpipe's");
+        .stderr_has("10.0.0.1` is not a netpipe record");
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn a_record_under_another_ones_key_is_not_taken_for_it() {
     host.netpipe("list")
         .status(0)
         .stdout_has("netns:red")
-        .stderr_has("is of another attachment, `h1/netns:red/eth1`");
+        .stderr_has("belongs to another attachment, `h1/netns:red/eth1`");
     host.netpipe("gc").status(1).stdout("");
     host.netpipe("check netns:red").status(0);
 }
@@ -204,8 +204,8 @@ fn a_record_that_is_none() {
         let before = host.snapshot();
         host.netpipe("attach netns:blue br0 10.0.0.5/24")
             .status(1)
-            .stderr_has(&format!("the record `{RECORD}` is not netpipe's"))
-            .stderr_has("hint: something else wrote it");
+            .stderr_has(&format!("the record `{RECORD}` is not a netpipe record"))
+            .stderr_has("hint: another program wrote it");
         before.assert_same(&host.snapshot());
     }
 }

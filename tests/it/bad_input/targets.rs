@@ -6,7 +6,7 @@ use super::{BadInputCase, assert_all_rejected, assert_each_rejected, bad, new_te
 use crate::support::TestCommand;
 
 const NO_NAMESPACE: &str = "is not a network namespace";
-const GIVE: &str = "give a file such as /run/netns/NAME or /proc/PID/ns/net";
+const GIVE: &str = "specify a file such as /run/netns/NAME or /proc/PID/ns/net";
 
 #[test]
 fn files_of_other_kinds_are_no_namespaces() {
@@ -42,25 +42,25 @@ fn what_is_not_there_is_not_found() {
             bad(
                 &["attach", "netns:none", "br0", "none"],
                 4,
-                "there is no namespace at `/run/netns/none`",
+                "no such namespace: /run/netns/none",
                 "netns list",
             ),
             bad(
                 &["attach", "pid:4194304", "br0", "none"],
                 4,
-                "there is no process 4194304",
-                "see `ps`",
+                "no such process: 4194304",
+                "`ps` lists",
             ),
             bad(
                 &["attach", &path, "br0", "none"],
                 4,
-                "there is no namespace at",
+                "no such namespace: ",
                 "",
             ),
             bad(
                 &["attach", "/dev/null/x", "br0", "none"],
                 4,
-                "there is no namespace at `/dev/null/x`",
+                "no such namespace: /dev/null/x",
                 "",
             ),
         ],

@@ -41,25 +41,25 @@ fn networks_are_refused() {
         ("network add x --tenant emca --subnet 2001:db8::/48", 3, "2001:db8::1/64 on `nic0`", other),
         ("network add x --bridge br2 --nat --subnet 192.0.2.0/24", 3, "a network of the host", other),
         ("network add x --bridge br2 --nat --subnet 10.3.0.0/16", 3, "`lan`, which has NAT too", other),
-        ("network add x --tenant emca --subnet 169.254.0.0/24", 2, "kept for links", other),
+        ("network add x --tenant emca --subnet 169.254.0.0/24", 2, "reserved for links", other),
         ("network add x --tenant emca --subnet 10.9.0.0/31", 2, "no room", "larger"),
-        ("network add x --tenant emca --subnet fd00::/64 --gateway fe80::1", 2, "in no subnet", "--gateway"),
+        ("network add x --tenant emca --subnet fd00::/64 --gateway fe80::1", 2, "outside the subnets", "--gateway"),
         ("network add x --tenant a/b", 2, "not a tenant's name", "letters"),
         ("network add x --tenant .", 2, "not a tenant's name", "letters"),
-        ("network add x --tenant emca --nat --bridge br2", 2, "--nat is for a network without", "leave it out"),
-        ("network add x --internal --subnet 10.9.0.0/24", 2, "--internal is for", "--tenant"),
-        ("network add x --ipv6 --subnet 10.9.0.0/24", 2, "--ipv6 is for", "--subnet"),
-        ("network add x --nat", 2, "--nat needs a bridge", "--bridge"),
-        ("network add x --nat --bridge br2 --vlan auto", 2, "without a VLAN", "--tenant"),
+        ("network add x --tenant emca --nat --bridge br2", 2, "--nat applies only to a network without", "omit it"),
+        ("network add x --internal --subnet 10.9.0.0/24", 2, "--internal applies only to", "--tenant"),
+        ("network add x --ipv6 --subnet 10.9.0.0/24", 2, "--ipv6 applies only to", "--subnet"),
+        ("network add x --nat", 2, "--nat requires --bridge", "--bridge"),
+        ("network add x --nat --bridge br2 --vlan auto", 2, "without --vlan", "--tenant"),
         ("network add x --nat --bridge nic0", 3, "not a bridge", ""),
-        ("network add x --tenant emca --bridge br2", 2, "needs a VLAN", "--vlan auto"),
+        ("network add x --tenant emca --bridge br2", 2, "requires a VLAN", "--vlan auto"),
         ("network add x --tenant emca --vlan auto", 2, "a VLAN needs a bridge", "--bridge"),
         ("network add x --tenant emca --bridge br2 --vlan 1", 3, "the host itself is in VLAN 1", "--vlan"),
         ("network add x --tenant emca --bridge br1 --vlan 7", 3, "network `plain` is in VLAN 7", "--vlan"),
         ("network add shop --tenant emca", 3, "belongs to tenant `acme`", "another name"),
         ("network del shop", 3, "still has 1 registered", "ip list shop"),
         ("tenant del acme", 3, "`shop` still has 1 registered", "ip list shop"),
-        ("tenant show acne", 4, "no tenant `acne`", "`acme`"),
+        ("tenant show acne", 4, "no such tenant: acne", "`acme`"),
         ("bridge del br0", 3, "the gateway of network `lan`", "network del lan"),
     ]);
 }
@@ -79,8 +79,8 @@ fn attachments_are_refused() {
         ("attach netns:blue net:shop -p [::1]:1:1", 2, "no port can be published at ::1", "127.0.0.1"),
         ("attach netns:blue net:shop -p [::]:1:1", 2, "no fixed address of that family", ""),
         ("attach netns:blue net:shop -p 192.0.2.7:1:1", 2, "not an address of this host", "ip address"),
-        ("attach netns:blue net:lan -p 192.0.2.1:8080:1", 3, "8080/tcp is taken by `netns:web`", "detach netns:web eth1"),
-        ("attach netns:blue net:shop -p 5003:1/udp", 3, "5003/udp is taken by `netns:web`", "another port"),
+        ("attach netns:blue net:lan -p 192.0.2.1:8080:1", 3, "8080/tcp is already in use by `netns:web`", "detach netns:web eth1"),
+        ("attach netns:blue net:shop -p 5003:1/udp", 3, "5003/udp is already in use by `netns:web`", "another port"),
         ("attach netns:blue net:vault -p 1:1", 2, "the network is internal", "outbound access"),
         ("attach netns:blue lan9 10.9.0.5/24 -p 1:1", 2, "not the gateway of this link", "--nat"),
         ("attach netns:blue net:shop --alias a..b", 2, "not a DNS name", "letters"),
@@ -92,8 +92,8 @@ fn attachments_are_refused() {
         ("attach netns:blue net:shop 10.1.0.5/24@10.1.0.9", 2, "not the gateway", chosen),
         ("attach netns:blue net:shop none", 2, "needs one of its addresses", chosen),
         ("attach netns:blue net:shop dhcp", 2, "needs broadcasts", "fixed"),
-        ("attach netns:blue net:shop 10.1.0.5/24 --no-register", 2, "needs its network", "--no-register"),
-        ("attach netns:blue net:shop --vlan 5", 2, "no VLAN", "--vlan"),
+        ("attach netns:blue net:shop 10.1.0.5/24 --no-register", 2, "requires a network", "--no-register"),
+        ("attach netns:blue net:shop --vlan 5", 2, "or a VLAN", "--vlan"),
         ("attach netns:blue routed:npr1 10.1.0.5/24", 2, "needs a routed network", "net:NAME"),
         ("attach netns:blue lan9 auto --network shop", 3, "gateway is not on this link", "net:shop"),
         ("attach netns:web net:shop -i eth1 -p 9:9", 3, "does not publish 9:9/tcp", "--exact"),
@@ -115,7 +115,7 @@ fn a_port_of_a_socket_is_refused_with_its_process() {
         let run = host
             .netpipe(["attach", "netns:blue", "net:shop", "-p", port])
             .status(3);
-        let run = run.stderr_has(&format!("port {says} is taken by process"));
+        let run = run.stderr_has(&format!("port {says} is already in use by process"));
         run.stderr_has(&format!("pid {}", std::process::id()));
     }
     before.assert_same(&host.snapshot());

@@ -56,8 +56,8 @@ pub const CASES: &[BadInputCase<'_>] = &[
         LIST
     ),
     with!("--trunk", "10-5", "`10-5` is not ascending", LIST),
-    with!("--trunk", "10,10", "10 is in it twice", LIST),
-    with!("--trunk", "10-20,15", "15 is in it twice", LIST),
+    with!("--trunk", "10,10", "10 is listed twice", LIST),
+    with!("--trunk", "10-20,15", "15 is listed twice", LIST),
     with!("--trunk", "10,", "`` is not a VLAN: it is empty", VLAN),
     with!("--trunk", "10,,20", "`` is not a VLAN: it is empty", VLAN),
     with!("--trunk", "10,native=0", "`0` is not a VLAN", VLAN),
@@ -94,26 +94,26 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(
         &["attach", "netns:blue", "br0", "none", "--vlan-filtering"],
         2,
-        "--vlan-filtering needs a port with VLANs",
+        "--vlan-filtering requires a port with VLANs",
         "pass --vlan or --trunk as well",
     ),
     bad(
         &["attach", "netns:blue", "lan9", "none", "--vlan", "10"],
         3,
-        "`lan9` has VLAN filtering off, and it is not netpipe's",
+        "`lan9` has VLAN filtering off, and it is not managed by netpipe",
         "pass --vlan-filtering to turn it on",
     ),
     list!("0", "`0` is not a VLAN", VLAN),
     list!("-5", "`-5` is not a VLAN", VLAN),
     list!("5-", "`` is not a VLAN", VLAN),
     list!("20-10", "`20-10` is not ascending", LIST),
-    list!("10,9-11", "10 is in it twice", LIST),
+    list!("10,9-11", "10 is listed twice", LIST),
     list!("10,native=5", "`native=5` is not a VLAN", VLAN),
     bad(&["vlan", "add", "br0", "nic0"], 2, "required arguments", ""),
     bad(
         &["vlan", "add", "br0", "nic0", "10"],
         4,
-        "there is no bridge `br0`",
+        "no such bridge: br0",
         "see `netpipe bridge list`",
     ),
     bad(
@@ -125,7 +125,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(
         &["vlan", "add", "lan9", "nic0", "10"],
         3,
-        "`lan9` has VLAN filtering off, and it is not netpipe's",
+        "`lan9` has VLAN filtering off, and it is not managed by netpipe",
         "ip link set lan9 type bridge vlan_filtering 1",
     ),
     bad(
@@ -137,7 +137,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(
         &["vlan", "del", "lan8", "none0", "10"],
         4,
-        "there is no link `none0` on this host",
+        "no such link on this host: none0",
         "netpipe bridge show lan8",
     ),
     bad(
@@ -149,7 +149,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(
         &["vlan", "list", "br7"],
         4,
-        "there is no bridge `br7`",
+        "no such bridge: br7",
         "see `netpipe bridge list`",
     ),
     bad(

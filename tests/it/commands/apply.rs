@@ -267,7 +267,7 @@ fn each_target_gets_all_or_nothing() {
         .status(1)
         .stdout_has("attached: netns:red eth1")
         .stdout_has("attached: netns:green eth1")
-        .stderr_has("`held` is on the host already")
+        .stderr_has("`held` already exists on the host")
         .stderr_has("3 of 6 changes were not applied");
     assert_eq!(run.out.matches("failed: attachment").count(), 2, "{run:?}");
     assert_eq!(

@@ -188,7 +188,7 @@ attachments:
             let is_it = |error: &str| error.contains(place) && error.contains(cause);
             assert!(told.split("error: ").any(is_it), "{place}: {told}");
         }
-        assert!(told.contains("has 9 mistakes"), "{told}");
+        assert!(told.contains("has 9 errors"), "{told}");
     }
     before.assert_same(&snapshot(&host));
 }

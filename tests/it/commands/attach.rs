@@ -62,7 +62,7 @@ fn two_containers_reach_each_other() {
         (&red, "10.0.0.5"),
         (&red, "fd00::5"),
     ] {
-        assert!(from.eventually_reaches(to), "{to} does not answer");
+        assert!(from.eventually_reaches(to), "{to} does not respond");
     }
 }
 

@@ -57,7 +57,7 @@ fn the_store_gets_back_what_the_host_has() {
         beside_state(&host, damage);
         host.netpipe("check")
             .status(1)
-            .stdout_has("the store lacks changes of this host");
+            .stdout_has("the store is missing changes of this host");
         host.netpipe(next).status(0);
         before.assert_same(&host.snapshot());
         host.netpipe("check").status(0).stderr("");
@@ -66,7 +66,7 @@ fn the_store_gets_back_what_the_host_has() {
     host.netpipe("attach netns:new net:lab auto")
         .status(0)
         .stdout_has("10.0.0.3/24")
-        .stderr_has("has got them back");
+        .stderr_has("which are now restored");
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn links_without_a_record_stay_and_are_adopted() {
             .stderr_has("tunnel vx10 has no record, and stays");
         host.netpipe("check netns:web")
             .status(1)
-            .stdout("netns:web eth1: drift\n  the link has netpipe's mark, but no record\n");
+            .stdout("netns:web eth1: drift\n  the link has netpipe's alias, but no record\n");
         all(&host, &["check --repair", "check"]);
         kernel.assert_same(&host.kernel_snapshot());
         assert!(!is_remembered || host.dump_store() == store);

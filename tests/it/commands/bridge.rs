@@ -101,10 +101,10 @@ fn one_that_is_not_netpipes_stays() {
     let before = host.snapshot();
     host.netpipe("bridge del br0")
         .status(3)
-        .stderr_has("it is not netpipe's, so it stays");
+        .stderr_has("it is not managed by netpipe, so it was not removed");
     host.netpipe("bridge add br0")
         .status(3)
-        .stderr_has("there is a bridge `br0`, and it is not netpipe's");
+        .stderr_has("bridge `br0` already exists, and is not managed by netpipe");
     before.assert_same(&host.snapshot());
     host.netpipe("bridge list --json")
         .status(0)
@@ -119,11 +119,11 @@ fn ports_must_be_there_and_free() {
     let before = host.snapshot();
     host.netpipe("bridge add lan0 --port none0")
         .status(4)
-        .stderr_has("there is no link `none0` on this host");
+        .stderr_has("no such link on this host: none0");
     host.netpipe("bridge add lan0 --port port0")
         .status(3)
-        .stderr_has("`port0` is a port of another device already")
-        .stderr_has("hint: take it out first: ip link set port0 nomaster");
+        .stderr_has("`port0` is already a port of another device")
+        .stderr_has("hint: remove it from the bridge first: ip link set port0 nomaster");
     before.assert_same(&host.snapshot());
 }
 

@@ -83,9 +83,12 @@ fn what_differs_is_told_and_mended() {
         ),
         (
             "ip link set lan0 type bridge stp_state 0",
-            "`lan0` runs no spanning tree",
+            "`lan0` has STP off",
         ),
-        ("ip link set port0 nomaster", "`port0` is no port of `lan0`"),
+        (
+            "ip link set port0 nomaster",
+            "`port0` is not a port of `lan0`",
+        ),
         ("ip link set lan0 mtu 1300", "its MTU is 1300, not 1400"),
     ] {
         host.sh(damage);
@@ -148,10 +151,10 @@ fn one_that_is_gone_can_be_forgotten() {
     host.sh("ip link del lan0 && ip link add lan0 address 02:00:00:00:00:01 type bridge");
     host.netpipe("check --repair")
         .status(1)
-        .stdout_has("there is a bridge `lan0`, and it is not netpipe's");
+        .stdout_has("bridge `lan0` already exists, and is not managed by netpipe");
     host.netpipe("bridge del lan0")
         .status(0)
-        .stderr_has("is not netpipe's: it stays");
+        .stderr_has("is not managed by netpipe, so it was not removed");
     host.sh("ip link show lan0");
     assert_eq!(host.dump_store(), []);
 }

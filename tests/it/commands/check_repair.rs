@@ -161,7 +161,7 @@ fn a_target_that_is_gone_cannot_be_repaired() {
     host.remove_container(blue);
     host.netpipe("check")
         .status(1)
-        .stdout_has("the target is not there")
+        .stdout_has("the target does not exist")
         .stderr_has("hint: `netpipe gc` removes the records of targets that no longer exist");
     host.netpipe("check --repair")
         .status(1)

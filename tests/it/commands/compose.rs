@@ -376,7 +376,7 @@ fn a_failure_leaves_an_automatic_bridge_to_its_attachments() {
     // One that it has made permanent before it failed stays while it is in use.
     host.netpipe(format!("{up} --network=lab --subnet=10.8.0.0/24 net"))
         .status(3)
-        .stderr_has("not all was taken back");
+        .stderr_has("the rollback was incomplete");
     host.netpipe("detach netns:blue").status(0);
     host.netpipe("gc").status(0);
     host.try_sh("ip link").stdout_lacks("br0");

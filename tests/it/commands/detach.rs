@@ -73,7 +73,7 @@ fn a_second_target_is_no_interface() {
     for line in ["detach netns:blue red", "detach netns:blue red --dry-run"] {
         host.netpipe(line)
             .status(4)
-            .stderr_has("netpipe attached no interface `red` to it")
+            .stderr_has("it has no attached interface `red`")
             .stderr_has("netpipe detach netns:blue; netpipe detach netns:red");
     }
     before.assert_same(&host.snapshot());

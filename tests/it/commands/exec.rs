@@ -30,7 +30,7 @@ fn what_cannot_be_run_has_the_shells_status() {
     exec(&host, &["no-such-program"])
         .status(127)
         .stdout("")
-        .stderr_has("error: there is no program `no-such-program`\nhint: ");
+        .stderr_has("error: no such program: no-such-program\nhint: ");
     let file = host.directory().join("plain");
     std::fs::write(&file, "").unwrap();
     exec(&host, &[file.to_str().unwrap()])
@@ -88,7 +88,7 @@ fn files_of_etc_netns_lie_over_those_of_etc() {
     exec(&host, &["cat", "/etc/resolv.conf"])
         .status(0)
         .stdout("inside\n")
-        .stderr_has("warning: cannot put anything over `/etc/not-in-etc`");
+        .stderr_has("warning: cannot mount over `/etc/not-in-etc`");
     assert_eq!(host.sh("cat /etc/resolv.conf"), "outside\n");
 }
 
@@ -114,7 +114,7 @@ fn the_hosts_own_namespace_and_missing_targets_are_refused() {
         .stderr_has("the host's own network namespace");
     host.netpipe("exec netns:none true")
         .status(4)
-        .stderr_has("there is no namespace at `/run/netns/none`");
+        .stderr_has("no such namespace: /run/netns/none");
     host.netpipe("exec netns:none").status(2);
 }
 

@@ -73,7 +73,7 @@ fn a_different_one_is_a_conflict_that_names_the_difference() {
         host.netpipe(format!("attach netns:blue {request} -i eth1"))
             .status(3)
             .stdout("")
-            .stderr_has("`eth1` is attached already, and ")
+            .stderr_has("`eth1` is already attached, and ")
             .stderr_has(difference)
             .stderr_has("hint: pass --exact to change it");
         before.assert_same(&host.snapshot());

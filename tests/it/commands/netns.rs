@@ -51,7 +51,7 @@ fn a_name_is_taken_once() {
     let before = inode();
     host.netpipe("netns add lab")
         .status(3)
-        .stderr_has("there is a network namespace `lab` already\nhint: ");
+        .stderr_has("network namespace `lab` already exists\nhint: ");
     assert_eq!(before, inode());
 }
 

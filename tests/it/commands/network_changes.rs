@@ -140,7 +140,7 @@ fn a_tenants_gateway_stays_unless_another_is_specified() {
     let before = host.snapshot();
     for option in ["--internal", "--layer2"] {
         host.netpipe(format!("{grow} {option}"))
-            .stderr_has("cannot follow");
+            .stderr_has("cannot be updated");
     }
     before.assert_same(&host.snapshot());
 }

@@ -39,7 +39,7 @@ fn a_different_one_of_the_same_name_is_a_conflict() {
     let before = host.snapshot();
     host.netpipe("network add acme --subnet 10.0.1.0/24")
         .status(3)
-        .stderr_has("network `acme` is registered already, and differs");
+        .stderr_has("network `acme` already exists with other settings");
     before.assert_same(&host.snapshot());
 }
 
@@ -117,7 +117,7 @@ fn an_address_outside_the_networks_subnets_is_refused() {
     let before = host.snapshot();
     host.netpipe("ip reserve acme 10.0.1.9")
         .status(2)
-        .stderr_has("10.0.1.9 is in no subnet of network `acme`");
+        .stderr_has("10.0.1.9 is outside the subnets of network `acme`");
     before.assert_same(&host.snapshot());
 }
 
@@ -186,5 +186,5 @@ fn a_network_may_be_a_vlan_of_a_bridge() {
     host.netpipe("attach netns:blue net:acme auto --vlan 20")
         .status(2)
         .stderr_has("the network is in VLAN 10, not in `20`")
-        .stderr_has("hint: leave --vlan and --trunk out");
+        .stderr_has("hint: omit --vlan and --trunk");
 }

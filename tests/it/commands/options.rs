@@ -41,11 +41,11 @@ fn taken_names_are_conflicts() {
     let before = host.snapshot();
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
         .status(3)
-        .stderr_has("the target already has `eth1`, which is not netpipe's")
+        .stderr_has("the target already has an interface `eth1` that netpipe does not manage")
         .stderr_has("hint: specify another name with --ifname");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --host-ifname taken")
         .status(3)
-        .stderr_has("`taken` is on the host already");
+        .stderr_has("`taken` already exists on the host");
     before.assert_same(&host.snapshot());
 }
 

@@ -259,15 +259,14 @@ fn a_conflict_from_an_earlier_release_is_reported_and_cuts_nobody_off() {
         .status(0);
     without(&host, "/br0@/");
 
-    let twice =
-        "10.0.0.1 is twice on `br0`: `eth1` on `netns:web` of host `h1` has it, and bridge `br0`";
+    let twice = "10.0.0.1 is a duplicate on `br0`: `eth1` on `netns:web` of host `h1` has it, and bridge `br0`";
     host.netpipe("check").status(1).stdout_has(twice);
     host.netpipe("attach netns:db br0 10.0.1.1/24")
         .status(3)
         .stderr_has("belongs to bridge `br0`");
     host.netpipe("check --repair")
         .status(1)
-        .stdout_has("it does not get 10.0.0.1 back");
+        .stdout_has("cannot restore its address 10.0.0.1");
     assert_eq!(addresses(&host, "br0"), "10.0.1.1/24");
     assert!(web.sh("ip -o address").contains("10.0.0.1/24"));
     host.netpipe("detach netns:web").status(0);
@@ -278,7 +277,7 @@ fn a_conflict_from_an_earlier_release_is_reported_and_cuts_nobody_off() {
     host.sh("ip address add 10.0.0.7/24 dev br0");
     host.netpipe("check netns:db")
         .status(1)
-        .stdout_has("10.0.0.7 is twice");
+        .stdout_has("10.0.0.7 is a duplicate");
 }
 
 #[test]

@@ -115,8 +115,9 @@ fn the_list_is_named_that_shows_who_fills_a_subnet() {
         .status(3)
         .stderr_has("hint: see `netpipe ip list br3`, or add a subnet");
     for (name, address) in [("", "10.4.0.5/24"), (" -i eth1", "10.4.0.6/24")] {
-        let warning =
-            format!("warning: {address} is in no subnet of network `tiny`, which has 10.3.0.0/30");
+        let warning = format!(
+            "warning: {address} is outside the subnets of network `tiny`, which has 10.3.0.0/30"
+        );
         host.netpipe(format!("attach netns:c net:tiny {address}{name}"))
             .status(0)
             .stderr_has(&warning);
@@ -159,7 +160,7 @@ fn what_does_not_go_with_the_address_chosen_is_refused() {
         ),
         (
             "br0 auto --subnet 10.0.0.0/24 --gateway fd00::1",
-            "gateway `fd00::1` is in no subnet of this link",
+            "gateway `fd00::1` is outside the subnets of this link",
         ),
         ("br0 auto --subnet fd00::/64 --mtu 1000", "at least 1280"),
         ("lan0 fd00::5/64", "at least 1280"),

@@ -28,7 +28,7 @@ fn a_wrong_prefix_length_can_be_corrected() {
         let line = format!("attach netns:blue br0 10.0.0.8/24{name}");
         host.netpipe(line.as_str())
             .status(3)
-            .stderr_has("`eth1` is attached already, and it has 10.0.0.8 as /16, not /24")
+            .stderr_has("`eth1` is already attached, and it has 10.0.0.8 as /16, not /24")
             .stderr_has("hint: pass --exact");
         host.netpipe(format!("{line} --replace --dry-run"))
             .status(0)

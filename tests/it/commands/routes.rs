@@ -114,7 +114,7 @@ fn a_default_route_on_a_bridge_needs_a_router() {
             "attach netns:blue {link} 10.0.0.5/24 --default-route"
         ))
         .status(2)
-        .stderr_has("--default-route needs a gateway")
+        .stderr_has("--default-route requires a gateway")
         .stderr_has("hint: specify it with --gateway IP");
     }
     before.assert_same(&host.snapshot());

@@ -266,7 +266,7 @@ fn the_lan_is_asked_before_an_address_is_used() {
     for ip in ["192.168.7.9/24", "fd07::9/64"] {
         host.netpipe(format!("attach netns:blue eth0 {ip}"))
             .status(3)
-            .stderr_has(&format!("is in use: {mac} answers for it on `eth0`"))
+            .stderr_has(&format!("is in use: {mac} replies for it on `eth0`"))
             .stderr_has("--no-probe");
     }
     before.assert_same(&host.snapshot());
@@ -313,7 +313,7 @@ fn an_address_that_somebody_took_meanwhile_is_not_given_again() {
             .status(1)
             .stdout_has("netns:blue eth1: not repaired")
             .stdout_has("192.168.7.20 is in use: ");
-        host.netpipe(attach).status(3).stderr_has("answers for it");
+        host.netpipe(attach).status(3).stderr_has("replies for it");
         other.sh("ip address del 192.168.7.20/24 dev eth0");
         host.netpipe("check --repair").status(0);
         whole.assert_same(&host.snapshot());
@@ -334,7 +334,7 @@ fn one_mac_has_one_holder() {
     let before = host.snapshot();
     host.netpipe(format!("attach netns:red br0 10.0.0.6/24 --mac {mac}"))
         .status(3)
-        .stderr_has("the MAC 02:00:00:00:00:05 is on this segment already")
+        .stderr_has("the MAC 02:00:00:00:00:05 is already in use on this segment")
         .stderr_has("`eth1` of `netns:blue` has it");
     before.assert_same(&host.snapshot());
     host.sh(

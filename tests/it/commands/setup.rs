@@ -523,6 +523,9 @@ fn doctor_tells_what_is_not_set_up_or_cannot_work() {
             (&json!("warn"), &json!("netpipe setup"))
         );
         let detail = check["detail"].as_str().unwrap();
-        assert!(detail.ends_with("/netpipe, which is not there"), "{detail}");
+        assert!(
+            detail.ends_with("/netpipe, which does not exist"),
+            "{detail}"
+        );
     }
 }

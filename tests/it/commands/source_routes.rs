@@ -69,7 +69,7 @@ fn each_interface_has_a_table_of_its_own() {
     let second = |table: u32| {
         format!("attach netns:blue br1 10.1.0.5/24 --route default,via=10.1.0.1,table={table}")
     };
-    let taken = "table 100 has the route `default via 10.0.0.1 dev eth1` already";
+    let taken = "table 100 already has the route `default via 10.0.0.1 dev eth1`";
     host.netpipe(second(100))
         .status(3)
         .stderr_has(taken)

@@ -73,7 +73,7 @@ fn it_waits_for_the_carrier_of_the_interface_named() {
     wait(&blue, "--ifname lan0 --timeout 0")
         .run()
         .status(1)
-        .stderr("error: `lan0` is not ready: it is down\nhint: set it up: ip link set lan0 up\n");
+        .stderr("error: `lan0` is not ready: it is down\nhint: bring it up: ip link set lan0 up\n");
     blue.sh("ip link set lan0 up");
     wait(&blue, "--ifname lan0 --timeout 0")
         .run()
@@ -89,9 +89,10 @@ fn it_gives_up_when_the_time_is_over() {
     let host = Host::new();
     let blue = host.add_container("blue");
     let begin = Instant::now();
-    wait(&blue, "--timeout 1").run().status(1).stderr_has(
-        "error: `np0` or `eth1` was not ready within 1 s: there is no such interface\nhint: ",
-    );
+    wait(&blue, "--timeout 1")
+        .run()
+        .status(1)
+        .stderr_has("error: `np0` or `eth1` was not ready within 1 s: no such interface\nhint: ");
     assert!(begin.elapsed() >= Duration::from_secs(1));
     wait(&blue, "--timeout -1").run().status(2);
     wait(&blue, "-i not/a/name").run().status(2);

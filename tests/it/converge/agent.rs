@@ -40,7 +40,7 @@ impl<'a> Agent<'a> {
             process,
             lines,
         };
-        until("the agent does not answer", || {
+        until("the agent does not respond", || {
             host.netpipe("agent status").into_result()
         });
         agent

@@ -125,7 +125,7 @@ fn a_running_agent_follows_the_settings_and_outlasts_a_mistake() {
     let text = fs::read_to_string(file(&host)).unwrap();
     fs::write(file(&host), format!("{text}kv-timeuot = 3\n")).unwrap();
     let line = format!(
-        "line {}: there is no setting `kv-timeuot`",
+        "line {}: unknown setting `kv-timeuot`",
         text.lines().count() + 1
     );
     let whole = host.kernel_snapshot();
@@ -248,6 +248,6 @@ fn paths_are_saved_whole_and_secrets_are_roots_alone() {
     fs::set_permissions(file(&host), fs::Permissions::from_mode(0o666)).unwrap();
     host.netpipe("list")
         .status(2)
-        .stderr_has("everybody can write it");
+        .stderr_has("it is world-writable");
     setup(&host, "--undo").status(0).stdout_has("kept: ");
 }

@@ -89,7 +89,7 @@ fn an_address_of_somebody_else_is_declined_and_nothing_is_attached() {
     );
     lan.netpipe("attach netns:blue br0 dhcp --dhcp-timeout 5")
         .status(3)
-        .stderr_has("a server gave `10.9.0.77`, which is taken")
+        .stderr_has("a DHCP server offered `10.9.0.77`, which is already in use")
         .stderr_has("belongs to `eth1` on `netns:red`");
     let declined = server.wait_for_message(DECLINE);
     assert_eq!(declined.option(50), Some(&[10, 9, 0, 77][..]));
@@ -262,7 +262,7 @@ fn a_lease_that_is_over_is_told_and_renewed() {
         .rewrite_store_values(|value| value.replace("\"seconds\":60", "\"seconds\":0"));
     lan.netpipe("check")
         .status(1)
-        .stdout_has("the lease of 10.9.0.70/24 ended");
+        .stdout_has("the lease of 10.9.0.70/24 expired");
     lan.netpipe("dhcp list").status(0).stdout_has("over");
     lan.netpipe("dhcp renew netns:blue")
         .status(0)

@@ -71,7 +71,9 @@ fn a_server_that_insists_is_given_up_and_the_holder_named() {
     );
     lan.netpipe("attach netns:blue br0 dhcp --dhcp-timeout 5")
         .status(3)
-        .stderr_has("a server gave `10.9.0.70`, which is taken by 02:00:00:00:00:70")
+        .stderr_has(
+            "a DHCP server offered `10.9.0.70`, which is already in use by 02:00:00:00:00:70",
+        )
         .stderr_has("--no-probe");
     server.wait_for_message(DECLINE);
     before.assert_same(&lan.host.snapshot());

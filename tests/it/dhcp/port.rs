@@ -35,7 +35,7 @@ fn a_limit_that_was_given_includes_that_wait() {
     for address in ["dhcp", "dhcp6", "slaac"] {
         lan.netpipe(&format!("attach netns:blue br0 {address} --dhcp-timeout 1"))
             .status(1)
-            .stderr_has("does not forward after 1 s")
+            .stderr_has("is not forwarding after 1 s")
             .stderr_has("pass a longer --dhcp-timeout");
         before.assert_same(&lan.host.snapshot());
     }

@@ -253,7 +253,7 @@ fn the_command_knows_tenants(host: &Host) {
     host.netpipe("dns app --tenant emca").status(4);
     host.netpipe("dns --tenant nobody")
         .status(4)
-        .stderr_has("no tenant `nobody`");
+        .stderr_has("no such tenant: nobody");
 }
 
 fn both_libcs_find_them(host: &Host) {

@@ -317,7 +317,7 @@ fn labels_hold_while_the_store_is_down_and_docker_starts() {
     agent.wait_for_line("attached: client ");
 
     etcd.stop();
-    agent.wait_for_line("does not answer");
+    agent.wait_for_line("does not respond");
     let holds = || {
         listens(&site, "db");
         comes_to(&site, "client", "yes 10.1.0.9 80; no 10.1.0.9 81");

@@ -174,7 +174,7 @@ fn a_container_nobody_knows_is_not_found() {
             .env("NETPIPE_ENGINE", &engine.url)
             .run()
             .status(4)
-            .stderr_has("there is no container `")
+            .stderr_has("no such container: ")
             .stderr_has("hint: the engine at ");
     }
     before.assert_same(&host.snapshot());

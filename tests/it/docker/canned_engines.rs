@@ -97,7 +97,7 @@ fn a_state_that_only_podman_has_is_one_to_wait_in() {
     let line = "attach web br0 10.0.0.5/24 --wait=1";
     let call = host.command(line).env("NETPIPE_ENGINE", &url);
     // It knows no events either, which is no fault of the state.
-    call.run().stderr_has("there is no container `web`");
+    call.run().stderr_has("no such container: web");
     // What it is asked is in the version that it has.
     let asked: Vec<_> = told.try_iter().collect();
     let events = asked.iter().find(|line| line.contains("/events")).unwrap();

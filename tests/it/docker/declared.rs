@@ -452,7 +452,10 @@ fn an_address_that_changes_hands_during_an_outage_inherits_no_name() {
         "nft 'add table inet cut; add chain inet cut store { type filter hook output priority 0; };
         add rule inet cut store tcp dport 7471-7473 reject with tcp reset'",
     );
-    two.agent.as_ref().unwrap().wait_for_line("does not answer");
+    two.agent
+        .as_ref()
+        .unwrap()
+        .wait_for_line("does not respond");
     two.docker("rm -f api");
     start(&two, "heir", "--ip 10.1.0.50");
     let is_kept_out = || {

@@ -65,7 +65,7 @@ fn the_other_one_is_named_if_it_has_the_container() {
     let call = host.command(line).env("NETPIPE_ENGINE", &docker.url);
     call.run()
         .status(4)
-        .stderr_has("there is no container")
+        .stderr_has("no such container")
         .stderr_has(&format!("pass --engine {}", podman.url));
 }
 

@@ -85,7 +85,7 @@ fn a_container_keeps_its_address_and_nobody_else_gets_it() {
     site.host
         .netpipe("ip list lab")
         .status(0)
-        .stdout_has("container web of Docker");
+        .stdout_has("Docker container web");
 
     // While it is down its address is not free, and the agent may restart.
     web.run_cli("stop -t 2");
@@ -125,7 +125,7 @@ fn gc_frees_the_address_of_a_removed_container_at_once() {
     let [web, db] = ["web", "db"].map(|name| {
         let container = site.engine.create_named(name, "--network lan");
         container.run_cli("start");
-        let named = format!("container {name} of Docker");
+        let named = format!("Docker container {name}");
         until(&named, || taken().out.find(&named).ok_or(taken().out));
         container.run_cli("stop -t 2");
         container
@@ -160,11 +160,11 @@ fn a_wrong_network_is_refused_in_dockers_own_output() {
         ),
         (
             "--ipam-opt network=nosuch --subnet 10.1.0.0/24 lan",
-            "there is no network `nosuch`",
+            "no such network: nosuch",
         ),
         (
             "--ipam-opt netwrk=lan --subnet 10.1.0.0/24 lan",
-            "there is no option `netwrk`",
+            "unknown option `netwrk`",
         ),
     ] {
         let line = format!("network create --ipam-driver netpipe {options}");

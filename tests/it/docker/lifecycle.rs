@@ -158,7 +158,7 @@ fn without_its_engine_a_displaced_route_cannot_be_put_back() {
         .env("NETPIPE_ENGINE", "unix:///no/such")
         .run()
         .status(1)
-        .stderr_has("the container engine does not answer")
+        .stderr_has("the container engine does not respond")
         .stderr_has("hint: repeat the command when the engine is up");
     netpipe(&host, &engine, &format!("detach {}", web.name)).status(0);
     assert_eq!(web.sh("ip route show default"), before);

@@ -83,7 +83,7 @@ fn a_macvlan_network_keeps_its_options() {
     }
     let line = "run --rm --network name=lan,driver-opt=vlan=10 local/busybox true";
     let refused = engine.run_cli(line).status(125);
-    refused.stderr_has("`vlan` is no option");
+    refused.stderr_has("`vlan` is not an");
     engine.run_cli("network rm lan").status(0);
 
     // A gateway that Docker makes up is no way out unless it is the router.

@@ -64,13 +64,13 @@ fn containers_keep_their_addresses_and_names_without_the_store() {
     docker("stop db");
 
     etcd.send_signal(Signal::SIGSTOP);
-    agent.wait_for_line("does not answer");
+    agent.wait_for_line("does not respond");
     docker("restart web");
     docker("start db");
     assert_eq!(both(), theirs);
     finds("db", "web", "10.3.0.1");
     let new = engine.run_cli("run --rm --network lan local/busybox true");
-    new.status(125).stderr_has("does not answer");
+    new.status(125).stderr_has("does not respond");
 
     // The agent and Docker start without the store.
     etcd.stop();

@@ -127,7 +127,7 @@ fn an_interface_gives_way_to_one_of_a_network_that_was_connected_meanwhile() {
     netpipe(&host, &engine, &format!("check {name} --repair"))
         .status(0)
         .stderr_has(&format!(
-            "`eth1` of `{name}` is another interface by now: the attachment has `np0`"
+            "`eth1` of `{name}` is now a different interface: the attachment has `np0`"
         ));
     assert!(web.sh("ip address show np0").contains("10.88.1.5/24"));
     assert_eq!(mac("np0"), before);

@@ -120,7 +120,7 @@ fn a_container_that_does_not_run_is_waited_for_a_little_and_told() {
     scene
         .pipework("br1 no-such-container 192.168.1.1/24")
         .status(1)
-        .stderr_has("there is no container `no-such-container`")
+        .stderr_has("no such container: no-such-container")
         .stderr_has("no control group `no-such-container` either");
     before.assert_same_kernel(&scene.host.snapshot());
 }

@@ -50,7 +50,7 @@ fn another_one_under_its_old_name_takes_nothing_from_it() {
     netpipe(&host, &engine, "check --repair").status(0);
     for line in ["check", "list", &format!("show {}", other.name)] {
         netpipe(&host, &engine, line).status(0).stderr_has(&format!(
-            "what is recorded of `{}` is of the container that is now called `{}`",
+            "the records of `{}` belong to the container that is now named `{}`",
             other.name, web.name
         ));
     }

@@ -37,7 +37,7 @@ fn a_known_service_works_without_the_store_and_goes_with_its_docker_network() {
             let is_alone = found.contains("10.1.0.254") && !found.contains("10.1.0.2\n");
             is_alone.then_some(()).ok_or(found)
         });
-        until("the service does not answer", || {
+        until("the service does not respond", || {
             site.engine
                 .run_cli("exec client nc -w 1 api 80 -e true")
                 .into_result()
@@ -47,7 +47,7 @@ fn a_known_service_works_without_the_store_and_goes_with_its_docker_network() {
 
     docker("stop one");
     etcd.stop();
-    agent.wait_for_line("does not answer");
+    agent.wait_for_line("does not respond");
     docker("start one");
     is_served();
     etcd.start_again();

@@ -150,7 +150,7 @@ fn only_healthy_backends_get_connections() {
     site.agent.kill();
     start(&site, "alone", &format!("--network none {slow}"));
     let attached = netpipe(&site, "attach alone net:shop --service api");
-    attached.status(0).stderr_has("no agent follows");
+    attached.status(0).stderr_has("no agent monitors");
     becomes(&site, "alone", "shop:healthy");
     site.restart_agent("");
     remove_all_containers(&site);

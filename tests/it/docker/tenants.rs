@@ -182,7 +182,7 @@ fn tenants_share_a_subnet_and_publish_ports() {
     site.agent.wait_for_exit();
     let alone = site.host.command("network add late --tenant acme");
     let alone = alone.env("NETPIPE_ENGINE", &site.engine.url).run();
-    alone.status(0).stderr_has("no agent runs");
+    alone.status(0).stderr_has("no agent is running");
     site.restart_agent("");
     until("the agent catches up", || {
         networks(&site)
@@ -444,7 +444,7 @@ fn a_network_grows_once_dockers_containers_are_stopped() {
     refused
         .status(3)
         .stderr_has("hint: stop it")
-        .stderr_has("cannot follow either");
+        .stderr_has("cannot be updated either");
 
     for container in others.iter().chain([&web]) {
         container.run_cli("stop -t 0");

@@ -164,7 +164,7 @@ fn dockers_calls_work_while_the_last_host_leaves() {
     let line = format!("agent --docker-plugin {}", socket.display());
     let mut agent = scene.call(1, line).spawn();
     let answers = || {
-        until_within(FAILOVER_TIMEOUT, "the agent does not answer Docker", || {
+        until_within(FAILOVER_TIMEOUT, "the agent's Docker plugin is off", || {
             remove_network(&socket).ok_or("silence")
         })
     };

@@ -149,7 +149,7 @@ fn a_voter_whose_member_keeps_failing_is_replaced() {
     scene
         .netpipe(1, "fabric status")
         .status(1)
-        .stdout_has("h3: its copy of the store fails");
+        .stdout_has("h3: its copy of the store keeps failing");
 }
 
 /// A client with a host's own certificate.

@@ -62,7 +62,7 @@ fn member_hosts_reach_all_containers_and_each_is_found_by_its_own() {
     }
     let holds = || {
         for ip in dual_stack_ips("10.1.0.202") {
-            until_within(FAILOVER_TIMEOUT, "h2 does not answer", || {
+            until_within(FAILOVER_TIMEOUT, "h2 does not respond", || {
                 all[0].query_responder_name(ip).ok_or("silence")
             });
             assert_eq!(all[1].query_responder_name(ip), None);

@@ -101,7 +101,7 @@ fn the_same_in_etcd_over_ipv6_at_another_port() {
     scene
         .netpipe(4, format!("fabric init {store}"))
         .status(3)
-        .stderr_has("has a fabric already");
+        .stderr_has("already has a fabric");
     scene.start_agent(1);
     [2, 3]
         .into_iter()

@@ -29,7 +29,7 @@ fn a_host_boots_without_the_store_and_finds_the_others() {
     scene
         .netpipe(2, "fabric status")
         .status(1)
-        .stdout_has("the store does not answer");
+        .stdout_has("the store does not respond");
     assert_reachability_matrix(&all);
     scene.cut_power(2);
     scene.start_agent(2);

@@ -104,7 +104,7 @@ impl FabricFixture {
     pub fn run_until_store_responds(&self, number: usize, line: &str) -> RunOutput {
         until_within(FAILOVER_TIMEOUT, line, || {
             let run = self.netpipe(number, line);
-            if run.err.contains("does not answer") {
+            if run.err.contains("does not respond") {
                 Err(run)
             } else {
                 Ok(run)
@@ -155,7 +155,7 @@ impl FabricFixture {
             call.env("NETPIPE_HOST", format!("h{number}")).spawn()
         };
         self.agents.borrow_mut().entry(number).or_insert_with(start);
-        until_within(FAILOVER_TIMEOUT, "the agent does not answer", || {
+        until_within(FAILOVER_TIMEOUT, "the agent does not respond", || {
             self.netpipe(number, "agent status").into_result()
         });
     }

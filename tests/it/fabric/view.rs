@@ -153,7 +153,7 @@ fn faults(scene: &FabricFixture) {
     });
     for command in ["ls --all-hosts", "tenant show acme"] {
         let run = scene.run_until_ok(1, command);
-        run.stderr_has("no agent runs on host `h2`");
+        run.stderr_has("no agent is running on host `h2`");
     }
 }
 

@@ -19,11 +19,11 @@ fn a_gateway_that_stops_answering_undoes_the_move() {
     for (what, gateway) in [
         (
             "ether type arp",
-            "gateway `192.168.7.1` does not answer through `br0` within 1 seconds",
+            "gateway `192.168.7.1` does not respond through `br0` within 1 seconds",
         ),
         (
             "icmpv6 type nd-neighbor-advert",
-            "gateway `fd07::1` does not answer through `br0` within 1 seconds",
+            "gateway `fd07::1` does not respond through `br0` within 1 seconds",
         ),
     ] {
         let (host, _blue) = setup_lan_host_with_bridge();
@@ -60,8 +60,8 @@ fn what_never_answered_is_not_waited_for() {
     host.sh("ip route add 10.60.0.0/16 via 192.168.7.77 dev eth0");
     let before = host.snapshot();
     host.netpipe(ADD).status(0).stderr(
-        "warning: gateway `192.168.7.77` does not answer before the move, so netpipe does not wait \
-         for it afterwards\n",
+        "warning: gateway `192.168.7.77` does not respond before the move, so netpipe does not \
+         wait for it afterwards\n",
     );
     host.netpipe("bridge port del br0 eth0").status(0);
     before.assert_same(&host.snapshot());

@@ -171,7 +171,7 @@ fn a_repeat_changes_nothing_and_a_dry_run_shows_all() {
     assert_eq!(listed, json!([expected]));
     host.netpipe(ADD)
         .status(3)
-        .stderr_has("there is a direct route to it via `192.168.7.9`");
+        .stderr_has("a direct route to it already exists, via `192.168.7.9`");
     host.netpipe("direct-route del 10.2.0.0/24").status(0);
     before.assert_same(&host.snapshot());
     host.netpipe("direct-route del 10.2.0.0/24")

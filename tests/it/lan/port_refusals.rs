@@ -42,8 +42,8 @@ fn an_interface_whose_frames_are_somebody_elses_is_explained() {
     let before = host.snapshot();
     host.netpipe("bridge port add br0 nic0")
         .status(1)
-        .stderr_has("cannot make `nic0` a port of `br0`")
-        .stderr_has("hint: something else receives its frames: a macvlan");
+        .stderr_has("cannot add `nic0` to `br0`")
+        .stderr_has("hint: it is in use by a macvlan");
     before.assert_same(&host.snapshot());
 }
 
@@ -73,10 +73,10 @@ fn a_second_interface_keeps_its_addresses() {
     let before = host.snapshot();
     host.netpipe("bridge port add br0 nic0 --take-address")
         .status(3)
-        .stderr_has("bridge `br0` has the addresses of `eth0` already");
+        .stderr_has("bridge `br0` already has the addresses of `eth0`");
     host.netpipe("bridge port add br0 eth0")
         .status(3)
-        .stderr_has("it is one already, with its addresses");
+        .stderr_has("it is already a port, with its addresses");
     before.assert_same(&host.snapshot());
 }
 
@@ -118,9 +118,7 @@ fn a_direct_route_that_has_to_leave_by_the_interface_keeps_it() {
         for dry in ["", " --dry-run"] {
             host.netpipe(format!("{command}{dry}"))
                 .status(3)
-                .stderr_has(&format!(
-                    "the direct route to 10.9.0.0/24 has to leave by `{dev}`"
-                ))
+                .stderr_has(&format!("the direct route to 10.9.0.0/24 must use `{dev}`"))
                 .stderr_has("hint: remove it first, and add it again afterwards");
         }
         before.assert_same(&host.snapshot());
@@ -155,11 +153,11 @@ fn a_dry_run_refuses_what_the_real_one_does() {
     for (command, says) in [
         (
             "bridge port add br0 eth0",
-            "it is one already, with its addresses",
+            "it is already a port, with its addresses",
         ),
         (
             "direct-route add 10.9.0.0/24 via 192.168.7.3",
-            "there is a direct route to it via `192.168.7.1`",
+            "a direct route to it already exists, via `192.168.7.1`",
         ),
     ] {
         for dry in ["", " --dry-run"] {
@@ -171,7 +169,7 @@ fn a_dry_run_refuses_what_the_real_one_does() {
     host.sh("ip link set eth0 nomaster");
     host.netpipe("bridge port add br0 eth0 --take-address --dry-run")
         .status(3)
-        .stderr_has("it differs from the record");
+        .stderr_has("differs from the record");
 }
 
 /// Names share 256 files of locks, and these two the same one.

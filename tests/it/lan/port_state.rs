@@ -24,7 +24,7 @@ fn a_check_finds_what_changed_and_repairs_it() {
         .stdout_has("  not applied: ip route prepend default via 192.168.7.1");
     host.netpipe(ADD)
         .status(3)
-        .stderr_has("it differs from the record");
+        .stderr_has("differs from the record");
     host.netpipe("check --repair")
         .status(0)
         .stdout_has("port eth0 of br0: repaired\n");

@@ -103,7 +103,7 @@ fn a_refused_change_leaves_everything() {
     let before = host.snapshot();
 
     for (options, why) in [
-        ("lan0", "not netpipe's"),
+        ("lan0", "not managed by netpipe"),
         ("br0 --mtu 1200", "IPv6"),
         ("br0 --port nic9", "nic9"),
     ] {

@@ -158,7 +158,7 @@ fn two_of_a_name_are_told_apart_by_their_path() {
     guest
         .pipework(&format!("br1 {name} 10.0.0.5/24"))
         .status(1)
-        .stderr_has("several control groups are called")
+        .stderr_has("several control groups are named")
         .stderr_has("hint: specify more of the path");
     guest
         .pipework(&format!("br1 cgroup:{name}.a/{name} 10.0.0.5/24"))

@@ -285,7 +285,7 @@ fn a_record_that_cannot_be_read_hides_no_other() {
     });
     host.netpipe("graph")
         .status(0)
-        .stderr_has("is not netpipe's")
+        .stderr_has("is not a netpipe record")
         .stdout_has("netns:blue")
         .stdout_lacks("netns:red");
 }

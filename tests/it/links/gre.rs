@@ -79,7 +79,7 @@ fn one_tunnel_for_a_key_between_two_hosts() {
         .status(0);
     site.netpipe("tunnel add gretap two --remote 192.0.2.2 --key 7")
         .status(3)
-        .stderr_has("key 7 between these ends is taken by the link `one`")
+        .stderr_has("key 7 between these ends is already in use by the link `one`")
         .stderr_has("hint: specify another, or remove that one: netpipe tunnel del one");
     site.netpipe("tunnel add gretap two --remote 192.0.2.2 --key 8")
         .status(0);
@@ -89,7 +89,7 @@ fn one_tunnel_for_a_key_between_two_hosts() {
         .status(0);
     site.netpipe("tunnel add geneve gnv2 --remote 192.0.2.2 --vni 7")
         .status(3)
-        .stderr_has("VNI 7 on UDP port 6081 is taken by the link `gnv1`");
+        .stderr_has("VNI 7 on UDP port 6081 is already in use by the link `gnv1`");
     site.netpipe("tunnel peer add one 192.0.3.2")
         .status(2)
         .stderr_has("a gretap tunnel without a bridge has no peers");
@@ -116,7 +116,7 @@ fn routes_and_addresses_are_checked_and_repaired() {
                 --route 10.2.0.0/24";
     site.netpipe(line)
         .status(0)
-        .stderr_has("this host forwards no packets")
+        .stderr_has("IP forwarding is off on this host")
         .stderr_has("sysctl -w net/ipv4/ip_forward=1");
     let good = site.host.snapshot();
     for (damage, says) in [
@@ -132,7 +132,7 @@ fn routes_and_addresses_are_checked_and_repaired() {
         ("ip link del tun1", "the link `tun1` is missing"),
         (
             "ip link set tun1 type gre remote 192.0.2.3 local 192.0.1.2 ttl 64",
-            "the link `tun1` has other ends than recorded",
+            "the endpoints of link `tun1` differ from the record",
         ),
     ] {
         site.host.sh(damage);
@@ -146,7 +146,7 @@ fn routes_and_addresses_are_checked_and_repaired() {
     let before = site.host.snapshot();
     site.netpipe(line)
         .status(3)
-        .stderr_has("the host has a route to 10.2.0.0/24 already");
+        .stderr_has("the host already has a route to 10.2.0.0/24");
     before.assert_same_kernel(&site.host.snapshot());
 }
 

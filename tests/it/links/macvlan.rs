@@ -148,7 +148,7 @@ fn a_nic_that_is_down_is_told() {
     host.sh("ip link set nic0 down");
     host.netpipe("attach netns:blue nic0 10.0.0.5/24")
         .status(0)
-        .stderr_has("`nic0` is down, so nothing gets through");
+        .stderr_has("`nic0` is down, so no traffic passes");
 }
 
 #[test]

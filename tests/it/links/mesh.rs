@@ -172,9 +172,9 @@ fn what_cannot_work_is_refused_or_warned_of() {
         (
             "192.0.3.2,192.0.2.2 --key 10 --bridge br0",
             3,
-            "taken by the link `acme`",
+            "already in use by the link `acme`",
         ),
-        ("192.0.2.2 --trunk 10", 2, "--trunk needs --bridge"),
+        ("192.0.2.2 --trunk 10", 2, "--trunk requires --bridge"),
     ] {
         site.netpipe(format!("tunnel add gretap wan --remote {options}"))
             .status(status)

@@ -90,7 +90,7 @@ fn in_mode_passthru_one_has_the_nic_for_itself() {
     for mode in ["bridge", "passthru"] {
         host.netpipe(format!("attach netns:red nic0 10.0.0.6/24 --mode {mode}"))
             .status(3)
-            .stderr_has("which uses the network interface alone")
+            .stderr_has("which uses the network interface exclusively")
             .stderr_has("netpipe detach netns:blue eth1");
     }
     blue.sh("ip link del eth1");
@@ -101,7 +101,7 @@ fn in_mode_passthru_one_has_the_nic_for_itself() {
     host.netpipe("attach netns:red nic0 10.0.0.6/24").status(0);
     host.netpipe(attach)
         .status(3)
-        .stderr_has("mode `passthru` needs the network interface alone");
+        .stderr_has("mode `passthru` requires exclusive use of the network interface");
 }
 
 #[test]

@@ -180,8 +180,8 @@ fn a_port_that_the_switch_cannot_use_is_not_made() {
     host.vsctl("--no-wait add-port ovs1 wire0");
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24 --host-ifname wire0")
         .status(3)
-        .stderr_has("`wire0` is a port of the Open vSwitch bridge `ovs1` already")
-        .stderr_has("hint: take it out first: ovs-vsctl del-port wire0");
+        .stderr_has("`wire0` is already a port of the Open vSwitch bridge `ovs1`")
+        .stderr_has("hint: remove it from the bridge first: ovs-vsctl del-port wire0");
     host.vsctl("del-br ovs1");
     before.assert_same_kernel(&host.snapshot());
 }
@@ -199,8 +199,8 @@ fn a_switch_that_is_down_fails_an_attach_and_holds_no_detach_up() {
         .assert_same_kernel(&host.snapshot());
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24")
         .status(1)
-        .stderr_has("ovs-vswitchd has not taken up")
-        .stderr_has("hint: see if ovs-vswitchd runs");
+        .stderr_has("ovs-vswitchd has not configured")
+        .stderr_has("hint: check that ovs-vswitchd is running");
     bare.assert_same_kernel(&host.snapshot());
     host.set_vswitchd_running(true);
     host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0);

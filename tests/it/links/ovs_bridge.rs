@@ -81,8 +81,8 @@ fn ports_are_taken_in_and_leave_unharmed() {
     assert_eq!(host.vsctl("list-ports ovs0"), "port0\n");
     host.netpipe("bridge add ovs1 --port port0")
         .status(3)
-        .stderr_has("`port0` is a port of the Open vSwitch bridge `ovs0` already")
-        .stderr_has("hint: take it out first: ovs-vsctl del-port port0");
+        .stderr_has("`port0` is already a port of the Open vSwitch bridge `ovs0`")
+        .stderr_has("hint: remove it from the bridge first: ovs-vsctl del-port port0");
     host.netpipe("bridge del ovs0").status(0);
     before.assert_same(&host.snapshot());
 }
@@ -94,10 +94,10 @@ fn what_is_not_netpipes_stays() {
     let before = host.snapshot();
     host.netpipe("bridge add ovs0")
         .status(3)
-        .stderr_has("there is an Open vSwitch bridge `ovs0`, and it is not netpipe's");
+        .stderr_has("Open vSwitch bridge `ovs0` already exists, and is not managed by netpipe");
     host.netpipe("bridge del ovs0")
         .status(3)
-        .stderr_has("it is not netpipe's, so it stays")
+        .stderr_has("it is not managed by netpipe, so it was not removed")
         .stderr_has("hint: remove it yourself: ovs-vsctl del-br ovs0");
     before.assert_same(&host.snapshot());
 }
@@ -109,8 +109,8 @@ fn a_port_that_would_go_with_its_bridge_keeps_it() {
     host.vsctl("add-port ovs0 inner0 -- set Interface inner0 type=internal");
     host.netpipe("bridge del ovs0")
         .status(3)
-        .stderr_has("its port `inner0`, of type internal, would go with it")
-        .stderr_has("hint: take it out first: ovs-vsctl del-port inner0");
+        .stderr_has("its port `inner0`, of type internal, would be deleted with it")
+        .stderr_has("hint: remove it from the bridge first: ovs-vsctl del-port inner0");
 }
 
 #[test]
@@ -163,8 +163,8 @@ fn a_daemon_that_does_not_run_is_told_of_and_all_is_undone() {
     let before = host.snapshot();
     host.netpipe("bridge add ovs0")
         .status(1)
-        .stderr_has("ovs-vswitchd has not taken up `ovs0` within 10 s")
-        .stderr_has("hint: see if ovs-vswitchd runs");
+        .stderr_has("ovs-vswitchd has not configured `ovs0` within 10 s")
+        .stderr_has("hint: check that ovs-vswitchd is running");
     before.assert_same(&host.snapshot());
     // It makes up for what it missed, and does not hold a removal up for ever.
     host.set_vswitchd_running(true);

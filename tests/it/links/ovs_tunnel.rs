@@ -159,8 +159,8 @@ fn a_tunnels_port_is_listed_and_removed_as_it_came() {
     host.netpipe("gc").status(0).stdout("nothing to collect\n");
     host.netpipe("bridge del ovs0")
         .status(3)
-        .stderr_has("its port `vx1`, of type vxlan, would go with it")
-        .stderr_has("hint: take it out first: netpipe tunnel del vx1");
+        .stderr_has("its port `vx1`, of type vxlan, would be deleted with it")
+        .stderr_has("hint: remove it from the bridge first: netpipe tunnel del vx1");
     for other in ["--vni 8", "--vni 7 --ttl 9"] {
         host.netpipe(format!(
             "tunnel add vxlan vx1 {other} --remote 192.0.2.2 --bridge ovs0 --vlan 30"
@@ -251,7 +251,7 @@ fn what_the_switch_says_of_a_tunnel_is_read_back_and_undone() {
     // The same tunnel under another name.
     add("vx2")
         .status(1)
-        .stderr_has("cannot make `vx2` a port of `ovs0`: ")
+        .stderr_has("cannot add `vx2` to `ovs0`: ")
         .stderr_has("hint: see the log of ovs-vswitchd");
     before.assert_same(&host.snapshot());
 }
@@ -284,17 +284,17 @@ fn what_such_a_tunnel_cannot_have_is_refused() {
         (
             "--local 192.0.2.1",
             2,
-            "a tunnel of Open vSwitch needs --remote",
+            "an Open vSwitch tunnel needs --remote",
         ),
         (
             "--remote 192.0.2.2 --dev up0",
             2,
-            "a tunnel of Open vSwitch takes no --dev",
+            "an Open vSwitch tunnel takes no --dev",
         ),
         (
             "--remote 192.0.2.2 --mtu 1400",
             2,
-            "a tunnel of Open vSwitch has no MTU of its own",
+            "an Open vSwitch tunnel has no MTU of its own",
         ),
         (
             "--remote 192.0.2.2 --no-learning",
@@ -310,7 +310,7 @@ fn what_such_a_tunnel_cannot_have_is_refused() {
         (
             "--remote 192.0.2.2 --local 192.0.2.9",
             4,
-            "is no address of this host",
+            "is not an address of this host",
         ),
     ] {
         host.netpipe(format!("{add} {options}"))
@@ -324,9 +324,9 @@ fn what_such_a_tunnel_cannot_have_is_refused() {
         .stderr_has("hint: specify another name");
     host.netpipe("tunnel add vxlan up1 --vni 7 --remote 192.0.2.2 --bridge ovs0")
         .status(3)
-        .stderr_has("there is a link `up1`, a veth, and it is not this tunnel");
+        .stderr_has("link `up1` already exists as a veth, and is not this tunnel");
     host.netpipe("tunnel del inner0")
         .status(3)
-        .stderr_has("it is not netpipe's, so it stays");
+        .stderr_has("it is not managed by netpipe, so it was not removed");
     before.assert_same_kernel(&host.snapshot());
 }

@@ -115,7 +115,7 @@ fn the_hosts_default_route_is_given_up_only_if_that_is_meant() {
     let before = host.snapshot();
     host.netpipe(MOVE)
         .status(3)
-        .stderr_has("the host's default route leaves by `nic0`")
+        .stderr_has("the host's default route uses `nic0`")
         .stderr_has("pass --take-default-route");
     before.assert_same(&host.snapshot());
     host.netpipe(format!("{MOVE} --take-default-route"))
@@ -138,7 +138,7 @@ fn what_is_named_alike_is_in_nobodys_way() {
     blue.sh("ip link add eth1 type veth peer name eth2");
     host.netpipe(format!("{MOVE} -i eth1"))
         .status(3)
-        .stderr_has("the target already has `eth1`")
+        .stderr_has("the target already has an interface `eth1`")
         .stderr_has("--ifname");
     // Its name on the host is taken while it is away.
     host.netpipe(format!("{MOVE} -i eth3")).status(0);
@@ -146,14 +146,14 @@ fn what_is_named_alike_is_in_nobodys_way() {
     host.netpipe("detach netns:blue")
         .status(1)
         .stderr_has("cannot return `nic0` to the host")
-        .stderr_has("another link of the host is named");
+        .stderr_has("another link of the host is now named");
     host.netpipe("check").status(0);
     // Nor is it lost if it is on the host already.
     let home = host.namespaces().netns_path();
     blue.sh(&format!("ip link set eth3 netns {home}"));
     host.netpipe("detach netns:blue")
         .status(1)
-        .stderr_has("another link of the host is named");
+        .stderr_has("another link of the host is now named");
     host.sh("ip link del nic0");
     host.netpipe("detach netns:blue").status(0);
     host.sh("ip link show nic0 | grep -q 'uplink 7'");
@@ -190,7 +190,7 @@ fn a_virtual_nic_goes_with_its_namespace() {
     }
     host.netpipe("check")
         .status(1)
-        .stdout_has("the target is not there");
+        .stdout_has("the target does not exist");
     host.add_container("blue");
     host.netpipe("check --repair")
         .status(1)
@@ -201,7 +201,7 @@ fn a_virtual_nic_goes_with_its_namespace() {
         .stderr_has("`nic0` is virtual (a veth)");
     host.netpipe("attach netns:lan phys:nic0 none")
         .status(4)
-        .stderr_has("there is no link `nic0` on this host");
+        .stderr_has("no such link on this host: nic0");
     assert!(host.dump_store().is_empty());
 }
 
@@ -231,7 +231,7 @@ fn a_nic_is_in_one_place() {
         .stderr_has("detach it first: netpipe detach netns:blue eth1");
     host.netpipe("attach netns:blue phys:nic0 10.0.0.7/24 -i eth2")
         .status(4)
-        .stderr_has("there is no link `nic0`");
+        .stderr_has("no such link on this host: nic0");
     host.netpipe("attach netns:blue phys:nic0 10.0.0.7/24 -i eth1")
         .status(0)
         .stdout_has("extended");

@@ -138,7 +138,7 @@ fn a_nic_comes_home_when_its_namespace_dies() {
     host.remove_container(blue);
     host.netpipe("gc")
         .status(1)
-        .stderr_has("another link of the host is named");
+        .stderr_has("another link of the host is now named");
     host.sh(&format!("ip link del {nic}"));
     host.netpipe("gc").status(0);
     before.assert_same(&host.snapshot());

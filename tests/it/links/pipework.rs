@@ -476,7 +476,7 @@ fn a_dry_run_and_json_are_netpipes() {
     host.netpipe("pipework br2 netns:blue 10.0.0.5/24")
         .status(1)
         .stdout("")
-        .stderr_has("`eth1` is attached already")
+        .stderr_has("`eth1` is already attached")
         .stderr_has("hint: -i specifies another interface");
     by_name(&host, "--help")
         .status(0)

@@ -161,10 +161,10 @@ fn what_somebody_else_did_to_a_shape_is_seen_and_mended() {
     host.netpipe("shape netns:blue eth1 --rate 8mbit").status(0);
     let shaped = list_qdiscs(&blue, "eth1");
     for (damage, told) in [
-        ("del dev eth1 root", "`eth1` has lost its shape"),
+        ("del dev eth1 root", "`eth1` has lost its traffic shaping"),
         (
             "change dev eth1 root handle 6e71: tbf rate 1mbit burst 10kb latency 50ms",
-            "the shape of `eth1` differs from the record",
+            "the traffic shaping of `eth1` differs from the record",
         ),
     ] {
         blue.sh(&format!("tc qdisc {damage}"));
@@ -192,7 +192,7 @@ fn what_somebody_else_did_to_a_shape_is_seen_and_mended() {
     blue.sh("tc qdisc add dev eth1 root handle 6e71: tbf rate 1mbit burst 10kb latency 50ms");
     host.netpipe("check")
         .status(1)
-        .stdout_has("`eth1` has a shape that is not recorded");
+        .stdout_has("`eth1` has traffic shaping that is not recorded");
     host.netpipe("check --repair").status(0);
     assert!(list_qdiscs(&blue, "eth1").is_empty());
 }
@@ -208,7 +208,7 @@ fn a_discipline_of_somebody_elses_stays() {
     for more in ["", " --dry-run"] {
         host.netpipe(format!("shape netns:blue eth1 --rate 8mbit{more}"))
             .status(3)
-            .stderr_has("`eth1` has a queueing discipline that is not netpipe's: `tbf 7:`")
+            .stderr_has("`eth1` has a qdisc that netpipe does not manage: `tbf 7:`")
             .stderr_has("hint: remove it in the target, if nothing needs it: tc qdisc del");
     }
     host.netpipe("shape netns:blue eth1 --clear")
@@ -293,7 +293,7 @@ fn each_end_of_a_wire_has_its_own() {
     red.sh("tc qdisc del dev eth1 root");
     host.netpipe("check")
         .status(1)
-        .stdout_has("at the other end, `eth1` has lost its shape");
+        .stdout_has("at the other end, `eth1` has lost its traffic shaping");
     host.netpipe("check --repair").status(0);
     assert_eq!(list_qdiscs(&red, "eth1")[0]["options"]["rate"], 1_000_000);
     // Made anew, both have it.

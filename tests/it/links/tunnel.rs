@@ -201,8 +201,8 @@ fn ports_get_the_mtu_that_fits() {
     site.netpipe(format!("{VXLAN} --bridge lan0"))
         .status(0)
         .stderr_has(
-            "these ports of `lan0` have a larger MTU than the tunnel's 1450: `port0`; the tunnel \
-             drops their longer packets",
+            "these ports of `lan0` have a larger MTU than the tunnel's 1450: `port0`; the \
+             tunnel drops their larger packets",
         );
     assert_eq!(mtu(&site.host, "blue0"), 1450);
     let inside = site.host.get_container("blue").sh("ip -o link show eth1");
@@ -232,7 +232,7 @@ fn a_bridge_of_somebody_elses_keeps_what_it_has() {
         .sh("ip link add lan9 type bridge && ip link set lan9 mtu 1490 up");
     site.netpipe(format!("{VXLAN} --bridge lan9"))
         .status(0)
-        .stderr_has("bridge `lan9` is not netpipe's and may keep its MTU of 1490")
+        .stderr_has("bridge `lan9` is not managed by netpipe and may keep its MTU of 1490")
         .stderr_has("attach with --mtu 1450");
     assert_eq!(mtu(&site.host, "lan9"), 1490);
     site.netpipe("tunnel del vx10").status(0);
@@ -248,7 +248,7 @@ fn the_holder_of_a_vni_is_named() {
     site.netpipe(other)
         .status(3)
         .stderr_has(
-            "VNI 10 on UDP port 4789 is taken by the link `vx10`, which is a tunnel of netpipe's",
+            "VNI 10 on UDP port 4789 is already in use by the link `vx10`, which is a netpipe tunnel",
         )
         .stderr_has("hint: specify another, or remove that one: netpipe tunnel del vx10");
     // Another port is another network.
@@ -259,12 +259,12 @@ fn the_holder_of_a_vni_is_named() {
         .env("NETPIPE_STATE_DIR", site.host.directory().join("other"))
         .run()
         .status(3)
-        .stderr_has("which is of another state directory of netpipe's");
+        .stderr_has("which is managed by netpipe with another state directory");
     // Recorded and gone, it would come back with a repair.
     site.host.sh("ip link del vx10");
     site.netpipe(other)
         .status(3)
-        .stderr_has("belongs to the tunnel `vx10`, which is recorded but not there");
+        .stderr_has("belongs to the tunnel `vx10`, which is recorded but missing");
     let file = site.host.directory().join("t.yaml");
     let text = "version: 1\ntunnels:\n  vx11: {kind: vxlan, remote: 192.0.2.9, vni: 10}\n";
     std::fs::write(&file, text).unwrap();
@@ -276,7 +276,7 @@ fn the_holder_of_a_vni_is_named() {
         .sh("ip link add mine type vxlan id 10 remote 192.0.2.9 dstport 4789");
     site.netpipe(other)
         .status(3)
-        .stderr_has("is taken by the link `mine`, which is not netpipe's")
+        .stderr_has("is already in use by the link `mine`, which is not netpipe's")
         .stderr_has("ip link del mine");
 }
 
@@ -294,7 +294,7 @@ fn the_holder_of_a_vni_is_found_in_a_container_too() {
     let before = site.host.snapshot();
     site.netpipe(VXLAN)
         .status(3)
-        .stderr_has("the kernel has `vx10` or VNI 10 on UDP port 4789 already")
+        .stderr_has("the kernel already has `vx10` or VNI 10 on UDP port 4789")
         .stderr_has("hint: it is `lost` in the namespace `/run/netns/blue`");
     before.assert_same_kernel(&site.host.snapshot());
 }
@@ -314,7 +314,7 @@ fn others_tunnels_are_listed_and_left_alone() {
     );
     site.netpipe("tunnel del mine")
         .status(3)
-        .stderr_has("it is not netpipe's, so it stays")
+        .stderr_has("it is not managed by netpipe, so it was not removed")
         .stderr_has("ip link del mine");
     site.netpipe("gc").status(0);
     before.assert_same_kernel(&site.host.snapshot());

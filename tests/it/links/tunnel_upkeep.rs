@@ -28,7 +28,7 @@ fn what_is_damaged_is_told_and_repaired() {
     for (damage, says) in [
         ("ip link del vx10", "the link `vx10` is missing"),
         ("ip link set vx10 down", "`vx10` is down"),
-        ("ip link set vx10 nomaster", "`vx10` is no port of `br0`"),
+        ("ip link set vx10 nomaster", "`vx10` is not a port of `br0`"),
         ("ip link set vx10 mtu 1300", "its MTU is 1300, not 1450"),
         (
             "ip link set br0 mtu 1500",
@@ -44,7 +44,7 @@ fn what_is_damaged_is_told_and_repaired() {
         ),
         (
             "ip link set vx10 type vxlan id 10 remote 192.0.4.2 local 192.0.1.2 ttl 64",
-            "the link `vx10` has other ends than recorded",
+            "the endpoints of link `vx10` differ from the record",
         ),
         ("ip link set vx10 down && ip link del br0", "the link"),
     ] {
@@ -176,7 +176,7 @@ fn a_record_that_cannot_be_read_hides_no_other() {
     site.netpipe("tunnel list")
         .status(0)
         .stdout_has("vx11")
-        .stderr_has("is not netpipe's");
+        .stderr_has("is not a netpipe record");
     site.netpipe("tunnel del vx10").status(1);
     site.host.sh("ip link show vx10");
 }

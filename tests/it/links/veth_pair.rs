@@ -157,7 +157,7 @@ fn wires_have_addresses_of_their_own() {
         .stdout_has("netns:blue eth2 in veth:netns:green/eth2");
     host.netpipe("attach netns:blue veth:netns:green 10.0.9.1/30 --peer-ifname eth2")
         .status(3)
-        .stderr_has("`eth2` is in `netns:green` already")
+        .stderr_has("`eth2` already exists in `netns:green`")
         .stderr_has("specify another name with --peer-ifname");
     // One network for several wires, if that is asked for.
     host.netpipe(
@@ -240,10 +240,10 @@ fn a_container_that_comes_back_is_wired_again() {
     host.remove_container(red);
     host.netpipe("check")
         .status(1)
-        .stdout_has("at the other end, the target is not there");
+        .stdout_has("at the other end, the target does not exist");
     host.netpipe("check --repair")
         .status(1)
-        .stdout_has("the other end is not there");
+        .stdout_has("the other end does not exist");
     let red = host.add_container("red");
     host.netpipe("check --repair").status(0);
     host.netpipe("check").status(0);

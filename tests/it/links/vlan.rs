@@ -197,9 +197,9 @@ fn no_trait_is_taken_away_without_being_asked() {
     let before = host.snapshot();
     host.netpipe("vlan add br0 port0 1-10")
         .status(3)
-        .stderr_has("it is in VLAN 1 already, untagged")
+        .stderr_has("it is already in VLAN 1, untagged")
         .stderr_has(
-            "hint: pass --untagged too, or take it out first: netpipe vlan del br0 port0 1",
+            "hint: pass --untagged too, or remove the VLAN first: netpipe vlan del br0 port0 1",
         );
     before.assert_same(&host.snapshot());
 }
@@ -241,7 +241,7 @@ fn on_a_bridge_of_somebody_elses_only_what_is_asked() {
     let before = host.snapshot();
     host.netpipe("vlan add br9 port0 10")
         .status(3)
-        .stderr_has("`br9` has VLAN filtering off, and it is not netpipe's")
+        .stderr_has("`br9` has VLAN filtering off, and it is not managed by netpipe")
         .stderr_has("hint: turn it on yourself: ip link set br9 type bridge vlan_filtering 1");
     before.assert_same(&host.snapshot());
     host.sh("ip link set br9 type bridge vlan_filtering 1");
@@ -250,7 +250,7 @@ fn on_a_bridge_of_somebody_elses_only_what_is_asked() {
     let before = host.snapshot();
     host.netpipe("vlan del br9 port0 1-10")
         .status(3)
-        .stderr_has("VLAN 1 is its PVID, and the bridge is not netpipe's")
+        .stderr_has("VLAN 1 is its PVID, and the bridge is not managed by netpipe")
         .stderr_has("hint: pass --pvid to remove it anyway");
     before.assert_same(&host.snapshot());
     host.netpipe("vlan del br9 port0 1-10 --pvid").status(0);

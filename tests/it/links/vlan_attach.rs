@@ -192,7 +192,7 @@ fn a_bridge_of_somebody_elses_is_asked_for_and_given_back() {
     let before = host.snapshot();
     host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10")
         .status(3)
-        .stderr_has("`br9` has VLAN filtering off, and it is not netpipe's")
+        .stderr_has("`br9` has VLAN filtering off, and it is not managed by netpipe")
         .stderr_has("hint: pass --vlan-filtering to turn it on");
     before.assert_same_kernel(&host.snapshot());
     host.netpipe("attach netns:blue br9 10.0.0.5/24 --vlan 10 --vlan-filtering")

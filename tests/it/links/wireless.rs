@@ -88,7 +88,7 @@ fn the_other_interfaces_of_a_radio_go_along() {
     host.sh("ip link set wlan7 down");
     host.netpipe("attach netns:blue phys:wlan0 none")
         .status(0)
-        .stderr_has("a wireless device moves with all its interfaces: wlan7 goes along");
+        .stderr_has("a wireless device moves with all its interfaces: wlan7 moves together");
     blue.sh("ip link show wlan7");
     host.netpipe("detach netns:blue").status(0);
     before.assert_same(&host.snapshot());

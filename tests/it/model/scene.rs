@@ -252,8 +252,8 @@ impl ModelStepOutcome {
         let words = [
             "is not detached",
             "not be restored",
-            "not all was taken",
-            "did not follow",
+            "the rollback was incomplete",
+            "cannot update the host",
         ];
         words.iter().any(|words| text.contains(words))
     }

@@ -66,7 +66,7 @@ fn of_an_engine(engine: &Engine, net: u8) {
         .env("NETPIPE_ENGINE", &engine.url);
     call.run()
         .status(4)
-        .stderr_has("nothing that runs here is `nosuch`");
+        .stderr_has("no such running container: nosuch");
     let call = host.command(format!("stats {}", busy.name));
     let text = call.env("NETPIPE_ENGINE", &engine.url).run().status(0);
     text.stdout_has("CONTAINER").stdout_has(&format!("br{net}"));
@@ -99,7 +99,7 @@ fn of_namespaces() {
     let mistaken = host.netpipe("stats --watch 300").status(2);
     mistaken.stderr_has("write --watch=300");
     let named = host.netpipe("stats nosuch 300 --watch=5").status(4);
-    named.stderr_has("nothing that runs here is `nosuch`");
+    named.stderr_has("no such running container: nosuch");
 }
 
 #[test]

@@ -15,7 +15,9 @@ fn a_misspelt_client_is_a_problem_in_every_view_and_an_absent_one_a_warning() {
     host.netpipe("network add shop").status(0);
     let _containers = ["worker", "db"].map(|name| host.add_container(name));
     host.netpipe("attach netns:worker net:shop").status(0);
-    host.netpipe("status").status(1).stdout_has("no agent runs");
+    host.netpipe("status")
+        .status(1)
+        .stdout_has("no agent is running");
     let _agent = Agent::start_with(&host, &[]);
     let attach = |list| host.netpipe(["attach", "netns:db", "net:shop", "--replace", "--in", list]);
 

@@ -71,7 +71,7 @@ fn in_lists_and_numbers() {
         .stdout_lacks("netns:web");
     list("netns:plain").stdout_lacks("TENANT");
     host.netpipe("list --tenant nobody")
-        .stderr_has("there is no tenant `nobody`");
+        .stderr_has("no such tenant: nobody");
     let shown = host.netpipe("show netns:web").status(0);
     shown
         .stdout_has("tenant      acme")
@@ -219,12 +219,22 @@ fn open_ways_are_traced() {
     ends(
         &host,
         "netns:twin 192.168.7.9",
-        "the router of tenant `emca` is not as recorded",
+        "the router of tenant `emca` differs from the records",
     );
     host.sh("nft delete table inet netpipe-nat");
     let repair = "hint: netpipe check --repair";
-    ends(&host, "host 192.168.7.2 8080", "NAT is not as recorded").stdout_has(repair);
-    ends(&host, "netns:web 203.0.113.1", "NAT is not as recorded").stdout_has(repair);
+    ends(
+        &host,
+        "host 192.168.7.2 8080",
+        "NAT differs from the records",
+    )
+    .stdout_has(repair);
+    ends(
+        &host,
+        "netns:web 203.0.113.1",
+        "NAT differs from the records",
+    )
+    .stdout_has(repair);
 }
 
 #[test]

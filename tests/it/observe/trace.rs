@@ -125,14 +125,14 @@ fn on_one_bridge() {
         "ip link set eth1 mtu 1400",
         "ip link set eth1 mtu 1500",
         "netns:b",
-        "packets of 1500 bytes are lost: `eth1` takes 1400",
+        "packets of 1500 bytes are lost: `eth1` has the MTU 1400",
     );
     site.says(
         a,
         "true",
         "true",
         "10.0.0.99",
-        "nobody on `eth1` answers for 10.0.0.99",
+        "no ARP or NDP reply on `eth1` from 10.0.0.99",
     );
     site.says(
         a,
@@ -221,7 +221,7 @@ fn in_the_hosts_firewall() {
     };
     says(
         "netns:b",
-        "br_netfilter shows frames on `br0` to the FORWARD chain",
+        "br_netfilter passes frames on `br0` to the FORWARD chain",
     );
     site.host.netpipe("check --repair").status(0);
     site.reaches("netns:b");
@@ -324,7 +324,7 @@ fn in_a_tunnel() {
     wan.router_sh("ip link set to2 down");
     netpipe(1, "trace netns:c1 netns:c2")
         .status(1)
-        .stdout_has("the other end of tunnel `vx0`, 192.0.2.2, does not answer");
+        .stdout_has("the other end of tunnel `vx0`, 192.0.2.2, does not respond");
 }
 
 /// Runs the command of a trace's hint on the host.

@@ -144,7 +144,7 @@ fn the_remedies_for_a_key_an_mtu_and_a_member_lead_to_a_healthy_mesh() {
         .stdout_has("tunnel to 192.0.3.2");
     site.wan
         .router_sh("iptables -w 10 -A FORWARD -p udp -d 192.0.3.2 -j DROP");
-    site.tells("warnings", "192.0.3.2 answers, but nothing comes back");
+    site.tells("warnings", "192.0.3.2 replies, but nothing comes back");
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn a_file_for_the_bridge_plugin_works() {
     // A file for `ptp` is not taken for that of a bridge.
     let ptp = FakeCniRuntime::new(&host, &json!({ "ipMasq": false, "ipam": ipam }));
     let refused = ptp.run("ADD", "ptp", &host.add_container("green").netns_path());
-    refused.status(1).stdout_has("names no link");
+    refused.status(1).stdout_has("specifies no link");
     // Without `ipam`'s plugin, there is nothing to masquerade.
     let bare = json!({ "bridge": "br5", "ipMasq": true, "ipam": {} });
     let result = FakeCniRuntime::new(&host, &bare).add("vm", &host.add_container("white"));

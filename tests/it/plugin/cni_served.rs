@@ -234,7 +234,7 @@ fn a_refused_call_leaves_no_network() {
     let port = |protocol: &str| json!({ "portMappings": [{ "hostPort": 80, "containerPort": 80, "protocol": protocol }] });
     for (options, why) in [
         (json!({ "bridge": "br0", "vlan": 5 }), "--tenant"),
-        (json!({ "master": "eth0" }), "NAT needs a bridge"),
+        (json!({ "master": "eth0" }), "NAT requires a bridge"),
         (json!({ "bridge": "own" }), "isGateway"),
         (
             json!({ "bridge": "br1" }),

@@ -242,7 +242,7 @@ fn a_network_with_wrong_options_is_not_created() {
             "did you mean `vlan`?",
         ),
         (json!({ "bridge": "br0", "vlan": "5000" }), "5000"),
-        (json!({}), "names no link"),
+        (json!({}), "specifies no link"),
     ] {
         let refused = run_plugin(&host, "create", &network(options))
             .status(1)

@@ -150,7 +150,7 @@ fn a_topology_is_refused_for_the_same_reasons() {
     let store = scene.host.dump_store();
     apply(["api", "web"])
         .status(2)
-        .stderr_has("8443/tcp is published by");
+        .stderr_has("8443/tcp is already published by");
     apply(["", "api"]).status(2).stderr_has("needs a service");
     assert_eq!(scene.host.dump_store(), store);
     apply(["api", "api"]).status(0);

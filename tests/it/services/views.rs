@@ -292,7 +292,7 @@ fn other_hosts_tell_their_connections() {
     let silent = scene
         .run_until_ok(1, "service show db")
         .stdout_has("unknown");
-    silent.stderr_has("host `h2` does not answer");
+    silent.stderr_has("host `h2` does not respond");
 
     // The store ends with the agent of its only voter. The copy and the saved mesh still have both services.
     scene.start_agent(2);

@@ -90,9 +90,9 @@ fn a_store_that_does_not_answer_changes_nothing() {
     scene
         .netpipe(1, "attach netns:web br0 10.0.0.5/24")
         .status(1)
-        .stderr_has("the store at http://192.0.2.2:2379 does not answer: ")
+        .stderr_has("the store at http://192.0.2.2:2379 does not respond: ")
         .stderr_has("Connection refused")
-        .stderr_has("hint: start it, or name members that run with --kv");
+        .stderr_has("hint: start it, or specify running members with --kv");
     scene.netpipe(1, "list").status(1);
     let other = format!("{},192.0.2.2:1", scene.url());
     scene
@@ -100,7 +100,7 @@ fn a_store_that_does_not_answer_changes_nothing() {
         .env("NETPIPE_KV", other)
         .run()
         .status(1)
-        .stderr_has("no member of the store answers (http://192.0.2.2:2379, http://192.0.2.2:1)");
+        .stderr_has("no member of the store responds (http://192.0.2.2:2379, http://192.0.2.2:1)");
     before.assert_same_kernel(&host.snapshot());
 }
 
@@ -170,7 +170,7 @@ fn options_that_do_not_fit_are_refused() {
         ("list --kv http://a:1,,http://b:1", "is not a store's URL"),
         ("list --kv ftp://a:1", "needs http:// or https://"),
         ("list --kv http://root:secret@a:1", "--kv-user"),
-        ("list --kv-user root", "--kv-user says how to use --kv"),
+        ("list --kv-user root", "--kv-user requires --kv"),
         (
             "list --kv http://a:1 --kv-user root",
             "the password of `root` is missing",
@@ -178,7 +178,7 @@ fn options_that_do_not_fit_are_refused() {
         ("list --kv http://a:1 --kv-timeout 0", "0 is not in"),
         (
             "list --kv https://a:1 --kv-cacert /dev/null --kv-cert /x",
-            "go together",
+            "requires its key",
         ),
         (
             "list --kv https://a:1 --kv-cacert /dev/null",

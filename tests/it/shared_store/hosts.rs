@@ -109,7 +109,7 @@ fn what_others_wrote_is_told_apart() {
     scene
         .netpipe(2, "attach netns:web net:new 10.9.0.1/24")
         .status(1)
-        .stderr_has("/networks/new` is of version 99");
+        .stderr_has("/networks/new` has version 99");
 
     // What has the address is detached where it is: here is one of the same name.
     scene

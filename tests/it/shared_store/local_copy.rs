@@ -51,7 +51,7 @@ impl Site {
     #[track_caller]
     fn is_in_order(&self) {
         let check = self.call("check").run().status(0);
-        let check = check.stderr_has("cannot talk to the engine");
+        let check = check.stderr_has("cannot connect to the engine");
         assert_eq!(check.err.lines().count(), 1, "{}", check.err);
     }
 
@@ -144,7 +144,7 @@ fn a_runtime_stops_and_starts_its_containers() {
     }
     for (config, ..) in &both {
         let refused = site.cni(config, "ADD", "new", &new);
-        refused.status(1).stdout_has("does not answer");
+        refused.status(1).stdout_has("does not respond");
         site.cni(config, "STATUS", "", &new).status(1);
     }
     site.cni(&both[1].0, "DEL", "db", &db).status(0);
@@ -172,7 +172,7 @@ fn without_a_journal_a_removal_that_the_copy_cannot_do_fails() {
     stop_before_refresh(&mut site, |site| site.cni(&link(), "ADD", "web", &web));
     site.host.sh("rm -r /run/netpipe/journal");
     let refused = site.cni(&link(), "DEL", "web", &web);
-    refused.status(1).stdout_has("does not answer");
+    refused.status(1).stdout_has("does not respond");
     site.etcd.start_again();
     site.cni(&link(), "DEL", "web", &web).status(0);
 }
@@ -301,7 +301,7 @@ fn an_idle_agent_notices_a_silence_and_takes_its_knowledge_along() {
         site.scrape().contains("netpipe_store_up 1")
     });
     site.etcd.send_signal(Signal::SIGSTOP);
-    agent.wait_for_line("does not answer");
+    agent.wait_for_line("does not respond");
     does_not_wait(|| timed(|| assert!(site.scrape().contains("netpipe_store_up 0"))));
     does_not_wait(|| timed(|| site.call("check --repair").run().status(0)));
     agent.kill();

@@ -44,7 +44,7 @@ fn the_agent_reports_a_watch_that_fails_and_logs_in_again_after_a_restart() {
 
     scene.stop();
     scene.etcd.get_mut().spawn();
-    until_within(PATIENCE, "etcd does not answer", || {
+    until_within(PATIENCE, "etcd does not respond", || {
         scene
             .try_etcdctl("--user root:secret get any")
             .into_result()

@@ -48,7 +48,7 @@ impl Scene {
     /// Starts the store, also with what it had before it was stopped.
     fn start(&self) {
         self.etcd.borrow_mut().spawn();
-        until("etcd does not answer", || {
+        until("etcd does not respond", || {
             self.try_etcdctl("get any").into_result()
         });
     }

@@ -67,7 +67,7 @@ fn the_host_uses_the_other_members_while_its_own_is_away() {
     works("attach netns:web net:lab auto");
     let status = host.netpipe("kv status").status(1);
     status
-        .stdout_has("m1 does not answer")
+        .stdout_has("m1 does not respond")
         .stdout_lacks("nothing can be changed");
 }
 

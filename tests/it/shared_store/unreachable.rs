@@ -81,7 +81,7 @@ fn a_rebooted_host_restores_its_links_and_tells_the_store_later() {
     scene
         .netpipe(1, "attach netns:web br0 10.0.0.7/24")
         .status(1)
-        .stderr_has("does not answer");
+        .stderr_has("does not respond");
 
     scene.start();
     let (_, before) = scene.record("netns:web/eth1");
@@ -265,7 +265,7 @@ fn only_a_whole_copy_of_this_machines_records_is_used() {
     scene
         .netpipe(1, "check --repair")
         .status(1)
-        .stderr_has("is another machine's");
+        .stderr_has("belongs to another machine");
     assert_ne!(web.try_sh("ip link show eth1").code(), Some(0));
     // With a name of its own, that machine has other records.
     scene.start();

@@ -63,14 +63,14 @@ fn ports_outlast_a_second_network() {
     host.add_container("db");
     host.netpipe("attach netns:db net:shop -p 8080:80 --dry-run")
         .stdout("")
-        .stderr_has("port 8080/tcp is taken by `netns:web`");
+        .stderr_has("port 8080/tcp is already in use by `netns:web`");
     host.netpipe("attach netns:web net:shop -p 8080:81 --replace --dry-run")
         .status(0);
 
     // Other ports are meant for the attachment that is there.
     let more = "attach netns:web net:shop -p 8081:80";
     host.netpipe(more)
-        .stderr_has("`eth1` is attached already, and it does not publish 8081:80/tcp");
+        .stderr_has("`eth1` is already attached, and it does not publish 8081:80/tcp");
     let route = "--route default,via=10.1.0.1,table=7";
     let second = "attach netns:web net:back -p 8082:80";
     host.netpipe(second)

@@ -378,7 +378,7 @@ fn an_exit_belongs_to_the_whole_tenant_and_a_wrong_one_changes_nothing() {
         (
             "network add new --nat --bridge br0 --exit eth0",
             2,
-            "for a tenant's network",
+            "applies only to a tenant's network",
         ),
         (
             "network add new --tenant acme --exit eth0",
@@ -390,7 +390,7 @@ fn an_exit_belongs_to_the_whole_tenant_and_a_wrong_one_changes_nothing() {
             3,
             "tenant set acme --no-exit",
         ),
-        ("tenant set amce --exit eth0", 4, "there is no tenant"),
+        ("tenant set amce --exit eth0", 4, "no such tenant"),
     ] {
         host.netpipe(line).status(status).stderr_has(text);
     }

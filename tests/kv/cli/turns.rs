@@ -289,7 +289,7 @@ fn the_status_tells_what_is_to_be_done() {
         };
         assert_eq!(left.status.code(), Some(1));
         let said = String::from_utf8(left.stdout).unwrap();
-        assert!(said.contains("m0 does not answer: start it"), "{said}");
+        assert!(said.contains("m0 does not respond: start it"), "{said}");
         cluster.members[1].kill();
         let said = String::from_utf8(status(&url).stdout).unwrap();
         assert!(said.contains("only 1 of 3 voting members answer"), "{said}");

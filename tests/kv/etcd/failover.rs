@@ -110,7 +110,7 @@ fn a_store_that_is_gone_is_told() {
     assert!(start.elapsed() < Duration::from_secs(10));
     let text = error.to_string();
     assert!(
-        text.contains("does not answer") && text.contains("refused"),
+        text.contains("does not respond") && text.contains("refused"),
         "{text}"
     );
     let refused = kv.put(b"a", b"").unwrap_err().to_string();

@@ -96,11 +96,11 @@ fn both_sides_show_certificates() {
         key: None,
         ..tls.clone()
     });
-    assert!(without_key.contains("go together"), "{without_key}");
+    assert!(without_key.contains("requires its key"), "{without_key}");
     let anonymous = refused(ClientTlsFiles {
         cert: None,
         key: None,
         ..tls
     });
-    assert!(anonymous.contains("does not answer"), "{anonymous}");
+    assert!(anonymous.contains("does not respond"), "{anonymous}");
 }

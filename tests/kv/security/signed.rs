@@ -145,9 +145,9 @@ fn what_makes_no_signer_is_refused() {
     make(directory, "one", "genpkey -algorithm RSA");
     make(directory, "two", "genpkey -algorithm RSA");
     for (options, said) in [
-        ("other", "no kind `other`"),
-        ("jwt", "no sign-method"),
-        ("jwt,sign-method=none", "no sign-method `none`"),
+        ("other", "unknown token type `other`"),
+        ("jwt", "unknown sign-method"),
+        ("jwt,sign-method=none", "unknown sign-method `none`"),
         ("jwt,sign-method=RS256", "there is no priv-key"),
         ("jwt,sign-method=RS256,priv-key=none", "cannot read `none`"),
         (

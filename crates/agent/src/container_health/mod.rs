@@ -174,7 +174,10 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
         let tracker = Self::clone(self);
         let thread = std::thread::Builder::new()
             .spawn(move || drop(outcome_tx.send(tracker.dispatch(&job))));
-        let reason = thread.map_or_else(|error| error.to_string(), |_| "it has crashed".into());
+        let reason = thread.map_or_else(
+            |error| error.to_string(),
+            |_| "the worker has crashed".into(),
+        );
         ((), outcome_rx.await.unwrap_or(WorkOutcome::Failed(reason)))
     }
 

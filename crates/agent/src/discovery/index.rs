@@ -207,7 +207,7 @@ impl ContainerDiscoveryIndex {
             return Err("the store is unreachable".into());
         }
 
-        let no_view = "this container is in no network of netpipe's, or has not started yet";
+        let no_view = "this container is not in a netpipe network, or has not started yet";
         let view = self.views.get_mut(short_id).ok_or(no_view)?;
         let awaited_host = view
             .awaited

@@ -35,7 +35,7 @@ impl OvsdbWatchers {
                     })
                 });
 
-            tracing::debug!(ended = ?result, "no events of Open vSwitch");
+            tracing::debug!(ended = ?result, "cannot receive Open vSwitch events");
             lock_ignoring_poison(&watched).remove(&database);
             if received_update {
                 inbox.enqueue_subscribers(&[WatchKey::Switch(database)].into());

@@ -168,7 +168,7 @@ impl HostProber {
             self.ping_and_update_liveness();
 
             let saved = self.publish_unreachable_hosts(routers);
-            let warning = "cannot take the backends of unreachable hosts out of use";
+            let warning = "cannot disable the backends of unreachable hosts";
             raise_or_clear_failure_warning(warning, saved.as_ref().err(), DISK_WRITE_HINT)
                 .inspect(|text| self.reporter.warn(text));
 
@@ -281,7 +281,7 @@ fn probe_reply_to_host_event(host: &str, reply: HostProbeReply, is_drained: bool
         ),
         HostProbeReply::None => (
             AgentEventKind::HostUnreachable,
-            "it does not answer, so its backends get no new connections",
+            "it does not respond, so its backends get no new connections",
         ),
     };
 

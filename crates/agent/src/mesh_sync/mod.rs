@@ -85,16 +85,16 @@ pub(crate) fn start_router_sync_threads(
     };
 
     let backends = spawn_worker(true, |error, inbox| {
-        tracing::debug!(target: "netpipe::agent::backends", %error, "the reconciler is to change these backends");
+        tracing::debug!(target: "netpipe::agent::backends", %error, "leaving the change of these backends to the reconciler");
         inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
     });
     let fabric_channels = ctx.fabric_overlay().map(|_| {
         let routes = spawn_worker(false, |error, _| {
             // No retry is needed: whatever prevents adding the route also causes its own event.
-            tracing::debug!(target: "netpipe::agent::mesh", %error, "the reconciler is to add this route");
+            tracing::debug!(target: "netpipe::agent::mesh", %error, "leaving this route to the reconciler");
         });
         let names = spawn_worker(true, |error, inbox| {
-            tracing::debug!(target: "netpipe::agent::members", %error, "the reconciler is to add these names");
+            tracing::debug!(target: "netpipe::agent::members", %error, "leaving these DNS names to the reconciler");
             inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
         });
         let publisher = AppliedRevisionPublisher {
@@ -111,7 +111,7 @@ pub(crate) fn start_router_sync_threads(
 
     let probes = ctx.fabric_overlay().map(|_| {
         spawn_worker(false, |error, inbox| {
-            tracing::debug!(target: "netpipe::agent::probes", %error, "the reconciler is to follow the unreachable hosts");
+            tracing::debug!(target: "netpipe::agent::probes", %error, "leaving the unreachable hosts to the reconciler");
             inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
         })
     });

@@ -54,7 +54,7 @@ impl AppliedRevisionPublisher {
                     published
                 });
             let is_done = is_done.unwrap_or_else(|error| {
-                tracing::debug!(target: "netpipe::agent::mesh", %error, "the other hosts are not told of this one's progress");
+                tracing::debug!(target: "netpipe::agent::mesh", %error, "cannot report this host's progress to the other hosts");
                 false
             });
 

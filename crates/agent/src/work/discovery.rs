@@ -33,7 +33,8 @@ pub(super) fn register_labelled_discovery_clients(
         match is_client {
             Ok(true) => shared.discovery.add_client(&id),
             Err(name) if !shared.discovery.is_client(&id) => {
-                let detail = format!("container `{name}` gets no discovery: its image is gone");
+                let detail =
+                    format!("container `{name}` gets no discovery: its image no longer exists");
                 ignored.push(UnrepairedProblemReport::new(
                     "engine",
                     name,

@@ -91,7 +91,10 @@ impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
         let fallback_subject = describe_work_key(&key);
         let thread =
             std::thread::Builder::new().spawn(move || drop(outcome_tx.send(shared.dispatch(&key))));
-        let reason = thread.map_or_else(|error| error.to_string(), |_| "it has crashed".into());
+        let reason = thread.map_or_else(
+            |error| error.to_string(),
+            |_| "the worker has crashed".into(),
+        );
         outcome_rx
             .await
             .unwrap_or((fallback_subject, WorkOutcome::Failed(reason)))
@@ -300,7 +303,7 @@ impl AgentSharedResources {
 
         let ctx = self.open_context(StoreAccessMode::Report, None);
         if let Err(error) = ctx.and_then(|ctx| respond(&ctx)) {
-            tracing::warn!("cannot answer another host: {error}");
+            tracing::warn!("cannot reply to another host: {error}");
         }
         WorkOutcome::Done
     }

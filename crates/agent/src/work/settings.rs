@@ -109,7 +109,7 @@ pub(super) fn restart_agent_if_changed(shared: &AgentSharedResources) -> Result<
 
     let mut event = AgentEvent::new(
         AgentEventKind::Warning,
-        "the settings have changed: starting again",
+        "the settings have changed: restarting",
     );
     event.state = Some("restarting".into());
     shared.reporter.emit_event(&event);

@@ -73,7 +73,8 @@ impl AgentSharedResources {
             return Ok(WorkOutcome::Again(RETRY_DELAY));
         }
         Err(Error::failed(format!(
-            "the store answers, but the agent hears of no changes, because its watch fails: {reason}"
+            "the store is reachable, but the agent receives no changes, because its watch \
+             fails: {reason}"
         )))
     }
 

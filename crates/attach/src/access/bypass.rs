@@ -27,7 +27,8 @@ pub(super) fn format_bypass_warnings(
     };
     let describe = |endpoint: &ContainerEndpoint| {
         format!(
-            "its access lists have no effect on network `{}`, which is not netpipe's; connect it only to tenants' networks",
+            "its access lists have no effect on network `{}`, which is not managed by netpipe; \
+             connect it only to tenants' networks",
             escape_and_truncate(&endpoint.network)
         )
     };

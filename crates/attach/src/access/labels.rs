@@ -356,7 +356,8 @@ fn unenforced_list_warnings(
         warnings.extend(labels.filter(|(_, lacks)| *lacks).map(|(label, _)| {
             let ifname = &link.owner.ifname;
             format!(
-                "its label {label} is not in force on `{ifname}`; restart it on a routed network of a tenant"
+                "its label {label} is not enforced on `{ifname}`; restart it on a routed \
+                 network of a tenant"
             )
         }));
     }

@@ -46,8 +46,10 @@ pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
         }
         let first_error = subnet_checks.into_iter().find_map(Result::err);
         return Err(first_error.unwrap_or_else(|| {
-            Error::usage(format!("gateway `{gateway}` is in no subnet of this link"))
-                .with_hint("specify an address of its subnet as well")
+            Error::usage(format!(
+                "gateway `{gateway}` is outside the subnets of this link"
+            ))
+            .with_hint("specify an address of its subnet as well")
         }));
     }
 
@@ -361,7 +363,7 @@ pub fn outside_subnet_warnings(
     addresses
         .iter()
         .filter(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(ip.ip())))
-        .map(|ip| format!("{ip} is in no subnet of network `{name}`, which has {subnets}"))
+        .map(|ip| format!("{ip} is outside the subnets of network `{name}`, which has {subnets}"))
         .collect()
 }
 

@@ -306,7 +306,7 @@ pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRe
 pub fn already_attached_error(record: &AttachmentRecord, difference: &AttachRequestDiff) -> Error {
     let conflicts = difference.conflicts.join("; ");
     let ifname = &record.owner.ifname;
-    let error = Error::conflict(format!("`{ifname}` is attached already, and {conflicts}"))
+    let error = Error::conflict(format!("`{ifname}` is already attached, and {conflicts}"))
         .with_hint("pass --exact to change it; that also removes what this command omits");
     if difference.only_prefix_lengths_conflict() {
         return error;

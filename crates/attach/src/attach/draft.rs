@@ -672,7 +672,8 @@ pub(super) fn build_initial_attachment_record(
         record.host_ifname = request.host_ifname.clone().or(Some(derived));
         record.host_mac = Some(names::derive_host_end_mac(&record.owner, netns_cookie));
     } else if request.host_ifname.is_some() {
-        let message = format!("--host-ifname is for a bridge: a {kind} has no end on the host");
+        let message =
+            format!("--host-ifname requires a bridge: a {kind} has no host-side interface");
         return Err(Error::usage(message));
     }
     Ok(record)
@@ -692,7 +693,7 @@ fn build_initial_lease_state(
 
     match lease_kinds.first() {
         Some(lease_kind) if kind == LinkKind::Ipoib => Err(Error::usage(format!(
-            "`{lease_kind}` is for Ethernet links"
+            "`{lease_kind}` requires an Ethernet link"
         ))
         .with_hint("specify a fixed address")),
         Some(lease_kind)
@@ -730,8 +731,10 @@ fn choose_host_ifname(
 
     if let Some(name) = &request.host_ifname {
         if !is_free(name)? {
-            return Err(Error::conflict(format!("`{name}` is on the host already"))
-                .with_hint("specify another name with --host-ifname, or leave it out"));
+            return Err(
+                Error::conflict(format!("`{name}` already exists on the host"))
+                    .with_hint("specify another name with --host-ifname, or omit it"),
+            );
         }
     } else if record.kind.has_host_end()
         && let Some(pid) = open_target

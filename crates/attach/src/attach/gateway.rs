@@ -121,10 +121,11 @@ fn no_gateway_error(
     let name = escape_and_truncate(record.link.as_str());
     let error = Error::usage(if attach_point.host_link().is_some_and(Link::is_bridge) {
         format!(
-            "--default-route needs a gateway, and `{name}` has no address in the subnet of {ip}"
+            "--default-route requires a gateway, and `{name}` has no address in the subnet of \
+             {ip}"
         )
     } else {
-        format!("--default-route needs a gateway, and none is known for `{name}`")
+        format!("--default-route requires a gateway, and none is known for `{name}`")
     });
 
     let routes =

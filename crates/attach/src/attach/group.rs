@@ -414,7 +414,7 @@ fn other_network_bypasses_vlan_warning(
 
 /// Returns the error that makes the caller retry the requests one by one.
 fn not_batchable_error() -> Error {
-    Error::failed("these attachments cannot be made together")
+    Error::failed("these attachments cannot be created in one batch")
 }
 
 /// Returns whether a step rules out batching. A step that creates a shared object must run

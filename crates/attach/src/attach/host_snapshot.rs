@@ -207,7 +207,7 @@ impl HostLinksAndNetworks {
             return Err(Error::failed(format!(
                 "the record of the network `{name}` cannot be read"
             ))
-            .with_hint("a newer netpipe may have written it: use that one here too"));
+            .with_hint("a newer netpipe may have written it: upgrade netpipe on this host"));
         }
 
         let network = self

@@ -55,13 +55,16 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
         .take_if(|requested_name| *requested_name == name);
     if let Some(option) = find_unsupported_option(&request.config)? {
         let hint = match option.as_str() {
-            "out" => "leave it out: the host reaches external networks through its own routes",
-            "publish" => "leave it out; --in opens the host's ports to the tenant",
-            "service" => "leave it out: only containers can be backends of a service",
-            "ifname" => "leave it out: the firewall's rules depend on the interface's name",
-            _ => "leave it out: the host gets only an address and the routes to the tenant",
+            "out" => "omit it: the host reaches external networks through its own routes",
+            "publish" => "omit it; --in opens the host's ports to the tenant",
+            "service" => "omit it: only containers can be backends of a service",
+            "ifname" => "omit it: the firewall's rules depend on the interface's name",
+            _ => "omit it: the host gets only an address and the routes to the tenant",
         };
-        return Err(Error::usage(format!("--{option} is not for the host")).with_hint(hint));
+        return Err(Error::usage(format!(
+            "--{option} cannot be used when the target is the host"
+        ))
+        .with_hint(hint));
     }
 
     let is_plain = |address: &AddressSpec| match address {
@@ -72,7 +75,7 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
         return Err(Error::usage(
             "the host needs an address of the network, without a gateway or DHCP",
         )
-        .with_hint("leave the address out, or specify one such as 10.0.0.5/24"));
+        .with_hint("omit the address, or specify one such as 10.0.0.5/24"));
     }
 
     request.ifname = Some(name);

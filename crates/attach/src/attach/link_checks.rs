@@ -27,7 +27,7 @@ fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Resul
     let reject = |option: &str, applies_to: &str| {
         let link = request.format_link_arg();
         Err(Error::usage(format!(
-            "{option} is for {applies_to}, and `{link}` is a {kind}"
+            "{option} applies only to {applies_to}, and `{link}` is a {kind}"
         )))
     };
 
@@ -40,15 +40,15 @@ fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Resul
     let has_vlan = request.port_vlan().is_some();
     match kind {
         LinkKind::Ipoib if request.mac.is_some() => {
-            Err(Error::usage("--mac is not for an InfiniBand interface")
+            Err(Error::usage("--mac cannot be used with an InfiniBand interface")
                 .with_hint("its address has 20 bytes and cannot be chosen"))
         }
         LinkKind::Phys if has_vlan => Err(Error::usage(
-            "--vlan is not for a network interface that moves into the target",
+            "--vlan cannot be used with a network interface that moves into the target",
         )
         .with_hint("move a VLAN of it: `ip link add link eth1 name eth1.10 type vlan id 10`, then `phys:eth1.10`")),
         LinkKind::Ipoib if has_vlan => Err(Error::usage(
-            "--vlan and --trunk are not for an InfiniBand interface",
+            "--vlan and --trunk cannot be used with an InfiniBand interface",
         )
         .with_hint("InfiniBand has partitions instead: pass --pkey")),
         LinkKind::Ipoib => Ok(()),
@@ -81,7 +81,7 @@ pub(super) fn check_ifname_free(open_target: &OpenTarget<'_>, ifname: &IfName) -
         return Ok(());
     }
     Err(Error::conflict(format!(
-        "the target already has `{ifname}`, which is not netpipe's"
+        "the target already has an interface `{ifname}` that netpipe does not manage"
     ))
     .with_hint("specify another name with --ifname"))
 }

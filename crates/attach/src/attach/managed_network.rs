@@ -57,7 +57,7 @@ fn check_link_fits_network(
 ) -> Result<()> {
     let Some((name, spec)) = network.filter(|(_, spec)| spec.is_managed()) else {
         return match link.kind {
-            LinkKind::Routed => Err(Error::usage("a routed link needs its network")
+            LinkKind::Routed => Err(Error::usage("a routed link requires a network")
                 .with_hint("leave --no-register out")),
             _ => Ok(()),
         };
@@ -65,7 +65,7 @@ fn check_link_fits_network(
 
     if !link.has_gateway_of(spec) {
         return Err(Error::conflict(format!(
-            "the addresses would be of network `{name}`, whose gateway is not on this link"
+            "the addresses belong to network `{name}`, whose gateway is not on this link"
         ))
         .with_hint(format!(
             "attach to `net:{name}`, or specify another network with --network"
@@ -76,7 +76,7 @@ fn check_link_fits_network(
         Some(kind) => Err(Error::usage(format!(
             "`{kind}` needs broadcasts, and network `{name}` is routed"
         ))
-        .with_hint("leave the address out, or specify a fixed one")),
+        .with_hint("omit the address, or specify a fixed one")),
         None => Ok(()),
     }
 }
@@ -190,8 +190,7 @@ fn check_routed_network_ips_and_gateway(
         return Ok(());
     };
 
-    Err(Error::usage(message)
-        .with_hint("leave the address and the gateway out: netpipe chooses them"))
+    Err(Error::usage(message).with_hint("omit the address and the gateway: netpipe chooses them"))
 }
 
 /// Whether an attachment gets a default route through its network's gateway without asking for it.

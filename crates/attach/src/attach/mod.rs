@@ -510,12 +510,16 @@ fn update_and_repair_in_place(
             if updated.backend != record.backend
                 && let Err(rollback_error) = backend::roll_back_services_and_health(ctx, record)
             {
-                error = error.with_hint(format!("the new services stay: {rollback_error}"));
+                error = error.with_hint(format!(
+                    "the new services remain in effect: {rollback_error}"
+                ));
             }
             if let Err(rollback_error) =
                 access::set_access_lists_and_names(ctx, record, record.own_access_lists(), |_| {})
             {
-                error = error.with_hint(format!("the new access lists stay: {rollback_error}"));
+                error = error.with_hint(format!(
+                    "the new access lists remain in effect: {rollback_error}"
+                ));
             }
             new_services.remove_if_unused(ctx);
             Err(error)

@@ -139,10 +139,13 @@ fn options_for_another_kind_of_link_are_refused() {
     for (line, expected) in [
         ("br0 none --pkey=0x8001", "--pkey is for a child"),
         ("br0 none --take-default-route", "interface that moves"),
-        ("dummy none --host-ifname=end", "has no end on the host"),
-        ("phys:eth0 none --trunk=10,20", "--vlan is not for"),
-        ("ipoib:ib0 dhcp", "`dhcp` is for Ethernet links"),
-        ("ipvlan:eth0 none --mac=U:web", "it has the MAC of `eth0`"),
+        ("dummy none --host-ifname=end", "has no host-side interface"),
+        ("phys:eth0 none --trunk=10,20", "--vlan cannot be used with"),
+        ("ipoib:ib0 dhcp", "`dhcp` requires an Ethernet link"),
+        (
+            "ipvlan:eth0 none --mac=U:web",
+            "it shares the MAC of `eth0`",
+        ),
         ("ipvlan:eth0 slaac --mode=l3", "`slaac` needs broadcasts"),
     ] {
         let error = draft_record(line).unwrap_err().to_string();
@@ -325,7 +328,7 @@ fn chosen_addresses_must_fit_gateway_mtu_and_network() {
     let name = "lan".parse().unwrap();
     let lan = network_with_subnets("10.0.0.0/24");
     let ips = ["10.0.0.5/24", "10.0.1.5/24"].map(|ip| ip.parse().unwrap());
-    let warning = "10.0.1.5/24 is in no subnet of network `lan`, which has 10.0.0.0/24";
+    let warning = "10.0.1.5/24 is outside the subnets of network `lan`, which has 10.0.0.0/24";
     assert_eq!(
         outside_subnet_warnings(Some((&name, &lan)), &ips),
         [warning]

@@ -144,8 +144,8 @@ fn restore_target_routes_and_sysctls(
         TargetPresence::Here(resolved_target) => resolved_target,
         TargetPresence::Unknown if displaced_config::has_routes_or_sysctls_to_restore(record) => {
             return Err(Error::unreachable(
-                "the container engine does not answer, so the target's previous settings cannot be \
-                 restored",
+                "the container engine does not respond, so the target's previous settings \
+                 cannot be restored",
             )
             .with_hint(
                 "repeat the command when the engine is up; the link itself no longer exists",
@@ -312,7 +312,7 @@ fn shim_and_vlan_deletion_steps(
     record: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
     let has_no_shim_or_vlan = *record.parent_link() == record.link && record.host_shim()?.is_none();
-    let error_message = || "cannot look at the host's links".to_owned();
+    let error_message = || "cannot list the host's links".to_owned();
     let uplink = link::find(host, record.parent_link().as_str()).or_fail_with(error_message)?;
     if has_no_shim_or_vlan && uplink.is_none_or(|link| link.vlan.is_none()) {
         // The link is directly on the NIC, so nothing was created for it.
@@ -380,7 +380,7 @@ fn find_link_netns(
 /// Returns the error for a link that is inside a target which cannot be resolved because the
 /// container engine is unreachable.
 pub(crate) fn engine_unreachable_error() -> Error {
-    Error::unreachable("the container engine does not answer, and the link is in the target")
+    Error::unreachable("the container engine does not respond, and the link is in the target")
         .with_hint("repeat the command when the engine is up")
 }
 

@@ -43,7 +43,7 @@ pub fn add_netpipe_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             let target = &record.owner.target;
             ctx.warn(format!(
-                "`{target}` does not ask the agent for names: {error}"
+                "cannot set the agent as the DNS server of `{target}`: {error}"
             ));
         }
         _ => {}
@@ -221,7 +221,7 @@ fn edit_or_warn(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) 
     if let Err(error) = ResolvConf::edit_file(file, edit)
         && error.kind() != io::ErrorKind::NotFound
     {
-        ctx.warn(format!("`{}` is as before: {error}", file.display()));
+        ctx.warn(format!("`{}` was not updated: {error}", file.display()));
     }
 }
 

@@ -210,7 +210,7 @@ fn reserve_pending_records_and_ips(
     if registry.reserve_attachments(&records)? {
         Ok(None)
     } else {
-        Err(Error::conflict("another process was faster"))
+        Err(Error::conflict("another process changed the record first"))
     }
 }
 

@@ -103,7 +103,8 @@ fn check_detachable_while_engine_down(records: &[AttachmentRecord]) -> Result<()
         .any(displaced_config::has_routes_or_sysctls_to_restore)
     {
         return Err(Error::unreachable(
-            "the engine does not answer, so what was replaced inside the target cannot be put back",
+            "the container engine does not respond, so the target's previous settings cannot be \
+             restored",
         )
         .with_hint("repeat the command when the engine is up"));
     }

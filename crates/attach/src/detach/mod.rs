@@ -132,7 +132,7 @@ fn reject_target_as_ifname(
     };
     match ctx.resolve_target(&other, None) {
         Ok(_) => Err(Error::not_found(format!(
-            "netpipe attached no interface `{ifname}` to it, and `{other}` is a target of its own"
+            "it has no attached interface `{ifname}`, and `{other}` is a separate target"
         ))
         .with_hint(format!(
             "detach one after the other: netpipe detach {target}; netpipe detach {other}"

@@ -49,7 +49,7 @@ pub fn probe_leased_ipv4_for_conflict(
             existing: address_record,
             host: ctx.host.clone(),
         }),
-        None => Error::conflict("a host on this link answers for it, and it is not registered")
+        None => Error::conflict("an unregistered host on this link replies to probes for it")
             .with_hint("check which host has that MAC, and which addresses the DHCP server assigns")
             .with_hint("to use it anyway, pass --no-probe"),
     };
@@ -75,7 +75,9 @@ pub fn reason_from_registry_conflict(
 
 fn address_in_use_error(ip: IpAddr, mac: Option<Mac>, error: Error) -> Error {
     let by_mac = mac.map_or_else(String::new, |mac| format!(" by {mac}"));
-    error.with_prefix(&format!("a server gave `{ip}`, which is taken{by_mac}"))
+    error.with_prefix(&format!(
+        "a DHCP server offered `{ip}`, which is already in use{by_mac}"
+    ))
 }
 
 fn find_acquired_dhcp4_lease(executor: &Executor<'_>) -> Option<Dhcp4Lease> {
@@ -106,7 +108,7 @@ pub fn decline_and_request_another(
         return Err(error);
     };
 
-    tracing::debug!(why = %error, "asking for another address");
+    tracing::debug!(why = %error, "requesting another address");
     let request = lease::build_dhcp_or_slaac_request(record, LeaseKind::Dhcp, None);
     // Pause, so that a server which repeats its offer is not flooded.
     let pause = if attempt == 0 {

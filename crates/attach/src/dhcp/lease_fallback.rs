@@ -32,7 +32,8 @@ pub(super) fn take_reused_leases(ctx: &Context, executor: &mut Executor<'_>) -> 
         match outcome {
             KeptLeaseOrNoReplyError::Kept(lease) => reused.push(*lease),
             KeptLeaseOrNoReplyError::NoAddress(error) => ctx.warn(format!(
-                "the container starts without that address, and the agent goes on asking: {error}"
+                "the container starts without that address, and the agent keeps requesting a \
+                 lease: {error}"
             )),
         }
     }

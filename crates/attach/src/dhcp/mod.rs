@@ -465,10 +465,10 @@ fn require_target_in_recorded_netns(
     if !record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?)
         || record.is_unfinished()
     {
-        return Err(
-            Error::failed(format!("`{ifname}` is not in `{target}` as it is recorded"))
-                .with_hint(format!("restore it: netpipe check {target} --repair")),
-        );
+        return Err(Error::failed(format!(
+            "`{ifname}` in `{target}` does not match its record"
+        ))
+        .with_hint(format!("restore it: netpipe check {target} --repair")));
     }
     Ok(*resolved_target)
 }
@@ -495,7 +495,7 @@ fn lock_and_load_leased_attachment(
     owner: &AttachmentId,
 ) -> Result<(ResolvedTarget, AttachmentRecord, Vec<TargetLock>)> {
     let locked = target_state::query_and_lock_attachment(ctx, &load_leased_record(ctx, owner)?)?;
-    let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
+    let locked = locked.ok_or_else(|| Error::not_found("it was detached in the meantime"))?;
     let resolved_target =
         require_target_in_recorded_netns(ctx, &locked.record, locked.target_state)?;
     Ok((resolved_target, locked.record, locked.locks))

@@ -255,7 +255,7 @@ impl LeaseRenewer {
     /// stopped this renewer.
     fn poll_exit_reason(&mut self, ctx: &Context) -> Result<Option<RenewerExitReason>> {
         self.exit_watch.discard_events();
-        let error_message = || "cannot look at the links of the target".to_owned();
+        let error_message = || "cannot list the links of the target".to_owned();
         self.link_monitor
             .discard_pending_events()
             .or_fail_with(error_message)?;

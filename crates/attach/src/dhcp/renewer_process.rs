@@ -83,7 +83,7 @@ pub fn run_in_foreground(
     owner: &AttachmentId,
     log: &dyn Fn(&str),
 ) -> Result<RenewerExitReason> {
-    let context = format!("cannot hold the leases of `{}`", owner.target);
+    let context = format!("cannot keep renewing the leases of `{}`", owner.target);
     with_error_context(&context, || {
         let _pid_lock = acquire_renewer_pid_lock(ctx, owner)?;
         process::mark_process_long_running();

@@ -66,7 +66,7 @@ pub fn response_to_valid_leases(
 }
 
 fn unusable_lease_error(source: &str, reason: &str) -> Error {
-    Error::failed(format!("{source} gave an unusable lease: {reason}")).with_hint(
+    Error::failed(format!("{source} sent an unusable lease: {reason}")).with_hint(
         "check the server's configuration, and whether another server answers on that link",
     )
 }

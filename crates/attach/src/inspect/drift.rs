@@ -100,7 +100,7 @@ impl fmt::Display for Drift {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TargetGone(reason) | Self::TargetUnreadable(reason) => {
-                write!(f, "the target is not there: {reason}")
+                write!(f, "the target does not exist: {reason}")
             }
 Self::Stopped(None) => f.write_str("Docker has not reported the container's start"),
 Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
@@ -110,7 +110,7 @@ Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
             Self::NoHostLink(name) => write!(f, "`{name}` is missing on the host"),
             Self::NoLink(name) => write!(f, "`{name}` is missing in the target"),
             Self::NoBridge(name) => write!(f, "bridge `{name}` is missing"),
-            Self::NoParent(name) => write!(f, "there is no `{name}` on the host"),
+            Self::NoParent(name) => write!(f, "`{name}` does not exist on the host"),
             Self::WrongParent(name) => write!(f, "the interface is not on the host's `{name}`"),
             Self::NotInBridge(name) => write!(f, "the host's end is not in bridge `{name}`"),
             Self::NoRouterPort(tenant) => write!(f, "the router of `{tenant}` has no port for it"),
@@ -162,12 +162,12 @@ let expected = expected.mode;
             Self::NoRoute(_, route) => write!(f, "route `{route}` is missing"),
             Self::Shape(name, mismatch) => match &**mismatch {
                 (_, expected) if expected.is_empty() => {
-                    write!(f, "`{name}` has a shape that is not recorded")
+                    write!(f, "`{name}` has traffic shaping that is not recorded")
                 }
-                (RootQdiscOwnership::KernelDefault, _) => write!(f, "`{name}` has lost its shape"),
-                (RootQdiscOwnership::Netpipe(_), _) => write!(f, "the shape of `{name}` differs from the record"),
+                (RootQdiscOwnership::KernelDefault, _) => write!(f, "`{name}` has lost its traffic shaping"),
+                (RootQdiscOwnership::Netpipe(_), _) => write!(f, "the traffic shaping of `{name}` differs from the record"),
                 (root @ RootQdiscOwnership::Foreign(..), _) => {
-                    write!(f, "the shape of `{name}` was replaced by `{root}`")
+                    write!(f, "the traffic shaping of `{name}` was replaced by `{root}`")
                 }
             },
             Self::Sysctl(Sysctl { key, value }, actual) => {

@@ -17,7 +17,10 @@ fn describe_if_expired(lease: &AddressLease) -> Option<String> {
     // SLAAC addresses never count as expired: router advertisements renew them without netpipe.
     (lease.is_expired(now) && lease.kind != LeaseKind::Slaac).then(|| {
         let overdue_secs = now - lease.obtained - u64::from(lease.seconds);
-        format!("the lease of {} ended {overdue_secs} s ago", lease.address)
+        format!(
+            "the lease of {} expired {overdue_secs} s ago",
+            lease.address
+        )
     })
 }
 

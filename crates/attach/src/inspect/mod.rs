@@ -574,7 +574,7 @@ fn read_bridge_side(
         rules,
         |netlink, index| {
             link::get_by_index(netlink, index)
-                .or_fail_with(|| format!("cannot look up what `{name}` is a port of"))
+                .or_fail_with(|| format!("cannot look up the master of `{name}`"))
         },
     )
 }

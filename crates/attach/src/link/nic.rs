@@ -30,10 +30,10 @@ pub fn resolve_request_attach_point(
         let (link, router) =
             netpipe_tenants::lookup::require_router_attach_point(ctx, request.network.as_ref())?;
         if link != request.link.name || request.port_vlan().is_some() {
-            return Err(Error::usage(
-                "a routed link has no other network than its own, and no VLAN",
-            )
-            .with_hint("leave --network, --vlan and --trunk out"));
+            return Err(
+                Error::usage("a routed link cannot have another network or a VLAN")
+                    .with_hint("omit --network, --vlan and --trunk"),
+            );
         }
         return Ok(AttachPoint::Router(router));
     }
@@ -95,14 +95,16 @@ fn load_vlan_links_into_attach_point(
     let inner = match (&attach_point, vlan) {
         (AttachPoint::OnNic(_), Some(PortVlanMode::Trunk(_))) => {
             return Err(Error::usage(format!(
-                "--trunk is for bridge ports, and `{name}` is a network interface"
+                "--trunk applies only to bridge ports, and `{name}` is a network interface"
             ))
             .with_hint(
                 "a link on a network interface has one VLAN: attach once for each, with --vlan",
             ));
         }
         (AttachPoint::Nothing, Some(_)) => {
-            return Err(Error::usage("a dummy has no link, so it has no VLAN"));
+            return Err(Error::usage(
+                "a dummy interface has no parent link, so it cannot have a VLAN",
+            ));
         }
         (_, Some(PortVlanMode::Access(id))) => Some(*id),
         _ => None,
@@ -190,9 +192,9 @@ pub fn choose_requested_or_parent_mac(
     if requested.is_some() {
         let description = describe_macvlan_or_ipvlan(nic.kind, subinterface.mode);
         return Err(Error::usage(format!(
-            "--mac is not for {description}: it has the MAC of `{name}`"
+            "--mac cannot be used with {description}: it shares the MAC of `{name}`"
         ))
-        .with_hint("leave --mac out, or attach as `macvlan:` in another mode"));
+        .with_hint("omit --mac, or attach as `macvlan:` in another mode"));
     }
 
     let parent_mac = nic.topmost_existing_link().mac;
@@ -239,7 +241,7 @@ pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<
         // net/8021q/vlan_dev.c).
         return Err(
             Error::failed(format!("`{name}` is down, and so its VLANs cannot be up"))
-                .with_hint(format!("set it up first: ip link set {name} up")),
+                .with_hint(format!("bring it up first: ip link set {name} up")),
         );
     }
 
@@ -249,7 +251,7 @@ pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<
             topmost.name, topmost.mtu
         ))
         .with_hint(format!(
-            "pass a smaller --mtu, or raise that one first: ip link set {} mtu {mtu}",
+            "pass a smaller --mtu, or raise the parent's MTU first: ip link set {} mtu {mtu}",
             topmost.name
         )));
     }
@@ -357,10 +359,11 @@ fn check_macvlan_ipvlan_coexistence(
                 "`{name}` has {description}, and a network interface can have either macvlans or ipvlans"
             )
         } else if other.mode == NicSubinterfaceMode::Passthru {
-            format!("`{name}` has {description}, which uses the network interface alone")
+            format!("`{name}` has {description}, which uses the network interface exclusively")
         } else if mode == NicSubinterfaceMode::Passthru {
             format!(
-                "`{name}` has {description}, and mode `passthru` needs the network interface alone"
+                "`{name}` has {description}, and mode `passthru` requires exclusive use of the \
+                 network interface"
             )
         } else if record.kind == LinkKind::Ipvlan && other.mode != mode {
             format!(
@@ -475,7 +478,7 @@ pub fn link_down_warning(nic: &ParentNic) -> Option<String> {
     let link = &nic.link;
     (!link.up).then(|| {
         format!(
-            "`{0}` is down, so nothing gets through: ip link set {0} up",
+            "`{0}` is down, so no traffic passes: ip link set {0} up",
             link.name
         )
     })

@@ -53,7 +53,7 @@ pub fn validate_and_snapshot_nic(
     };
     check_nic_unused_by_other_links(ctx, netlink, nic, owner)?;
 
-    let error_message = || format!("cannot read what `{name}` has");
+    let error_message = || format!("cannot read the addresses and routes of `{name}`");
     let all_routes =
         raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(error_message)?;
     if default_route == HostDefaultRoutePolicy::Protect {
@@ -97,12 +97,12 @@ fn check_no_default_route(nic: &Link, routes: &[(u32, RawRoute)]) -> Result<()> 
     };
 
     if let Some((_, default)) = default_route_of(nic.index) {
-        return Err(Error::conflict(format!(
-            "the host's default route leaves by `{name}`: {default}"
-        ))
-        .with_hint(
-            "the host may lose its connection; pass --take-default-route to move it anyway",
-        ));
+        return Err(
+            Error::conflict(format!("the host's default route uses `{name}`: {default}"))
+                .with_hint(
+                    "the host may lose its connection; pass --take-default-route to move it anyway",
+                ),
+        );
     }
 
     let Some((_, default)) = default_route_of(0) else {
@@ -112,7 +112,7 @@ fn check_no_default_route(nic: &Link, routes: &[(u32, RawRoute)]) -> Result<()> 
         "the host's default route has a next-hop object: {default}"
     ))
     .with_hint(format!(
-        "if that does not leave by `{name}`, pass --take-default-route; see `ip nexthop`"
+        "if it does not use `{name}`, pass --take-default-route; see `ip nexthop`"
     )))
 }
 
@@ -141,8 +141,8 @@ fn select_routes_to_restore(
         .partition(|route| route.shared);
     for route in multipath {
         ctx.warn(format!(
-            "the route `{route} dev {}` has several next hops or a next-hop object: it does not \
-             come back by itself",
+            "the route `{route} dev {}` has several next hops or a next-hop object, and will \
+             not be restored automatically",
             nic.name
         ));
     }
@@ -168,7 +168,7 @@ fn check_nic_unused_by_other_links(
     if nic.is_bridge() {
         return Err(
             Error::usage(format!("`{name}` is a bridge, not a network interface"))
-                .with_hint(format!("plug the target into it: `bridge:{name}`")),
+                .with_hint(format!("attach the target to the bridge: `bridge:{name}`")),
         );
     }
 
@@ -178,7 +178,7 @@ fn check_nic_unused_by_other_links(
         let master_name = master.map_or("another link", |master| master.name.as_str());
         return Err(
             Error::conflict(format!("`{name}` is a port of `{master_name}`")).with_hint(format!(
-                "take it out first: {}",
+                "release it from its master first: {}",
                 port::format_port_removal_command(ctx, name)
             )),
         );
@@ -200,7 +200,7 @@ fn check_nic_unused_by_other_links(
             "`{name}` carries {}, which would be cut off",
             dependents.join(", ")
         ))
-        .with_hint("delete what is on it first, or move that instead"));
+        .with_hint("delete the links on top of it first, or move one of those instead"));
     }
     Ok(())
 }
@@ -261,7 +261,7 @@ fn find_movable_wiphy(
     if !siblings.is_empty() {
         let names: Vec<_> = siblings.iter().map(|link| link.name.as_str()).collect();
         ctx.warn(format!(
-            "a wireless device moves with all its interfaces: {} goes along with `{}`",
+            "a wireless device moves with all its interfaces: {} moves together with `{}`",
             names.join(", "),
             nic.name
         ));

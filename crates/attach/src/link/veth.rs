@@ -38,10 +38,11 @@ pub fn resolve_and_lock_targets(
     let peer = request.peer.as_ref();
     let peer_suffix = peer.map_or_else(String::new, |peer| format!(" or `{}`", peer.target));
     Err(Error::failed(format!(
-        "`{}`{peer_suffix} changed its network namespace twice while another netpipe worked on it",
+        "`{}`{peer_suffix} changed its network namespace twice while another netpipe process \
+         was working on it",
         request.target
     ))
-    .with_hint("see what restarts it, and repeat the command"))
+    .with_hint("find out what restarts it, and repeat the command"))
 }
 
 /// Resolves a request's target and, for a veth pair, the peer target, without locking them.
@@ -66,7 +67,7 @@ pub fn resolve_target_and_peer(
             "`{}` and `{}` are the same network namespace",
             resolved_target.target, peer_target.target
         ))
-        .with_hint("specify another target behind `veth:`"));
+        .with_hint("specify another target after `veth:`"));
     }
     Ok((resolved_target, Some(peer_target)))
 }
@@ -105,7 +106,7 @@ pub fn build_peer_end_record(
             if peer_target.netns_state.link(name).is_some() || taken_names.contains(name) =>
         {
             return Err(
-                Error::conflict(format!("`{name}` is in `{target}` already"))
+                Error::conflict(format!("`{name}` already exists in `{target}`"))
                     .with_hint("specify another name with --peer-ifname"),
             );
         }

@@ -69,7 +69,7 @@ pub fn agent_watches_engine(ctx: &Context, engine: Option<&str>) -> bool {
 /// Returns the warning for a backend whose health check no agent monitors.
 pub fn unwatched_health_check_warning(target: &Target) -> String {
     format!(
-        "`{target}` gets connections even if its health check fails, because no agent follows its \
-         engine; start netpipe-agent.service, and for Podman also podman.socket"
+        "`{target}` gets connections even if its health check fails, because no agent monitors \
+         its engine; start netpipe-agent.service, and for Podman also podman.socket"
     )
 }

@@ -97,7 +97,7 @@ fn reject_container_name_in_two_engines(
         (None, engine) => format!("at {}", engine.as_deref().unwrap_or_default()),
     };
     Err(Error::conflict(format!(
-        "the engine {engine} has a container `{target}` too, with links of netpipe's"
+        "the engine {engine} also has a container `{target}` with netpipe attachments"
     ))
     .with_hint("give this container another name; if the other one was deleted: netpipe gc"))
 }
@@ -189,7 +189,7 @@ pub(super) fn return_records_to_old_container(
         if current.as_ref() != Some(transferred)
             && let Err(error) = check::repair_attachment_and_renewer(ctx, &restored, true)
         {
-            tracing::info!(%error, owner = %restored.owner, "not given back");
+            tracing::info!(%error, owner = %restored.owner, "cannot restore an attachment of the previous container");
         }
     }
     Ok(())

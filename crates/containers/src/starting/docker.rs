@@ -249,7 +249,7 @@ fn find_docker_image_file(containers_dir: &Path, image: &str) -> Result<PathBuf>
     stores
         .map(|store| store.path().join("imagedb/content/sha256").join(hex))
         .find(|file| file.exists())
-        .ok_or_else(|| Error::not_found("its image is not there any more"))
+        .ok_or_else(|| Error::not_found("its image no longer exists"))
 }
 
 /// Reads an image's metadata from containerd's store, which is located by following the bundle's

@@ -176,7 +176,7 @@ impl StartingContainer {
     /// directory.
     pub fn from_oci_state_json(state: &[u8]) -> Result<Self> {
         let state: OciState = serde_json::from_slice(state)
-            .or_fail_with(|| "this is not the state of a container".into())
+            .or_fail_with(|| "invalid container state".into())
             .map_err(|error| error.with_hint(CALLED_BY_ENGINES_HINT))?;
         if state.pid == 0 || !is_full_container_id(&state.id) {
             let id = escape_and_truncate(&state.id);
@@ -292,12 +292,8 @@ impl StartingContainer {
         }
 
         let container = find_container_on_disk(self.containers_dir(), name)?;
-        let not_found = || {
-            Error::not_found(format!(
-                "there is no container `{}`",
-                escape_and_truncate(name)
-            ))
-        };
+        let not_found =
+            || Error::not_found(format!("no such container: {}", escape_and_truncate(name)));
         container.ok_or_else(not_found)
     }
 }
@@ -375,8 +371,8 @@ pub fn oci_bundle_grants_capability(bundle: &Path, capability: &str) -> bool {
 }
 
 /// The hint shown when a user runs a hook command by hand.
-pub const CALLED_BY_ENGINES_HINT: &str =
-    "container engines call this: see `netpipe setup`; by hand, use `netpipe attach`";
+pub const CALLED_BY_ENGINES_HINT: &str = "this command is for container engines: see `netpipe setup`; to attach by hand, use \
+     `netpipe attach`";
 
 /// Returns the network named in one of netpipe's OCI hooks, which `netpipe setup` writes as
 /// `netpipe hook NETWORK OPTION…`.

@@ -47,10 +47,10 @@ pub(super) fn read_starting_container(
     let storage = storage.unwrap_or(&state.bundle).to_owned();
     let Some(entry) = find_container_storage_entry(&storage, &state.id)? else {
         let id = escape_and_truncate(&state.id);
-        return Err(
-            Error::not_found(format!("no engine describes the container `{id}`"))
-                .with_hint("netpipe's hook works with Docker and Podman"),
-        );
+        return Err(Error::not_found(format!(
+            "no engine has a configuration for container `{id}`"
+        ))
+        .with_hint("netpipe's hook works with Docker and Podman"));
     };
 
     let mut annotations = state.annotations.clone();
@@ -67,8 +67,8 @@ pub(super) fn read_starting_container(
             escape_and_truncate(container_name(&entry))
         ))
         .with_hint(
-            "Podman keeps its labels to itself: write `--annotation netpipe.attach=…` instead of \
-             `--label netpipe.attach=…`",
+            "Podman does not pass labels to hooks: use `--annotation netpipe.attach=…` instead \
+             of `--label netpipe.attach=…`",
         ));
     }
 

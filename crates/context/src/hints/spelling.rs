@@ -78,8 +78,6 @@ pub fn add_similar_netns_hint(ctx: &Context, name: &Target, error: Error) -> Err
 }
 
 fn misspelled_target_error(name: &Target, similar: &str) -> Error {
-    Error::not_found(format!(
-        "there is no `{name}`, and nothing is recorded of it"
-    ))
-    .with_hint(format!("did you mean `{}`?", escape_and_truncate(similar)))
+    Error::not_found(format!("no such container or namespace: {name}"))
+        .with_hint(format!("did you mean `{}`?", escape_and_truncate(similar)))
 }

@@ -150,10 +150,10 @@ fn reject_if_host_uses_shared_store(state_dir: &Path) -> Result<()> {
 
     let members = members.join(",");
     Err(Error::usage(format!(
-        "this host has its records in the shared store at {members}, which no setting names"
+        "this host's records are in the shared store at {members}, which is not configured"
     ))
     .with_hint(format!(
-        "name it for all commands, hooks and services: netpipe setup --kv {members}"
+        "configure it for all commands, hooks and services: netpipe setup --kv {members}"
     ))
-    .with_hint("or leave it for the host's own store: netpipe setup --kv embedded"))
+    .with_hint("or switch to the host's embedded store: netpipe setup --kv embedded"))
 }

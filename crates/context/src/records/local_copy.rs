@@ -149,7 +149,7 @@ impl LocalStoreCopy {
             return Ok(records);
         }
 
-        tracing::info!("making the copy of the shared store anew");
+        tracing::info!("rebuilding the local copy of the shared store");
         let removed = fs::remove_file(kv.path());
         removed.or_fail_with(|| format!("cannot remove `{}`", kv.path().display()))?;
         Ok(Vec::new())

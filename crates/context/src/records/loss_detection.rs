@@ -45,7 +45,7 @@ const MAX_SKIPPED_REVISIONS: Revision = 200;
 
 /// The warning that a read-only command prints if the store has lost changes of this host.
 pub const STORE_BEHIND_WARNING: &str =
-    "the store lacks changes of this host, as after a restored backup";
+    "the store is missing changes of this host, as after restoring a backup";
 
 /// What the loss detector has found, to be reported by the request that opened the store.
 #[derive(Debug, Default)]
@@ -251,8 +251,8 @@ impl LossDetector {
         self.findings.has_restored.store(true, Ordering::SeqCst);
         if count > 0 {
             self.findings.add_warning(format!(
-                "the store lacked changes of this host, and has got them back ({count} keys); \
-                 `netpipe check` shows conflicts, if there are any"
+                "the store was missing changes of this host, which are now restored ({count} \
+                 keys); `netpipe check` shows any conflicts"
             ));
         }
         Ok(())
@@ -294,7 +294,7 @@ impl LossDetector {
         if response.succeeded
             && let Err(error) = journal.append(header, revision, position, &txn.success)
         {
-            tracing::info!(%error, "the journal lacks a change, and begins anew");
+            tracing::info!(%error, "the journal is missing a change, and was reset");
             journal.truncate();
         }
         Ok(response)
@@ -432,7 +432,7 @@ impl RecordStore {
         if is_lost() == Some(true) {
             self.findings.is_behind.store(true, Ordering::SeqCst);
             self.findings.add_warning(format!(
-                "{STORE_BEHIND_WARNING}: `netpipe check --repair` gives them back"
+                "{STORE_BEHIND_WARNING}: `netpipe check --repair` restores them"
             ));
         }
     }

@@ -19,9 +19,10 @@ pub const PRE_OUTAGE_VALUE_PREFIX: &[u8] = b"before";
 /// Builds the error for work that needs the unreachable shared store at `members`.
 pub fn outage_error(members: &str) -> Error {
     Error::unreachable(format!(
-        "the shared store at {members} does not answer; nothing new can be recorded until it does"
+        "the shared store at {members} does not respond; nothing new can be recorded until it \
+         does"
     ))
-    .with_hint("start it, or restore the way to it; recorded links work without it")
+    .with_hint("start it, or restore the connection to it; recorded links work without it")
 }
 
 pub struct OfflineStore {

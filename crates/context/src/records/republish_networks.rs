@@ -176,7 +176,7 @@ impl RepublishPlan {
                     || local.restored.is_some() && stored_record.spec != local_record.spec)
             {
                 self.conflicts.push(format!(
-                    "the store has another network `{name}` than this host had, and keeps it"
+                    "the store has a different network `{name}` than this host had, and keeps it"
                 ));
             }
         }

@@ -370,7 +370,9 @@ impl RecordStore {
             Ok(Some((kv, _))) => kv,
             Ok(None) => return Err(outage),
             Err(error) => {
-                return Err(outage.with_hint(format!("nor can its copy be read: {error}")));
+                return Err(
+                    outage.with_hint(format!("its local copy cannot be read either: {error}"))
+                );
             }
         };
 
@@ -379,7 +381,9 @@ impl RecordStore {
         if recorded.is_some_and(|recorded_id| {
             boot::hashed_machine_id().is_some_and(|machine_id| machine_id != recorded_id)
         }) {
-            return Err(outage.with_hint("the local copy of its records is another machine's"));
+            return Err(
+                outage.with_hint("the local copy of its records belongs to another machine")
+            );
         }
 
         tracing::info!(%outage, "working on the local copy");
@@ -416,7 +420,7 @@ impl RecordStore {
         match replayed {
             Ok(0) => {}
             Ok(_) => self.findings.add_warning(
-                "records of this host were changed in the shared store while it did not answer \
+                "records of this host were changed in the shared store while it did not respond \
                  here: `netpipe check --repair` applies them, and `netpipe gc` removes those of \
                  targets that are gone"
                     .into(),
@@ -452,7 +456,7 @@ impl RecordStore {
             copy.refresh(&**shared, &touched)
         };
         if let Err(error) = refreshed {
-            tracing::info!(%error, "the copy of the shared store is as before");
+            tracing::info!(%error, "the local copy of the shared store was not updated");
         }
     }
 }

@@ -114,7 +114,7 @@ impl Context {
         match &self.resolve_local_targets(target)?[..] {
             [only] => Ok(only.clone()),
             several => Err(Error::usage(format!(
-                "`{target}` means several containers: {}",
+                "`{target}` matches several containers: {}",
                 join_with_commas(several)
             ))
             .with_hint("specify one of them")),

@@ -21,7 +21,7 @@ enum NotReadyReason {
 impl fmt::Display for NotReadyReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Missing => "there is no such interface",
+            Self::Missing => "no such interface",
             Self::Down => "it is down",
             Self::NoCarrier => "it has no carrier",
         })
@@ -87,7 +87,7 @@ fn not_ready_error(
     most_advanced: Option<(NotReadyReason, &IfName)>,
 ) -> Error {
     let Some((reason, ifname)) = most_advanced else {
-        return Error::usage("no interface is named");
+        return Error::usage("no interface is specified");
     };
 
     let error = Error::failed(match timeout.as_secs() {
@@ -98,7 +98,7 @@ fn not_ready_error(
         NotReadyReason::Missing => error.with_hint(format!(
             "on the host: netpipe attach CONTAINER LINK --ifname {ifname}"
         )),
-        NotReadyReason::Down => error.with_hint(format!("set it up: ip link set {ifname} up")),
+        NotReadyReason::Down => error.with_hint(format!("bring it up: ip link set {ifname} up")),
         NotReadyReason::NoCarrier => error.with_hint("its other end, or the host's link, is down"),
     }
 }

@@ -48,14 +48,14 @@ fn add_start_or_spelling_hint(ctx: &Context, target: &Target, error: Error) -> E
 /// 127 if there is no such program, 126 if it cannot be run.
 pub fn exec_program(command: &[OsString]) -> Error {
     let Some((program, arguments)) = command.split_first() else {
-        return Error::usage("no program is given");
+        return Error::usage("no program is specified");
     };
 
     let error = process::exec_program(program, arguments);
     let name = program.to_string_lossy();
     let name = name.escape_debug();
     match error.kind() {
-        io::ErrorKind::NotFound => Error::exec_failed(127, format!("there is no program `{name}`"))
+        io::ErrorKind::NotFound => Error::exec_failed(127, format!("no such program: {name}"))
             .with_hint("netpipe looks for it in PATH on this host, not in the container"),
         _ => Error::exec_failed(126, format!("cannot run `{name}`"))
             .with_cause(error)

@@ -42,7 +42,7 @@ pub fn find_netns_with_stale_link(
         return Ok(None);
     };
 
-    let error_message = || "cannot look into the namespace that the target had before".to_owned();
+    let error_message = || "cannot inspect the target's previous network namespace".to_owned();
     let mut netlink = netns
         .run_inside(NetlinkSocket::open)?
         .or_fail_with(error_message)?;

@@ -148,7 +148,7 @@ impl OpenVethPeerTarget {
             }
             TargetState::Gone(reason) => {
                 return Err(
-                    Error::failed(format!("the other end is not there: {reason}"))
+                    Error::failed(format!("the other end does not exist: {reason}"))
                         .with_hint("`netpipe gc` removes what was recorded"),
                 );
             }

@@ -33,7 +33,7 @@ pub fn warn_of_renamed_containers<'r>(
             && container.name != name
         {
             ctx.warn(format!(
-                "what is recorded of `{name}` is of the container that is now called `{}`",
+                "the records of `{name}` belong to the container that is now named `{}`",
                 escape_and_truncate(&container.name)
             ));
         }

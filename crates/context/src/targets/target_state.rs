@@ -84,7 +84,7 @@ pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Targ
         return Ok(if record.boot_id == ctx.boot_id()? {
             TargetState::Stopped
         } else {
-            TargetState::Gone("its engine did not come to connect it".into())
+            TargetState::Gone("its engine has not connected it".into())
         });
     }
 
@@ -188,7 +188,9 @@ fn query_by_sandbox_netns(
         {
             Ok(TargetState::Here(Box::new(resolved_target)))
         }
-        Ok(_) => Ok(TargetState::Gone(format!("`{sandbox}` is another one now"))),
+        Ok(_) => Ok(TargetState::Gone(format!(
+            "`{sandbox}` is now a different namespace"
+        ))),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
             let netns_exists = record.boot_id == ctx.boot_id()?
                 && ctx.find_netns_path(record.netns_cookie).is_some();
@@ -196,7 +198,7 @@ fn query_by_sandbox_netns(
                 // The state is unknown: a netpipe that runs in a container may not see mounts
                 // created after its start.
                 Err(Error::failed(format!(
-                    "its network namespace is there, but not at `{sandbox}`"
+                    "its network namespace exists, but not at `{sandbox}`"
                 )))
             } else {
                 Ok(TargetState::Gone(error.to_string()))
@@ -268,7 +270,7 @@ fn query_container_state(
         }
         None => {
             reject_if_engine_lost_data(ctx, record, &mut engine)?;
-            Ok(TargetState::Gone(format!("there is no container `{name}`")))
+            Ok(TargetState::Gone(format!("no such container: {name}")))
         }
     }
 }
@@ -330,7 +332,7 @@ fn classify_running_or_stopped(
     let recorded = record.container.as_ref();
     if let Some(id) = recorded.filter(|id| **id != container.id) {
         return Err(Error::unreachable(format!(
-            "the engine at {} answered with another container than `{id}`",
+            "the engine at {} returned a different container than `{id}`",
             engine.canonical_socket_path()
         )));
     }
@@ -375,7 +377,7 @@ fn state_given_same_name_replacement(
         // If the new container had requested the link, its hook would have taken over the record.
         Ok(_) if record.at_start.is_some() && ctx.origin.starting_container().is_none() => {
             Ok(TargetState::Gone(
-                "another container has its name now, and has not asked for it".into(),
+                "another container has its name now, and has not requested this link".into(),
             ))
         }
         Ok(mut resolved_target) => {
@@ -411,7 +413,8 @@ fn reject_not_found_from_wrong_engine(
     let queried_socket = engine.canonical_socket_path();
     match &record.engine {
         Some(recorded_socket) if !engine.is_at_socket(recorded_socket) => Err(Error::failed(format!(
-            "its container belongs to the engine at {recorded_socket}, but only the one at {queried_socket} answers"
+            "its container belongs to the engine at {recorded_socket}, but only the engine at \
+             {queried_socket} responds"
         ))
         .with_hint("start it, or pass --engine if it has another socket now")),
         None if host_end_exists(ctx, record)? => Err(Error::failed(format!(

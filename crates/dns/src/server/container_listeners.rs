@@ -164,7 +164,7 @@ async fn start_or_stop_listener(
     // Open the pidfd before checking the namespace, so that it cannot refer to a later process with
     // the same PID.
     let pidfd = pid.map(watch::open_pidfd).transpose();
-    let error_context = || "cannot follow a container".to_owned();
+    let error_context = || "cannot monitor a container".to_owned();
     let Some(upstream) =
         upstream_to_replace.filter(|upstream| upstream.run_in_netns(|| ()).is_some())
     else {

@@ -87,10 +87,12 @@ pub fn run_dns_server(
     identity: Vec<u8>,
     interrupt: &Interrupt,
 ) -> Result<()> {
-    let error_context = || "cannot answer by DNS".to_owned();
+    let error_context = || "cannot serve DNS".to_owned();
     let state_dir = settings.state_dir.clone();
-    let pid_lock = lock::try_acquire_pid_lock(&state_dir, agent::DNS_LOCK, "")?
-        .ok_or_else(|| Error::conflict("another DNS server of netpipe's runs on this host"))?;
+    let pid_lock =
+        lock::try_acquire_pid_lock(&state_dir, agent::DNS_LOCK, "")?.ok_or_else(|| {
+            Error::conflict("another netpipe DNS server is already running on this host")
+        })?;
     let fallbacks = FallbackDnsBlockSymlinkDir::new(&state_dir);
     fallbacks.create_state_dir()?;
 
@@ -212,7 +214,7 @@ impl DnsServer {
             () = router_listeners::maintain_listeners(self) => {}
             () = control_socket::serve(self, requests) => {}
         }
-        Err(Error::failed("the DNS server hears of no more changes"))
+        Err(Error::failed("the DNS server no longer receives changes"))
     }
 
     /// Shuts the server down as `request` says. `None` means that a signal was received.

@@ -176,7 +176,7 @@ impl RouterListeners {
         let upstream = ServersQueriedInsideNetns::for_tenant_router(path, netns.cookie()?);
         lock_ignoring_poison(&server.routers).insert(tenant.clone(), upstream);
         let inode = fstat(&netns)
-            .or_fail_with(|| "cannot look at the router".into())?
+            .or_fail_with(|| "cannot inspect the router".into())?
             .st_ino;
 
         let same_router = previous.filter(|router| router.inode == inode);

@@ -158,7 +158,7 @@ pub(super) fn open_and_read(path: &Path, writable: bool) -> io::Result<(File, St
     if !file.metadata()?.is_file()
         || (&file).take(MAX_FILE_BYTES).read_to_string(&mut text)? as u64 == MAX_FILE_BYTES
     {
-        let message = "it is no file of less than 64 KiB";
+        let message = "not a regular file smaller than 64 KiB";
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     Ok((file, text))

@@ -158,7 +158,7 @@ fn filter_out_removed_responders(
                 .filter(|_| key != accuser)
             {
                 return Err(Error::conflict(format!(
-                    "the hosts `{}` and `{}` each say that the other was removed",
+                    "the hosts `{}` and `{}` each report that the other was removed",
                     escape_and_truncate(&record.name),
                     escape_and_truncate(&other.name)
                 ))
@@ -373,7 +373,7 @@ mod tests {
         );
         let lie = ("c", 9000, "c:3 friend:7", "a");
         let dispute = merged(&[("b", 2000, "b:2", "c"), ("c", 9000, "c:3", "b")]);
-        assert!(dispute.contains("each say"), "{dispute}");
+        assert!(dispute.contains("each report"), "{dispute}");
         assert_eq!(
             merged(&[("b", 2000, "a:1 b:2", "c"), lie]),
             "a:1@2000 b:2@2000"

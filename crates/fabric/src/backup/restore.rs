@@ -68,7 +68,7 @@ pub fn restore(
     let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
     let stage = RestoreStagingDir::create(&host, &backup).map_err(add_unchanged_hint)?;
 
-    print("asking the other hosts, and building the store from the backup");
+    print("querying the other hosts, and building the store from the backup");
     let prepared = stage
         .import_backup_into_store(underlay_options)
         .map_err(add_unchanged_hint)?;
@@ -277,7 +277,7 @@ impl<'a> RestoreStagingDir<'a> {
         let (local, address) = underlay_options.local_and_advertised_addresses(source)?;
         if local.is_ipv6() != ipv6 {
             return Err(Error::usage(format!(
-                "{local} has another IP version than the fabric's addresses"
+                "{local} has a different IP version than the fabric's addresses"
             ))
             .with_hint("pass an address of the fabric's IP version to --advertise"));
         }
@@ -371,7 +371,7 @@ impl<'a> RestoreStagingDir<'a> {
         if let Some((previous, vtep)) = previous.filter(|(previous, _)| previous.key != key) {
             if responding_hosts.contains(name) {
                 return Err(Error::conflict(format!(
-                    "the fabric's host `{}` runs, at {}",
+                    "the fabric's host `{}` is running at {}",
                     escape_and_truncate(name),
                     vtep.address
                 ))
@@ -569,7 +569,7 @@ fn choose_backup_or_newer_local_ca(
     };
     if membership.fabric.id != backup.fabric.id {
         return Err(
-            Error::conflict("the backup is of another fabric than this host's").with_hint(
+            Error::conflict("the backup belongs to a different fabric than this host").with_hint(
                 "specify a backup of this fabric, or remove this host from its fabric first: \
                  netpipe fabric leave",
             ),

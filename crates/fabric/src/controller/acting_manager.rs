@@ -107,7 +107,7 @@ impl HostOutageAndStartupTimers {
             return Ok(true);
         }
 
-        tracing::info!(?step, "the managers change");
+        tracing::info!(?step, "changing the managers");
         apply_manager_or_raft_member_change(admin, step, &records).map(|()| true)
     }
 

@@ -118,7 +118,7 @@ impl Controller {
             let exit_status = member
                 .0
                 .try_wait()
-                .or_fail_with(|| "cannot watch the member".into())?;
+                .or_fail_with(|| "cannot monitor the store member".into())?;
             match exit_status {
                 None if started.elapsed() < MIN_STABLE_UPTIME => return Ok(()),
                 None => {
@@ -127,7 +127,7 @@ impl Controller {
                 }
                 Some(status) if !status.success() && started.elapsed() < FAILURE_RETRY_INTERVAL => {
                     return Err(Error::failed(format!(
-                        "the member of the store has ended: {status}"
+                        "the store member has exited: {status}"
                     )));
                 }
                 // The member exits with 0 both when it is removed and on a signal, so wait for the

@@ -177,9 +177,9 @@ pub fn reject_duplicate_macs(
 
 fn mac_in_use_error(mac: Mac, owner: &str) -> Error {
     Error::conflict(format!(
-        "the MAC {mac} is on this segment already: {owner} has it"
+        "the MAC {mac} is already in use on this segment: {owner} has it"
     ))
-    .with_hint("pass another --mac, or leave it out")
+    .with_hint("pass another --mac, or omit it")
     .with_hint("to use it anyway, pass --no-probe")
 }
 

@@ -73,7 +73,8 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
         let used_count = answers.values().flatten().count();
         if used_count > MAX_IN_USE_ADDRESSES {
             return Err(Error::conflict(format!(
-                "neighbours on `{name}` answer for each of {used_count} unregistered addresses"
+                "neighbours on `{name}` reply for all {used_count} unregistered addresses that \
+                 were probed"
             ))
             .with_hint(
                 "a router may answer for others (proxy ARP): specify an address, or --no-probe",
@@ -234,7 +235,7 @@ pub fn reject_ips_taken_before_restore(
         if let Some(owner_mac) = responder.filter(|owner_mac| *owner_mac != record.mac) {
             let AttachmentId { target, ifname, .. } = &record.owner;
             return Err(address_in_use_error(ip, owner_mac, link)
-                .with_hint("take it from that machine, and repair again")
+                .with_hint("remove it from that machine, and repair again")
                 .with_hint(format!(
                     "or free it, and attach with another: netpipe detach {target} {ifname}"
                 )));
@@ -246,7 +247,7 @@ pub fn reject_ips_taken_before_restore(
 fn address_in_use_error(ip: IpAddr, owner_mac: Mac, link: &Link) -> Error {
     let name = &link.name;
     Error::conflict(format!(
-        "{ip} is in use: {owner_mac} answers for it on `{name}`"
+        "{ip} is in use: {owner_mac} replies for it on `{name}`"
     ))
 }
 
@@ -263,7 +264,7 @@ pub fn find_probe_link<'l>(
         AttachPoint::OnNic(nic) if mode.is_some_and(NicSubinterfaceMode::is_routed) => {
             tracing::debug!(
                 link = nic.link.name,
-                "no broadcasts, so no neighbour is asked"
+                "the link has no broadcasts, so addresses are not probed"
             );
             None
         }

@@ -198,7 +198,7 @@ pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<
         (after.boot_id, after.host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
 
         if let Err(error) = ctx.registry()?.update_record(&record, &after) {
-            tracing::info!(%error, service = record.qualified_name(), "its record was changed meanwhile");
+            tracing::info!(%error, service = record.qualified_name(), "its record was changed in the meantime");
         }
     }
     Ok(())

@@ -456,7 +456,7 @@ fn validate_new_settings(
             "the spanning tree protocol (STP) would separate two hosts of the mesh `{}`",
             mesh.name
         ))
-        .with_hint("a mesh has no loop: leave --stp out"));
+        .with_hint("a mesh has no loop: omit --stp"));
     }
 
     if let Some(mtu) = after.mtu {

@@ -81,8 +81,7 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
 /// Looks up a bridge like [`find`], but fails if the bridge does not exist.
 pub(crate) fn require_bridge(ctx: &Context, name: &IfName) -> Result<LinuxBridge> {
     find(ctx, name)?.ok_or_else(|| {
-        Error::not_found(format!("there is no bridge `{name}`"))
-            .with_hint("see `netpipe bridge list`")
+        Error::not_found(format!("no such bridge: {name}")).with_hint("see `netpipe bridge list`")
     })
 }
 

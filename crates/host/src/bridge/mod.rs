@@ -295,8 +295,8 @@ pub(crate) fn warn_that_omitted_settings_stay(ctx: &Context, object: &str, kept:
 
 /// Builds the error for a link that is already a port of another device.
 pub(crate) fn already_enslaved_error(ctx: &Context, port: &IfName) -> Error {
-    Error::conflict(format!("`{port}` is a port of another device already")).with_hint(format!(
-        "take it out first: {}",
+    Error::conflict(format!("`{port}` is already a port of another device")).with_hint(format!(
+        "remove it from the bridge first: {}",
         port::format_port_removal_command(ctx, port.as_str())
     ))
 }
@@ -458,7 +458,7 @@ fn check_matches_request(
 
     if !(bridge.is_owned_by_netpipe() || is_unfinished) {
         return Err(Error::conflict(format!(
-            "there is a bridge `{}`, and it is not netpipe's",
+            "bridge `{}` already exists, and is not managed by netpipe",
             link.name
         ))
         .with_hint("attach to it as it is, or specify another name"));
@@ -538,12 +538,14 @@ fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool
     if !bridge_record::find(ctx, name)?.is_some_and(|record| record.records_bridge_itself())
         || !bridge_record::delete(ctx, name)?
     {
-        return Err(Error::conflict("it is not netpipe's, so it stays")
-            .with_hint(format!("remove it yourself: ip link del {name}")));
+        return Err(
+            Error::conflict("it is not managed by netpipe, so it was not removed")
+                .with_hint(format!("remove it yourself: ip link del {name}")),
+        );
     }
 
     ctx.warn(format!(
-        "the bridge `{name}` that is there now is not netpipe's: it stays"
+        "the existing bridge `{name}` is not managed by netpipe, so it was not removed"
     ));
     Ok(true)
 }

@@ -129,10 +129,12 @@ fn is_new_port(
         Some((bridge, _)) if bridge == name.as_str() => return Ok(false),
         Some((bridge, _)) => {
             return Err(Error::conflict(format!(
-                "`{port}` is a port of the Open vSwitch bridge `{}` already",
+                "`{port}` is already a port of the Open vSwitch bridge `{}`",
                 escape_and_truncate(&bridge)
             ))
-            .with_hint(format!("take it out first: ovs-vsctl del-port {port}")));
+            .with_hint(format!(
+                "remove it from the bridge first: ovs-vsctl del-port {port}"
+            )));
         }
         None => {}
     }
@@ -147,7 +149,7 @@ fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfi
     let name = &desired.name;
     if !is_netpipe_bridge(&existing.bridge) {
         return Err(Error::conflict(format!(
-            "there is an Open vSwitch bridge `{name}`, and it is not netpipe's"
+            "Open vSwitch bridge `{name}` already exists, and is not managed by netpipe"
         ))
         .with_hint("attach to it as it is, or specify another name"));
     }
@@ -174,7 +176,8 @@ fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfi
     {
         return Err(
             Error::conflict("it exists, and its datapath is of another type").with_hint(format!(
-                "a bridge keeps its datapath; remove it first: netpipe bridge del {name}"
+                "the datapath of a bridge cannot be changed; remove the bridge first: netpipe \
+                 bridge del {name}"
             )),
         );
     }
@@ -189,8 +192,10 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
         return bridge_record::delete(ctx, name);
     };
     if !is_netpipe_bridge(&ovs_state.bridge) {
-        return Err(Error::conflict("it is not netpipe's, so it stays")
-            .with_hint(format!("remove it yourself: ovs-vsctl del-br {name}")));
+        return Err(
+            Error::conflict("it is not managed by netpipe, so it was not removed")
+                .with_hint(format!("remove it yourself: ovs-vsctl del-br {name}")),
+        );
     }
 
     for (port, (owner, _)) in ovs_state.bridge.ports_except_local().zip(&ovs_state.owners) {
@@ -206,12 +211,12 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
                 .first_interface()
                 .map_or("", |interface| &interface.kind);
             return Err(Error::conflict(format!(
-                "its port `{port_name}`, of type {kind}, would go with it"
+                "its port `{port_name}`, of type {kind}, would be deleted with it"
             ))
             .with_hint(if port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
-                format!("take it out first: netpipe tunnel del {port_name}")
+                format!("remove it from the bridge first: netpipe tunnel del {port_name}")
             } else {
-                format!("take it out first: ovs-vsctl del-port {port_name}")
+                format!("remove it from the bridge first: ovs-vsctl del-port {port_name}")
             }));
         }
     }

@@ -99,7 +99,7 @@ pub fn repair_bridge(ctx: &Context, name: &IfName) -> Result<()> {
 pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result<()> {
     let lock = ctx.lock_bridge(name)?;
     let Some(record) = bridge_record::find(ctx, name)? else {
-        return Err(Error::failed("it was removed meanwhile"));
+        return Err(Error::failed("it was removed in the meantime"));
     };
 
     let mut repair_plan = plan_repair(ctx, &record)?;
@@ -167,7 +167,7 @@ impl BridgeRepairPlan {
                 Err(error) if error.kind() == ErrorKind::Conflict => {
                     self.steps.retain(|step| ip_added_by_step(step) != Some(ip));
                     self.unrepairable
-                        .push(format!("it does not get {ip} back: {error}"));
+                        .push(format!("cannot restore its address {ip}: {error}"));
                 }
                 result => result?,
             }

@@ -83,7 +83,7 @@ pub(crate) fn require_enabled_if_foreign(bridge: &Link) -> Result<()> {
     }
     let name = &bridge.name;
     Err(Error::conflict(format!(
-        "`{name}` has VLAN filtering off, and it is not netpipe's"
+        "`{name}` has VLAN filtering off, and it is not managed by netpipe"
     ))
     .with_hint(format!(
         "turn it on yourself: ip link set {name} type bridge vlan_filtering 1"
@@ -107,9 +107,9 @@ pub fn check_can_enable(
         other if allow_foreign => {
             let kind = other.kind();
             return Err(Error::usage(format!(
-                "--vlan-filtering is for a bridge, and this is a {kind}"
+                "--vlan-filtering applies only to a bridge, and this is a {kind}"
             ))
-            .with_hint("leave it out"));
+            .with_hint("omit it"));
         }
         _ => return Ok(()),
     };
@@ -120,7 +120,7 @@ pub fn check_can_enable(
     if !allow_foreign && !linux_bridge::is_created_by_netpipe(link) {
         let name = &link.name;
         return Err(Error::conflict(format!(
-            "`{name}` has VLAN filtering off, and it is not netpipe's"
+            "`{name}` has VLAN filtering off, and it is not managed by netpipe"
         ))
         .with_hint("pass --vlan-filtering to turn it on: ports that need tags then need VLANs"));
     }

@@ -102,7 +102,7 @@ fn check_matches_request(request: &DirectRouteRequest, existing: &DirectRouteRec
     }
 
     Err(Error::conflict(format!(
-        "there is a direct route to it via `{}` dev `{}`",
+        "a direct route to it already exists, via `{}` dev `{}`",
         existing.via, existing.dev
     ))
     .with_hint(format!(

@@ -125,8 +125,8 @@ impl HostRoutingSnapshot {
         }
 
         Err(Error::conflict(match dev {
-            Some(dev) => format!("`{via}` is in no subnet of `{dev}`"),
-            None => format!("`{via}` is in no subnet of this host's links"),
+            Some(dev) => format!("`{via}` is outside the subnets of `{dev}`"),
+            None => format!("`{via}` is outside the subnets of this host's links"),
         })
         .with_hint("a direct route needs both hosts on one LAN; across routers use a tunnel"))
     }
@@ -150,7 +150,7 @@ impl HostRoutingSnapshot {
         };
         let link = self.links.iter().find(|link| link.name == name.as_str());
         require_link_up(link.ok_or_else(|| {
-            Error::not_found(format!("there is no link `{name}` on this host"))
+            Error::not_found(format!("no such link on this host: {name}"))
                 .with_hint("see `ip link`")
         })?)
     }
@@ -194,7 +194,7 @@ fn require_link_up(link: &Link) -> Result<()> {
         Ok(())
     } else {
         Err(Error::conflict(format!("`{}` is down", link.name))
-            .with_hint(format!("set it up: ip link set {} up", link.name)))
+            .with_hint(format!("bring it up: ip link set {} up", link.name)))
     }
 }
 
@@ -260,8 +260,8 @@ fn read_sysctls_to_save(
 ) -> Result<Vec<Sysctl>> {
     let key = global_sysctl_key(subnet.is_ipv6());
     if sysctl::get(key).is_none() {
-        return Err(Error::failed(format!("the kernel has no setting `{key}`"))
-            .with_hint("see whether IPv6 is disabled: cat /proc/cmdline"));
+        return Err(Error::failed(format!("no such sysctl: {key}"))
+            .with_hint("check whether IPv6 is disabled: cat /proc/cmdline"));
     }
 
     let boot = ctx.boot_id()?;

@@ -246,7 +246,7 @@ fn wait_until_responding(ctx: &Context, server: IpAddr, responds: impl Fn() -> b
             return;
         }
     }
-    ctx.warn(format!("netpipe does not answer DNS at {server}"));
+    ctx.warn(format!("netpipe does not serve DNS at {server}"));
 }
 
 /// Builds the probe packet: a query for `PROBE_QUERY_NAME`.

@@ -152,7 +152,7 @@ fn merge_network_into_list(
     if let Some((_, existing)) = networks.iter_mut().find(|(other, _)| other == name) {
         if existing.spec != record.spec {
             return Err(Error::conflict(format!(
-                "{destination} has another one of this name"
+                "{destination} has a different one with this name"
             )));
         }
 

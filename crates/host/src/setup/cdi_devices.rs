@@ -87,8 +87,8 @@ pub fn warn_if_network_name_invalid_for_cdi(ctx: &Context, name: &NetworkName) {
         }
     };
     ctx.warn(format!(
-        "network `{name}` gets no device: {reason}; containers ask for it with \
-         `--device netpipe/net={LABEL_DEVICE_NAME} --label netpipe.attach='net:{name} auto'`"
+        "network `{name}` gets no device: {reason}; containers request it with `--device \
+         netpipe/net={LABEL_DEVICE_NAME} --label netpipe.attach='net:{name} auto'`"
     ));
 }
 
@@ -154,7 +154,7 @@ pub(super) fn update_spec_symlink_and_copy(ctx: &Context, paths: &SetupPaths) ->
 pub fn sync_cdi_and_podman_networks_or_warn(ctx: &Context) {
     if let Err(error) = sync_cdi_and_podman_networks(ctx) {
         ctx.warn(format!(
-            "the devices of containers are as before: {error}; see `netpipe setup`"
+            "the CDI devices were not updated: {error}; see `netpipe setup`"
         ));
     }
 }

@@ -51,7 +51,7 @@ pub(super) fn plan_write_if_docker_networks_remain(
     };
 
     ctx.warn(format!(
-        "containers in these networks of Docker cannot start any more: {networks}"
+        "containers in these Docker networks can no longer start: {networks}"
     ));
     ctx.warn(format!(
         "Docker can remove them only while netpipe is set up; until then `{}` stays",

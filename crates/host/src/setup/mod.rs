@@ -114,14 +114,14 @@ pub fn describe_engine_cdi_support(engine: &EngineInfo) -> (String, Option<&'sta
     match engine.cdi_support() {
         CdiSupport::EnabledIn(_) => (format!("{name} takes `--device netpipe/net=NETWORK`"), None),
         CdiSupport::Off => (
-            format!("{name} takes devices only if its settings say so"),
+            format!("{name} supports CDI devices only if they are enabled in its settings"),
             Some(
                 "put `\"features\": {\"cdi\": true}` into /etc/docker/daemon.json, or use \
                  `netpipe setup --docker-runtime`",
             ),
         ),
         CdiSupport::Unknown => (
-            format!("{name} takes no devices, but a runtime"),
+            format!("{name} does not support CDI devices, but can use netpipe as a runtime"),
             Some("netpipe setup --docker-runtime"),
         ),
     }

@@ -116,7 +116,7 @@ pub fn read_program_path_from_hook_or_unit(path: &Path) -> Result<Option<PathBuf
         }
     };
 
-    let no_program_error = || Error::failed(format!("`{}` names no program", path.display()));
+    let no_program_error = || Error::failed(format!("`{}` specifies no program", path.display()));
     program.map(Some).ok_or_else(no_program_error)
 }
 

@@ -389,7 +389,7 @@ impl SetupPlan {
             if let Err(error_cause) = restore_result {
                 let path = step.path.display();
                 self.ctx
-                    .warn(format!("`{path}` is not as it was: {error_cause}"));
+                    .warn(format!("cannot restore `{path}`: {error_cause}"));
             }
         }
         if old_spec_link.is_none_or(|path| path == self.paths.cdi_spec_file()) {
@@ -403,7 +403,7 @@ impl SetupPlan {
         if use_systemd && let Err(error_cause) = systemd::restore_unit_states(&units, needs_restart)
         {
             self.ctx
-                .warn(format!("the services are not as they were: {error_cause}"));
+                .warn(format!("cannot restore the services: {error_cause}"));
         }
         Err(error.with_hint("nothing was changed"))
     }
@@ -490,10 +490,10 @@ fn list_dropped_store_settings(
     match &old.remote.kv_prefix {
         Some(prefix) if dropped.contains(&"kv-prefix") && !is_prefix_explicit => {
             Err(Error::usage(format!(
-                "the former store has the prefix `{}`, and the new one is given none",
+                "the former store has the prefix `{}`, and none is specified for the new one",
                 escape_and_truncate(prefix)
             ))
-            .with_hint("pass --kv-prefix too; '' is for none"))
+            .with_hint("pass --kv-prefix too; '' means no prefix"))
         }
         _ => Ok(dropped),
     }

@@ -291,9 +291,9 @@ impl PodmanNetworkDirs {
         let reason = if !self.is_installed {
             return;
         } else if !is_valid_network_name(name) {
-            "Podman does not take that name for a network"
+            "Podman does not accept that name for a network"
         } else if file.exists() && !is_network_generated_by_netpipe(&read_json_file(&file)) {
-            "Podman has another network of that name, which stays as it is"
+            "Podman has a different network with that name, which was not changed"
         } else {
             return;
         };

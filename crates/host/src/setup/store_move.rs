@@ -82,13 +82,13 @@ pub(super) fn open_former_store(
 
 fn warn_of_unreadable_store(ctx: &Context, error: &Error) {
     ctx.warn(format!(
-        "no records come along, because the former store cannot be read: {error}"
+        "no records were moved, because the former store cannot be read: {error}"
     ));
 }
 
 fn unreachable_store_error(error: Error, member: Option<&KvServeSettings>) -> Error {
     let error = error
-        .with_prefix("cannot bring this host's records into the new store")
+        .with_prefix("cannot move this host's records into the new store")
         .with_hint("nothing was changed: start that store first");
     if member.is_some() {
         return error.with_hint(
@@ -201,7 +201,11 @@ impl StoreMove {
 
     fn warn_of_unmoved_records(&self, ctx: &Context) -> Result<()> {
         if self.former.records.is_offline() {
-            ctx.warn("the former store does not answer, and its local copy lacks the addresses of `ip reserve`: reserve them again".into());
+            ctx.warn(
+                "the former store does not respond, and its local copy lacks the addresses of \
+                 `ip reserve`: reserve them again"
+                    .into(),
+            );
         }
 
         let mut unmoved_networks = Vec::new();

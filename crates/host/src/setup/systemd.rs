@@ -160,7 +160,7 @@ pub fn restart(unit: &str) -> Result<()> {
 
 fn start_failed_error(unit: &str) -> Error {
     Error::failed(format!("{unit} does not start"))
-        .with_hint(format!("its reason is in: journalctl -e -u {unit}"))
+        .with_hint(format!("for the cause, see: journalctl -e -u {unit}"))
 }
 
 /// Disables and stops units.

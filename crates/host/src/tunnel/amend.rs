@@ -252,6 +252,6 @@ pub(crate) fn apply_lower_link_mtu_for_vlan_tag(
 }
 
 pub(super) fn tunnel_not_found_error(name: &IfName) -> Error {
-    Error::not_found(format!("there is no tunnel `{name}` of netpipe's"))
+    Error::not_found(format!("netpipe has no tunnel `{name}`"))
         .with_hint("see `netpipe tunnel list`")
 }

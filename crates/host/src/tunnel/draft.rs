@@ -41,7 +41,7 @@ fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelS
             .map_or_else(will_load_gre_module, |link| link.alias.is_none())
     {
         return Err(Error::conflict(format!(
-            "the kernel reserves the name `{}` for a link of its own",
+            "the name `{}` is reserved by the kernel",
             spec.name
         ))
         .with_hint("specify another name, such as tun1"));
@@ -160,7 +160,7 @@ fn find_requested_bridge(
             .with_hint("specify a bridge, or a new name that starts with `br` to create one")),
         None if name.as_str().starts_with("br") => Ok(None),
         None => Err(
-            Error::not_found(format!("there is no bridge `{name}` on this host"))
+            Error::not_found(format!("no such bridge on this host: {name}"))
                 .with_hint(format!("create it first: netpipe bridge add {name}")),
         ),
     }
@@ -179,7 +179,7 @@ fn forwarding_disabled_warning(spec: &TunnelSpec) -> Option<String> {
 
     (!enable_commands.is_empty()).then(|| {
         format!(
-            "this host forwards no packets, so containers do not reach the routes: {}",
+            "IP forwarding is off on this host, so containers cannot use the routes: {}",
             enable_commands.join("; ")
         )
     })
@@ -201,9 +201,9 @@ fn routed_traffic_firewall_warnings(spec: &TunnelSpec) -> Vec<String> {
         .filter(needs_rules)
         .map(|route| {
             format!(
-                "this host's firewall may drop what is forwarded to {route}: if so, leave --route \
-             out, and let its packets through as well: netpipe direct-route add {route} via \
-             ADDRESS-OF-THE-OTHER-END"
+                "this host's firewall may drop what is forwarded to {route}: if so, omit \
+                 --route, and let its packets through as well: netpipe direct-route add {route} \
+                 via ADDRESS-OF-THE-OTHER-END"
             )
         })
         .collect()

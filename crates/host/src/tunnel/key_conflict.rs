@@ -41,7 +41,7 @@ pub fn reject_key_in_use(
     if let Some(other) = kernel_tunnels.iter().find(link_conflicts) {
         let (whose, hint) = describe_tunnel_owner(ctx, other)?;
         return Err(Error::conflict(format!(
-            "{} is taken by the link `{}`, which is {whose}",
+            "{} is already in use by the link `{}`, which is {whose}",
             encap.describe_key_or_vni(),
             other.link.name
         ))
@@ -59,7 +59,7 @@ pub fn reject_key_in_use(
     match records.iter().find(record_conflicts) {
         None => Ok(()),
         Some(other) => Err(Error::conflict(format!(
-            "{} belongs to the tunnel `{}`, which is recorded but not there",
+            "{} belongs to the tunnel `{}`, which is recorded but missing",
             encap.describe_key_or_vni(),
             other.name
         ))
@@ -77,15 +77,15 @@ fn describe_tunnel_owner(ctx: &Context, other: &KernelTunnel) -> Result<(&'stati
 
     Ok(match alias {
         Some(_) if is_tunnel_mark_of_this_host(ctx, alias)? => (
-            "a tunnel of netpipe's",
+            "a netpipe tunnel",
             format!("specify another, or remove that one: netpipe tunnel del {name}"),
         ),
         Some(mark) if StoreId::from_owner_mark(mark).is_some_and(|id| id != own_store_id) => (
-            "of another state directory of netpipe's",
+            "managed by netpipe with another state directory",
             "specify another, or remove it with that --state-dir".into(),
         ),
         Some(mark) if mark.starts_with(OWNER_MARK_PREFIX) => (
-            "of another host's name in this store",
+            "recorded under another host name in this store",
             "specify another, or remove it with that --host-name".into(),
         ),
         _ => (
@@ -131,7 +131,7 @@ pub fn add_key_used_in_other_netns_hint(
 
     match find_in_other_netns(&record.encap) {
         Some((netns_path, name)) => error.with_hint(format!(
-            "it is `{}` in the namespace `{}`, which was made on this host and moved there",
+            "it is `{}` in the namespace `{}`, which was created on this host and moved there",
             escape_and_truncate(&name),
             escape_and_truncate(&netns_path.to_string_lossy())
         )),

@@ -413,10 +413,12 @@ fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
             Err(Error::conflict("it has lost its record").with_hint("`netpipe gc` removes it"))
         }
         Some(_) if tunnel::is_fallback_device(name.as_str()) => Err(Error::conflict(
-            "it is the kernel's own, which carries nothing and cannot be removed",
+            "it is the kernel's fallback device, which carries no traffic and cannot be removed",
         )),
-        Some(_) => Err(Error::conflict("it is not netpipe's, so it stays")
-            .with_hint(format!("remove it yourself: ip link del {name}"))),
+        Some(_) => Err(
+            Error::conflict("it is not managed by netpipe, so it was not removed")
+                .with_hint(format!("remove it yourself: ip link del {name}")),
+        ),
     }
 }
 
@@ -426,7 +428,7 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
         .or_fail_with(|| "cannot list tunnels".into())?;
     // Only warn if Open vSwitch is unreachable, so that the kernel's tunnels are still listed.
     let mut ports = ovs_tunnel::list(ctx).unwrap_or_else(|error| {
-        ctx.warn(format!("without those of Open vSwitch: {error}"));
+        ctx.warn(format!("Open vSwitch tunnels are not listed: {error}"));
         Vec::new()
     });
 
@@ -485,8 +487,7 @@ pub fn require_recorded_or_foreign_tunnel(ctx: &Context, name: &IfName) -> Resul
         .into_iter()
         .find(|entry| entry.name() == name.as_str());
     entry.ok_or_else(|| {
-        Error::not_found(format!("there is no tunnel `{name}`"))
-            .with_hint("see `netpipe tunnel list`")
+        Error::not_found(format!("no such tunnel: {name}")).with_hint("see `netpipe tunnel list`")
     })
 }
 

@@ -80,7 +80,7 @@ pub(super) fn choose_for_new_tunnel(
             return Err(Error::usage(format!(
                 "the MTU of a VXLAN tunnel with --dev can be {max_mtu} at most"
             ))
-            .with_hint("leave --mtu out, or --dev"));
+            .with_hint("omit --mtu or --dev"));
         }
         record.fragments = record.encap.kind.is_gre() && !record.encap.is_over_ipv6();
         warnings.push(fragmentation_warning(record, &underlay_interface));
@@ -205,15 +205,15 @@ fn larger_port_mtu_warning(
         .map(|port| format!("`{}`", escape_and_truncate(&port.name)))
         .collect();
 
-    let advice = format!("the tunnel drops their longer packets: give them the MTU {mtu}");
+    let advice = format!("the tunnel drops their larger packets: set their MTU to {mtu}");
     Ok(match (larger_ports.is_empty(), bridge.mtu > mtu) {
         (false, _) => Some(format!(
             "these ports of `{name}` have a larger MTU than the tunnel's {mtu}: {}; {advice}",
             larger_ports.join(", ")
         )),
         (true, true) if !record.ovs && !is_created_by_netpipe(bridge) => Some(format!(
-            "bridge `{name}` is not netpipe's and may keep its MTU of {}, larger than the \
-             tunnel's {mtu}: attach with --mtu {mtu}",
+            "bridge `{name}` is not managed by netpipe and may keep its MTU of {}, larger than \
+             the tunnel's {mtu}: attach with --mtu {mtu}",
             bridge.mtu
         )),
         _ => None,

@@ -205,7 +205,7 @@ pub(super) fn reject_unsupported_options(spec: &TunnelSpec) -> Result<()> {
         TunnelSpec { remote: None, .. } => ("needs --remote", "specify the other host's address"),
         TunnelSpec { dev: Some(_), .. } => (
             "takes no --dev",
-            "the kernel's route to the remote decides; see `ip route get`",
+            "the kernel's route to the remote selects it; see `ip route get`",
         ),
         TunnelSpec { mtu: Some(_), .. } => (
             "has no MTU of its own",
@@ -215,11 +215,11 @@ pub(super) fn reject_unsupported_options(spec: &TunnelSpec) -> Result<()> {
             learning: false, ..
         } => (
             "does not learn MACs, so --no-learning has no effect",
-            "leave it out",
+            "omit it",
         ),
         _ => return Ok(()),
     };
-    Err(Error::usage(format!("a tunnel of Open vSwitch {problem}")).with_hint(hint))
+    Err(Error::usage(format!("an Open vSwitch tunnel {problem}")).with_hint(hint))
 }
 
 pub(super) fn resolve_ovs_bridge_by_name(ctx: &Context, name: &IfName) -> Result<OvsBridge> {
@@ -320,7 +320,7 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
     let ctx = &context_with_tunnel_ovs_db(ctx, record);
     if !ctx.has_ovs() {
         ctx.warn(format!(
-            "Open vSwitch does not run, so only the record of `{}` is removed",
+            "Open vSwitch is not running, so only the record of `{}` is removed",
             record.name
         ));
         return Ok(Vec::new());
@@ -352,8 +352,10 @@ pub(super) fn reject_foreign_port(ctx: &Context, name: &IfName) -> Result<()> {
             ovsdb::find_port_and_bridge(&mut ctx.connect_ovsdb()?, name.as_str())?
         && port.owner_mark() != Some(TUNNEL_OWNER_MARK)
     {
-        return Err(Error::conflict("it is not netpipe's, so it stays")
-            .with_hint(format!("remove it yourself: ovs-vsctl del-port {name}")));
+        return Err(
+            Error::conflict("it is not managed by netpipe, so it was not removed")
+                .with_hint(format!("remove it yourself: ovs-vsctl del-port {name}")),
+        );
     }
     Ok(())
 }

@@ -131,7 +131,7 @@ fn describe_broken_links(
     let lines = broken.map(
         |(TunnelRecord { name, .. }, kernel_state)| match kernel_state.tunnel {
             None => format!("the link `{name}` is missing"),
-            Some(_) => format!("the link `{name}` has other ends than recorded"),
+            Some(_) => format!("the endpoints of link `{name}` differ from the record"),
         },
     );
     Ok(lines.collect())
@@ -146,7 +146,7 @@ fn is_mesh_peer_link(kernel_tunnel: &KernelTunnel, mesh: &str) -> bool {
 }
 
 fn format_lost_local_address(local: IpAddr) -> String {
-    format!("it sends from {local}, which is no address of this host")
+    format!("it sends from {local}, which is not an address of this host")
 }
 
 /// Lists the names of the tunnels that have netpipe's owner mark but no record, not even an

@@ -120,7 +120,8 @@ fn finish_killed_change(
 }
 
 fn concurrent_change_error() -> Error {
-    Error::conflict("another command has changed it meanwhile").with_hint("repeat the command")
+    Error::conflict("another command has changed it in the meantime")
+        .with_hint("repeat the command")
 }
 
 /// Returns the bridges whose MTU may change when the tunnel changes from `before` to `after`.

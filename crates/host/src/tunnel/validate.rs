@@ -33,7 +33,7 @@ pub(super) fn check_peers_and_vlans(
     };
     if record.peers.len() > max_peers {
         return Err(
-            Error::failed(format!("it can have {max_peers} peers at most"))
+            Error::failed(format!("it can have at most {max_peers} peers"))
                 .with_hint("use vxlan with a multicast group"),
         );
     }
@@ -97,7 +97,7 @@ fn check_peer_address_and_route(
     check_tunnel_endpoint("the peer", peer, "specify another host's address")?;
     if peer.is_ipv6() != record.encap.is_over_ipv6() {
         return Err(
-            Error::usage("the tunnel's other ends are of another address family")
+            Error::usage("the tunnel's other endpoints have a different address family")
                 .with_hint("specify an address of that family"),
         );
     }
@@ -126,7 +126,7 @@ fn check_bridge_vlan_and_mesh_support(
     let has_stp = if record.ovs {
         if !record.vlans.is_empty() && record.vlans.as_trunk().is_none() {
             return Err(Error::conflict(
-                "a trunk of Open vSwitch needs a tagged VLAN, and only its PVID can be untagged",
+                "an Open vSwitch trunk requires a tagged VLAN, and only its PVID can be untagged",
             )
             .with_hint("repeat `netpipe tunnel add` with --exact, and --vlan or another --trunk"));
         }

@@ -283,7 +283,7 @@ fn require_port_of_given_bridge<'a>(
                 "see `netpipe bridge show {bridge_name}`; for the host itself, specify the bridge twice"
             ))
         }
-        None => Error::not_found(format!("there is no link `{name}` on this host"))
+        None => Error::not_found(format!("no such link on this host: {name}"))
             .with_hint(format!("see `netpipe bridge show {bridge_name}`")),
     })
 }
@@ -331,8 +331,9 @@ fn compute_vlans_after_add(before: &PortVlans, request: &VlanChangeRequest) -> R
         let bridge = &request.bridge;
         let port = &request.port;
         return Err(
-            Error::conflict(format!("it is in VLAN {id} already, untagged")).with_hint(format!(
-                "pass --untagged too, or take it out first: netpipe vlan del {bridge} {port} {id}"
+            Error::conflict(format!("it is already in VLAN {id}, untagged")).with_hint(format!(
+                "pass --untagged too, or remove the VLAN first: netpipe vlan del {bridge} \
+                 {port} {id}"
             )),
         );
     }
@@ -362,7 +363,7 @@ fn compute_vlans_after_delete(
         && !request.pvid
     {
         return Err(Error::conflict(format!(
-            "VLAN {pvid} is its PVID, and the bridge is not netpipe's"
+            "VLAN {pvid} is its PVID, and the bridge is not managed by netpipe"
         ))
         .with_hint("pass --pvid to remove it anyway"));
     }

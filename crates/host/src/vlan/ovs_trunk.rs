@@ -27,7 +27,7 @@ pub(super) fn require_vlans_as_requested(
     let ports = ovs_bridge::find(ctx, bridge)?.map(|ovs_state| ovs_state.bridge.ports);
     let mut ports = ports.into_iter().flatten();
     let port_row = ports.find(|row| row.name == port.as_str()).ok_or_else(|| {
-        Error::not_found(format!("`{port}` is no port of `{bridge}`"))
+        Error::not_found(format!("`{port}` is not a port of `{bridge}`"))
             .with_hint(format!("see `netpipe bridge show {bridge}`"))
     })?;
 
@@ -75,7 +75,7 @@ fn format_needed_vsctl_vlan_settings(
         DesiredVlanTagging::Absent => {
             trunks.insert_all(&port.tag.and_then(VlanId::new).into_iter().collect());
             let has_any = carries_all || vlans.ids().any(|id| trunks.contains(id));
-            has_any.then(|| "trunks=VLAN,… tag=VLAN, with those that are to stay".into())
+            has_any.then(|| "trunks=VLAN,… tag=VLAN, listing the VLANs to keep".into())
         }
     }
 }

@@ -154,7 +154,7 @@ impl FabricAddCommand<'_> {
 
         let will_have_agent = existing.is_none() && systemd::is_init_system();
         if !will_have_agent && agent::running_pid(&ctx.state_dir).is_none() {
-            return Err(Error::failed("no agent runs on this host, so no packets would reach a new host")
+            return Err(Error::failed("no agent is running on this host, so no packets would reach a new host")
                 .with_hint("run `systemctl start netpipe-agent`; without systemd, keep `netpipe agent` running"));
         }
 

@@ -162,7 +162,7 @@ impl RemoteShell {
             match (self.read_timeout.is_some(), self.last_line.as_str()) {
                 (false, "") => Error::unreachable("ssh has failed").with_hint(SSH_LOGIN_HINT),
                 (false, line) => {
-                    Error::unreachable(format!("ssh has failed, and the host says: {line}"))
+                    Error::unreachable(format!("ssh has failed, and the host reports: {line}"))
                         .with_hint(SSH_LOGIN_HINT)
                 }
                 (true, "") => {
@@ -301,7 +301,7 @@ impl Drop for RemoteShell {
 }
 
 pub fn unexpected_reply_error() -> Error {
-    Error::failed("it has sent an unexpected answer")
+    Error::failed("it has sent an unexpected response")
 }
 
 pub struct InstallerSession {

@@ -56,7 +56,7 @@ pub(super) fn remove_state_and_journals(
         } else if metadata.dev() != state_dir_metadata.dev() {
             warn_kept(&path, "it is a mount point");
         } else if has_raft_member_data(&path) {
-            warn_kept(&path, "it has the data of a member");
+            warn_kept(&path, "it contains the data of a store member");
         } else {
             fs::remove_dir_all(&path).or_file_error("remove", &path)?;
         }

@@ -43,7 +43,7 @@ impl Uninstaller {
 
         if !paths.is_host && options.custom_state_dir().is_none() {
             let message = "--all removes the links of this host, but --root names another system";
-            return Err(Error::usage(message).with_hint("leave one of the two out"));
+            return Err(Error::usage(message).with_hint("use only one of them"));
         }
         if file.member.is_some() || is_taken_over_by_member(&options.state_dir_or_default()) {
             return Err(
@@ -228,7 +228,7 @@ fn sigterm_non_systemd_agent(state_dir: &Path, interrupt: &Interrupt) -> Result<
     match agent::running_pid(state_dir) {
         None => Ok(()),
         Some(_) => {
-            Err(Error::failed("the agent still runs").with_hint("stop it, or its container"))
+            Err(Error::failed("the agent is still running").with_hint("stop it, or its container"))
         }
     }
 }

@@ -111,8 +111,8 @@ where
     printer.print(&responses)?;
     match failed {
         0 => Ok(()),
-        1 => Err(Error::failed("one endpoint did not answer")),
-        failed => Err(Error::failed(format!("{failed} endpoints did not answer"))),
+        1 => Err(Error::failed("one endpoint did not respond")),
+        failed => Err(Error::failed(format!("{failed} endpoints did not respond"))),
     }
 }
 

@@ -300,8 +300,10 @@ async fn run_with_timeout<T>(
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let timed_out = |_| {
-        Err(Error::unreachable(format!("no answer within {timeout:?}"))
-            .with_hint("increase --command-timeout"))
+        Err(
+            Error::unreachable(format!("no response within {timeout:?}"))
+                .with_hint("increase --command-timeout"),
+        )
     };
     tokio::time::timeout(timeout, work)
         .await

@@ -492,7 +492,7 @@ async fn pick_address_and_print_or_run(
     .await?;
     let mut addresses: Vec<AnnouncedAddress> = addresses.into_iter().collect();
     if addresses.is_empty() {
-        let text = format!("there is no address of the service `{name}`");
+        let text = format!("service `{name}` has no address");
         return Err(Error::not_found(text).with_hint("see `netpipe service list`"));
     }
 

@@ -243,8 +243,8 @@ impl ClusterHealthReport {
         let (reachable, voters) = report.reachable_and_total_voters();
         if has_majority && reachable <= voters / 2 {
             report.advice.push(
-                "the store works, but not all members answer this client: see the URLs that they \
-                 advertise, and --cacert, --cert and --key"
+                "the store works, but not all members respond to this client: see the URLs that \
+                 they advertise, and --cacert, --cert and --key"
                     .into(),
             );
         } else {
@@ -282,9 +282,10 @@ impl ClusterHealthReport {
             ));
         } else if !has_majority && !self.rows.iter().any(knows_leader) {
             self.problems
-                .push("there is no leader: look at the members' logs".into());
+                .push("there is no leader: see the members' logs".into());
         } else if voters == 2 {
-            let text = "two members survive no loss: add a third with `netpipe kv member add`";
+            let text = "a cluster of two members cannot survive the loss of either: add a third with \
+                 `netpipe kv member add`";
             self.advice.push(text.into());
         }
     }
@@ -299,12 +300,13 @@ impl ClusterHealthReport {
                     "member {name} has not started: start it as `member add` printed, or `netpipe kv member remove {id:x}`"
                 )),
                 Err(StatusQueryError::Refused(reason)) => self.advice.push(format!(
-                    "{name} does not give this client its status: try --user root ({reason})"
+                    "{name} refuses to report its status to this client: try --user root \
+                     ({reason})"
                 )),
                 Err(StatusQueryError::Unreachable(reason)) => {
                     let start = "start it; if its disk is lost, remove it and add it again";
                     let remedy = hint_for_tls_error_text(reason).unwrap_or(start);
-                    self.problems.push(format!("{name} does not answer: {remedy} ({reason})"));
+                    self.problems.push(format!("{name} does not respond: {remedy} ({reason})"));
                 }
                 Ok(status) => {
                     if let Some(behind) = row.entries_behind(max_index).filter(|behind| *behind > LAG_ADVICE_THRESHOLD_ENTRIES) {
@@ -350,7 +352,8 @@ impl ClusterHealthReport {
                     format_free_space_commands(revision)
                 ));
             } else if error.contains("CORRUPT") {
-                let text = "a member has other data than the rest: find it with `netpipe kv endpoint hashkv --cluster`, remove it and add it again";
+                let text = "a member's data differs from the others': find it with `netpipe kv \
+                     endpoint hashkv --cluster`, remove it and add it again";
                 self.problems.push(text.into());
             }
         }

@@ -55,7 +55,7 @@ const MEMBER_BINARY_NAME: &str = "netpipe-member";
 /// than double the startup time of every short command.
 pub fn exec_member_binary() -> Result<()> {
     let current_exe =
-        std::env::current_exe().or_fail_with(|| "cannot find this program's file".into())?;
+        std::env::current_exe().or_fail_with(|| "cannot find this program's executable".into())?;
     let directory = current_exe.parent().unwrap_or(Path::new("/"));
     // Debian keeps programs that users do not call by name in a directory of the package.
     let candidates = [

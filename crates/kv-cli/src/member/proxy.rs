@@ -187,7 +187,7 @@ impl KvProxyArgs {
     ) -> Result<()> {
         if self.with_parent {
             prctl::set_pdeathsig(Signal::SIGTERM)
-                .or_fail_with(|| "cannot end with another process".into())?;
+                .or_fail_with(|| "cannot monitor the parent process".into())?;
         }
 
         self.ignored.warn_if_set(out);

@@ -80,7 +80,7 @@ impl JwtTokenProvider {
             "simple" => Ok(None),
             "jwt" => Self::new(&options).map(|signer| Some(Arc::new(signer))),
             _ => Err(usage_error(format!(
-                "there is no kind `{}`",
+                "unknown token type `{}`",
                 escape_and_truncate(kind)
             ))),
         }

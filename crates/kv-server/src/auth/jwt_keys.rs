@@ -67,7 +67,7 @@ impl JwtKey {
                 &s::ECDSA_P384_SHA384_FIXED,
             ),
             _ => {
-                return Err(Error::usage(format!("there is no sign-method `{}`", escape_and_truncate(method)))
+                return Err(Error::usage(format!("unknown sign-method `{}`", escape_and_truncate(method)))
                     .with_hint("it is one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256 and ES384"));
             }
         };

@@ -86,7 +86,7 @@ pub fn generate_token_prefix() -> Result<String> {
         provider
             .secure_random
             .fill(&mut bytes)
-            .map_err(|_| Error::failed("the system gave no random bytes"))?;
+            .map_err(|_| Error::failed("cannot get random bytes from the kernel"))?;
         // Discard bytes from 208 (4 × 52) up, which would make some letters likelier than others.
         let letters = bytes
             .iter()

@@ -217,7 +217,7 @@ impl ClusterDiscoveryClient {
             let position = response.kvs.iter().position(|kv| kv.key == key.as_bytes());
             if position.is_none_or(|position| position >= size) {
                 return Err(
-                    Error::conflict(format!("the cluster has its {size} members already"))
+                    Error::conflict(format!("the cluster already has its {size} members"))
                         .with_hint("add this one with `netpipe kv member add` there"),
                 );
             }
@@ -227,7 +227,7 @@ impl ClusterDiscoveryClient {
             }
 
             eprintln!(
-                "{} of {size} members are there; waiting for the others",
+                "{} of {size} members have registered; waiting for the others",
                 response.kvs.len()
             );
             self.wait_for_registration(&prefix, response.revision)?;
@@ -295,8 +295,8 @@ fn parse_registered_member_urls<'a>(
 ) -> Result<PeerUrlsByName> {
     let mut cluster = PeerUrlsByName::new();
     for text in registrations {
-        let text =
-            std::str::from_utf8(text).or_fail_with(|| "a member sent an invalid answer".into())?;
+        let text = std::str::from_utf8(text)
+            .or_fail_with(|| "a member sent an invalid response".into())?;
         for part in text.split(',') {
             let (name, url) = part.split_once('=').unwrap_or_default();
             let urls = url::parse_url_list(url, false)?;

@@ -103,7 +103,7 @@ impl MemberBootstrapRecord {
         }
 
         Err(Error::conflict(format!(
-            "the data in {} is of the member {} at {}, not of {}",
+            "the data in {} belongs to the member {} at {}, not to {}",
             config.data_dir.display(),
             self.name,
             self.peer_urls.join(","),

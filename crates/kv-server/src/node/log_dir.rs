@@ -80,7 +80,7 @@ pub(super) fn ensure_external_log_dir(data_dir: &Path, external_dir: &Path) -> R
             current_log.display(),
             external_dir.display()
         ))
-        .with_hint("leave out --wal-dir: the member finds its log"));
+        .with_hint("omit --wal-dir: the member finds its log"));
     }
 
     if fs::read_dir(&log).is_ok_and(|mut entries| entries.next().is_some()) {

@@ -381,7 +381,7 @@ impl fmt::Debug for RaftNode {
 }
 
 fn unexpected_peer_response_error() -> EtcdError {
-    EtcdError::internal("a member sent an answer of the wrong kind")
+    EtcdError::internal("a member sent a response of the wrong type")
 }
 
 /// Returns the response for a request that may have reached the leader but got no reply:

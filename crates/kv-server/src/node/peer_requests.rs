@@ -55,7 +55,7 @@ impl PeerRequestHandler for RaftNode {
                 PeerResponse::Members(self.inner.cluster_id, self.members())
             }
             PeerRequest::Removed => {
-                tracing::info!("the member {from:x} says that this one was removed");
+                tracing::info!("member {from:x} reports that this member was removed");
                 self.spawn_removal_check();
                 PeerResponse::Done
             }

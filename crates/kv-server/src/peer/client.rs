@@ -141,7 +141,7 @@ fn decode_response<T: DeserializeOwned>(frame: &PeerFrame) -> io::Result<T> {
         )),
         _ => Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "an answer of another kind",
+            "a response of the wrong type",
         )),
     }
 }
@@ -241,7 +241,7 @@ impl PeerConnection {
         result.unwrap_or_else(|_| {
             lock_ignoring_poison(&self.pending.senders).remove(&id);
             Err(PeerCallError::Unknown(format!(
-                "no answer within {limit:?}"
+                "no response within {limit:?}"
             )))
         })
     }
@@ -463,7 +463,7 @@ async fn connect_with_timeout(
         .await
         .unwrap_or_else(|_| {
             Err(ConnectError::Failed(format!(
-                "{url} does not answer within {CONNECT_TIMEOUT:?}"
+                "{url} does not respond within {CONNECT_TIMEOUT:?}"
             )))
         })
 }

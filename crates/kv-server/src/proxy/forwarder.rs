@@ -117,7 +117,7 @@ impl RequestForwarder {
         };
 
         let mut tried = Vec::new();
-        let mut last_result = Err(Status::unavailable("no member of the store answers"));
+        let mut last_result = Err(Status::unavailable("no member of the store responds"));
         while let Some(member) = self.members.pick_next_member(&tried, policy) {
             let body = Body::new(Full::new(body.clone()));
             let request = http::Request::from_parts(head.clone(), body);
@@ -147,7 +147,7 @@ impl RequestForwarder {
             if was_not_sent(&status) {
                 let reason = status.message();
                 Status::unavailable(format!(
-                    "no member of the store behind this proxy answers: {reason}"
+                    "no member of the store behind this proxy responds: {reason}"
                 ))
             } else {
                 status
@@ -186,7 +186,7 @@ impl RequestForwarder {
                 Err(_) => {
                     member.probe_and_update_health().await;
                     if member.is_unreachable() {
-                        return Err(Status::unavailable("the member does not answer"));
+                        return Err(Status::unavailable("the member does not respond"));
                     }
                 }
             }
@@ -211,7 +211,7 @@ impl RequestForwarder {
             tried.push(member);
         }
 
-        Err(Status::unavailable("no member of the store answers"))
+        Err(Status::unavailable("no member of the store responds"))
     }
 }
 

@@ -136,9 +136,9 @@ impl UpstreamMember {
         let is_unreachable = matches!(&response, Err(status) if is_member_unavailable(status));
         if self.unreachable.swap(is_unreachable, Ordering::Relaxed) != is_unreachable {
             if is_unreachable {
-                tracing::warn!("the store at {} does not answer", self.url);
+                tracing::warn!("the store at {} does not respond", self.url);
             } else {
-                tracing::warn!("the store at {} answers again", self.url);
+                tracing::warn!("the store at {} responds again", self.url);
             }
         }
 
@@ -228,7 +228,7 @@ impl UpstreamMemberPool {
     pub fn pick_internal_connection(&self) -> Result<EtcdConnection, Status> {
         self.pick_next_member(&[], MemberSelectionPolicy::RoundRobin)
             .map(|member| member.internal_connection.clone())
-            .ok_or_else(|| Status::unavailable("no member of the store answers"))
+            .ok_or_else(|| Status::unavailable("no member of the store responds"))
     }
 
     /// Marks a member as unreachable, so that requests avoid it until a probe succeeds.

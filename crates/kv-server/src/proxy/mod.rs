@@ -78,7 +78,7 @@ pub fn parse_listen_addresses(
     let urls = parse_tcp_and_unix_urls(text, is_encrypted).ok();
     urls.filter(|urls| !urls.is_empty()).ok_or_else(|| {
         Error::usage(format!(
-            "{flag}: `{}` is no address",
+            "{flag}: `{}` is not an address",
             escape_and_truncate(text)
         ))
         .with_hint("write HOST:PORT or unix:///PATH, such as 127.0.0.1:23790")

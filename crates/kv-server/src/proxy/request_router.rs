@@ -170,7 +170,7 @@ impl ProxyServiceDispatcher {
             ),
             (
                 "members_away",
-                "Members that do not answer",
+                "Members that do not respond",
                 members.count_unreachable(),
             ),
             ("watches", "Watches of clients", watches),

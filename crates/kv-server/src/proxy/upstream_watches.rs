@@ -315,7 +315,7 @@ impl SharedUpstreamWatches {
                 }
                 Ok(Ok(stream)) => break stream,
                 Ok(Err(status)) => return member_failed(status),
-                Err(_) => return member_failed(Status::unavailable("the member does not answer")),
+                Err(_) => return member_failed(Status::unavailable("the member does not respond")),
             }
         };
 

@@ -26,7 +26,7 @@ pub(super) async fn keep_endpoints_file_updated(node: RaftNode, socket: PathBuf)
             local_member::save_member_urls_and_tls_paths(&socket, &urls.collect::<Vec<_>>(), &tls)
         {
             tracing::warn!(
-                "this host cannot use the other members while this one is away: {error}"
+                "this host cannot use the other members while this member is down: {error}"
             );
         }
     };

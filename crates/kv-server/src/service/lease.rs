@@ -207,6 +207,6 @@ fn generate_lease_id() -> EtcdResult<LeaseId> {
     let mut bytes = [0; 8];
     SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| EtcdError::internal("the kernel gives no random numbers"))?;
+        .map_err(|_| EtcdError::internal("cannot get random bytes from the kernel"))?;
     Ok((i64::from_be_bytes(bytes) & i64::MAX).max(1))
 }

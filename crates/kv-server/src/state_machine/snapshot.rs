@@ -256,7 +256,7 @@ impl StateMachine {
                 if decoder.header().position != *position {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidData,
-                        "the snapshot has another position in the log than announced",
+                        "the snapshot's log position differs from the announced one",
                     ));
                 }
                 self.rebuild_checkpoint_db(position, &mut decoder, true)?

@@ -52,7 +52,7 @@ impl TlsVersionsAndCiphers {
             return Err(Error::usage(
                 "cipher suites cannot be configured when only TLS1.3 is enabled",
             )
-            .with_hint("leave out the cipher suites"));
+            .with_hint("omit the cipher suites"));
         }
 
         let provider = match ciphers {

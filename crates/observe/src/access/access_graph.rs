@@ -221,7 +221,7 @@ impl CollectedDenyLogs {
             None => self.attachments.tenants_with_access_lists(),
             Some(tenant) if self.attachments.tenants().contains(tenant) => [tenant].into(),
             Some(tenant) => {
-                let error = Error::not_found(format!("there is no tenant `{tenant}`"));
+                let error = Error::not_found(format!("no such tenant: {tenant}"));
                 return Err(error.with_hint("see all tenants: netpipe tenant list"));
             }
         };

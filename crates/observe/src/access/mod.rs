@@ -64,7 +64,7 @@ impl CollectedDenyLogs {
                 .collect::<BTreeSet<_>>();
             other_hosts.remove(&ctx.host);
             for host in other_hosts {
-                collected.add_gap(&host, "was not asked, because the store does not answer");
+                collected.add_gap(&host, "was not queried, because the store does not respond");
             }
         } else {
             collected.fetch_remote_logs(ctx)?;
@@ -129,10 +129,10 @@ impl CollectedDenyLogs {
             let reason = match &failure {
                 _ if self.logs.contains_key(&host) => continue,
                 _ if !queried_hosts.contains(&host) => {
-                    "did not answer, because no agent runs there".into()
+                    "did not respond, because no agent runs there".into()
                 }
-                Some(error) => format!("could not be asked: {error}"),
-                None => "did not answer in time".to_owned(),
+                Some(error) => format!("could not be queried: {error}"),
+                None => "did not respond in time".to_owned(),
             };
             self.add_gap(
                 &host,
@@ -185,7 +185,8 @@ impl CollectedDenyLogs {
             }
             if log.left_out > 0 {
                 let reason = format!(
-                    "has {} more pairs than fit into its answer; run `netpipe denied` on that host",
+                    "has {} more pairs than fit into its response; run `netpipe denied` on that \
+                     host",
                     log.left_out
                 );
                 gaps.insert((host.clone(), reason));

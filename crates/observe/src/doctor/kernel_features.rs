@@ -55,7 +55,7 @@ fn probe_qdisc(discipline: QdiscKind, scratch: &mut ScratchNetns) -> Finding {
     }
 
     match scratch.try_add_test_qdisc(discipline) {
-        Ok(()) => Finding::ok(qdisc_check_label(discipline), "the kernel has it"),
+        Ok(()) => Finding::ok(qdisc_check_label(discipline), "supported by the kernel"),
         Err(error) => qdisc_error_finding(discipline, &error),
     }
 }
@@ -96,7 +96,7 @@ fn probe_link_kind(feature: KernelLinkFeature, scratch: &mut ScratchNetns) -> Fi
     }
 
     match scratch.try_create_test_link(feature) {
-        Ok(()) => Finding::ok(link_check_label(feature), "the kernel has it"),
+        Ok(()) => Finding::ok(link_check_label(feature), "supported by the kernel"),
         Err(error) => link_error_finding(feature, &error),
     }
 }

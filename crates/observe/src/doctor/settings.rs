@@ -19,10 +19,10 @@ pub fn setting_and_permission_findings(
     let mut findings = vec![match (&file.text, file.path.exists()) {
         (Some(_), _) => Finding::ok(name, path.to_string()),
         (None, true) => {
-            let detail = format!("{path} is for another state directory");
+            let detail = format!("{path} belongs to another state directory");
             Finding::info(name, detail)
         }
-        (None, false) => Finding::info(name, format!("there is no {path}"))
+        (None, false) => Finding::info(name, format!("{path} does not exist"))
             .with_fix("netpipe setup")
             .always_shown(),
     }];

@@ -279,7 +279,7 @@ fn diagnose_store_outage(
             format!("a hung process is replaced within a minute; if this lasts, run `systemctl restart netpipe-agent` there, and open TCP port {peer_port} between managers")),
     };
 
-    let detail = format!("the store does not answer, because {cause}");
+    let detail = format!("the store does not respond, because {cause}");
     (code, detail, fix)
 }
 
@@ -333,7 +333,7 @@ pub(super) fn find_own_host_and_store_faults(
             "" => "start the managers' agents, or remove the managers that are lost".into(),
             outdated_hosts => format!("upgrade netpipe and restart its agent on: {outdated_hosts}"),
         };
-        let detail = "the fabric's CA is to be replaced, and is still in use";
+        let detail = "the fabric's CA is due to be replaced, but is still in use";
         add(FindingCode::ManagersFail, detail, &fix);
     }
 
@@ -344,7 +344,7 @@ pub(super) fn find_own_host_and_store_faults(
                 .into_descriptions()
                 .first()
         {
-            let detail = format!("the hub is not as it should be: {line}");
+            let detail = format!("the hub differs from the records: {line}");
             add(FindingCode::LinkDiffers, &detail, "netpipe check --repair");
         }
     }
@@ -352,7 +352,7 @@ pub(super) fn find_own_host_and_store_faults(
 }
 
 const RECOVER_HINT: &str = "only if most managers are lost, damaged or have new addresses, run `netpipe fabric init --recover` on an intact one; ";
-pub const NO_AGENT_MESSAGE: &str = "no agent runs here, so changes are not applied";
+pub const NO_AGENT_MESSAGE: &str = "no agent is running here, so changes are not applied";
 pub const START_MEMBERS_HINT: &str = "`netpipe kv status` shows which members are down; on their hosts: systemctl restart netpipe-member (or etcd)";
 const SEE_AGENT_LOG_HINT: &str =
     "see why there: `journalctl -u netpipe-agent`, or the agent's output";
@@ -395,7 +395,7 @@ pub fn explain_fault_in_host_status(
 
     let (detail, hint) = match host.probe.filter(|probe| !probe.all_passed()) {
         None if host.member_fails => (
-            "its copy of the store fails again and again, or lags".into(),
+            "its copy of the store keeps failing, or lags".into(),
             SEE_AGENT_LOG_HINT.into(),
         ),
         None if host.member_keeps_up == Some(false) && host.agent != Some(false) => (
@@ -404,8 +404,9 @@ pub fn explain_fault_in_host_status(
         ),
         _ if host.this_host => return None,
         None if host.agent == Some(false) => (
-            "its agent does not run or cannot reach the store, so it applies no changes".into(),
-            format!("on {name}, `netpipe status` tells which; if the agent does not run, {START_AGENT_HINT}"),
+            "its agent is not running or cannot reach the store, so it applies no changes".into(),
+            format!("on {name}, `netpipe status` shows which; if the agent is not running, \
+                 {START_AGENT_HINT}"),
         ),
         None => return None,
         Some(HostTunnelProbeResult { small: false, .. }) if host.agent == Some(false) => (

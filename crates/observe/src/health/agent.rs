@@ -38,7 +38,7 @@ pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -
     let mut status = match agent::query_status_with_timeout(state_dir, QUERY_TIMEOUT) {
         Ok(status) => status,
         Err(_) if agent::running_pid(state_dir).is_some() => {
-            let detail = "the agent hangs, so the starts of containers may fail";
+            let detail = "the agent hangs, so containers may fail to start";
             let fix = "systemctl restart netpipe-agent";
             return vec![FindingCode::AgentHangs.finding("", detail).with_fix(fix)];
         }
@@ -90,7 +90,7 @@ pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -
         && !agent::is_old_agent_serving_dns(state_dir)
         && run_in_thread_with_timeout(query_dns).flatten().is_none()
     {
-        let detail = "the DNS server does not answer, so containers resolve no names";
+        let detail = "the DNS server does not respond, so containers resolve no names";
         let fix = "systemctl restart netpipe-dns";
         findings.push(FindingCode::DnsDown.finding("", detail).with_fix(fix));
     }

@@ -17,7 +17,8 @@ pub fn check_vlan_snooping_and_fragment_loss(ctx: &Context) -> Result<Vec<Findin
         let name = &bridge.link.name;
         if has_risky_mcast_snooping(&bridge.link) {
             let detail = format!(
-                "`{name}` has multicast snooping on, so a querier in one VLAN can end IPv6 in the others"
+                "`{name}` has multicast snooping on, so a querier in one VLAN can break IPv6 in \
+                 the others"
             );
             let fix = if is_created_by_netpipe(&bridge.link) {
                 REPAIR_HINT.into()

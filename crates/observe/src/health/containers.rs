@@ -82,7 +82,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
                     None if is_hooked => RERUN_HOOKS_HINT.into(),
                     None => continue,
                 };
-                let detail = format!("container `{name}` is connected to no network");
+                let detail = format!("container `{name}` is not connected to any network");
                 findings.push(
                     FindingCode::ContainerDisconnected
                         .finding(name, detail)
@@ -101,7 +101,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
     stopped.truncate(8);
     stopped.sort_unstable();
     let detail = format!(
-        "stopped containers do not answer: {}",
+        "stopped containers do not respond: {}",
         join_with_commas(&stopped)
     );
     let names = stopped.join(" ");
@@ -177,7 +177,7 @@ fn crashed_or_unhealthy_finding(
             )
         }
         ContainerRunState::Exited(code) => {
-            let problem = format!("has ended with exit code {code}, and is not restarted");
+            let problem = format!("has exited with code {code}, and is not restarted");
             (
                 FindingCode::ContainerFailed,
                 problem,

@@ -55,7 +55,7 @@ pub fn find_blocked_traffic(ctx: &Context, has_store: bool) -> Result<Vec<Findin
     };
     let conflicts = conflicts.into_iter().flatten().map(|conflict| {
         let finding = FindingCode::PortTaken.finding(conflict.port, conflict.to_string());
-        finding.with_fix("move the holder of the port, or publish the service at another one")
+        finding.with_fix("stop what uses the port, or publish the service on another port")
     });
     Ok(blocked.chain(conflicts).collect())
 }

@@ -12,8 +12,8 @@ use netpipe_sys::{netns, sysctl};
 
 fn missing_capability_impact(capability: Capability) -> (FindingCode, &'static str) {
     match capability {
-        Capability::NetAdmin => (FindingCode::HostUnusable, "no link can be made"),
-        Capability::SysAdmin => (FindingCode::HostUnusable, "no namespace can be entered"),
+        Capability::NetAdmin => (FindingCode::HostUnusable, "links cannot be created"),
+        Capability::SysAdmin => (FindingCode::HostUnusable, "namespaces cannot be entered"),
         Capability::SysPtrace => (
             FindingCode::HostSetup,
             "other users' processes cannot be targets",
@@ -73,7 +73,10 @@ fn check_netns_dir_mount() -> Finding {
         Ok(Some(_)) => FindingCode::HostSetup
             .finding(
                 name,
-                format!("{NETNS_DIR} is private: names made elsewhere are not seen here"),
+                format!(
+                    "{NETNS_DIR} is a private mount: namespaces that are named elsewhere are \
+                     not visible here"
+                ),
             )
             .with_fix(format!("mount --make-shared {NETNS_DIR}")),
         Ok(None) => not_mounted_yet(),
@@ -147,8 +150,8 @@ pub fn check_rp_filter_and_forwarding() -> Vec<Finding> {
         FindingCode::HostSetup
             .finding(
                 "rp_filter",
-                "strict on all links: packets that come in by another link than they would leave \
-             by are dropped",
+                "strict on all links: a packet is dropped unless the route to its source uses \
+                 the incoming link",
             )
             .with_fix("sysctl -w net.ipv4.conf.all.rp_filter=2")
     } else {

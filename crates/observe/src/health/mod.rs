@@ -137,7 +137,7 @@ impl HealthReport {
                     .flatten()
                     .any(|status| !status.store_answers) => {}
             Err(error) => {
-                let error = error.with_prefix("cannot ask the other hosts");
+                let error = error.with_prefix("cannot query the other hosts");
                 let fix = "run `netpipe status` on each manager";
                 sources.push(vec![
                     FindingCode::CheckFailed

@@ -37,7 +37,7 @@ struct HealthResponse {
 }
 
 pub(super) fn join_thread<T>(thread: thread::ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
-    let crashed = |_| Err(Error::failed("the examination has crashed"));
+    let crashed = |_| Err(Error::failed("the health check has crashed"));
     thread.join().unwrap_or_else(crashed)
 }
 
@@ -188,7 +188,8 @@ impl HealthResponses {
                 }
                 None if has_known_fault(&host) => {}
                 None => {
-                    let detail = "its agent does not answer: the host or the agent is down or hangs, or cannot reach the store";
+                    let detail = "its agent does not respond: the host or the agent is down or hangs, or \
+                         cannot reach the store";
                     let code = FindingCode::AgentDown
                         .replaced_if(agent.is_some(), FindingCode::AgentHangs);
                     findings.push(code.finding("", detail).with_fix("netpipe status"));

@@ -65,7 +65,7 @@ pub fn check_installed_hooks_and_units(
 fn check_file_and_its_program_exist(name: &str, path: &Path) -> Finding {
     let path_text = path.display();
     match setup::read_program_path_from_hook_or_unit(path) {
-        Ok(None) => Finding::info(name, format!("there is no {path_text}")).with_fix(SETUP_HINT),
+        Ok(None) => Finding::info(name, format!("{path_text} does not exist")).with_fix(SETUP_HINT),
         Ok(Some(_)) if !files::is_writable_only_by_owner(path) => FindingCode::HostSetup
             .finding(name, format!("other users can write {path_text}"))
             .with_fix(SETUP_HINT),
@@ -78,7 +78,7 @@ fn check_file_and_its_program_exist(name: &str, path: &Path) -> Finding {
         Ok(Some(program)) if program.exists() => Finding::ok(name, format!("{path_text}")),
         Ok(Some(program)) => {
             let program = program.display();
-            let detail = format!("{path_text} names {program}, which is not there");
+            let detail = format!("{path_text} refers to {program}, which does not exist");
             FindingCode::HostSetup
                 .finding(name, detail)
                 .with_fix(SETUP_HINT)
@@ -147,7 +147,7 @@ fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
         _ if unit.is_masked() => ("", format!("systemctl unmask {name} && {SETUP_HINT}")),
         _ if !unit.is_active() && unit.active_state != "inactive" => (
             "",
-            format!("fix the error that `journalctl -e -u {name}` says, and run `{SETUP_HINT}`"),
+            format!("fix the error that `journalctl -e -u {name}` shows, and run `{SETUP_HINT}`"),
         ),
         _ if !unit.is_active() || !unit.is_enabled() => ("", SETUP_HINT.into()),
         _ if unit.is_outdated && name == AGENT_SOCKET_UNIT => {
@@ -203,7 +203,7 @@ fn check_netpipe_runtime_in_docker(engine: &EngineInfo) -> Option<Finding> {
     }
     let name = "Docker runtime";
     let Some(program) = engine.runtime_path(setup::RUNTIME_NAME) else {
-        let detail = "not in Docker's settings: needed only where Docker takes no devices";
+        let detail = "not in Docker's settings: needed only if Docker does not support CDI devices";
         let fix = "netpipe setup --docker-runtime && systemctl reload docker";
         return Some(Finding::info(name, detail).with_fix(fix));
     };

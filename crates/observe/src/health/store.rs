@@ -109,7 +109,7 @@ fn check_state_dir_writable(state_dir: &Path, existing: &Path) -> Finding {
                 name,
                 format!("cannot write {}: {}", existing.display(), errno.desc()),
             )
-            .with_fix("run as root, or name another directory with --state-dir"),
+            .with_fix("run as root, or specify another directory with --state-dir"),
     }
 }
 
@@ -134,7 +134,7 @@ fn check_free_disk_space(existing: &Path) -> Finding {
     if free < CRITICAL_DISK_SPACE_BYTES {
         finding.status = FindingStatus::Bad;
     }
-    finding.with_fix("make room in that file system")
+    finding.with_fix("free some space in that file system")
 }
 
 #[cfg(test)]

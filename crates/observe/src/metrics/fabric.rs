@@ -18,7 +18,7 @@ pub(super) fn probe_hosts_and_append_metrics(
 
     let peer_labels = |host: &FabricHostStatus| MetricLabels::from_pairs(&[("peer", &host.name)]);
     let name = "netpipe_fabric_host_info";
-    let help = "A host of the fabric.";
+    let help = "A host that is a member of the fabric.";
     text.write_header(MetricKind::Gauge, name, help);
     for host in &hosts {
         let labels = peer_labels(host).with_label("address", &host.address.to_string());
@@ -26,7 +26,7 @@ pub(super) fn probe_hosts_and_append_metrics(
     }
 
     let name = "netpipe_fabric_path_up";
-    let help = "Whether a probe passes the tunnel to a host and back.";
+    let help = "Whether a probe through the tunnel to a host gets a reply.";
     text.write_header(MetricKind::Gauge, name, help);
     for (host, result) in hosts.iter().filter_map(|host| Some((host, host.probe?))) {
         for (probe, passes) in [
@@ -48,11 +48,11 @@ pub(super) fn probe_hosts_and_append_metrics(
             value(host)
         });
     };
-    let help = "Whether a host's agent runs.";
+    let help = "Whether a host's agent is running.";
     gauge("netpipe_fabric_agent_up", help, |host| {
         host.agent.map(f64::from)
     });
-    let help = "The round trip through the tunnel to a host.";
+    let help = "Round-trip time through the tunnel to a host.";
     gauge("netpipe_fabric_round_trip_seconds", help, |host| {
         Some(host.probe?.round_trip_ms? / 1e3)
     });

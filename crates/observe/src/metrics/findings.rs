@@ -12,7 +12,7 @@ pub fn render_finding_metrics(findings: &[Finding]) -> String {
         .iter()
         .filter(|finding| finding.is_problem())
         .count();
-    let help = "The problems that this host sees.";
+    let help = "Number of problems that this host detects.";
     text.write_gauge("netpipe_problems", help, problems);
 
     for finding in findings

@@ -94,7 +94,7 @@ fn append_dhcp_lease_metrics(
     text: &mut MetricsTextBuilder,
 ) {
     let name = "netpipe_lease_expires_seconds";
-    let help = "When a DHCP lease ends unless it is renewed, in seconds since 1970.";
+    let help = "Expiry time of a DHCP lease, in seconds since the Unix epoch.";
     text.write_header(MetricKind::Gauge, name, help);
     for (labels, attachment) in attachments {
         let leases = attachment.record.leasing.leases.iter();
@@ -151,12 +151,12 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
     }
 
     let name = "netpipe_network_addresses";
-    let help = "Addresses that a network has for containers.";
+    let help = "Number of addresses that a network has for containers.";
     text.write_metric_family(MetricKind::Gauge, name, help, &pools, |(size, _)| {
         Some(*size)
     });
     let name = "netpipe_network_addresses_free";
-    let help = "Those that nobody has yet.";
+    let help = "Number of a network's addresses that are still free.";
     text.write_metric_family(MetricKind::Gauge, name, help, &pools, |(_, free)| {
         Some(*free)
     });
@@ -296,12 +296,10 @@ type TrafficMetricDef = (&'static str, &'static str, fn(&OneWayTrafficStats) -> 
 const TRAFFIC_METRICS: [TrafficMetricDef; 4] = [
     ("bytes", "Bytes", |traffic| traffic.bytes),
     ("packets", "Packets", |traffic| traffic.packets),
-    (
-        "dropped",
-        "Packets that were dropped, of those",
-        |traffic| traffic.dropped,
-    ),
-    ("errors", "Errors in what", |traffic| traffic.errors),
+    ("dropped", "Dropped packets among those", |traffic| {
+        traffic.dropped
+    }),
+    ("errors", "Errors in the packets", |traffic| traffic.errors),
 ];
 
 fn append_container_traffic_metrics(stats: &StatsReport, text: &mut MetricsTextBuilder) {
@@ -360,7 +358,7 @@ fn append_container_cpu_and_memory(stats: &StatsReport, text: &mut MetricsTextBu
         Some(usage.cpu_seconds)
     });
     let name = "netpipe_container_memory_bytes";
-    let help = "Memory of a container, without what the kernel can drop at once.";
+    let help = "Memory usage of a container, without reclaimable cache.";
     text.write_metric_family(MetricKind::Gauge, name, help, &containers, |usage| {
         Some(usage.memory_bytes)
     });
@@ -370,12 +368,16 @@ fn append_container_cpu_and_memory(stats: &StatsReport, text: &mut MetricsTextBu
 fn append_agent_metrics(ctx: &Context, text: &mut MetricsTextBuilder) {
     let status = agent::query_status(&ctx.state_dir).ok();
     let name = "netpipe_agent_up";
-    text.write_gauge(name, "Whether the agent runs.", u8::from(status.is_some()));
+    text.write_gauge(
+        name,
+        "Whether the agent is running.",
+        u8::from(status.is_some()),
+    );
 
     let Some(status) = status else { return };
-    let help = "Things that differ from their records, and that the agent cannot repair.";
+    let help = "Number of objects that differ from their records and that the agent cannot repair.";
     text.write_gauge("netpipe_agent_problems", help, status.problems.len());
-    let help = "Pauses of the agent's repairs that are in force.";
+    let help = "Number of active pauses of the agent's repairs.";
     text.write_gauge("netpipe_agent_pauses", help, status.paused.len());
 
     let name = "netpipe_agent_events_total";
@@ -389,11 +391,7 @@ fn append_agent_metrics(ctx: &Context, text: &mut MetricsTextBuilder) {
 fn append_store_metrics(ctx: &Context, text: &mut MetricsTextBuilder) {
     let is_up = ctx.registry().is_ok() && !ctx.records.is_offline();
     let name = "netpipe_store_up";
-    text.write_gauge(
-        name,
-        "Whether the store with the records answers.",
-        u8::from(is_up),
-    );
+    text.write_gauge(name, "Whether the store is reachable.", u8::from(is_up));
     if let Ok(file) = fs::metadata(ctx.state_dir.join(STORE_FILE_NAME)) {
         let name = "netpipe_store_bytes";
         text.write_gauge(name, "Size of this host's own store.", file.len());

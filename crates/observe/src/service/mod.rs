@@ -221,7 +221,8 @@ impl AllServicesStatus {
                 Some(report) => self.merge_host_report(&host, report),
                 None if ctx.records.is_offline() => {}
                 None => ctx.warn(format!(
-                    "the agent of host `{}` does not answer, so its connections and ports are unknown",
+                    "the agent of host `{}` does not respond, so its connections and ports are \
+                     unknown",
                     escape_and_truncate(&host)
                 )),
             }

@@ -222,7 +222,7 @@ const INVENTORY_MAX_AGE: Duration = Duration::from_secs(15);
 impl<'a> StatsSampler<'a> {
     pub fn new(ctx: &'a Context, targets: Vec<Target>) -> Result<Self> {
         let controllers =
-            CgroupControllerMounts::find().or_fail_with(|| "cannot read what is mounted".into())?;
+            CgroupControllerMounts::find().or_fail_with(|| "cannot read the mount table".into())?;
         Ok(Self {
             ctx,
             targets,
@@ -240,7 +240,8 @@ impl<'a> StatsSampler<'a> {
     /// Creates a sampler for use every second. It queries the engines and records again only after
     /// a change.
     pub fn with_inventory_cache(ctx: &'a Context) -> Result<Self> {
-        let events = LinkMonitor::subscribe().or_fail_with(|| "cannot hear of links".into())?;
+        let events =
+            LinkMonitor::subscribe().or_fail_with(|| "cannot subscribe to link events".into())?;
         let cache = Some(InventoryCache {
             events,
             inventory: None,
@@ -347,7 +348,7 @@ impl<'a> StatsSampler<'a> {
         let has_changed = cache
             .events
             .poll_and_discard_events()
-            .or_fail_with(|| "cannot hear of links".into())?;
+            .or_fail_with(|| "cannot subscribe to link events".into())?;
         Ok(cache
             .inventory
             .take()
@@ -431,7 +432,7 @@ impl<'a> StatsSampler<'a> {
                 .iter()
                 .any(|container| container.has_id_prefix(id))
         }) {
-            let error = Error::not_found(format!("nothing that runs here is `{id}`"));
+            let error = Error::not_found(format!("no such running container: {id}"));
             return Err(error.with_hint("see all: netpipe stats"));
         }
 

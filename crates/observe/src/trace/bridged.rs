@@ -240,7 +240,8 @@ impl PathWalker<'_> {
             .collect();
         let vlan = source_segment.pvid().map(|id| format!(" --vlan {id}"));
         let hint = format!(
-            "if they are meant to meet, move one, adding its other options: netpipe attach {name} {link} {}{} --ifname {} --exact",
+            "if they should communicate, move one, adding its other options: netpipe attach \
+             {name} {link} {}{} --ifname {} --exact",
             addresses.join(" "),
             vlan.unwrap_or_default(),
             inner.name
@@ -293,7 +294,7 @@ fn check_bridge_forward_rule(walker: &PathWalker<'_>, bridge: &Link) -> Result<O
         .filter(|rule| (rule.family == firewall::IpFamily::V4) == is_v4);
     Ok(missing.next().map(|_| {
         let reason = format!(
-            "br_netfilter shows frames on `{}` to the FORWARD chain, whose policy drops them",
+            "br_netfilter passes frames on `{}` to the FORWARD chain, whose policy drops them",
             bridge.name
         );
         let program = if is_v4 { "iptables" } else { "ip6tables" };

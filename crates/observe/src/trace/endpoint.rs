@@ -159,7 +159,7 @@ impl TraceEndpointNetns {
 
         let mut addresses = self.netns_state.addresses_on_link(link.index);
         addresses.any(|address| address.duplicate).then(|| {
-            let reason = format!("the address of `{}` is another machine's too", link.name);
+            let reason = format!("another machine also has the address of `{}`", link.name);
             let hint = format!("give {} another address", self.name);
             Blockage::new(&self.name, reason, hint)
         })

@@ -67,7 +67,7 @@ pub(super) fn resolve_and_open_source_netns(
             "{ip} is the address of several targets: {}",
             join_with_commas(several)
         ))
-        .with_hint("give the name of one")),
+        .with_hint("specify one by name")),
     }
 }
 

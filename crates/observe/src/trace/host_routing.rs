@@ -151,14 +151,17 @@ impl PathWalker<'_> {
 
         let return_route =
             route_get::lookup_route_to_ip(&mut self.ctx.open_host_netlink()?, source, None);
-        Ok(return_route.is_ok_and(|return_route| return_route.link != entry.index).then(|| {
-            let reason = format!(
-                "rp_filter drops packets of {source} that come by `{name}`: the return route uses \
-                 another interface"
-            );
-            let hint = format!("sysctl -w net.ipv4.conf.{name}.rp_filter=2, and the same of `all`");
-            Blockage::new(&self.ctx.host, reason, hint)
-        }))
+        Ok(return_route
+            .is_ok_and(|return_route| return_route.link != entry.index)
+            .then(|| {
+                let reason = format!(
+                    "rp_filter drops packets from {source} that arrive on `{name}`: the return \
+                 route uses another interface"
+                );
+                let hint =
+                    format!("sysctl -w net.ipv4.conf.{name}.rp_filter=2, and the same for `all`");
+                Blockage::new(&self.ctx.host, reason, hint)
+            }))
     }
 
     /// Follows a path that starts on this host.
@@ -244,10 +247,10 @@ impl PathWalker<'_> {
             |source| arp_probe::probe_addresses_in_use(source, &[next_hop], &self.ctx.interrupt);
         let answers = source.map(probe).transpose()?;
         let reason = if answers.is_some_and(|answers| answers.responders.is_empty()) {
-            format!("nobody on `{}` answers for {next_hop}", link.name)
+            format!("no ARP or NDP reply on `{}` from {next_hop}", link.name)
         } else {
             format!(
-                "packets leave by `{}`, and {to} does not answer this host either",
+                "packets leave by `{}`, and {to} does not respond this host either",
                 link.name
             )
         };
@@ -281,8 +284,8 @@ impl PathWalker<'_> {
         let address = self.from.find_address(source)?.ip;
         let subnet = format!("{}/{}", address.network(), address.prefix());
         let reason = format!(
-            "{to} answers this host, but not {source}: nothing masquerades {subnet} on `{link}`, and \
-             the other side may have no route back"
+            "{to} replies to this host, but not to {source}: nothing masquerades {subnet} on \
+             `{link}`, and the other side may have no return route"
         );
 
         let via = exit.source?;

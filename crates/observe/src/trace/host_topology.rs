@@ -217,7 +217,7 @@ impl<'a> HostTopology<'a> {
         });
         let not_in_bridge = || {
             let reason = format!(
-                "`{name}`, the host's end of `{}`, is in no bridge",
+                "`{name}`, the host's end of `{}`, is not a port of a bridge",
                 inner.name
             );
             let hint = record.map_or_else(
@@ -239,7 +239,7 @@ impl<'a> HostTopology<'a> {
             ovsdb::list_bridges(&mut OvsdbClient::connect(&database, &ctx.interrupt)?)
         });
         let bridges = bridges.as_ref().map_err(|error| {
-            let reason = format!("Open vSwitch does not tell where `{name}` is: {error}");
+            let reason = format!("cannot find `{name}` in Open vSwitch: {error}");
             Blockage::new(
                 &ctx.host,
                 reason,

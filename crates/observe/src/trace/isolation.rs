@@ -118,13 +118,13 @@ impl HostTopology<'_> {
         let router_drift = tenants.find_map(|tenant| {
             let line = first_difference(ConvergeComponentId::Router(tenant.clone()))?;
             Some(format!(
-                "the router of tenant `{tenant}` is not as recorded: {line}"
+                "the router of tenant `{tenant}` differs from the records: {line}"
             ))
         });
         let reason = router_drift.or_else(|| {
             managed.first()?;
             let line = first_difference(ConvergeComponentId::Nat)?;
-            Some(format!("the host's NAT is not as recorded: {line}"))
+            Some(format!("the host's NAT differs from the records: {line}"))
         });
         Some(Blockage::with_repair_hint(&self.ctx.host, reason?))
     }
@@ -166,7 +166,7 @@ impl PathWalker<'_> {
                 "`{name}` is in no tenant, and for tenant `{source_tenant}`, {ip} is in its own network \
                  `{network}`"
             );
-            let hint = format!("if they are meant to meet: netpipe attach {name} net:{network}");
+            let hint = format!("if they should communicate: netpipe attach {name} net:{network}");
             return Some(Blockage::new(&from.name, reason, hint).without_drift_repair_hint());
         };
 
@@ -304,7 +304,8 @@ impl PathWalker<'_> {
                 && let Some(network) = &destination.network =>
             {
                 format!(
-                    "nothing is broken; publish a port with -p, or make the host a member: netpipe attach host net:{network}"
+                    "this is by design; publish a port with -p, or make the host a member: \
+                     netpipe attach host net:{network}"
                 )
             }
             Some((inner, outer)) => format!(
@@ -312,7 +313,7 @@ impl PathWalker<'_> {
                 self.from.name
             ),
             None => {
-                "nothing is broken; to let others in, publish a port, with --publish or -p".into()
+                "this is by design; to let others in, publish a port, with --publish or -p".into()
             }
         }
     }

@@ -343,7 +343,7 @@ impl Tracer<'_> {
                     endpoint_lookup::destination_for_address(topology, host_address, from)?,
                 )?;
                 let note = format!(
-                    "the router leads {socket_address} to this host's address {host_address}"
+                    "the router forwards {socket_address} to this host's address {host_address}"
                 );
                 trace.notes.push(note);
                 results.push(trace);
@@ -555,7 +555,7 @@ impl PathWalker<'_> {
                     "`{name}` and `{destination_name}` are in separate networks, and each has {address} in its \
                      own: on {source_segment}, and on {destination_segment}"
                 ),
-                "nothing is broken; if they are meant to meet, attach both to one more network"
+                "this is by design; if they should communicate, attach both to one more network"
                     .into(),
             ),
             None => (
@@ -676,7 +676,7 @@ impl PathWalker<'_> {
         let blockage = to
             .look_up_route(source, Some(self.from), self.topology)
             .err()?;
-        let reason = format!("answers do not come back: {}", blockage.why);
+        let reason = format!("replies do not come back: {}", blockage.why);
         Some(Blockage {
             why: reason,
             ..blockage

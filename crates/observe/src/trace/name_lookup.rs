@@ -235,7 +235,7 @@ pub(super) fn check_source_can_resolve(
     }
 
     let reason = match resolved {
-        None => format!("its DNS server {server_list} fails, or does not answer"),
+        None => format!("its DNS server {server_list} fails, or does not respond"),
         Some(addresses) if addresses.is_empty() => {
             format!("its DNS server {server_list} has no address for that name")
         }

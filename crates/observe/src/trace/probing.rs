@@ -134,12 +134,14 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         walker.router.is_none() && walker.topology.host.link_by_address(*ip).is_none()
     };
     if let Some(gateway) = egress.gateway.filter(is_foreign) {
-        let reason = format!("packets to {to} are handed to {gateway}, and no answer comes back");
-        let hint = format!("see whether {to} answers pings, and the routes of {gateway} both ways");
+        let reason = format!("packets to {to} are sent to {gateway}, and no reply comes back");
+        let hint = format!(
+            "check whether {to} replies to pings, and the routes of {gateway} in both directions"
+        );
         return Ok(Blockage::new("gateway", reason, hint).without_drift_repair_hint());
     }
 
-    let reason = format!("packets to {to} are lost, and nothing here explains it");
+    let reason = format!("packets to {to} are lost, and netpipe found no cause");
     let command =
         from.format_command_in_netns(&format!("tcpdump -ni {} host {to}", egress.link.name));
     let hint = format!("{command}, and the same on each interface above");
@@ -179,7 +181,7 @@ fn check_echo_ignore_sysctl(walker: &PathWalker<'_>) -> Option<Blockage> {
     let to = walker.to?;
     (to.netns.run_inside(|| sysctl::get(key)).ok()?? != "0").then(|| {
         let hint = format!(
-            "name a TCP port: netpipe trace {} {} PORT",
+            "specify a TCP port: netpipe trace {} {} PORT",
             walker.from.name, walker.address
         );
         Blockage::new(&to.name, format!("it ignores pings: {key} is on"), hint)
@@ -326,7 +328,8 @@ impl DropCause {
             Self::ReversePath => {
                 let reason =
                     "rp_filter drops them: the return route to their source uses another interface";
-                let hint = "sysctl -w net.ipv4.conf.all.rp_filter=2, and the same of the interface";
+                let hint =
+                    "sysctl -w net.ipv4.conf.all.rp_filter=2, and the same for the interface";
                 let proof = "they were counted as IPReversePathFilter in /proc/net/netstat";
                 Blockage::new(at, reason, hint).with_proof(proof)
             }
@@ -364,7 +367,7 @@ fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> 
             && blocked_addresses::CHAIN_NAMES.contains(&rule.chain.as_str()) =>
         {
             (
-                "the address has a new holder, and the other host has not learnt that yet"
+                "the address has a new owner, and the other host has not learnt that yet"
                     .to_owned(),
                 "netpipe fabric status".to_owned(),
             )
@@ -387,8 +390,9 @@ fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> 
             "for a container as the gateway, add the network with --layer2".to_owned(),
         ),
         _ if is_netpipe_rule => (
-            format!("netpipe lets no such packets pass: a rule of {chain} drops them"),
-            "tenants and networks with NAT let others in only by published ports".to_owned(),
+            format!("netpipe does not allow such packets: a rule of {chain} drops them"),
+            "tenants and networks with NAT accept inbound connections only on published ports"
+                .to_owned(),
         ),
         true => (
             format!("Docker keeps its networks apart: a rule of {chain} drops them"),
@@ -488,14 +492,14 @@ fn probe_for_duplicate_address(
         let reason =
             format!("`{name}` does not answer in this segment: it is on {network} of its host");
         let hint =
-            "if they are meant to meet, attach both to one network, and see `netpipe status`";
+            "if they should communicate, attach both to one network, and see `netpipe status`";
         Some(Blockage::new(&walker.from.name, reason, hint).without_drift_repair_hint())
     });
 
     let destination_answered = macs.is_empty()
         || destination_mac.is_none_or(|destination_mac| macs.contains(&destination_mac));
     let source_has_address = walker.from.link_by_address(walker.address).is_some();
-    let proof = format!("another machine answers for {}", walker.address);
+    let proof = format!("another machine replies for {}", walker.address);
     let is_wrong_machine = !walker.is_address_only && (!destination_answered || source_has_address);
     if !is_wrong_machine {
         return Ok(None);
@@ -545,10 +549,13 @@ fn probe_for_silent_next_hop(
             .find_dead_tunnel()
             .or_else(|| walker.if_unanswered.clone()));
     }
-    let reason = format!("nobody on `{}` answers for {next_hop}", egress.link.name);
+    let reason = format!(
+        "no ARP or NDP reply on `{}` from {next_hop}",
+        egress.link.name
+    );
     let hint = match egress.gateway {
-        Some(_) => "see whether the router runs and is on this segment".to_owned(),
-        None => format!("see whether the machine with {next_hop} runs and is on this segment"),
+        Some(_) => "check that the router is running and on this segment".to_owned(),
+        None => format!("check that the machine with {next_hop} is running and on this segment"),
     };
     Ok(Some(Blockage::new(&walker.from.name, reason, hint)))
 }
@@ -606,13 +613,13 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
     let (reason, path_mtu) = match smallest.filter(|link| link.mtu < mtu) {
         Some(link) => (
             format!(
-                "packets of {mtu} bytes are lost: `{}` takes {}",
+                "packets of {mtu} bytes are lost: `{}` has the MTU {}",
                 link.name, link.mtu
             ),
             link.mtu,
         ),
         None => (
-            format!("packets of {mtu} bytes are lost on the way"),
+            format!("packets of {mtu} bytes are lost on the path"),
             probe_path_mtu(walker, mtu)?,
         ),
     };
@@ -634,7 +641,10 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
             .from
             .format_command_in_netns(&format!("ip link set {name} mtu {path_mtu}")),
     };
-    Ok(Blockage::new(last_hop_name(walker), reason, hint).with_proof("small ones were answered"))
+    Ok(
+        Blockage::new(last_hop_name(walker), reason, hint)
+            .with_proof("smaller packets got replies"),
+    )
 }
 
 /// Returns the largest common MTU that passes. Sizes are tried in ascending order, because only a
@@ -702,7 +712,7 @@ pub(super) fn probe_tcp_port_for_blockage(
             "the connection was refused",
         ),
         TcpProbeResult::NoReply if !walker.may_ping => (
-            format!("port {port} of {} does not answer", walker.address),
+            format!("port {port} of {} does not respond", walker.address),
             "the connection was not answered, and the list `out` allows no pings",
         ),
         TcpProbeResult::NoReply => (

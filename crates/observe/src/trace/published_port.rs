@@ -217,7 +217,7 @@ impl<'a> PathWalker<'a> {
         }
 
         let to = to.ok_or_else(|| {
-            let reason = format!("port {outer} leads to `{name}`, which does not run");
+            let reason = format!("port {outer} is forwarded to `{name}`, which is not running");
             let hint = format!("start it, or free the port: netpipe detach {name}");
             Blockage::new(host, reason, hint).without_drift_repair_hint()
         })?;
@@ -262,7 +262,9 @@ impl<'a> PathWalker<'a> {
                 format!("nothing listens on port {inner_port} of {}", inner.ip())
             }
             TcpProbeResult::NoReply => {
-                format!("connections to port {inner_port} get no answer, also from its gateway")
+                format!(
+                    "connections to port {inner_port} get no response, not even from its gateway"
+                )
             }
             TcpProbeResult::Accepted => {
                 let counted =

@@ -84,7 +84,7 @@ impl TraceEndpointNetns {
 
         let mut addresses = self.global_addresses();
         let Some(address) = addresses.find(|address| address.ip.is_ipv4() == to.is_ipv4()) else {
-            let reason = format!("`{}` has no address of the family of {to}", link.name);
+            let reason = format!("`{}` has no address in the family of {to}", link.name);
             let hint = match topology.attachment_of_link(self, link) {
                 Some(record) => format!(
                     "netpipe attach {name} {} ADDRESS --ifname {}",

@@ -323,7 +323,7 @@ impl TracedFrontend<'_> {
             {
                 TcpProbeResult::Accepted => Ok(()),
                 TcpProbeResult::Refused => Err("the connection was refused"),
-                TcpProbeResult::NoReply => Err("the connection got no answer"),
+                TcpProbeResult::NoReply => Err("the connection got no response"),
             },
         )
     }
@@ -359,8 +359,10 @@ impl TracedFrontend<'_> {
 
         let name = &self.service.name;
         let owner = conflict.holder;
-        let reason =
-            format!("port {port} does not lead to service `{name}` here: it is taken by {owner}");
+        let reason = format!(
+            "port {port} does not lead to service `{name}` here: it is already in use by \
+                 {owner}"
+        );
         Some(
             Blockage::new(&ctx.host, reason, "free the port, or use another host")
                 .without_drift_repair_hint(),
@@ -421,7 +423,7 @@ impl TracedFrontend<'_> {
             .find_map(|backend| backend_dnat_address(backend, outer));
         let name = &self.service.name;
         let port = inner.unwrap_or(outer).port();
-        let reason = format!("service `{name}` has healthy backends, but {outer} does not answer");
+        let reason = format!("service `{name}` has healthy backends, but {outer} does not respond");
         let hint = format!(
             "try each backend from a container of the tenant: netpipe trace CONTAINER {name}:{port}"
         );

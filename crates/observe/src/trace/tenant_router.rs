@@ -190,7 +190,7 @@ impl<'a> PathWalker<'a> {
         let host = &remote.host;
         let target = &remote.target;
         let reason =
-            format!("the tunnel works, but `{target}` does not answer: it may have stopped");
+            format!("the tunnel works, but `{target}` does not respond: it may have stopped");
         Some(
             Blockage::new(host, reason, format!("on {host}: netpipe check {target}"))
                 .without_drift_repair_hint(),
@@ -289,7 +289,7 @@ impl<'a> PathWalker<'a> {
                 network.name
             );
             let hint = format!(
-                "nothing is broken; for outbound access, also attach {} to a network without \
+                "this is by design; for outbound access, also attach {} to a network without \
                  --internal",
                 self.from.name
             );
@@ -345,7 +345,7 @@ impl<'a> PathWalker<'a> {
         if is_link_local && !is_host_address {
             let reason = format!("{ip} is link-local, and tenants are blocked from such addresses");
             let hint =
-                "nothing is broken: for example, only the host may use a cloud's metadata service";
+                "this is by design: for example, only the host may use a cloud's metadata service";
             return Ok(Some(self.mark_intended_blockage(
                 attachment.router_label(),
                 reason,
@@ -361,7 +361,8 @@ impl<'a> PathWalker<'a> {
             let reason =
                 format!("{ip} is this host, and tenants are blocked from its own services");
             let hint = format!(
-                "nothing is broken; for host.docker.internal: netpipe attach host net:{} --in 'PORT from NAME'",
+                "this is by design; for host.docker.internal: netpipe attach host net:{} --in \
+                 'PORT from NAME'",
                 attachment.network.name
             );
             return Ok(Some(self.mark_intended_blockage(

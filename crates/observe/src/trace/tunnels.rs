@@ -142,12 +142,13 @@ impl PathWalker<'_> {
     fn no_answer_fault(&self, prober: &TunnelProber<'_>) -> TunnelFault {
         let record = &prober.local_end.record;
         let detail = format!(
-            "nobody answers for {}, here or behind tunnel `{}`",
+            "no ARP or NDP reply from {}, here or behind tunnel `{}`",
             self.address, record.name
         );
         let hint = format!(
-            "see whether it runs, and whether its host has this one as a peer with the same key and VLANs, and lets {} \
-             in; there: netpipe tunnel list; netpipe status",
+            "check that it is running, that its host has this one as a peer with the same key \
+             and VLANs, and that it allows inbound {}; there: netpipe tunnel list; netpipe \
+             status",
             describe_outer_protocol(&record.encap)
         );
         TunnelFault::new(detail, hint)
@@ -223,7 +224,7 @@ impl PathWalker<'_> {
         let reason = format!(
             "`{from}` and `{name}` are in separate networks: {source_network}, and {remote_network}"
         );
-        let hint = "nothing is broken; if they are meant to meet, attach both to one more network";
+        let hint = "this is by design; if they should communicate, attach both to one more network";
         is_separate.then(|| Blockage::new(from, reason, hint).without_drift_repair_hint())
     }
 

@@ -176,8 +176,10 @@ impl TunnelProber<'_> {
                 .is_none() =>
             {
                 is_risk = self.remote_host_probe_address().is_none();
-                hint = format!("see whether it runs, and lets {outer_protocol} in: ping {remote}");
-                format!("the other end of tunnel `{name}`, {remote}, does not answer")
+                hint = format!(
+                    "check that it is running, and allows inbound {outer_protocol}: ping {remote}"
+                );
+                format!("the other end of tunnel `{name}`, {remote}, does not respond")
             }
             None => {
                 is_risk = true;
@@ -185,8 +187,9 @@ impl TunnelProber<'_> {
                     "allow {outer_protocol} between the hosts, also in your provider's firewall"
                 );
                 format!(
-                    "{remote} answers, but nothing comes back through tunnel `{name}`: {outer_protocol} may be \
-                     blocked there or on the way, unless its containers are stopped"
+                    "{remote} replies, but nothing comes back through tunnel `{name}`: \
+                     {outer_protocol} may be blocked there or on the path, unless its \
+                     containers are stopped"
                 )
             }
         };

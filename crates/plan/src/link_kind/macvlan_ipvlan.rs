@@ -24,7 +24,7 @@ pub fn attach_steps(input: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<St
     let record = input.record;
     let Some(nic_record) = &record.nic else {
         return Err(Error::failed(format!(
-            "the record of `{}` names no network interface",
+            "the record of `{}` has no network interface",
             record.owner
         )));
     };

@@ -13,7 +13,7 @@ use netpipe_spec::IfName;
 
 fn require_router_port_ifname(record: &AttachmentRecord) -> Result<&IfName> {
     let missing_port_error =
-        || Error::failed(format!("the record of `{}` names no port", record.owner));
+        || Error::failed(format!("the record of `{}` has no port", record.owner));
     record.router_port.as_ref().ok_or_else(missing_port_error)
 }
 

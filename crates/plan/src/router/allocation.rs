@@ -90,10 +90,8 @@ pub fn choose_tenant_number(
 
     free.ok_or_else(|| {
         if is_full {
-            Error::conflict(format!(
-                "there are {MAX_TENANTS} tenants, which is the most"
-            ))
-            .with_hint("see `netpipe tenant list`")
+            Error::conflict(format!("the limit of {MAX_TENANTS} tenants is reached"))
+                .with_hint("see `netpipe tenant list`")
         } else {
             Error::conflict(
             "no number is free for a new tenant, because hosts may still have the removed tenants",
@@ -142,7 +140,8 @@ pub fn reject_subnet_or_vlan_conflict<'n>(
         first_overlapping_subnets(&spec.subnets, &reserved_ranges).filter(|_| spec.is_managed())
     {
         return Err(Error::usage(format!(
-            "subnet {subnet} overlaps {reserved}, which is kept for links between routers and hosts"
+            "subnet {subnet} overlaps {reserved}, which is reserved for links between routers \
+             and hosts"
         ))
         .with_hint("pass another --subnet, or none"));
     }

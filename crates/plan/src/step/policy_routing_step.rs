@@ -152,7 +152,7 @@ pub fn reject_route_held_by_other_link(
         };
         let other_link_name = netns_state.link_name(other.route.link);
         return Err(Error::conflict(format!(
-            "table {table} has the route `{} dev {}` already",
+            "table {table} already has the route `{} dev {}`",
             other.route,
             escape_and_truncate(other_link_name.unwrap_or("?"))
         ))

@@ -67,7 +67,9 @@ impl AddOperation<'_> {
         let config = self.config;
         let prev_result = CniResult::parse_prev_result(config)?;
         for key in &self.network.keys.ineffective_keys {
-            ctx.warn(format!("`{key}` has no effect: it is for a bridge"));
+            ctx.warn(format!(
+                "`{key}` has no effect: it applies only to a bridge"
+            ));
         }
 
         let (record, ipam_result) = self.connect()?;
@@ -238,7 +240,7 @@ impl AddOperation<'_> {
             let message =
                 "port security passes only known addresses, and this network assigns none";
             return Err(Error::usage(message)
-                .with_hint("add `ipam`, or leave `macspoofchk` out")
+                .with_hint("add `ipam`, or omit `macspoofchk`")
                 .into());
         }
 
@@ -346,7 +348,7 @@ impl AddOperation<'_> {
         };
 
         let unsupported_hint = match bridge {
-            Some(_) if is_leased => "the DHCP server names another router: leave the key out",
+            Some(_) if is_leased => "the DHCP server specifies another router: omit the key",
             Some(link) if !is_host_in_vlan(untagged_vlan.as_ref(), link) => {
                 "give the host the gateway's address in the VLAN first: netpipe vlan add"
             }
@@ -360,15 +362,16 @@ impl AddOperation<'_> {
                 return Ok(configured.map_err(|error| {
                     let error = error.with_prefix("`isGateway`");
                     if error.kind() == ErrorKind::Conflict && !gateway_options.replaces {
-error.with_hint(
-                            "name another `gateway`, or replace a bridge's own address with `forceAddress`",
+                        error.with_hint(
+                            "specify another `gateway`, or replace a bridge's own address with \
+                             `forceAddress`",
                         )
-} else {
-error
-}
+                    } else {
+                        error
+                    }
                 })?);
             }
-            None => "netpipe gives the gateway's address to a Linux bridge only: leave the key out",
+            None => "netpipe gives the gateway's address to a Linux bridge only: omit the key",
         };
 
         let host_addresses = links::list_addresses(&mut self.ctx.open_host_netlink()?)?;
@@ -397,8 +400,10 @@ error
             && let Some(delegate) = &self.delegate
             && let Err(undo_error) = delegate.call("DEL")
         {
-            error =
-                error.with_failed_undo_hint("the plugin for addresses may keep one", &undo_error);
+            error = error.with_failed_undo_hint(
+                "the IPAM plugin may not have released its address",
+                &undo_error,
+            );
         }
 
         let disconnect = || -> Result<(), CniError> {
@@ -411,13 +416,13 @@ error
         if self.is_connected
             && let Err(undo_error) = disconnect()
         {
-            error = error.with_failed_undo_hint("the interface stays", &undo_error);
+            error = error.with_failed_undo_hint("the interface was not removed", &undo_error);
         }
         if self.network.keys.masquerades
             && let Err(undo_error) =
                 cni_ipmasq::unregister_unused_networks(&self.ctx.to_uninterruptible())
         {
-            error = error.with_failed_undo_hint("the network stays", &undo_error.into());
+            error = error.with_failed_undo_hint("the network was not removed", &undo_error.into());
         }
         error
     }

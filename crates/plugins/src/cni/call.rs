@@ -37,8 +37,8 @@ impl CniError {
     }
 
     pub fn invalid_environment(message: &str) -> Self {
-        let error =
-            Error::usage(message).with_hint("container runtimes call this, with CNI's environment");
+        let error = Error::usage(message)
+            .with_hint("this command is for container runtimes, which set the CNI_* variables");
         Self { code: 4, error }
     }
 
@@ -130,7 +130,9 @@ impl CniEnvParameters {
         let read_var = |name: &str| match env::var(name) {
             Ok(value) => Ok(value),
             Err(env::VarError::NotPresent) => Ok(String::new()),
-            Err(_) => Err(CniError::invalid_environment(&format!("{name} is no text"))),
+            Err(_) => Err(CniError::invalid_environment(&format!(
+                "{name} is not valid UTF-8"
+            ))),
         };
 
         let args = read_var("CNI_ARGS")?;
@@ -149,7 +151,7 @@ impl CniEnvParameters {
     pub fn parse_ifname(&self) -> Result<IfName, CniError> {
         self.ifname
             .parse()
-            .map_err(|_| CniError::invalid_environment("CNI_IFNAME is no interface name"))
+            .map_err(|_| CniError::invalid_environment("CNI_IFNAME is not a valid interface name"))
     }
 
     pub fn get_cni_arg(&self, name: &str) -> Option<&str> {
@@ -175,7 +177,7 @@ impl CniEnvParameters {
         match name.parse() {
             Ok(target @ Target::Container(_)) => Ok(target),
             _ => Err(CniError::invalid_environment(
-                "CNI_CONTAINERID is no name of a container",
+                "CNI_CONTAINERID is not a valid container ID",
             )),
         }
     }
@@ -186,6 +188,8 @@ impl CniEnvParameters {
         {
             return Ok(sandbox);
         }
-        Err(CniError::invalid_environment("CNI_NETNS is no path"))
+        Err(CniError::invalid_environment(
+            "CNI_NETNS is not a valid path",
+        ))
     }
 }

@@ -165,7 +165,7 @@ impl CniConfig {
         match config.and_then(serde_json::from_value::<Self>) {
             Ok(config) => Ok(Self { text, ..config }),
             Err(error) => Err(CniError::decode_failure(
-                Error::usage("this is no configuration of a network").with_cause(error),
+                Error::usage("invalid network configuration").with_cause(error),
             )),
         }
     }
@@ -182,7 +182,7 @@ impl CniConfig {
                 "version {} of CNI is not supported",
                 escape_and_truncate(version)
             );
-            let hint = format!("those that are: {}", SUPPORTED_VERSIONS.join(", "));
+            let hint = format!("supported versions: {}", SUPPORTED_VERSIONS.join(", "));
             CniError::incompatible_version(Error::usage(message).with_hint(hint))
         })
     }

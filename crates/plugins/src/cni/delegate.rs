@@ -59,11 +59,11 @@ impl<'a> IpamDelegate<'a> {
             Ok(result) if !result.ips.is_empty() => Ok(result),
             Ok(_) => Err(CniError::from_other_plugin(
                 100,
-                &format!("`{kind}` gave no address"),
+                &format!("`{kind}` returned no address"),
             )),
             Err(_) => Err(CniError::from_other_plugin(
                 6,
-                &format!("`{kind}` gave no result"),
+                &format!("`{kind}` returned no result"),
             )),
         }
     }
@@ -78,10 +78,7 @@ impl<'a> IpamDelegate<'a> {
             .map(|directory| directory.join(name))
             .find(|path| path.is_file())
             .ok_or_else(|| {
-                CniError::from_other_plugin(
-                    100,
-                    &format!("there is no plugin `{kind}` in CNI_PATH"),
-                )
+                CniError::from_other_plugin(100, &format!("plugin `{kind}` not found in CNI_PATH"))
             })?;
 
         let output = self.execute_program(&program, command)?;

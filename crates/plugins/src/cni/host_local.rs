@@ -53,7 +53,7 @@ impl IpamRange {
         let range = self.address_range();
         let is_inside = subnet.contains(range.first) && subnet.contains(range.last);
         if !is_inside || range.first > range.last {
-            let message = format!("`rangeStart` to `rangeEnd`, {range}, is no part of {subnet}");
+            let message = format!("`rangeStart` to `rangeEnd`, {range}, is not within {subnet}");
             return Err(Error::usage(message));
         }
 
@@ -61,7 +61,7 @@ impl IpamRange {
             Ok(())
         } else {
             Err(Error::usage(format!(
-                "`gateway` is not of the family of {subnet}"
+                "`gateway` has a different address family than {subnet}"
             )))
         }
     }

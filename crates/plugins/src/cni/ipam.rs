@@ -148,7 +148,7 @@ pub fn run_ipam_command(
             options.take_flag("verbose")?;
             options.reject_unknown()?;
             if ranges.has_no_ranges() && network_name.is_none() {
-                Err(Error::usage("`ipam` names no network and no subnet").with_hint(
+                Err(Error::usage("`ipam` specifies neither a network nor a subnet").with_hint(
                 "add `subnet` or `ranges`, or `network` as `netpipe network add` registers it",
             ))
             } else {
@@ -180,7 +180,7 @@ pub fn run_ipam_command(
             "ADD" => return ipam_call.allocate_addresses(ctx, &ranges).map(Some),
             "DEL" => ipam::release_addresses_of_owner(ctx, &ipam_call.name, &ipam_call.owner)?,
             "CHECK" if ipam::has_reserved_address(ctx, &ipam_call.name, &ipam_call.owner)? => {}
-            "CHECK" => return Err(Error::failed("its address is not reserved any more").into()),
+            "CHECK" => return Err(Error::failed("its address is no longer reserved").into()),
             "GC" => ipam_call.free_stale_addresses(ctx)?,
             _ => engine_host::require_pool_not_full(
                 ctx,

@@ -138,17 +138,17 @@ pub(super) fn check_link_supports_nat(
 ) -> Result<(), CniError> {
     let kind = request.link.kind;
     let hint = if delegates_dhcp || request.wants_lease() {
-        "the network's own server names the router: write false"
+        "the network's DHCP server specifies the router: set it to false"
     } else if network.has_outbound_nat() {
         return Ok(());
     } else if network.internal {
-        "the network is internal: write false"
+        "the network is internal: set it to false"
     } else if !matches!(kind, None | Some(LinkKind::Bridge | LinkKind::Ovs)) {
-        "NAT needs a bridge: write false"
+        "NAT requires a bridge: set it to false"
     } else if request.port_vlan().is_some() {
         "a VLAN has NAT as a tenant's network: register it with --tenant, and name it in `network`"
     } else if request.no_register {
-        "NAT needs the addresses in the registry: leave `no-register` out"
+        "NAT needs the addresses in the registry: omit `no-register`"
     } else {
         return Ok(());
     };

@@ -55,9 +55,7 @@ pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
             dispatch_command(&cni_env, &config?, warn).map_err(CniError::into_status_command_error)
         }
         "ADD" | "DEL" | "CHECK" | "GC" => dispatch_command(&cni_env, &config?, warn),
-        _ => Err(CniError::invalid_environment(
-            "CNI_COMMAND is no command of CNI",
-        )),
+        _ => Err(CniError::invalid_environment("unknown CNI_COMMAND")),
     });
 
     let is_error = result.is_err();

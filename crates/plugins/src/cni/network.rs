@@ -118,7 +118,7 @@ impl<'a> CniNetworkOptions<'a> {
             && !config.uses_same_plugin_for_ipam()
         {
             let error = Error::usage("`address` cannot be used with another plugin in `ipam`");
-            return Err(error.with_hint("leave one of the two out").into());
+            return Err(error.with_hint("use only one of them").into());
         }
 
         let keys = ReferencePluginOptions::take_from_config(
@@ -150,7 +150,7 @@ impl<'a> CniNetworkOptions<'a> {
                     None => Err(Error::not_found(
                         "there is no `master`, and the host has no default route",
                     )
-                    .with_hint("name the network interface: `\"master\": \"eth0\"`")),
+                    .with_hint("specify the network interface: `\"master\": \"eth0\"`")),
                 }
             }
         }

@@ -45,9 +45,9 @@ const BRIDGE_FLAG_KEYS: [(&str, BridgeOrPortFlag); 3] = [
 const UNSUPPORTED_FLAG_KEYS: [(&str, &str); 2] = [
     (
         "disableContainerInterface",
-        "netpipe sets the interface up: leave the key out",
+        "netpipe always brings the interface up: omit the key",
     ),
-    ("linkInContainer", "name a network interface of the host"),
+    ("linkInContainer", "specify a network interface of the host"),
 ];
 
 /// The kernel's default length of a macvlan's broadcast queue (`MACVLAN_DEFAULT_BC_QUEUE_LEN` in
@@ -128,7 +128,7 @@ impl ReferencePluginOptions {
         if let Some(length) =
             queue_length.filter(|length| ![0, MACVLAN_DEFAULT_BC_QUEUE_LEN].contains(length))
         {
-            let hint = "the queue has the kernel's length of 1000: leave the key out";
+            let hint = "the queue has the kernel's length of 1000: omit the key";
             return Err(CniError::unsupported_field("bcqueuelen", length, hint));
         }
 
@@ -165,8 +165,9 @@ impl ReferencePluginOptions {
                 // Like `host-device`, prefer `device` over `hwaddr`.
                 (Some(_), Some(("device", _))) => {}
                 (Some(_), Some((other, _))) => {
-                    let message = format!("`{key}` names a second link beside `{other}`");
-                    return Err(Error::usage(message).with_hint("leave one of the two out"));
+                    let message =
+                        format!("`{key}` specifies a second link in addition to `{other}`");
+                    return Err(Error::usage(message).with_hint("use only one of them"));
                 }
             }
         }
@@ -238,13 +239,13 @@ fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
     if let Some(id) = section.remove("vlanId")
         && section.insert("vlan".into(), id).is_some()
     {
-        let error = Error::usage("`vlanId` names a second VLAN beside `vlan`");
-        return Err(error.with_hint("leave one of the two out").into());
+        let error = Error::usage("`vlanId` specifies a second VLAN in addition to `vlan`");
+        return Err(error.with_hint("use only one of them").into());
     }
 
     let has_non_default_vlan = section.get("vlan").is_some_and(|id| *id != 1);
     if take_bool_key(section, "preserveDefaultVlan")? && has_non_default_vlan {
-        let hint = "a port has one VLAN without a tag: write false";
+        let hint = "a port has only one untagged VLAN: set it to false";
         return Err(CniError::unsupported_field(
             "preserveDefaultVlan",
             true,
@@ -267,7 +268,7 @@ fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
         let trunk = format!("{},native={native}", tagged.join(","));
         if section.insert("trunk".into(), trunk.into()).is_some() {
             let error = Error::usage("`vlanTrunk` cannot be used with `trunk`");
-            return Err(error.with_hint("leave one of the two out").into());
+            return Err(error.with_hint("use only one of them").into());
         }
     }
     Ok(())
@@ -300,7 +301,7 @@ pub fn find_ifname_of_sysfs_device(key: &str, device: &Path) -> Result<String> {
         Error::not_found(format!(
             "`{key}`: the device `{device}` has no network interface"
         ))
-        .with_hint("netpipe moves interfaces of the kernel, and no devices that DPDK drives")
+        .with_hint("netpipe moves only kernel interfaces, not DPDK devices")
     })
 }
 
@@ -334,7 +335,7 @@ mod tests {
 "macspoofchk": true => {"bridge": "cni0", "port-security": true}
 "disableContainerInterface": true => `disableContainerInterface`: true
 "hairpinMode": "yes" => `hairpinMode`: invalid type
-"bridge": "b", "master": "eth0" => `master` names a second link beside `bridge`"#;
+"bridge": "b", "master": "eth0" => `master` specifies a second link in addition to `bridge`"#;
 
     #[test]
     fn each_key_is_translated_or_refused_by_its_name() {

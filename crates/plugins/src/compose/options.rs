@@ -99,7 +99,7 @@ impl ProviderOptions {
             ),
         ] {
             if name.is_empty() && !options.is_empty() {
-                let message = format!("there are options of a {resource}, but no name");
+                let message = format!("options for a {resource} are specified, but no name");
                 return Err(Error::usage(message)
                     .with_hint(format!("pass the option `{resource}` as well")));
             }

@@ -213,7 +213,7 @@ fn allocate_container_address(
         };
         return address_with_subnet_prefix(&spec, &pool.network, ip);
     }
-    Err(Error::failed("the addresses of the network change all the time").with_hint("try again"))
+    Err(Error::failed("the network's addresses keep changing").with_hint("try again"))
 }
 
 /// Probes a retained address that was just transferred to `holder`, and returns whether it is still
@@ -563,7 +563,7 @@ fn find_bridge_of_network_containing_ip(
 
 /// Handles `ReleaseAddress`. A stopped container keeps its address for its next start.
 pub fn handle_release_address(driver: &DockerDriver, request: &IpamAddressRequest) -> Result<()> {
-    let ip = parse_ip(&request.address)?.ok_or_else(|| Error::usage("no address is named"))?;
+    let ip = parse_ip(&request.address)?.ok_or_else(|| Error::usage("no address is specified"))?;
     let pool: DockerPool = request.pool.parse()?;
 
     let released = driver.run_with_store_or_copy(|ctx| {

@@ -232,7 +232,7 @@ pub(super) fn list_containers_with_retries(
 }
 
 fn docker_unreachable_error() -> Error {
-    Error::unreachable("Docker does not answer")
+    Error::unreachable("Docker does not respond")
 }
 
 /// Returns whether the engine's container list can be trusted to show which Docker containers

@@ -241,7 +241,7 @@ pub(super) fn drop_unanswering_gateways_from_record(
             network.gateways.push(ip);
         } else if is_doubtful {
             ctx.warn(format!(
-                "no router answers at {ip} on `{link}`, so the container does not get that \
+                "no router replies at {ip} on `{link}`, so the container does not get that \
                  gateway; without one, Docker connects it to external networks through this host"
             ));
             is_settled = false;

@@ -83,7 +83,7 @@ pub(super) fn choose_prefix_and_save_rename(
     let existing_links = links_result.as_deref().unwrap_or_default();
     let context = format!("cannot name the interface `{name}` (interface_name)");
     if existing_links.iter().any(|link| link.name == name.as_str()) {
-        let message = format!("{context}: the container has one of that name already");
+        let message = format!("{context}: the container already has an interface with that name");
         return Err(
             Error::conflict(message).with_hint("specify a name that does not start with `eth`")
         );

@@ -196,8 +196,9 @@ pub fn sync_mirrored_network(
             {
                 return Ok(None);
             }
-            let add_context =
-                |error: Error| error.with_prefix(&format!("Docker gets no network `{name}`"));
+            let add_context = |error: Error| {
+                error.with_prefix(&format!("cannot create the Docker network `{name}`"))
+            };
             created.map(|()| None).map_err(add_context)
         }
         _ => {
@@ -291,11 +292,13 @@ pub fn sync_changed_networks(ctx: &Context, names: &[NetworkName]) {
     let engines = match agent::query_status(&ctx.state_dir) {
         Ok(status) if status.docker_plugin => status.engines,
         Ok(_) => {
-            let reason =
-                "the agent does not answer Docker: run `netpipe setup`, or give it --docker-plugin";
+            let reason = "the agent's Docker plugin is off: run `netpipe setup`, or start the agent with \
+                 --docker-plugin";
             return warn_not_mirrored(ctx, names, reason);
         }
-        Err(_) => return warn_not_mirrored(ctx, names, "no agent runs: start `netpipe agent`"),
+        Err(_) => {
+            return warn_not_mirrored(ctx, names, "no agent is running: start `netpipe agent`");
+        }
     };
 
     for socket in running_docker_sockets(&engines) {

@@ -142,10 +142,10 @@ impl DockerDriver {
             Ok(request) => request,
             Err(_) if method == "Plugin.Activate" || method.contains("Driver.Get") => Value::Null,
             Err(_) if body.is_empty() => {
-                let message = "netpipe: Docker repeated a call without its text: try again";
+                let message = "netpipe: Docker retried a request without its body: try again";
                 return (StatusCode::OK, error_response(message));
             }
-            Err(_) => return (StatusCode::BAD_REQUEST, error_response("this is no JSON")),
+            Err(_) => return (StatusCode::BAD_REQUEST, error_response("invalid JSON")),
         };
 
         let creates_network = method.ends_with("RequestPool") || method.ends_with("CreateNetwork");
@@ -443,7 +443,7 @@ fn parse_ip(text: &str) -> Result<Option<IpAddr>> {
 }
 
 fn deserialize_request<T: DeserializeOwned>(request: &Value) -> Result<T> {
-    T::deserialize(request).or_fail_with(|| "this is no request of Docker's".into())
+    T::deserialize(request).or_fail_with(|| "invalid Docker plugin request".into())
 }
 
 #[cfg(test)]

@@ -104,7 +104,7 @@ pub(super) fn create(
     };
     let kind = link_arg_kind(&args.link);
     if let Some(kind @ (LinkKind::Phys | LinkKind::Veth | LinkKind::Ipoib)) = kind {
-        let message = format!("a network of Docker's cannot be a link `{kind}:…`");
+        let message = format!("a Docker network cannot use a link `{kind}:…`");
         return Err(Error::usage(message).with_hint("attach each container to it: netpipe attach"));
     }
 
@@ -420,7 +420,7 @@ fn reject_internal_or_gateway_mismatch(
     if network_options.internal && spec.has_outbound_nat() {
         return Err(
             Error::usage(format!("network `{name}` has outbound access"))
-                .with_hint("leave --internal out, or use a network that was added with it"),
+                .with_hint("omit --internal, or use a network that was added with it"),
         );
     }
 

@@ -39,10 +39,10 @@ const OPTIONS_HANDLED_BY_DOCKER: [&str; 4] = [
 ];
 
 const GWBRIDGE_NAT_HINT: &str =
-    "leave it out: containers go out by Docker's `docker_gwbridge`, with NAT";
+    "omit it: containers get outbound access through Docker's `docker_gwbridge`, with NAT";
 
 const USE_TENANT_EXIT_HINT: &str =
-    "leave it out; a tenant can have its own source address: -o tenant=NAME -o exit=ADDRESS";
+    "omit it; a tenant can have its own source address: -o tenant=NAME -o exit=ADDRESS";
 
 /// Options of Docker's bridge driver, each with the only value that netpipe supports and the hint
 /// for other values.
@@ -55,17 +55,18 @@ const FIXED_VALUE_OPTIONS: [(&str, &str, &str); 6] = [
     (
         "com.docker.network.bridge.enable_icc",
         "true",
-        "containers on one bridge reach each other; on a `parent`, `macvlan_mode=private` parts them",
+        "containers on one bridge reach each other; on a `parent`, `macvlan_mode=private` \
+         isolates them",
     ),
     (
         "com.docker.network.bridge.host_binding_ipv4",
         "0.0.0.0",
-        "name the address with each port: -p 127.0.0.1:8080:80",
+        "specify the address with each port: -p 127.0.0.1:8080:80",
     ),
     (
         "com.docker.network.bridge.trusted_host_interfaces",
         "",
-        "leave it out, and allow these interfaces in the host's firewall",
+        "omit it, and allow these interfaces in the host's firewall",
     ),
     ("com.docker.network.host_ipv4", "", USE_TENANT_EXIT_HINT),
     ("com.docker.network.host_ipv6", "", USE_TENANT_EXIT_HINT),
@@ -73,8 +74,8 @@ const FIXED_VALUE_OPTIONS: [(&str, &str, &str); 6] = [
 
 /// The hint for DHCP options. A Docker network cannot use DHCP, because Docker requests the address
 /// once, before the link exists.
-pub(super) const DHCP_ALTERNATIVE_HINT: &str = "for an address by DHCP, use no network of Docker's, but `docker run \
-    --network none --device netpipe/net=label --label netpipe.attach='macvlan:eth0 dhcp'`";
+pub(super) const DHCP_ALTERNATIVE_HINT: &str = "for a DHCP address, use this instead of a Docker network: `docker run --network none \
+     --device netpipe/net=label --label netpipe.attach='macvlan:eth0 dhcp'`";
 
 /// Options of `netpipe attach` that a Docker network must not have, each with Docker's equivalent,
 /// or empty if there is none.
@@ -145,7 +146,7 @@ impl DockerNetworkOptions {
                 "a tenant's network has no bridge, so `{BRIDGE_NAME_OPTION}` cannot be combined with `tenant`"
             );
             return Err(Error::usage(message).with_hint(
-                "leave that option out; in an override file, write `driver_opts: !override`",
+                "omit that option; in an override file, write `driver_opts: !override`",
             ));
         }
 
@@ -174,8 +175,8 @@ impl DockerNetworkOptions {
         if let Some(name) = bridge {
             let previous = options.insert("bridge".into(), name.as_str().into());
             if has_parent || previous.is_some_and(|previous| previous != name.as_str()) {
-                let message = format!("`{BRIDGE_NAME_OPTION}` names a second link");
-                return Err(Error::usage(message).with_hint("leave one of the two out"));
+                let message = format!("`{BRIDGE_NAME_OPTION}` specifies a second link");
+                return Err(Error::usage(message).with_hint("use only one of them"));
             }
         }
 
@@ -240,7 +241,7 @@ fn take_tenant_option(
                 .map(|key| netpipe_spec::escape_and_truncate(key)),
         );
         return Err(Error::usage(message).with_hint(format!(
-            "leave `tenant` out, or the option among these: {other_keys}"
+            "remove `tenant`, or the conflicting option among these: {other_keys}"
         )));
     }
     Ok(Some(tenant))
@@ -294,7 +295,7 @@ fn reject_dhcp_options(options: &DriverOptionMap) -> Result<()> {
 
 pub(super) fn dhcp_unsupported_error(key: &str) -> Error {
     let message = format!(
-        "`{}`: a network of Docker's has no DHCP",
+        "`{}`: a Docker network cannot use DHCP",
         escape_and_truncate(key)
     );
     Error::usage(message).with_hint(DHCP_ALTERNATIVE_HINT)
@@ -365,13 +366,12 @@ fn take_bridge_driver_options(
 /// Rejects options that belong to the agent, or for which Docker has its own setting.
 fn reject_agent_or_docker_owned_options(options: &DriverOptions) -> Result<()> {
     let invalid_option =
-        |key: &str| Error::usage(format!("`{key}` is no option of a network of Docker's"));
+        |key: &str| Error::usage(format!("`{key}` is not an option of a Docker network"));
     let output_key = ["json", "verbose"].into_iter().find(|key| options.has(key));
     let global_key = options.first_present_key::<HostGlobalOptions>();
     if let Some(key) = global_key.as_deref().or(output_key) {
-        return Err(
-            invalid_option(key).with_hint("it is one of the agent, which serves all networks")
-        );
+        return Err(invalid_option(key)
+            .with_hint("it is an option of the agent, which serves all networks"));
     }
 
     match OPTIONS_WITH_DOCKER_EQUIVALENT
@@ -380,10 +380,10 @@ fn reject_agent_or_docker_owned_options(options: &DriverOptions) -> Result<()> {
     {
         None => Ok(()),
         Some((key, "")) => {
-            Err(invalid_option(key).with_hint("leave it out: it is for one container"))
+            Err(invalid_option(key).with_hint("omit it: it applies to a single container"))
         }
         Some((key, equivalent)) => {
-            Err(invalid_option(key).with_hint(format!("Docker has its own: {equivalent}")))
+            Err(invalid_option(key).with_hint(format!("use Docker's own option: {equivalent}")))
         }
     }
 }
@@ -400,13 +400,8 @@ pub(super) struct EndpointOptions {
 impl EndpointOptions {
     pub fn reject_unknown(options: &DriverOptionMap) -> Result<()> {
         if let Some(key) = options.keys().find(|key| !key.starts_with("com.docker.")) {
-            let message = format!(
-                "`{}` is no option of a container's connection",
-                escape_and_truncate(key)
-            );
-            return Err(
-                Error::usage(message).with_hint("netpipe's options are those of the network")
-            );
+            let message = format!("`{}` is not an endpoint option", escape_and_truncate(key));
+            return Err(Error::usage(message).with_hint("netpipe's options apply to the network"));
         }
         Ok(())
     }

@@ -60,7 +60,7 @@ impl FromStr for DockerPool {
         let fields: Vec<&str> = text.split(' ').collect();
         let unknown_pool = || {
             Error::usage(format!(
-                "`{}` is no pool of netpipe's",
+                "`{}` is not a netpipe address pool",
                 escape_and_truncate(text)
             ))
         };
@@ -97,7 +97,7 @@ pub fn handle_request_pool(
 ) -> Result<Value> {
     let parse_subnet = |text: &str| {
         let subnet = (!text.is_empty()).then(|| text.parse::<IpNetwork>());
-        let message = || format!("`{}` is no subnet", escape_and_truncate(text));
+        let message = || format!("`{}` is not a subnet", escape_and_truncate(text));
         subnet.transpose().or_fail_with(message)
     };
 
@@ -107,11 +107,10 @@ pub fn handle_request_pool(
             "network" => named_network = Some(value.parse::<NetworkName>()?),
             dhcp if dhcp.starts_with("dhcp") => return Err(dhcp_unsupported_error(dhcp)),
             _ => {
-                return Err(Error::usage(format!(
-                    "there is no option `{}`",
-                    escape_and_truncate(key)
-                ))
-                .with_hint("the one that there is: --ipam-opt network=NAME"));
+                return Err(
+                    Error::usage(format!("unknown option `{}`", escape_and_truncate(key)))
+                        .with_hint("the only option is --ipam-opt network=NAME"),
+                );
             }
         }
     }
@@ -142,9 +141,8 @@ pub fn handle_request_pool(
     if let Some(wildcard) = requested_subnet.filter(|requested| requested.ip().is_unspecified()) {
         // From Docker 29 on, an unspecified address requests any subnet of that size.
         let message = format!("netpipe does not choose a subnet for {wildcard}");
-        return Err(
-            Error::usage(message).with_hint("name one, such as --subnet 10.0.0.0/24 or fd00::/64")
-        );
+        return Err(Error::usage(message)
+            .with_hint("specify one, such as --subnet 10.0.0.0/24 or fd00::/64"));
     }
     if requested_subnet.is_none() && !request.v6 {
         return Err(Error::usage("no subnet is given for IPv4")
@@ -192,7 +190,7 @@ pub fn handle_request_pool(
         }
     }
 
-    Err(Error::failed(format!("the network of {subnet} comes and goes")).with_hint("try again"))
+    Err(Error::failed(format!("the network of {subnet} keeps changing")).with_hint("try again"))
 }
 
 /// The hint for Compose 2, which does not pass `ipam.options` on to Docker.

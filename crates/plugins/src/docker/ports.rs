@@ -49,7 +49,7 @@ pub(super) fn program_external_connectivity(
             return Ok(());
         }
         let message = "ports cannot be published: the gateway of this network is not this host";
-        let hint = "leave them out: the container has an address of its own in the network";
+        let hint = "omit them: the container has an address of its own in the network";
         return Err(Error::usage(message).with_hint(hint));
     };
 

@@ -19,7 +19,7 @@ fn to_short_id(id: &str) -> Result<&str> {
     let short = id.get(..SHORT_ID_LEN).filter(|_| is_id);
     short.ok_or_else(|| {
         Error::usage(format!(
-            "`{}` is no id of Docker's",
+            "`{}` is not a valid Docker ID",
             escape_and_truncate(id)
         ))
     })
@@ -56,7 +56,7 @@ pub fn write_network_record(ctx: &Context, network: &DockerNetworkRecord) -> Res
 pub fn load_network_record(ctx: &Context, id: &str) -> Result<DockerNetworkRecord> {
     let key = keys::docker_network_key(&ctx.host, id);
     ctx.registry()?.get_record(&key)?.ok_or_else(|| {
-        Error::not_found("this network was created with another store than netpipe uses now")
+        Error::not_found("this network was created with a different store than netpipe uses now")
             .with_hint("remove it and create it again: docker network rm, docker network create")
     })
 }

@@ -101,7 +101,7 @@ fn listen_on_default_socket(
     }
 
     let listener = bind_unix_socket(path)
-        .inspect_err(|error| tracing::info!(%error, "Docker is not served"))
+        .inspect_err(|error| tracing::info!(%error, "the Docker plugin is not running"))
         .ok()?;
     Some((listener, path))
 }
@@ -162,7 +162,7 @@ pub fn start_plugin_server_thread(
     };
 
     let path = path.map(Into::into);
-    let context = || "cannot serve Docker".to_owned();
+    let context = || "cannot start the Docker plugin".to_owned();
     listener.set_nonblocking(true).or_fail_with(context)?;
     let runtime = watch::new_current_thread_runtime()?;
 
@@ -173,7 +173,7 @@ pub fn start_plugin_server_thread(
         runtime.spawn(watchdog::start_systemd_pings_and_hang_killer());
         thread_driver.recover_at_startup();
         if let Err(error) = runtime.block_on(run_accept_loop(listener, thread_driver, stop_rx)) {
-            tracing::error!(%error, "cannot answer Docker's calls any more");
+            tracing::error!(%error, "the Docker plugin has stopped");
         }
         let _ = stopped_tx.send(());
     });
@@ -290,7 +290,7 @@ async fn serve_connection(
         .header_read_timeout(READ_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
-        tracing::debug!(%error, "a connection of Docker's");
+        tracing::debug!(%error, "a connection from Docker has failed");
     }
 }
 

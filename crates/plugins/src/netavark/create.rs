@@ -144,21 +144,21 @@ fn subnets_of_network(network: &NetavarkNetwork) -> Vec<IpNetwork> {
 fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
     let mut keys = network.ipam_options.iter().flat_map(BTreeMap::keys);
     if let Some(key) = keys.find(|key| !["driver", USER_GATEWAYS_KEY].contains(&key.as_str())) {
-        let message = format!("there is no IPAM option `{}`", escape_and_truncate(key));
-        return Err(Error::usage(message).with_hint("leave it out"));
+        let message = format!("unknown IPAM option `{}`", escape_and_truncate(key));
+        return Err(Error::usage(message).with_hint("omit it"));
     }
 
     match network.ipam_driver() {
         Some(driver @ ("dhcp" | "none")) if network.subnets().next().is_some() => {
             let message = format!("--ipam-driver {driver} cannot be used with --subnet");
-            Err(Error::usage(message).with_hint("leave one of the two out"))
+            Err(Error::usage(message).with_hint("use only one of them"))
         }
         None | Some("dhcp" | "host-local" | "netpipe" | "none") => Ok(()),
         Some(driver) => Err(Error::usage(format!(
-            "there is no IPAM driver `{}`",
+            "unknown IPAM driver `{}`",
             escape_and_truncate(driver)
         ))
-        .with_hint("those for netpipe are dhcp, host-local and none")),
+        .with_hint("netpipe supports dhcp, host-local and none")),
     }
 }
 
@@ -244,8 +244,9 @@ fn fill_default_bridge_or_parent(
             ("parent", name.clone(), LinkChoice::Lan)
         }
         (None, _) if is_on_nic || is_in_lan => {
-            let no_uplink_error =
-                || Error::usage("the network names no parent, and the host has no default route");
+            let no_uplink_error = || {
+                Error::usage("the network specifies no parent, and the host has no default route")
+            };
             let name =
                 uplink.ok_or_else(|| no_uplink_error().with_hint("name one: -o parent=eth0"))?;
             ("parent", name, LinkChoice::Lan)
@@ -325,8 +326,10 @@ fn fill_missing_subnets_at_random(
             .filter_map(|attempt| private_subnet_from_bits(is_ipv4, random.hash_one(attempt)));
         let free =
             candidates.find(|subnet| !used.iter().any(|other| subnets_overlap(*subnet, *other)));
-        let exhausted_error =
-            || Error::conflict("the host leaves no private subnet free").with_hint("pass --subnet");
+        let exhausted_error = || {
+            Error::conflict("all private subnets are in use on this host")
+                .with_hint("pass --subnet")
+        };
         network
             .subnets
             .get_or_insert_default()

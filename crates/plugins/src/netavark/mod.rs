@@ -78,9 +78,8 @@ fn dispatch_command(args: &[OsString], warn: WarningPrinter<'_>) -> Result<Optio
         ["teardown", netns] => {
             handle_teardown(&read_request_from_stdin()?, netns, warn).map(|()| None)
         }
-        _ => {
-            Err(Error::usage("this is no call of netavark").with_hint("Podman calls this program"))
-        }
+        _ => Err(Error::usage("unknown netavark command")
+            .with_hint("this program is for Podman to call")),
     }
 }
 
@@ -90,7 +89,7 @@ fn read_request_from_stdin<T: DeserializeOwned>() -> Result<T> {
     if text.len() as u64 > MAX_REQUEST_BYTES {
         return Err(Error::usage("the request is longer than 4 MiB"));
     }
-    serde_json::from_slice(&text).or_fail_with(|| "this is no request of netavark".into())
+    serde_json::from_slice(&text).or_fail_with(|| "invalid netavark request".into())
 }
 
 /// The request of netavark's `setup` or `teardown` for one container.
@@ -142,7 +141,7 @@ impl PerContainerOptions {
         // must still start.
         for key in remaining.keys() {
             warn(&format!(
-                "`{}` has no effect on a container's connection: netpipe's options are those of the \
+                "`{}` has no effect on a container's connection: netpipe's options apply to the \
                  network",
                 escape_and_truncate(key)
             ));
@@ -161,10 +160,7 @@ fn take_access_list_options(options: &mut DriverOptionMap) -> Result<AccessLists
             continue;
         };
         if label != known_label {
-            let error = Error::usage(format!(
-                "there is no option `{}`",
-                escape_and_truncate(&key)
-            ));
+            let error = Error::usage(format!("unknown option `{}`", escape_and_truncate(&key)));
             let suggestion = known_label.trim_start_matches("netpipe.");
             return Err(error.with_hint(format!("did you mean `{suggestion}`?")));
         }

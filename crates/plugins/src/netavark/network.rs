@@ -34,7 +34,7 @@ pub(super) const DNS_SERVERS_KEY: &str = "dns_servers";
 const FALLBACK_ROUTE_BASE_METRIC: u32 = 200;
 
 const OUTBOUND_ADDR_HINT: &str =
-    "leave it out: netpipe's NAT takes the address of the outgoing interface";
+    "omit it: netpipe's NAT uses the address of the outgoing interface";
 
 /// Options of Podman's built-in drivers, each with the only value that netpipe supports and the
 /// hint for other values.
@@ -42,19 +42,19 @@ const FIXED_VALUE_OPTIONS: [(&str, &str, &str); 5] = [
     (
         "bclim",
         "1",
-        "leave it out: netpipe's macvlans have the kernel's limit",
+        "omit it: netpipe's macvlans have the kernel's limit",
     ),
     (
         "isolate",
         "false",
-        "leave it out: netpipe adds no firewall rules between networks",
+        "omit it: netpipe adds no firewall rules between networks",
     ),
     ("outbound_addr4", "", OUTBOUND_ADDR_HINT),
     ("outbound_addr6", "", OUTBOUND_ADDR_HINT),
     (
         "vrf",
         "",
-        "put a bridge into the VRF yourself, and name it: -o bridge=br0",
+        "put a bridge into the VRF yourself, and specify it: -o bridge=br0",
     ),
 ];
 
@@ -357,7 +357,7 @@ impl NetavarkNetwork {
         self.subnets()
             .find(|entry| entry.subnet.contains(ip))
             .and_then(|entry| IpNetwork::new(ip, entry.subnet.prefix()).ok())
-            .ok_or_else(|| Error::usage(format!("{ip} is in no subnet of the network")))
+            .ok_or_else(|| Error::usage(format!("{ip} is outside the subnets of the network")))
     }
 }
 

@@ -204,7 +204,7 @@ fn attach_requested_links(
 /// Reads the container's OCI state from standard input. Fails immediately if that is a terminal.
 fn read_oci_state_bytes_from_stdin(interrupt: &Interrupt) -> Result<Vec<u8>> {
     let mut input = std::io::stdin().lock();
-    let no_state = || Error::usage("there is no state of a container on standard input");
+    let no_state = || Error::usage("no container state on standard input");
     if input.is_terminal() {
         return Err(no_state().with_hint(CALLED_BY_ENGINES_HINT));
     }

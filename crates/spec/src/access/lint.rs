@@ -84,7 +84,7 @@ pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec
     for source in entries.iter().flat_map(|entry| &entry.from) {
         if is_source_name_one_of(UNSUPPORTED_KEYWORDS, source) {
             warnings.push(format!(
-                "`{source}` is no keyword, and counts as a container's name"
+                "`{source}` is not a keyword, and counts as a container's name"
             ));
         } else if matches!(source, InboundSource::Name(name) if looks_like_address_range(name.as_str()))
         {

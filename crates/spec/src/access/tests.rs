@@ -320,8 +320,8 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
 
     for (text, expected_warning) in [
         ("5432 from api, worker", "`worker` may connect to all ports"),
-        ("80 from api and web", "`and` is no keyword"),
-        ("false", "`false` is no keyword"),
+        ("80 from api and web", "`and` is not a keyword"),
+        ("false", "`false` is not a keyword"),
         ("22 from 10.0.0.1-10.0.0.9", "write a subnet"),
         ("worker, 5432 from api block", ""),
         ("5432 from block api", "`block` excludes nobody"),

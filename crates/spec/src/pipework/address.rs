@@ -62,7 +62,7 @@ impl PipeworkAddress {
                 "`{}` is {actual_family}, and -a {requested_family} is given",
                 escape_and_truncate(arg)
             ))
-            .with_hint("leave -a out: the address says which family it is of"));
+            .with_hint("omit -a: the address determines the family"));
         }
 
         Ok((Self::Static { ip, gateway }, Vec::new()))
@@ -98,7 +98,7 @@ fn parse_gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
         .map_err(|error| error.with_prefix("bad gateway"))?;
     match address {
         Some(ip) if ip.is_ipv4() != gateway.is_ipv4() => Err(Error::usage(format!(
-            "the gateway `{gateway}` is not of the family of `{ip}`"
+            "the gateway `{gateway}` has a different address family than `{ip}`"
         ))
         .with_hint("run pipework once for each family")),
         Some(ip) if ip.ip() == gateway => Err(Error::usage(format!(

@@ -208,7 +208,7 @@ impl PipeworkAttachArgs {
             ExistingLinkKind::Missing if has_prefix("dummy") => LinkKind::Dummy,
             ExistingLinkKind::Missing => {
                 return Err(Error::not_found(format!(
-                    "there is no link `{name}` on this host, and the name does not say which kind \
+                    "no such link on this host: {name}, and the name does not imply which kind \
                      to create"
                 ))
                 .with_hint(
@@ -222,7 +222,7 @@ impl PipeworkAttachArgs {
             return Err(Error::usage(format!(
                 "`{name}` is an InfiniBand interface, whose MAC cannot be set"
             ))
-            .with_hint("leave the MAC out; `@8001` alone is a partition"));
+            .with_hint("omit the MAC; `@8001` alone is a partition"));
         }
         Ok(kind)
     }

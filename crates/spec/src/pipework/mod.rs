@@ -123,7 +123,7 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
     let direct_phys = first == "--direct-phys";
     if direct_phys {
         first = reader.next_arg()?.ok_or_else(|| {
-            usage_error_with_synopsis("--direct-phys needs a network interface after it")
+            usage_error_with_synopsis("--direct-phys requires a network interface after it")
         })?;
     }
 
@@ -178,7 +178,7 @@ impl ArgReader {
                 Some(option @ ("-i" | "-l" | "-a")) => option.to_owned(),
                 Some(option) if option.starts_with('-') && option.len() > 1 => {
                     return Err(usage_error_with_synopsis(format!(
-                        "there is no option `{}`",
+                        "unknown option `{}`",
                         escape_and_truncate(option)
                     )));
                 }

@@ -83,7 +83,7 @@ pub(super) fn parse_attachments(
         }
         YamlValue::Map(entries) => entries,
         YamlValue::Text(_) => {
-            let error = Error::usage("this is a text, not attachments")
+            let error = Error::usage("expected attachments, found a string")
                 .with_hint("write targets as keys, and below each its attachments: web: - link: …");
             problems.add(node.position, SECTION_KEY, error);
             return Vec::new();
@@ -106,8 +106,11 @@ pub(super) fn parse_attachments(
                 parse_attachment(node, path, Some(&target), problems)
             }));
         } else {
-            let error = Error::usage(format!("this is {}, not a list", node.type_description()))
-                .with_hint("list the target's attachments, each with its keys: - link: …");
+            let error = Error::usage(format!(
+                "expected a list, found {}",
+                node.type_description()
+            ))
+            .with_hint("list the target's attachments, each with its keys: - link: …");
             problems.add(node.position, &path, error);
         }
     }
@@ -190,7 +193,7 @@ fn parse_target(
     match (parent_target, explicit_target) {
         (Some(_), Some(_)) => {
             let error = Error::usage("the target is named twice")
-                .with_hint("it is the key above: leave `target` out");
+                .with_hint("it is the key above: omit `target`");
             fields.report_error_at_key("target", problems, error);
             None
         }
@@ -244,7 +247,7 @@ fn parse_attach_link_options(
     };
 
     if config.vlan.is_some() && config.trunk.is_some() {
-        let error = Error::usage("`vlan` and `trunk` exclude each other")
+        let error = Error::usage("`vlan` and `trunk` cannot be used together")
             .with_hint("a trunk can have an untagged VLAN: trunk: 10,20,native=5");
         fields.report_error_at_key("trunk", problems, error);
     }

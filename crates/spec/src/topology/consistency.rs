@@ -34,7 +34,7 @@ fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
         for (target, ifname) in target_end.into_iter().chain(peer_end) {
             if let Some(first_path) = target_ifnames.insert((target, ifname), &item.path) {
                 let error = Error::usage(format!(
-                    "`{ifname}` of `{target}` is the interface of {first_path} already"
+                    "`{ifname}` of `{target}` is already the interface of {first_path}"
                 ))
                 .with_hint("give each attachment of a target its own ifname");
                 problems.add(item.position, &item.path, error);
@@ -45,7 +45,7 @@ fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
             && let Some(first_path) = host_ifnames.insert(name, &item.path)
         {
             let error = Error::usage(format!(
-                "`{name}` is the host's end of {first_path} already"
+                "`{name}` is already the host's end of {first_path}"
             ))
             .with_hint("give each its own host-ifname, or none");
             problems.add(item.position, &item.path, error);
@@ -145,7 +145,7 @@ fn check_unique_addresses(topology: &Topology, problems: &mut FileProblems) {
             let ip = address.ip.ip();
             if let Some(first_path) = address_owners.insert((network.clone(), ip), &item.path) {
                 let error = Error::usage(format!(
-                    "{ip} of network `{network}` is the address of {first_path} already"
+                    "{ip} of network `{network}` is already the address of {first_path}"
                 ))
                 .with_hint("give each its own, or `auto`");
                 problems.add(item.position, &item.path, error);
@@ -224,7 +224,7 @@ fn check_host_link_conflicts(topology: &Topology, problems: &mut FileProblems) {
             sections.insert(name, section);
             continue;
         };
-        let error = Error::usage(format!("`{name}` is the name of {first}.{name} already"))
+        let error = Error::usage(format!("`{name}` is already the name of {first}.{name}"))
             .with_hint("give each link of the host its own name");
         problems.add(position, &format!("{section}.{name}"), error);
     }
@@ -234,7 +234,7 @@ fn check_host_link_conflicts(topology: &Topology, problems: &mut FileProblems) {
         for port in &bridge.ports {
             let path = format!("bridges.{}.port", bridge.name);
             if let Some(other) = bridge_by_port.insert(&port.name, &bridge.name) {
-                let error = Error::usage(format!("`{}` is a port of `{other}` already", port.name))
+                let error = Error::usage(format!("`{}` is already a port of `{other}`", port.name))
                     .with_hint("a link is a port of one bridge");
                 problems.add(bridge.position, &path, error);
             }

@@ -77,7 +77,7 @@ fn not_a_mapping_error(node: &YamlNode, allowed_keys: &[AllowedYamlKey]) -> Erro
     let example_keys: Vec<_> = allowed_keys.iter().take(3).map(|key| key.name).collect();
     let example_keys = example_keys.join(": …, ");
     Error::usage(format!(
-        "this is {}, not a mapping",
+        "expected a mapping, found {}",
         node.type_description()
     ))
     .with_hint(format!("write keys with values: {example_keys}: …"))
@@ -264,7 +264,7 @@ impl<'n> MappingFields<'n> {
                     "`{}` is neither true nor false",
                     escape_and_truncate(text)
                 ))
-                .with_hint("write true, or leave it out")
+                .with_hint("write true, or omit it")
             })
         });
         flag.unwrap_or_default()
@@ -272,7 +272,7 @@ impl<'n> MappingFields<'n> {
 
     /// Adds a problem for a missing key, with a `hint` about what to write.
     pub fn report_missing_key(&self, key: &str, hint: &str, problems: &mut FileProblems) {
-        let error = Error::usage(format!("there is no `{key}`")).with_hint(hint);
+        let error = Error::usage(format!("`{key}` is missing")).with_hint(hint);
         problems.add(self.position, &self.path, error);
     }
 
@@ -330,13 +330,13 @@ pub(super) fn parse_scalar<T>(
     let result = match &node.value {
         YamlValue::Text(text) => parse(text),
         YamlValue::Empty => {
-            Err(Error::usage("there is no value").with_hint("specify one, or leave the key out"))
+            Err(Error::usage("the value is missing").with_hint("specify one, or omit the key"))
         }
         _ => Err(Error::usage(format!(
-            "this is {}, not one value",
+            "expected a single value, found {}",
             node.type_description()
         ))
-        .with_hint("quote a text that starts with `[` or `{`")),
+        .with_hint("quote a string that starts with `[` or `{`")),
     };
     problems.ok_or_add(node.position, path, result)
 }

@@ -80,7 +80,7 @@ impl Topology {
         fields.parse_one_with("version", problems, |text| match text {
             FORMAT_VERSION => Ok(()),
             _ => Err(Error::usage(format!(
-                "version `{}` is not known",
+                "unknown version `{}`",
                 crate::escape_and_truncate(text)
             ))
             .with_hint(format!("this netpipe reads version {FORMAT_VERSION}"))),

@@ -139,7 +139,7 @@ fn parse_named_entries<T>(
             .collect(),
         _ => {
             let error = Error::usage(format!(
-                "this is {}, not a mapping",
+                "expected a mapping, found {}",
                 node.type_description()
             ))
             .with_hint("write each name as a key, and its properties below");
@@ -189,8 +189,9 @@ pub(super) fn parse_bridges(
         let ports = parse_bridge_ports(&fields, problems);
 
         if fields.value_node("vlan-protocol").is_some() && !options.vlan_filtering {
-            let error = Error::usage("`vlan-protocol` is for a bridge with VLAN filtering")
-                .with_hint("specify vlan-filtering: true as well");
+            let error =
+                Error::usage("`vlan-protocol` applies only to a bridge with VLAN filtering")
+                    .with_hint("specify vlan-filtering: true as well");
             fields.report_error_at_key("vlan-protocol", problems, error);
         }
 

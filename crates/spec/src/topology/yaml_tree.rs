@@ -127,7 +127,7 @@ impl OpenMapping {
             }
             Some((position, key, _)) => {
                 let error = Error::usage(format!("`{}` is given twice", escape_and_truncate(&key)))
-                    .with_hint("leave one of the two out");
+                    .with_hint("use only one of them");
                 problems.add(position, "", error);
             }
         }
@@ -167,7 +167,7 @@ pub(super) fn parse(text: &str, problems: &mut FileProblems) -> Option<Rc<YamlNo
             Ok((event, span)) => builder.handle_event(event, span),
             Err(error) => Err((
                 marker_to_position(*error.marker()),
-                Error::usage(format!("this is not YAML: {}", error.info()))
+                Error::usage(format!("invalid YAML: {}", error.info()))
                     .with_hint("see examples/topology.yaml for what a topology looks like"),
             )),
         };
@@ -297,7 +297,7 @@ impl TreeBuilder<'_> {
             })) => Err((
                 position,
                 Error::usage("a list or mapping cannot be a key")
-                    .with_hint("quote a text that starts with `[` or `{`"),
+                    .with_hint("quote a string that starts with `[` or `{`"),
             )),
             _ => Ok(()),
         }
@@ -433,7 +433,7 @@ fn reject_unsupported_yaml_tag(
                     "the tag `{}` is not supported",
                     escape_and_truncate(&tag.to_string())
                 ))
-                .with_hint("leave it out; quote a text that starts with `!`"),
+                .with_hint("omit it; quote a string that starts with `!`"),
             ))
         }
         _ => Ok(()),

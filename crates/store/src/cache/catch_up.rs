@@ -64,7 +64,7 @@ impl CacheInner {
             wait *= 2;
         }
         Err(KvError::from_storage_error(Error::unreachable(format!(
-            "the store answers, but has not sent its changes within {CATCH_UP_TIMEOUT:?}"
+            "the store responds, but has not sent its changes within {CATCH_UP_TIMEOUT:?}"
         ))))
     }
 

@@ -55,7 +55,7 @@ pub(super) fn build_server_verifier(pem: &[u8]) -> Result<Arc<dyn ServerCertVeri
     let unusable_error = |cause: anyhow::Error| {
         Error::failed("cannot use the certificates of CAs")
             .with_cause(cause)
-            .with_hint("they are PEM: see --kv-cacert")
+            .with_hint("they must be in PEM format: see --kv-cacert")
     };
     let ca_certs = CertificateDer::pem_slice_iter(pem)
         .collect::<std::result::Result<Vec<_>, _>>()

@@ -146,7 +146,7 @@ impl EtcdConnection {
 
         let Ok(result) = tokio::time::timeout(timeout, exchange).await else {
             self.transport.switch_to_next_member().await;
-            let message = format!("no answer within {timeout:?}");
+            let message = format!("no response within {timeout:?}");
             return Err(Status::deadline_exceeded(message));
         };
         result.map(Response::new)

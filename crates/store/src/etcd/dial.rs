@@ -92,7 +92,7 @@ impl KvClientConfig {
         };
 
         let timeout_error =
-            |_| Err(transport.unreachable_error(&format!("no answer within {limit:?}")));
+            |_| Err(transport.unreachable_error(&format!("no response within {limit:?}")));
         timeout(limit, race).await.unwrap_or_else(timeout_error)
     }
 
@@ -181,9 +181,9 @@ impl KvClientConfig {
             Some((tls_config, verifier)) => endpoint
                 .tls_config_with_verifier(tls_config, verifier)
                 .map_err(|cause| {
-                    Error::failed("cannot use the files of TLS")
+                    Error::failed("cannot use the TLS files")
                         .with_cause(cause)
-                        .with_hint("they are PEM: see --kv-cert and --kv-key")
+                        .with_hint("they must be in PEM format: see --kv-cert and --kv-key")
                 }),
             None => Ok(endpoint),
         }
@@ -197,8 +197,8 @@ impl KvClientConfig {
             )),
             (None, None) => None,
             _ => {
-                return Err(Error::usage("a certificate and its key go together")
-                    .with_hint("give both --kv-cert and --kv-key, or neither"));
+                return Err(Error::usage("a client certificate requires its key")
+                    .with_hint("pass both --kv-cert and --kv-key, or neither"));
             }
         };
 
@@ -246,9 +246,12 @@ fn read_ca_file(path: &Path) -> Result<Vec<u8>> {
         Ok(pem)
     } else {
         Err(
-            Error::usage(format!("there is no certificate in `{}`", path.display())).with_hint(format!(
-                "--kv-cacert takes the CA's own in PEM, which begins with {PEM_CERTIFICATE_HEADER}"
-            )),
+            Error::usage(format!("there is no certificate in `{}`", path.display())).with_hint(
+                format!(
+                    "--kv-cacert requires the CA's certificate in PEM format, which begins with \
+                 {PEM_CERTIFICATE_HEADER}"
+                ),
+            ),
         )
     }
 }
@@ -263,6 +266,6 @@ fn read_system_ca_bundle() -> Result<Vec<u8>> {
     match bundle_path {
         Some(path) => read_pem_file(&path),
         None => Err(Error::failed("this system has no trusted CA certificates")
-            .with_hint("give the store's own with --kv-cacert")),
+            .with_hint("pass the store's CA certificate with --kv-cacert")),
     }
 }

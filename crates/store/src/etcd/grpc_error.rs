@@ -101,7 +101,8 @@ pub fn status_to_user_error(transport: &FailoverTransport, status: &Status) -> E
             Error::failed(reason()).with_hint("see --kv-user and --kv-password-file")
         }
         PERMISSION_DENIED_MESSAGE => Error::failed(reason()).with_hint(
-            "give another --kv-user, or a role that may read and write the keys of netpipe",
+            "pass another --kv-user, or grant the user a role that may read and write netpipe's \
+             keys",
         ),
         NO_SPACE_MESSAGE => Error::failed(reason()).with_hint(STORE_FULL_HINT),
         _ if is_member_unavailable(status) => transport.unreachable_error(&reason()),

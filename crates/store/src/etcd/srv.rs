@@ -76,7 +76,7 @@ fn lookup_srv_targets(name: &str) -> Result<Vec<String>> {
     if refused && last_error.is_none() {
         return Ok(Vec::new());
     }
-    let error = Error::unreachable(format!("the DNS does not tell the servers of {name}"));
+    let error = Error::unreachable(format!("cannot resolve the servers of {name}"));
     Err(match last_error {
         Some(cause) => error.with_cause(cause),
         None => error,

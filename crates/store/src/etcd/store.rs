@@ -271,9 +271,9 @@ impl EtcdKv {
         };
         KvError::from_storage_error(
             Error::unreachable(format!(
-                "the store did not answer, and may or may not have made the change: {text}"
+                "the store did not respond, and may or may not have made the change: {text}"
             ))
-            .with_hint("when it answers again, check the state, and repeat the command"),
+            .with_hint("when it responds again, check the state, and repeat the command"),
         )
     }
 

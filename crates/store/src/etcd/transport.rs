@@ -161,8 +161,8 @@ impl FailoverTransport {
             .map(|(url, _)| url.as_str())
             .collect();
         let summary = match &urls[..] {
-            [url] => format!("the store at {url} does not answer"),
-            urls => format!("no member of the store answers ({})", urls.join(", ")),
+            [url] => format!("the store at {url} does not respond"),
+            urls => format!("no member of the store responds ({})", urls.join(", ")),
         };
 
         let error = Error::unreachable(format!("{summary}: {reason}"));
@@ -170,7 +170,7 @@ impl FailoverTransport {
             return error.with_hint(hint);
         }
 
-        let error = error.with_hint("start it, or name members that run with --kv");
+        let error = error.with_hint("start it, or specify running members with --kv");
         if urls.iter().any(|url| url.starts_with("http:")) {
             error.with_hint("if it uses TLS, write https:// and see --kv-cacert")
         } else {
@@ -249,7 +249,7 @@ impl TransportInner {
                     return Ok((channel, connection.generation));
                 }
                 Ok(Err(error)) => root_cause_text(&error),
-                Err(_) => format!("no answer within {:?}", self.dial_timeout),
+                Err(_) => format!("no response within {:?}", self.dial_timeout),
             };
             tracing::debug!("cannot connect to {url}: {reason}");
             failures.push(match members.len() {
@@ -324,7 +324,7 @@ impl TransportInner {
             }
             Ok(Err(error)) => transport_error_to_status(error),
             Err(_) => {
-                Status::deadline_exceeded(format!("no answer within {:?}", self.request_timeout))
+                Status::deadline_exceeded(format!("no response within {:?}", self.request_timeout))
             }
         };
         self.switch_to_next_member(generation).await;

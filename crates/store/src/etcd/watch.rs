@@ -118,7 +118,7 @@ async fn create_watch(
 
     let Ok(result) = timeout(request_timeout, creation).await else {
         connection.transport().switch_to_next_member().await;
-        let message = format!("no answer within {request_timeout:?}");
+        let message = format!("no response within {request_timeout:?}");
         return Err(Status::deadline_exceeded(message));
     };
     result

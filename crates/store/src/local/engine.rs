@@ -328,7 +328,7 @@ pub(super) fn damaged_store_error(reason: &str) -> KvError {
 fn not_a_store_error() -> KvError {
     KvError::from_storage_error(
         Error::failed("the file is not a key-value store of netpipe")
-            .with_hint("move it away, or name another place with --state-dir"),
+            .with_hint("move it away, or specify another directory with --state-dir"),
     )
 }
 

@@ -179,7 +179,7 @@ fn cannot_open_store_error(path: &Path, error: io::Error) -> KvError {
     KvError::from_storage_error(
         match error.kind() {
             ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
-                open_error.with_hint("run as root, or name another place with --state-dir")
+                open_error.with_hint("run as root, or specify another directory with --state-dir")
             }
             ErrorKind::StorageFull => {
                 open_error.with_hint("the disk is full: free some space and try again")

@@ -46,7 +46,7 @@ pub fn ensure_state_dir(state_dir: &Path) -> netpipe_base::Result<()> {
             state_dir.display()
         ))
         .with_cause(cause)
-        .with_hint("run as root, or name another place with --state-dir")
+        .with_hint("run as root, or specify another directory with --state-dir")
     })
 }
 

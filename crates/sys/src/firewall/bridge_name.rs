@@ -48,7 +48,7 @@ fn invalid_name_reason(name: &str) -> Option<&'static str> {
         .chars()
         .any(|c| c == '/' || c == ':' || c.is_whitespace() || c.is_control())
     {
-        return Some("it has a slash, a colon, a blank or a control character");
+        return Some("it has a slash, a colon, a space or a control character");
     }
 
     if name.starts_with(['-', '!']) {

@@ -28,7 +28,7 @@ pub fn open_socket_and_resolve_family(name: &str) -> KernelResult<Option<(Netlin
         Err(error) if error.is_not_found() => return Ok(None),
         result => result?.pop().ok_or_else(|| KernelError {
             errno: libc::EBADMSG,
-            text: Some(format!("no number for {name}")),
+            text: Some(format!("no generic netlink family {name}")),
         })?,
     };
     Ok(Some((netlink, family)))

@@ -140,7 +140,7 @@ impl Netns {
 
 fn not_a_netns_error(name: &str) -> Error {
     Error::usage(format!("`{name}` is not a network namespace"))
-        .with_hint("give a file such as /run/netns/NAME or /proc/PID/ns/net")
+        .with_hint("specify a file such as /run/netns/NAME or /proc/PID/ns/net")
 }
 
 /// Returns whether the file is on a file system that holds namespaces: nsfs, or proc before Linux
@@ -240,7 +240,7 @@ fn open_failed_error(path: &Path, errno: nix::errno::Errno) -> Error {
     use nix::errno::Errno::{EACCES, ENOENT, ENOTDIR, EPERM, ESRCH};
     let name = path.display();
     match errno {
-        ENOENT | ENOTDIR | ESRCH => Error::not_found(format!("there is no namespace at `{name}`"))
+        ENOENT | ENOTDIR | ESRCH => Error::not_found(format!("no such namespace: {name}"))
             .with_hint("`netpipe netns list` shows the named ones"),
         EACCES | EPERM => Error::failed(format!("cannot open `{name}`"))
             .with_cause(errno)
@@ -304,8 +304,8 @@ impl PinnedProcDir {
     pub fn open(pid: u32) -> Result<Self> {
         let path = format!("/proc/{pid}");
         let directory = File::open(&path).map_err(|_| {
-            Error::not_found(format!("there is no process {pid}"))
-                .with_hint("see `ps` for those running")
+            Error::not_found(format!("no such process: {pid}"))
+                .with_hint("`ps` lists the running processes")
         })?;
         Ok(Self { directory, pid })
     }

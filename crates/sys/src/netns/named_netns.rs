@@ -138,7 +138,7 @@ fn bind_mount(source: &Path, target: &Path, flags: MsFlags) -> nix::Result<()> {
 }
 
 fn already_exists_error(name: &str) -> Error {
-    Error::conflict(format!("there is a network namespace `{name}` already")).with_hint(format!(
+    Error::conflict(format!("network namespace `{name}` already exists")).with_hint(format!(
         "specify another name, or remove it: netpipe netns del {name}"
     ))
 }

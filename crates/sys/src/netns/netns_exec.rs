@@ -31,7 +31,7 @@ pub fn enter_netns_and_remount_sysfs(netns: &Netns) -> Result<Vec<String>> {
     // appear on the host.
     let flags = MsFlags::MS_SLAVE | MsFlags::MS_REC;
     mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)
-        .map_err(|errno| error_with_root_hint("cannot keep mounts from the host", errno))?;
+        .map_err(|errno| error_with_root_hint("cannot isolate mounts from the host", errno))?;
     remount_sysfs()
 }
 
@@ -100,7 +100,7 @@ fn bind_mount_or_return_warning(source: &Path, target: &Path) -> Option<String> 
     let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
     mount(Some(source), target, None::<&str>, flags, None::<&str>)
         .err()
-        .map(|errno| format!("cannot put anything over `{}`: {errno}", target.display()))
+        .map(|errno| format!("cannot mount over `{}`: {errno}", target.display()))
 }
 
 fn error_with_root_hint(message: &str, errno: Errno) -> Error {

@@ -137,13 +137,13 @@ pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<
     let error_context = format!("cannot create the Open vSwitch bridge `{name}`");
     let cfg_number = commit_and_bump_next_cfg(client, &bridge.build_create_ops())?.map_err(
         |transaction_error| match transaction_error.operation {
-            0 => Error::conflict(format!("there is an Open vSwitch bridge `{name}` already")),
+            0 => Error::conflict(format!("Open vSwitch bridge `{name}` already exists")),
             _ => duplicate_name_or_failure_error(&error_context, transaction_error),
         },
     )?;
 
-    let hint = "see the log of ovs-vswitchd; if its datapath is missing: modprobe openvswitch, \
-                or let the daemon switch: --datapath netdev";
+    let hint = "see the log of ovs-vswitchd; if its datapath is missing: modprobe openvswitch, or \
+         switch in userspace: --datapath netdev";
     wait_applied_and_check_interface(client, cfg_number, name, &error_context, hint).map_err(
         |error| {
             let deleted = delete_bridge_if_owned(client, &bridge.name, &bridge.mark, true);
@@ -156,11 +156,12 @@ pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<
 pub fn add_port(client: &mut OvsdbClient, port: &OvsPortConfig) -> Result<()> {
     let name = port.name.as_str();
     let bridge = port.bridge.as_str();
-    let error_context = format!("cannot make `{name}` a port of `{bridge}`");
+    let error_context = format!("cannot add `{name}` to `{bridge}`");
     let cfg_number = commit_and_bump_next_cfg(client, &port.build_create_ops())?.map_err(
         |transaction_error| match transaction_error.operation {
-            0 => Error::failed(format!("{error_context}: the bridge no longer exists"))
-                .with_hint("something else deleted it while netpipe worked: repeat the command"),
+            0 => Error::failed(format!("{error_context}: the bridge no longer exists")).with_hint(
+                "another program deleted it while netpipe was working: repeat the command",
+            ),
             1 => port_exists_error(client, name),
             _ => duplicate_name_or_failure_error(&error_context, transaction_error),
         },
@@ -264,7 +265,7 @@ pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str)
         return Ok(false);
     };
     if !port.matches_owner_mark(mark) {
-        tracing::info!(%name, "another port has the name, so it stays");
+        tracing::info!(%name, "another port has the name, so it was not deleted");
         return Ok(false);
     }
 
@@ -291,7 +292,7 @@ pub fn delete_bridge_if_owned(
         return Ok(false);
     };
     if bridge.owner_mark() != Some(mark) || only_unused && ports.len() > 1 {
-        tracing::info!(%name, "the bridge is in use or not netpipe's, so it stays");
+        tracing::info!(%name, "the bridge is in use or not managed by netpipe, so it was not deleted");
         return Ok(false);
     }
 
@@ -385,11 +386,11 @@ fn commit_deletion_and_wait(
         commit_and_bump_next_cfg(client, operations)?.map_err(|transaction_error| {
             Error::failed(format!("cannot delete `{name}` from Open vSwitch"))
                 .with_cause(transaction_error)
-                .with_hint("something else changed it meanwhile: repeat the command")
+                .with_hint("another program changed it in the meantime: repeat the command")
         })?;
 
     if !client.wait_for_config_applied(cfg_number, DELETE_TIMEOUT)? {
-        tracing::info!(%name, "gone from the database, but ovs-vswitchd does not follow");
+        tracing::info!(%name, "deleted from the database, but ovs-vswitchd has not applied the change");
     }
     Ok(true)
 }
@@ -406,10 +407,10 @@ fn wait_applied_and_check_interface(
 ) -> Result<()> {
     if !client.wait_for_config_applied(cfg_number, VSWITCHD_APPLY_TIMEOUT)? {
         return Err(Error::unreachable(format!(
-            "ovs-vswitchd has not taken up `{name}` within {} s",
+            "ovs-vswitchd has not configured `{name}` within {} s",
             VSWITCHD_APPLY_TIMEOUT.as_secs()
         ))
-        .with_hint("see if ovs-vswitchd runs, and its log"));
+        .with_hint("check that ovs-vswitchd is running, and see its log"));
     }
 
     let reason = match read::find_interface(client, name)?
@@ -418,7 +419,7 @@ fn wait_applied_and_check_interface(
         Some((Some(text), _)) => escape_and_truncate(&text),
         Some((None, Some(0..))) => return Ok(()),
         Some(_) => "ovs-vswitchd cannot use it".into(),
-        None => "something else deleted it meanwhile".into(),
+        None => "another program deleted it in the meantime".into(),
     };
     Err(Error::failed(format!("{error_context}: {reason}")).with_hint(hint))
 }
@@ -440,8 +441,9 @@ fn port_exists_error(client: &mut OvsdbClient, name: &str) -> Error {
         ),
         _ => " of Open vSwitch".into(),
     };
-    Error::conflict(format!("`{name}` is a port{bridge} already"))
-        .with_hint(format!("take it out first: ovs-vsctl del-port {name}"))
+    Error::conflict(format!("`{name}` is already a port{bridge}")).with_hint(format!(
+        "remove it from the bridge first: ovs-vsctl del-port {name}"
+    ))
 }
 
 fn duplicate_name_or_failure_error(

@@ -264,7 +264,10 @@ impl OvsdbClient {
             self.remote,
             escape_and_truncate(&text)
         ))
-        .with_hint("it may be the server of another database, such as OVN's: give the switch's with --ovs-db unix:/PATH")
+        .with_hint(
+            "it may be the server of another database, such as OVN's: pass the socket of Open \
+             vSwitch with --ovs-db unix:/PATH",
+        )
     }
 }
 

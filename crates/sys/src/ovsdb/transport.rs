@@ -112,18 +112,18 @@ impl OvsdbConnection {
 
     fn connection_closed_error(&self) -> Error {
         self.server_unreachable_error("closed the connection")
-            .with_hint("see the log of ovsdb-server, and whether it is one")
+            .with_hint("see the log of ovsdb-server, and check that the socket belongs to it")
     }
 
     fn timeout_error(&self) -> Error {
-        self.server_unreachable_error("does not answer")
-            .with_hint("see if ovsdb-server hangs")
+        self.server_unreachable_error("does not respond")
+            .with_hint("check whether ovsdb-server hangs")
     }
 
     fn wrong_server_error(&self, problem: &str) -> Error {
         self.server_unreachable_error(problem).with_hint(
-            "the program there is not ovsdb-server: give the socket of ovsdb-server with --ovs-db \
-             unix:/PATH",
+            "the program there is not ovsdb-server: pass the socket of ovsdb-server with \
+             --ovs-db unix:/PATH",
         )
     }
 
@@ -139,8 +139,8 @@ fn connect_failed_error(remote: &OvsdbRemote, error: io::Error) -> Error {
     match kind {
         ErrorKind::NotFound | ErrorKind::NotADirectory => unreachable
             .with_hint("start Open vSwitch (ovs-ctl start, or the package openvswitch-switch), or pass its socket with --ovs-db unix:/PATH"),
-        ErrorKind::PermissionDenied => unreachable.with_hint("run as root, whose socket it is"),
-        ErrorKind::WouldBlock => unreachable.with_hint("see if ovsdb-server hangs: its queue is full"),
+        ErrorKind::PermissionDenied => unreachable.with_hint("run as root: the socket belongs to root"),
+        ErrorKind::WouldBlock => unreachable.with_hint("check whether ovsdb-server hangs: its queue is full"),
         _ => unreachable.with_hint("no program listens there: start ovsdb-server, or pass its socket with \
                         --ovs-db unix:/PATH"),
     }

@@ -195,7 +195,8 @@ pub fn recheck_open_connections(ctx: &Context) -> Result<()> {
                 access::desired::build_nft_table_skeleton(store),
             );
             let description =
-                "open connections have not been judged since the agent's start".into();
+                "open connections have not been checked against the lists since the agent started"
+                    .into();
             ConvergePlan::from(vec![ACCESS_TABLE.patch_to_change(
                 store,
                 &tenant,

@@ -64,8 +64,7 @@ pub(crate) fn reject_outdated_agent(ctx: &Context, feature: &str) -> Result<()> 
     if !agent::is_agent_0_2_or_older_running(&ctx.state_dir) {
         return Ok(());
     }
-    let message = format!(
-        "the agent of this host is of an earlier release, which does not support {feature}"
-    );
+    let message =
+        format!("the agent of this host runs an earlier release, which does not support {feature}");
     Err(Error::conflict(message).with_hint("restart it: systemctl restart netpipe-agent"))
 }

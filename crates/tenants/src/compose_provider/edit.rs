@@ -358,7 +358,7 @@ impl ServiceEdit<'_> {
         let others = join_with_commas(&others);
         if already_matches {
             ctx.warn(format!(
-                "{object} stays as it is, because it also belongs to {others}"
+                "{object} was not changed, because it also belongs to {others}"
             ));
             return Ok(());
         }

@@ -421,7 +421,8 @@ impl<'a> UpOperation<'a> {
         match undo() {
             Ok(reasons) => reasons.iter().fold(error, |error, reasons| {
                 error.with_hint(format!(
-                    "not all was taken back: {reasons}; `netpipe gc` removes it once it is unused"
+                    "the rollback was incomplete: {reasons}; `netpipe gc` removes it once it is \
+                     unused"
                 ))
             }),
             Err(undo_error) => error.with_hint(format!(
@@ -566,7 +567,7 @@ fn require_bridge_has_ips_and_ports(
     let mut addresses = declared_bridge.addresses.iter().map(|address| address.ip);
     if let Some(ip) = addresses.find(|ip| !observed.addresses.contains(ip)) {
         return Err(Error::conflict(format!(
-            "the bridge `{name}` was there before and has no address {ip}"
+            "the bridge `{name}` already existed, and has no address {ip}"
         ))
         .with_hint(format!(
             "add it with `ip address add {ip} dev {name}`, or specify another bridge"
@@ -581,7 +582,7 @@ fn require_bridge_has_ips_and_ports(
             .any(|existing_port| existing_port == port.as_str())
     }) {
         return Err(Error::conflict(format!(
-            "the bridge `{name}` was there before and has no port `{port}`"
+            "the bridge `{name}` already existed, and has no port `{port}`"
         ))
         .with_hint(format!(
             "add it with `netpipe bridge port add {name} {port}`, or specify another bridge"

@@ -129,7 +129,8 @@ pub fn ask_hosts_to_count_or_close_flows(
         .publish_query_and_wait(query_kind, &others, &ctx.interrupt);
     ctx.interrupt.fail_if_interrupted()?;
 
-    let responses = responses.inspect_err(|error| tracing::info!(%error, "cannot ask other hosts"));
+    let responses =
+        responses.inspect_err(|error| tracing::info!(%error, "cannot query other hosts"));
     for (host, value) in responses.unwrap_or_default() {
         if let Ok(report) = decode(&query_kind.response_key(&host), &value) {
             reports.insert(host, report);

@@ -156,7 +156,7 @@ impl ConnectionsLeftOnDrainedHost {
 
     pub fn describe(&self) -> String {
         let (Some(backends), Some(count)) = (&self.0, self.count()) else {
-            return "the host's agent does not answer, so its connections are unknown".into();
+            return "the host's agent does not respond, so its connections are unknown".into();
         };
 
         let describe_backend = |backend: &BackendConnectionCounts| {
@@ -253,7 +253,8 @@ impl DrainWaitOptions<'_> {
                     .map(|name| format!("`{}`", escape_and_truncate(name))),
             );
             (self.progress)(&format!(
-                "warning: no agent answers on {names}, so new connections may still come from there"
+                "warning: no agent responds on {names}, so new connections may still come from \
+                 there"
             ));
         }
 
@@ -290,7 +291,7 @@ pub fn close_connections_on_drained_host(
         &BTreeSet::from([host.to_owned()]),
     )?;
     let closed = report.into_values().next().and_then(|report| report.closed);
-    let no_answer = || Err("the host's agent does not answer, or is of an earlier release".into());
+    let no_answer = || Err("the host's agent does not respond, or runs an earlier release".into());
     let to_message =
         |reason: String| format!("cannot close the connections: {}", reason.escape_debug());
     let closed = closed.unwrap_or_else(no_answer).map_err(to_message);

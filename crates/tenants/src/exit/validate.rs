@@ -52,7 +52,7 @@ pub fn reject_conflicting_exit(
         "tenant `{tenant}` has the exit `{current}`, which applies to all its networks"
     ))
     .with_hint(format!(
-        "leave the exit out, or change it first: netpipe tenant set {tenant} {option}"
+        "omit the exit, or change it first: netpipe tenant set {tenant} {option}"
     )))
 }
 

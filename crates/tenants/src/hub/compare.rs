@@ -141,7 +141,7 @@ fn plan_hub_netns_and_tunnel_removal(
     changes.extend(underlay_firewall::compare::plan_host_table_deletion(ctx)?);
 
     let delete_netns = PlannedChange::new(
-        "this host is in no fabric".into(),
+        "this host is not in a fabric".into(),
         vec![Step::DelNetns { name }],
     );
     Ok(changes

@@ -168,7 +168,7 @@ fn container_running_error(
     let on_host = host.map(|host| format!(" on host `{}`", escape_and_truncate(host)));
     let on_host = on_host.unwrap_or_default();
     let subject = match container.name.as_str() {
-        "" => "a container of Docker's".into(),
+        "" => "a Docker container".into(),
         name => format!("Docker's container `{}`", escape_and_truncate(name)),
     };
     Error::conflict(format!(

@@ -35,7 +35,7 @@ fn format_reservation_owner_tag(ctx: &Context, owner: &str) -> String {
 /// Returns a registered network's spec. Fails if no network has that name.
 pub fn get_network_spec_or_fail(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
     network::find(ctx, name)?.ok_or_else(|| {
-        Error::not_found(format!("there is no network `{name}`")).with_hint(format!(
+        Error::not_found(format!("no such network: {name}")).with_hint(format!(
             "see `netpipe network list`, or register it: netpipe network add {name} --subnet SUBNET"
         ))
     })

@@ -101,7 +101,7 @@ pub fn add_on_behalf_of_engine(
     if existing != spec {
         let differences = existing.describe_differences(&spec).join("; ");
         return Err(Error::conflict(format!(
-            "network `{name}` is registered already, and differs: {differences}"
+            "network `{name}` already exists with other settings: {differences}"
         ))
         .with_hint(format!(
             "to change it: {} --exact",
@@ -293,7 +293,7 @@ pub(super) fn reject_non_bridge_link(
     let kind = link.kind.unwrap_or_else(|| "network interface".into());
     Err(
         Error::conflict(format!("`{bridge}` is a {kind}, not a bridge")).with_hint(format!(
-            "leave --bridge out, and specify both when you attach: netpipe attach TARGET {bridge} \
+            "omit --bridge, and specify both when you attach: netpipe attach TARGET {bridge} \
              auto --network {name}"
         )),
     )
@@ -379,8 +379,7 @@ pub fn resolve_attach_link_arg(ctx: &Context, arg: LinkArg) -> Result<ResolvedAt
 /// Resolves a network's name to its bridge and VLAN, or to its router if the network is routed.
 fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedAttachLinkArg> {
     let spec = find(ctx, &name)?.ok_or_else(|| {
-        Error::not_found(format!("there is no network `{name}`"))
-            .with_hint("see `netpipe network list`")
+        Error::not_found(format!("no such network: {name}")).with_hint("see `netpipe network list`")
     })?;
 
     let (kind, link) = match &spec.bridge {
@@ -397,7 +396,7 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedA
             lookup::require_router_attach_point(ctx, Some(&name))?.0,
         ),
         None => {
-            return Err(Error::usage(format!("network `{name}` names no bridge"))
+            return Err(Error::usage(format!("network `{name}` has no bridge"))
                 .with_hint("specify the link itself, with --network for the addresses")
                 .with_hint("for an isolated network with its own gateway, add the network with --tenant NAME"));
         }
@@ -494,7 +493,7 @@ pub fn address_with_subnet_prefix(
         .find(|subnet| subnet.contains(ip))
         .and_then(|subnet| IpNetwork::new(ip, subnet.prefix()).ok())
         .ok_or_else(|| {
-            Error::usage(format!("{ip} is in no subnet of network `{name}`"))
+            Error::usage(format!("{ip} is outside the subnets of network `{name}`"))
                 .with_hint(format!("see `netpipe network show {name}`"))
         })
 }

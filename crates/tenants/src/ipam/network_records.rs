@@ -319,7 +319,7 @@ fn converge_or_roll_back(
     Err(match rollback {
         Ok(()) => error.with_hint("nothing has changed"),
         Err(rollback_error) => error.with_hint(format!(
-            "not all was taken back ({rollback_error}): netpipe check --repair"
+            "the rollback was incomplete ({rollback_error}): netpipe check --repair"
         )),
     })
 }

@@ -192,7 +192,7 @@ pub fn validate_network_change(
         let needs_update =
             !freed.is_empty() || find_obsolete_gateway(&member, &old.into(), new).is_some();
         let old_release_obstacle = (may_have_old_agent && needs_update)
-            .then(|| "was attached by a release that cannot follow this change".into());
+            .then(|| "was attached by a release that cannot apply this change".into());
 
         if let Some(obstacle) = why_member_blocks_update(&member, &updated, old, new)
             .or(overlap)
@@ -221,7 +221,10 @@ pub fn validate_network_change(
                 format_remote_host_suffix(ctx, &other.owner.host)
             )
         });
-        error = error.with_hint(format!("{} cannot follow either", join_with_commas(names)));
+        error = error.with_hint(format!(
+            "{} cannot be updated either",
+            join_with_commas(names)
+        ));
     }
     Err(error)
 }

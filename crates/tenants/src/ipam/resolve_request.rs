@@ -171,9 +171,7 @@ fn require_fabric_mtu_for_ipv6(ctx: &Context, spec: &NetworkSpec) -> Result<()> 
         Some(mtu) => Err(Error::usage(format!(
             "IPv6 needs an MTU of at least {IPV6_MIN_MTU}, and the fabric leaves containers {mtu}"
         ))
-        .with_hint(
-            "leave IPv6 out, or use a fabric with IPv4 addresses or with --transport wireguard",
-        )),
+        .with_hint("omit IPv6, or use a fabric with IPv4 addresses or with --transport wireguard")),
         None => Ok(()),
     }
 }

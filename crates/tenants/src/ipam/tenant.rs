@@ -79,7 +79,7 @@ pub fn require_local_overview(ctx: &Context, name: &TenantName) -> Result<LocalT
         return Ok(overviews.swap_remove(index));
     }
 
-    let missing = Error::not_found(format!("there is no tenant `{name}`"));
+    let missing = Error::not_found(format!("no such tenant: {name}"));
     Err(
         match find_similar_name(
             name.as_str(),

@@ -25,7 +25,7 @@ pub(super) fn why_member_blocks_update(
     new: &NetworkSpec,
 ) -> Option<String> {
     if let Some(setting) = disruptive_setting_change_name(old, new) {
-        return Some(format!("cannot follow a change of {setting}"));
+        return Some(format!("cannot be updated for a change of {setting}"));
     }
 
     let is_in_new = new.bridge.as_ref() == Some(&member.link) && new.vlan == member.access_vlan();
@@ -125,11 +125,11 @@ fn why_address_blocks_update(
     find_containing_subnet(&old.subnets, ip)
         .filter(|subnet| changes_subnet_or_gateway(old, new, *subnet))?;
     let Some(subnet) = find_containing_subnet(&new.subnets, ip) else {
-        return Some(format!("its address {ip} would be in no subnet"));
+        return Some(format!("its address {ip} would be outside all subnets"));
     };
 
     if !is_assignable_address(new, ip) {
-        return Some(format!("{ip} would be no host address of {subnet}"));
+        return Some(format!("{ip} would not be a host address of {subnet}"));
     }
     let engine = &member.engine_network.as_ref()?.name;
     Some(format!(
@@ -227,8 +227,8 @@ mod tests {
 
         for (new, expected) in [
             ("10.0.0.1/23 fd00::9/64", "none"),
-            ("10.0.0.1/25 fd00::1/64", "no host address"),
-            ("10.0.0.1/26 fd00::1/64", "in no subnet"),
+            ("10.0.0.1/25 fd00::1/64", "not be a host address"),
+            ("10.0.0.1/26 fd00::1/64", "outside all subnets"),
             ("10.0.0.9/24 fd00::1/64", "its own gateway"),
             ("10.0.0.1/24", "for its port"),
         ] {

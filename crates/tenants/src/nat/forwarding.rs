@@ -146,7 +146,7 @@ pub(crate) fn plan_sysctl_changes(
             && !is_sysctl_off(global_sysctl_key(false));
         if !is_forced_by_global && sysctl::get(&key).is_some_and(|value| value != "0") {
             changes.push(PlannedChange::new(
-                format!("the sysctl `{key}` is 1 for nothing"),
+                format!("the sysctl `{key}` is 1, but no network needs it"),
                 sysctl_write_steps(&key, "0", "1"),
             ));
         }
@@ -268,6 +268,6 @@ pub(crate) fn plan_global_ipv6_forwarding(
         RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &saved),
         &[],
     );
-    let description = "the host forwards IPv6 for nothing".into();
+    let description = "the host forwards IPv6, but no network needs it".into();
     Ok((!steps.is_empty()).then(|| PlannedChange::new(description, steps)))
 }

@@ -57,7 +57,7 @@ impl fmt::Display for FabricPortConflict {
         } else {
             write!(
                 f,
-                "port {port}/{protocol} of {service} is taken by {local_user}"
+                "port {port}/{protocol} of {service} is already in use by {local_user}"
             )
         }
     }

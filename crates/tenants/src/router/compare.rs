@@ -279,8 +279,9 @@ fn plan_router_removal(
     });
     if !force && has_containers {
         change.steps = Err(
-            Error::conflict("its tenant has no network, and containers are on it")
-                .with_hint("add its networks again, or cut them off: netpipe gc --force"),
+            Error::conflict("its tenant has no network, and containers are on it").with_hint(
+                "add its networks again, or disconnect the containers: netpipe gc --force",
+            ),
         );
         return vec![change];
     }

@@ -54,7 +54,7 @@ pub(crate) fn plan_veth_pair(
         };
         if !is_netpipe_link {
             return Err(Error::conflict(format!(
-                "the host has a link `{name}` that is not of this state directory"
+                "the host has a link `{name}` that does not belong to this state directory"
             ))
             .with_hint(format!("if nothing needs it: ip link del {name}")));
         }

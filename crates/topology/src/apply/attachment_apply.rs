@@ -302,7 +302,7 @@ fn roll_back_target(
             Ok(()) => error,
             Err(undo_error) => {
                 tracing::warn!(what, "cannot roll back a change");
-                error.with_hint(format!("not taken back: {undo_error}"))
+                error.with_hint(format!("not rolled back: {undo_error}"))
             }
         }
     });
@@ -417,7 +417,7 @@ fn repair_attachment(ctx: &Context, recorded: &AttachmentRecord) -> Result<Attac
     let record = candidates
         .into_iter()
         .max_by_key(|candidate| candidate.owner == recorded.owner);
-    let record = record.ok_or_else(|| Error::failed("it was detached meanwhile"))?;
+    let record = record.ok_or_else(|| Error::failed("it was detached in the meantime"))?;
     Ok(AttachOutcome::new(change, record))
 }
 

@@ -439,7 +439,7 @@ fn can_reuse_pruned_attachment(
 /// topology.
 fn not_owned_error(record: &AttachmentRecord, conflicts: &[String]) -> Error {
     let error = Error::conflict(format!(
-        "`{}` of `{}` is attached already, and {}",
+        "`{}` of `{}` is already attached, and {}",
         record.owner.ifname,
         record.owner.target,
         conflicts.join("; ")
@@ -655,10 +655,10 @@ fn describe_shape_difference(
     let describe =
         |actual: Option<TrafficShape>, desired: Option<TrafficShape>| match (actual, desired) {
             (actual, Some(desired)) if actual != Some(desired) => Some(match actual {
-                Some(actual) => format!("its shape is {actual}, not {desired}"),
-                None => "it has no shape".into(),
+                Some(actual) => format!("its traffic shaping is {actual}, not {desired}"),
+                None => "it has no traffic shaping".into(),
             }),
-            (Some(actual), None) if prunes => Some(format!("its shape is {actual}")),
+            (Some(actual), None) if prunes => Some(format!("its traffic shaping is {actual}")),
             _ => None,
         };
 

@@ -38,7 +38,7 @@ fn bridge_or_router_of_declared_network(
         && host_records.are_networks_applied
         && host_records.find_network(name).is_none()
     {
-        return Err(Error::failed(format!("network `{name}` was not made")));
+        return Err(Error::failed(format!("network `{name}` was not created")));
     }
     if host_records.are_networks_applied
         && let Some(record) = host_records.find_network(name)
@@ -61,7 +61,7 @@ fn bridge_or_router_of_declared_network(
     }
 
     let bridge = spec.bridge.clone().ok_or_else(|| {
-        Error::usage(format!("network `{name}` names no bridge"))
+        Error::usage(format!("network `{name}` has no bridge"))
             .with_hint("specify the link itself, with `network` for the addresses")
     })?;
     let kind = match declared_bridge_kind(host_records.topology, &bridge) {

@@ -306,7 +306,7 @@ pub(super) fn check_ownership_allows_change(
         return Err(network::owned_by_other_tenant_error(name, &record.spec));
     }
     Err(Error::conflict(format!(
-        "network `{name}` is registered already, and {}",
+        "network `{name}` already exists, and {}",
         record.spec.describe_differences(desired).join("; ")
     ))
     .with_hint("pass --replace to change it"))

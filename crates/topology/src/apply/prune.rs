@@ -375,7 +375,7 @@ impl PruneSet {
             return Ok(());
         }
         Err(Error::conflict(format!(
-            "{object} has just got another user, so it stays"
+            "{object} has just got another user, so it was not removed"
         )))
     }
 

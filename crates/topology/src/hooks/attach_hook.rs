@@ -414,7 +414,7 @@ fn restore_links_of_recreated_container(
 fn attach_with_exact_options(ctx: &Context, request: AttachRequest) -> Result<AttachOutcome> {
     let result = ExactObjectRequest::for_attachment(ctx, request, None)?.apply(ctx)?;
     result.attachment.ok_or_else(|| {
-        Error::conflict("another command has attached the container meanwhile")
+        Error::conflict("another command has attached the container in the meantime")
             .with_hint("try again")
     })
 }

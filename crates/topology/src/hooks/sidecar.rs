@@ -400,7 +400,7 @@ impl LockedProjectHooks {
         match self.roll_back(before, position) {
             Ok(()) => error,
             Err(rollback_error) => error.with_hint(format!(
-                "not all was rolled back ({rollback_error}): netpipe check --repair"
+                "the rollback was incomplete ({rollback_error}): netpipe check --repair"
             )),
         }
     }

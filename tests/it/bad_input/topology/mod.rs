@@ -110,8 +110,8 @@ fn files_that_are_no_text_or_too_much_of_it() {
             "bridges.b0: `b0` would be on top of itself, by way of b1, b2, ",
             "change the parent",
         ),
-        (networks.as_bytes(), "has 59999 mistakes", ""),
-        (keys.as_bytes(), "has 200001 mistakes", ""),
+        (networks.as_bytes(), "has 59999 errors", ""),
+        (keys.as_bytes(), "has 200001 errors", ""),
         (key.as_bytes(), "unknown key", "the keys are"),
     ];
     for (text, says, hint) in rows {
@@ -145,7 +145,7 @@ fn all_mistakes_are_told_at_once() {
         .stderr_has(":4:9: bridges.br1: unknown key `stpp`")
         .stderr_has(":7:28: attachments.netns:blue[0].address: `10.0.0.5` has no prefix length")
         .stderr_has("attachments.netns:blue[1].vlan: ")
-        .stderr_has("t.yaml` has 4 mistakes, and nothing was changed\n");
+        .stderr_has("t.yaml` has 4 errors, and nothing was changed\n");
     assert_eq!(run.err.matches("error: ").count(), 5);
     before.assert_same(&host.snapshot());
 }
@@ -174,16 +174,16 @@ fn what_cannot_be_told_from_the_file_alone() {
     std::fs::write(&file, "version: 1\n").unwrap();
     host.netpipe(["apply", "-f", file.to_str().unwrap(), "--prune"])
         .status(2)
-        .stderr_has("--prune needs the topology's name")
+        .stderr_has("--prune requires the topology's name")
         .stderr_has("add one, such as");
     before.assert_same(&host.snapshot());
     // Those that the target or the link is there for.
     for (one, says) in [
+        ("{link: net:none, address: auto}", "no such network: none"),
         (
-            "{link: net:none, address: auto}",
-            "there is no network `none`",
+            "{link: lan, address: none}",
+            "no such link on this host: lan",
         ),
-        ("{link: lan, address: none}", "there is no link `lan`"),
         ("{link: br0, address: auto}", "network `br0` has no subnet"),
     ] {
         plan(&host, format!("{ATTACHMENT_YAML_PREFIX}{one}\n"))

@@ -11,19 +11,19 @@ pub const CASES: &[BadTopologyCase] = &[
     ("---\n~\n", ":2:1: the file is empty", "version: 1"),
     (
         "- a\n- b\n",
-        ":1:1: this is a list, not a mapping",
+        ":1:1: expected a mapping, found a list",
         "version: …",
     ),
-    ("just words\n", "this is a text, not a mapping", ""),
-    ("name: shop\n", "there is no `version`", "version: 1"),
+    ("just words\n", "expected a mapping, found a text", ""),
+    ("name: shop\n", "`version` is missing", "version: 1"),
     (
         "version: 2\n",
-        ":1:10: version: version `2` is not known",
+        ":1:10: version: unknown version `2`",
         "version 1",
     ),
     (
         "version: [1]\n",
-        "version: this is a list, not one value",
+        "version: expected a single value, found a list",
         "quote",
     ),
     (
@@ -44,14 +44,14 @@ pub const CASES: &[BadTopologyCase] = &[
     (
         "version: 1\nversion: 1\n",
         ":2:1: `version` is given twice",
-        "leave one",
+        "use only one",
     ),
     (
         "version: 1\n---\nversion: 1\n",
         "a second document begins here",
         "a file of its own",
     ),
-    ("version: !!binary 1\n", "the tag", "leave it out"),
+    ("version: !!binary 1\n", "the tag", "omit it"),
     (
         "version: !mine 1\n",
         ":1:10: the tag `!mine` is not supported",
@@ -59,11 +59,11 @@ pub const CASES: &[BadTopologyCase] = &[
     ),
     (
         "version: 1\nbridges: {br0: [}\n",
-        "this is not YAML",
+        "invalid YAML",
         "examples/topology.yaml",
     ),
-    ("version: 1\n\tbridges: {}\n", "this is not YAML", ""),
-    ("version: *one\n", "this is not YAML", ""),
+    ("version: 1\n\tbridges: {}\n", "invalid YAML", ""),
+    ("version: *one\n", "invalid YAML", ""),
     (
         "version: 1\nbridges: &b {br0: *b}\n",
         "this alias is inside its own anchor",
@@ -81,7 +81,7 @@ pub const CASES: &[BadTopologyCase] = &[
     ),
     (
         "version: 1\nbridges: [br0]\n",
-        "bridges: this is a list, not a mapping",
+        "bridges: expected a mapping, found a list",
         "each name as a key",
     ),
     (
@@ -116,12 +116,12 @@ pub const CASES: &[BadTopologyCase] = &[
     ),
     (
         "version: 1\nbridges: {br0: {vlan-protocol: 802.1ad}}\n",
-        "is for a bridge with VLAN filtering",
+        "applies only to a bridge with VLAN filtering",
         "vlan-filtering: true",
     ),
     (
         "version: 1\nbridges: {br0: {datapath: netdev}}\n",
-        "`datapath` is for an Open vSwitch bridge",
+        "`datapath` applies only to an Open vSwitch bridge",
         "ovs:NAME",
     ),
     (
@@ -136,12 +136,12 @@ pub const CASES: &[BadTopologyCase] = &[
     ),
     (
         "version: 1\nbridges: {br0: {port: nic0}, br1: {port: [nic0]}}\n",
-        "`nic0` is a port of `br0` already",
+        "`nic0` is already a port of `br0`",
         "one bridge",
     ),
     (
         "version: 1\nbridges: {br0: {port: [{take-address: true}]}}\n",
-        "bridges.br0.port[0]: there is no `name`",
+        "bridges.br0.port[0]: `name` is missing",
         "name: eth0",
     ),
     (
@@ -151,7 +151,7 @@ pub const CASES: &[BadTopologyCase] = &[
     ),
     (
         "version: 1\nnetworks: {lab: {}}\n",
-        "networks.lab: there is no `subnet`",
+        "networks.lab: `subnet` is missing",
         "10.1.0.0/24",
     ),
     (
@@ -191,7 +191,7 @@ pub const CASES: &[BadTopologyCase] = &[
     ),
     (
         "version: 1\nnetworks: {lab: {tenant: a, bridge: br0}}\n",
-        "needs a VLAN",
+        "requires a VLAN",
         "auto",
     ),
     (
@@ -201,7 +201,7 @@ pub const CASES: &[BadTopologyCase] = &[
     ),
     (
         "version: 1\ntunnels: {t1: {remote: 192.0.2.2}}\n",
-        "tunnels.t1: there is no `kind`",
+        "tunnels.t1: `kind` is missing",
         "vxlan",
     ),
     (
@@ -231,17 +231,17 @@ pub const CASES: &[BadTopologyCase] = &[
     ),
     (
         "version: 1\nbridges: {t1: {}}\ntunnels: {t1: {kind: gretap, remote: 192.0.2.2}}\n",
-        "`t1` is the name of bridges.t1 already",
+        "`t1` is already the name of bridges.t1",
         "its own name",
     ),
     (
         "version: 1\nattachments: web\n",
-        "attachments: this is a text, not attachments",
+        "attachments: expected attachments, found a string",
         "- link",
     ),
     (
         "version: 1\nattachments: {web: br0}\n",
-        "attachments.web: this is a text, not a list",
+        "attachments.web: expected a list, found a text",
         "- link",
     ),
     (
@@ -251,28 +251,28 @@ pub const CASES: &[BadTopologyCase] = &[
     ),
     (
         "version: 1\nattachments:\n  - {link: br0, address: none}\n",
-        "attachments[0]: there is no `target`",
+        "attachments[0]: `target` is missing",
         "target: web",
     ),
     (
         "version: 1\nattachments: {netns:blue: {target: web, link: br0, address: none}}\n",
         "the target is named twice",
-        "leave `target` out",
+        "omit `target`",
     ),
     (
         "version: 1\nattachments: {netns:blue: {address: none}}\n",
-        "attachments.netns:blue: there is no `link`",
+        "attachments.netns:blue: `link` is missing",
         "link: br0",
     ),
     (
         "version: 1\nattachments: {netns:blue: {link: br0}}\n",
-        "there is no `address`",
+        "`address` is missing",
         "`none`",
     ),
     (
         "version: 1\nattachments: {netns:blue: {link: br0, address: }}\n",
-        "there is no value",
-        "leave the key out",
+        "the value is missing",
+        "omit the key",
     ),
     (
         "version: 1\nattachments: {netns:blue: {link: br0, address: []}}\n",
@@ -305,17 +305,17 @@ pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
     ),
     (
         "{link: br0, address: none, ifname: [a, b]}",
-        "ifname: this is a list, not one value",
+        "ifname: expected a single value, found a list",
         "",
     ),
     (
         "{link: br0, address: {a: b}}",
-        "address: this is a mapping, not one value",
+        "address: expected a single value, found a mapping",
         "",
     ),
     (
         "{link: br0, address: none, vlan: 10, trunk: 20}",
-        "`vlan` and `trunk` exclude each other",
+        "`vlan` and `trunk` cannot be used together",
         "native",
     ),
     (
@@ -340,7 +340,7 @@ pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
     ),
     (
         "{link: br0, address: none, sysctl: {net.ipv4.ip_forward: [1]}}",
-        "this is a list, not one value",
+        "expected a single value, found a list",
         "",
     ),
     (
@@ -350,7 +350,7 @@ pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
     ),
     (
         "{link: br0, address: none, shape: {}}",
-        "shape: a shape needs at least one option",
+        "shape: traffic shaping requires at least one option",
         "rate",
     ),
     (
@@ -375,12 +375,12 @@ pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
     ),
     (
         "{link: br0, address: none, ifname: eth1}\n    - {link: br1, address: none, ifname: eth1}",
-        ":5:7: attachments.netns:blue[1]: `eth1` of `netns:blue` is the interface of attachments.netns:blue[0]",
+        ":5:7: attachments.netns:blue[1]: `eth1` of `netns:blue` is already the interface of attachments.netns:blue[0]",
         "its own ifname",
     ),
     (
         "{link: br0, address: 10.0.0.5/24}\n  netns:red:\n    - {link: br0, address: 10.0.0.5/16}",
-        "10.0.0.5 of network `br0` is the address of attachments.netns:blue[0]",
+        "10.0.0.5 of network `br0` is already the address of attachments.netns:blue[0]",
         "auto",
     ),
     (
@@ -390,12 +390,12 @@ pub const ATTACHMENT_CASES: &[BadTopologyCase] = &[
     ),
     (
         "{link: veth:netns:red, address: none, peer-ifname: w0}\n  netns:red:\n    - {link: br0, address: none, ifname: w0}",
-        "`w0` of `netns:red` is the interface of",
+        "`w0` of `netns:red` is already the interface of",
         "its own ifname",
     ),
     (
         "{link: br0, address: none, host-ifname: h0}\n    - {link: br0, address: none, host-ifname: h0}",
-        "`h0` is the host's end of",
+        "`h0` is already the host's end of",
         "or none",
     ),
     (

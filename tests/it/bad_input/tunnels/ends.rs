@@ -178,7 +178,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     add!(
         ["vxlan", "t0", "--vni", "1"],
         2,
-        "the tunnel has no other end",
+        "the tunnel has no remote endpoint",
         "peer add"
     ),
     add!(
@@ -196,7 +196,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     add!(
         ["gre", "t0", "--local", "192.0.1.2", "--remote", "fd00:2::2"],
         2,
-        "of different address families",
+        "have different address families",
         ""
     ),
     add!(
@@ -213,13 +213,13 @@ pub const CASES: &[BadInputCase<'_>] = &[
             "up0"
         ],
         2,
-        "of different address families",
+        "have different address families",
         ""
     ),
     add!(
         ["ip6gretap", "t0", "--remote", "192.0.2.2"],
         2,
-        "an ip6gretap tunnel goes over IPv6",
+        "an ip6gretap tunnel requires IPv6 endpoints",
         "gretap"
     ),
     add!(
@@ -267,7 +267,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     add!(
         ["gre", "t0", "--remote", "192.0.2.2", "--local", "192.0.9.9"],
         4,
-        "--local `192.0.9.9` is no address of this host",
+        "--local `192.0.9.9` is not an address of this host",
         "ip address"
     ),
     add!(
@@ -285,7 +285,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     add!(
         ["gre", "t0", "--remote", "192.0.2.2", "--dev", "none0"],
         4,
-        "there is no link `none0` on this host",
+        "no such link on this host: none0",
         "--dev specifies the outgoing link"
     ),
     add!(
@@ -300,7 +300,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
             "up0"
         ],
         2,
-        "a geneve tunnel takes no --dev",
+        "--dev cannot be used with a geneve tunnel",
         ""
     ),
     add!(

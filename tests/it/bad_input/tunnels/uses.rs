@@ -44,7 +44,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
             "up0"
         ],
         2,
-        "--group and --remote exclude each other",
+        "--group and --remote cannot be used together",
         "peer add"
     ),
     add!(
@@ -89,7 +89,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     add!(
         ["gretap", "t0", "--remote", "192.0.2.2", "--bridge", "none0"],
         4,
-        "there is no bridge `none0` on this host",
+        "no such bridge on this host: none0",
         "netpipe bridge add none0"
     ),
     add!(
@@ -110,7 +110,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
             "10"
         ],
         3,
-        "`lan9` has VLAN filtering off, and it is not netpipe's",
+        "`lan9` has VLAN filtering off, and it is not managed by netpipe",
         "vlan_filtering 1"
     ),
     add!(
@@ -138,7 +138,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
             "10.2.0.0/24"
         ],
         2,
-        "--route needs a gre tunnel",
+        "--route requires a gre tunnel",
         ""
     ),
     add!(
@@ -170,49 +170,49 @@ pub const CASES: &[BadInputCase<'_>] = &[
     add!(
         ["vxlan", "nic0", "--remote", "192.0.2.2", "--vni", "1"],
         3,
-        "there is a link `nic0`, a veth, and it is not this tunnel",
+        "link `nic0` already exists as a veth, and is not this tunnel",
         "specify another name"
     ),
     add!(
         ["vxlan", "t0", "--remote", "192.0.2.2", "--vni", "77"],
         3,
-        "VNI 77 on UDP port 4789 is taken by the link `mine`, which is not netpipe's",
+        "VNI 77 on UDP port 4789 is already in use by the link `mine`, which is not netpipe's",
         "ip link del mine"
     ),
     bad(
         &["tunnel", "del", "mine"],
         3,
-        "it is not netpipe's, so it stays",
+        "it is not managed by netpipe, so it was not removed",
         "ip link del mine",
     ),
     bad(
         &["tunnel", "show", "none0"],
         4,
-        "there is no tunnel `none0`",
+        "no such tunnel: none0",
         "netpipe tunnel list",
     ),
     bad(
         &["tunnel", "peer", "add", "none0", "192.0.3.2"],
         4,
-        "there is no tunnel `none0` of netpipe's",
+        "netpipe has no tunnel `none0`",
         "netpipe tunnel list",
     ),
     bad(
         &["tunnel", "peer", "add", "mine", "192.0.3.2"],
         4,
-        "there is no tunnel `mine` of netpipe's",
+        "netpipe has no tunnel `mine`",
         "",
     ),
     bad(
         &["tunnel", "peer", "list", "none0"],
         4,
-        "there is no tunnel `none0`",
+        "no such tunnel: none0",
         "",
     ),
     bad(
         &["tunnel", "peer", "add", "vx9", "fd00:3::2"],
         2,
-        "of another address family",
+        "have a different address family",
         "",
     ),
     bad(

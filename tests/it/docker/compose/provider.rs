@@ -80,7 +80,7 @@ fn what_cannot_be_made_fails_up_with_its_reason() {
     for (options, says) in [
         (
             "bridge: docker0, bridge-address: 10.54.0.1/24",
-            "was there before",
+            "already existed",
         ),
         (
             "bridge: br-prov2, subnet: 10.54.0.0/33",
@@ -93,7 +93,7 @@ fn what_cannot_be_made_fails_up_with_its_reason() {
         ),
         (
             "bridge: br-prov2, bridge-port: nothere",
-            "there is no link `nothere`",
+            "no such link on this host: nothere",
         ),
         ("bridge: '../../x'", "../../x"),
         ("unknown: 1", "has no options"),

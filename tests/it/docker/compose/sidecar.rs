@@ -74,7 +74,11 @@ fn a_failed_hook_logs_its_reason_and_runs_again() {
             project.compose_ok("ps -q netpipe").out.trim().is_empty()
         });
         let log = project.compose_ok("logs netpipe").out;
-        assert_eq!(log.matches("no network `side`").count(), attempt, "{log}");
+        assert_eq!(
+            log.matches("no such network: side").count(),
+            attempt,
+            "{log}"
+        );
     }
     let add = "network add side --subnet 10.51.0.0/24 --bridge br-side2";
     project.netpipe(add).status(0);
@@ -82,14 +86,14 @@ fn a_failed_hook_logs_its_reason_and_runs_again() {
     project.assert_wired(1);
     // A user's command is no hook: it shows its own error, and the sidecar stays to run `pre_stop`.
     let run = project.exec("netpipe", "netpipe network show other");
-    run.stderr_has("no network `other`");
+    run.stderr_has("no such network: other");
     // Once the hooks have run, nor does it stop for `docker exec`, or for a failure that a script tolerates.
     until("the sidecar still waits for hooks", || {
         project.compose_ok("logs netpipe").out.contains("done: ")
     });
     let sidecar = project.compose_ok("ps -q netpipe").out;
     let exec = |line| engine.run_cli(&format!("exec {} {line}", sidecar.trim()));
-    exec("netpipe --json network show other").stderr_has("no network `other`");
+    exec("netpipe --json network show other").stderr_has("no such network: other");
     project
         .exec(
             "netpipe",

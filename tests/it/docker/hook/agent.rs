@@ -46,7 +46,7 @@ impl<'a> Agent<'a> {
             }
             line.clear();
         }
-        panic!("the agent has ended");
+        panic!("the agent has exited");
     }
 }
 
@@ -96,10 +96,10 @@ fn there_is_one_on_a_host() {
     ready
         .try_netpipe("agent status")
         .status(1)
-        .stderr_has("no agent runs");
+        .stderr_has("no agent is running");
     let _agent = Agent::start(&ready);
     ready
         .try_netpipe("agent")
         .status(3)
-        .stderr_has("another agent runs");
+        .stderr_has("another agent is already running");
 }

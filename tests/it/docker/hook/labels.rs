@@ -38,7 +38,7 @@ fn a_wrong_one_fails_the_start_with_its_place_and_leaves_nothing() {
         (
             "label",
             "netpipe.attach=br0 none --dry-run",
-            "not for a container that starts",
+            "cannot be used for a starting container",
         ),
         (
             "label",

@@ -89,7 +89,7 @@ fn the_next_of_its_name_gets_no_link_that_it_does_not_ask_for() {
     ];
     ready.docker(&plain).status(0);
     let repair = ready.try_netpipe("check --repair").status(1);
-    repair.stdout_has("has not asked for it");
+    repair.stdout_has("has not requested this link");
     let inside = ready.docker(&["exec", &name, "ip", "address"]).status(0);
     inside.stdout_lacks("10.7.0.");
     ready.netpipe("gc").stdout_has("released");

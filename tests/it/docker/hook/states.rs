@@ -20,16 +20,19 @@ fn it_ends_at_once_with_a_clear_word() {
     let bundle = bundle.to_str().unwrap();
     let pid = std::process::id();
     for (state, why) in [
-        (String::new(), "this is not the state of a container"),
-        ("{".into(), "this is not the state of a container"),
-        ("[]".into(), "this is not the state of a container"),
+        (String::new(), "invalid container state"),
+        ("{".into(), "invalid container state"),
+        ("[]".into(), "invalid container state"),
         (state("web", pid, bundle), "has no process"),
         (state(&id, 0, bundle), "has no process"),
         (
             state(&id, pid, "/nowhere"),
             "cannot read `/nowhere/config.json`",
         ),
-        (state(&id, pid, bundle), "no engine describes the container"),
+        (
+            state(&id, pid, bundle),
+            "no engine has a configuration for container",
+        ),
     ] {
         let run = host.command("hook").stdin_text(&state).run();
         assert_ne!(run.code(), Some(0), "{why}");

@@ -37,7 +37,7 @@ fn a_container_gets_back_what_it_had_and_nothing_new() {
         .run_container("web", "lan", &["--network", "none"])
         .status(0);
     assert_eq!(ready.address("web"), address);
-    let silence = format!("the shared store at {} does not answer", store.url);
+    let silence = format!("the shared store at {} does not respond", store.url);
     ready
         .run_container("new", "lan", &[])
         .status(125)

@@ -106,16 +106,16 @@ fn status_names_each_fault_of_another_host() {
     heal(&mut world);
 
     world.freeze_agent(2);
-    names(&world, 1, 2, "its agent does not");
+    names(&world, 1, 2, "its agent is not");
     names(&world, 2, 2, "the agent hangs");
     heal(&mut world);
     world.kill_host_processes(2);
-    names(&world, 1, 2, "its agent does not run");
-    names(&world, 2, 2, "no agent runs");
+    names(&world, 1, 2, "its agent is not running");
+    names(&world, 2, 2, "no agent is running");
     heal(&mut world);
     world.block_host_traffic(2, "store");
     names(&world, 1, 2, "cannot reach the store");
-    names(&world, 2, 2, "the store does not answer");
+    names(&world, 2, 2, "the store does not respond");
     heal(&mut world);
     world.power_off(2);
     names(&world, 1, 2, "it may be off");
@@ -126,6 +126,6 @@ fn status_names_each_fault_of_another_host() {
 fn status_names_a_store_that_has_stopped() {
     let mut world = whole(ModelStoreKind::Etcd, 2);
     world.stop_etcd();
-    names(&world, 2, 2, "the store does not answer");
+    names(&world, 2, 2, "the store does not respond");
     heal(&mut world);
 }

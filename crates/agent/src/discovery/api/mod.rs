@@ -118,10 +118,10 @@ impl DiscoveryClientHandler {
             .any(|header| http.headers().contains_key(*header));
         let too_many_message = || {
             format!(
-                "this container has {MAX_CONNECTIONS_PER_CLIENT} connections to discovery already"
+                "this container already has {MAX_CONNECTIONS_PER_CLIENT} connections to discovery"
             )
         };
-        let relayed_message = || "discovery answers no request that a proxy has forwarded".into();
+        let relayed_message = || "discovery refuses requests that a proxy has forwarded".into();
 
         let (content_type, result) = match DiscoveryRequest::parse(http.method(), target) {
             _ if !has_room => (
@@ -259,7 +259,7 @@ impl DiscoveryClientHandler {
                 .try_mark_view_complete(&self.1, Instant::now())
             {
                 Ok(view) => return Ok(read(view)),
-                Err(reason) => format!("netpipe does not know the containers yet: {reason}"),
+                Err(reason) => format!("netpipe has not loaded the container list yet: {reason}"),
             };
 
             let remaining = VIEW_READY_TIMEOUT.checked_sub(started.elapsed());

@@ -87,9 +87,13 @@ fn each_limit_and_each_other_call_has_its_refusal() {
         ),
         (filters(json!({"name": ["()()()()"]})), 400, "3 groups"),
         ("/events?since=yesterday".into(), 400, "not a Unix time"),
-        ("/containers/web/logs".into(), 404, "answers only"),
-        ("/containers/web/archive?path=/".into(), 404, "answers only"),
-        ("/v1.47/secrets".into(), 404, "answers only"),
+        ("/containers/web/logs".into(), 404, "supports only"),
+        (
+            "/containers/web/archive?path=/".into(),
+            404,
+            "supports only",
+        ),
+        ("/v1.47/secrets".into(), 404, "supports only"),
     ] {
         let DiscoveryApiError(actual_status, text) =
             DiscoveryRequest::parse(&Method::GET, &target).unwrap_err();

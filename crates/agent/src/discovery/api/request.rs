@@ -39,7 +39,7 @@ impl DiscoveryRequest {
             return Err(DiscoveryApiError(StatusCode::URI_TOO_LONG, text));
         }
         if ![Method::GET, Method::HEAD].contains(method) {
-            let text = "netpipe's discovery is read-only: it answers only GET and HEAD";
+            let text = "netpipe's discovery is read-only: it supports only GET and HEAD";
             return Err(DiscoveryApiError(StatusCode::FORBIDDEN, text.into()));
         }
 
@@ -76,8 +76,8 @@ impl DiscoveryRequest {
                 [time("since")?, time("until")?],
             ),
             _ => {
-                let text = "netpipe's discovery answers only ping, version, info, events, and the list and \
-                    inspection of containers and networks";
+                let text = "netpipe's discovery supports only ping, version, info, events, and listing \
+                     and inspecting containers and networks";
                 return Err(DiscoveryApiError(StatusCode::NOT_FOUND, text.into()));
             }
         })

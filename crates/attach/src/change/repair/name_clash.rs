@@ -62,7 +62,7 @@ pub fn rename_if_ifname_taken(
     registry.rename_attachment(record, &renamed)?;
     converge(ctx, ConvergeScope::Renamed(record, &renamed))?;
     ctx.warn(format!(
-        "`{}` of `{}` is another interface by now: the attachment has `{}`",
+        "`{}` of `{}` is now a different interface: the attachment has `{}`",
         record.owner.ifname, record.owner.target, renamed.owner.ifname
     ));
     Ok(Some(renamed))

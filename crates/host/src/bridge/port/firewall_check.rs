@@ -62,8 +62,8 @@ pub(super) fn require_same_verdicts_on_bridge_and_nic(
         blocker.detail
     ))
     .with_hint(format!(
-        "give `{bridge}` the same firewall rules as `{nic}`, or the same zone of firewalld; or go \
-         on regardless: netpipe bridge port add {bridge} {nic} --take-address --no-firewall"
+        "give `{bridge}` the same firewall rules as `{nic}`, or the same firewalld zone; or \
+         continue anyway: netpipe bridge port add {bridge} {nic} --take-address --no-firewall"
     )))
 }
 

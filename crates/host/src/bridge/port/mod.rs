@@ -88,7 +88,7 @@ pub fn resolve_bridge_and_nic_names(
 pub fn add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let NicPortAddRequest { bridge, nic, .. } = request;
     lock_and_add(ctx, request)
-        .map_err(|error| error.with_prefix(&format!("cannot make `{nic}` a port of `{bridge}`")))
+        .map_err(|error| error.with_prefix(&format!("cannot add `{nic}` to `{bridge}`")))
 }
 
 fn lock_and_add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
@@ -232,9 +232,9 @@ fn check_existing_port_matches_request(
             Some(_) => "with its addresses",
             None => "without its addresses",
         };
-        let message = format!("it is one already, {mode}");
+        let message = format!("it is already a port, {mode}");
         return Err(Error::conflict(message).with_hint(format!(
-            "take it out first: netpipe bridge port del {bridge} {nic}"
+            "remove it from the bridge first: netpipe bridge port del {bridge} {nic}"
         )));
     }
 
@@ -242,7 +242,7 @@ fn check_existing_port_matches_request(
         Ok(())
     } else {
         Err(
-            Error::conflict("it is one already, but it differs from the record")
+            Error::conflict("it is already a port, but differs from the record")
                 .with_hint("see `netpipe check`; `netpipe check --repair` restores it"),
         )
     }
@@ -325,8 +325,8 @@ fn probe_gateways_before_move(
         let gateway = query.neighbour;
         if !answers.responders.contains(&gateway) {
             ctx.warn(format!(
-                "gateway `{gateway}` does not answer before the move, so netpipe does not wait for \
-                 it afterwards"
+                "gateway `{gateway}` does not respond before the move, so netpipe does not wait \
+                 for it afterwards"
             ));
         }
     }
@@ -337,7 +337,7 @@ fn probe_gateways_before_move(
 pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<String>> {
     let bridge = &request.bridge;
     let nic = &request.nic;
-    let error_prefix = format!("cannot make `{nic}` a port of `{bridge}`");
+    let error_prefix = format!("cannot add `{nic}` to `{bridge}`");
     plan_to_shell_commands(&error_prefix, || {
         let snapshot =
             preconditions::read_bridge_and_nic(ctx, &mut ctx.open_host_netlink()?, bridge, nic)?;
@@ -389,7 +389,7 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
 /// Returns "not found", a conflict if the link is netpipe's own or another device's port, or the
 /// error of a failed step. After a failed step, repeating the command continues the removal.
 pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
-    with_error_context(&format!("cannot take `{nic}` out of `{bridge}`"), || {
+    with_error_context(&format!("cannot remove `{nic}` from `{bridge}`"), || {
         let _lock = ctx.lock_bridge_port_and_routes(bridge, nic)?;
         let mut netlink = ctx.open_host_netlink()?;
 
@@ -429,7 +429,7 @@ fn remove_from_bridge_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Re
 }
 
 pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Vec<String>> {
-    let error_prefix = format!("cannot take `{nic}` out of `{bridge}`");
+    let error_prefix = format!("cannot remove `{nic}` from `{bridge}`");
     plan_to_shell_commands(&error_prefix, || {
         let mut netlink = ctx.open_host_netlink()?;
         match find_record(ctx, bridge, nic)? {
@@ -499,8 +499,7 @@ fn plan_unrecorded_port_removal(
 ) -> Result<Vec<Step>> {
     let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
     let not_found_error = |kind: &str, name: &IfName| {
-        Error::not_found(format!("there is no {kind} `{name}` on this host"))
-            .with_hint("see `ip link`")
+        Error::not_found(format!("no such {kind} on this host: {name}")).with_hint("see `ip link`")
     };
 
     let bridge_link = snapshot

@@ -106,12 +106,14 @@ pub(super) fn build_manager_reconfig_advice(
     let has_expiring_address =
         addresses.any(|address| address.ip.is_ipv4() && address.lifetime.is_some());
     let Some(manager) = management.manager() else {
-        return (has_expiring_address && !snapshot.is_bridge_managed).then(|| NetworkManagerAdvice {
-            problem: format!(
-                "the address of `{nic}` is leased, and ends unless the host's DHCP client runs on \
-                 `{bridge}` from now on"
-            ),
-            commands: Vec::new(),
+        return (has_expiring_address && !snapshot.is_bridge_managed).then(|| {
+            NetworkManagerAdvice {
+                problem: format!(
+                    "the address of `{nic}` is leased, and expires unless the host's DHCP client \
+                 runs on `{bridge}` from now on"
+                ),
+                commands: Vec::new(),
+            }
         });
     };
 

@@ -77,9 +77,9 @@ pub fn build_port_record(
         let master = link::get_by_index(&mut ctx.open_host_netlink()?, master);
         let name = master.ok().flatten().map_or("?".into(), |link| link.name);
         return Err(
-            Error::conflict(format!("`{}` is a port of `{name}` already", nic.name)).with_hint(
+            Error::conflict(format!("`{}` is already a port of `{name}`", nic.name)).with_hint(
                 format!(
-                    "take it out first: {}",
+                    "remove it from the bridge first: {}",
                     format_port_removal_command(ctx, &nic.name)
                 ),
             ),
@@ -123,7 +123,8 @@ fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Re
             && lifecycle::is_record_active_in_this_boot(ctx, &other)?
         {
             let message = format!("`{nic}` is recorded as a port of `{bridge}`");
-            let hint = format!("take it out first: netpipe bridge port del {bridge} {nic}");
+            let hint =
+                format!("remove it from the bridge first: netpipe bridge port del {bridge} {nic}");
             return Err(Error::conflict(message).with_hint(hint));
         }
     }
@@ -155,7 +156,7 @@ fn require_bridge<'a>(
 ) -> Result<&'a Link> {
     let name = &request.bridge;
     let bridge = snapshot.bridge.as_ref().ok_or_else(|| {
-        Error::not_found(format!("there is no bridge `{name}`"))
+        Error::not_found(format!("no such bridge: {name}"))
             .with_hint(format!("create it first: netpipe bridge add {name}"))
     })?;
 
@@ -174,8 +175,7 @@ fn require_usable_nic<'a>(
 ) -> Result<&'a Link> {
     let name = &request.nic;
     let nic = snapshot.nic.as_ref().ok_or_else(|| {
-        Error::not_found(format!("there is no link `{name}` on this host"))
-            .with_hint("see `ip link`")
+        Error::not_found(format!("no such link on this host: {name}")).with_hint("see `ip link`")
     })?;
 
     let conflict_error = |reason: &str| Error::conflict(format!("`{name}` {reason}"));
@@ -296,7 +296,7 @@ pub fn reject_if_direct_route_pinned_to_link(ctx: &Context, dev: &IfName) -> Res
     match routes.iter().find(is_pinned_to_link) {
         None => Ok(()),
         Some(DirectRouteRecord { subnet, .. }) => Err(Error::conflict(format!(
-            "the direct route to {subnet} has to leave by `{dev}`"
+            "the direct route to {subnet} must use `{dev}`"
         ))
         .with_hint(format!(
             "remove it first, and add it again afterwards: netpipe direct-route del {subnet}"
@@ -313,7 +313,7 @@ fn check_can_move_addresses(
     let name = &request.bridge;
     if !linux_bridge::is_created_by_netpipe(bridge) {
         return Err(Error::conflict(format!(
-            "bridge `{name}` is not netpipe's, and its MAC would have to change"
+            "bridge `{name}` is not managed by netpipe, and its MAC would have to change"
         ))
         .with_hint(format!(
             "use a bridge that `netpipe bridge add` created; or move the addresses yourself, and \
@@ -338,7 +338,7 @@ fn check_can_move_addresses(
     match other_moved_nic {
         None => Ok(()),
         Some(other) => Err(Error::conflict(format!(
-            "bridge `{name}` has the addresses of `{}` already",
+            "bridge `{name}` already has the addresses of `{}`",
             other.nic
         ))
         .with_hint(format!(

@@ -10,14 +10,18 @@ use netpipe_sys::cgroup_stats::BlockDeviceIo;
 /// The space metrics of the host's file systems. The size of a container's own files is not
 /// reported, because that would need a walk over all of them.
 const FS_SPACE_METRICS: [IntegerMetricDef<FilesystemStats>; 4] = [
-    ("limit_bytes", "Bytes of the file system.", |fs| {
+    ("limit_bytes", "Size of the file system in bytes.", |fs| {
         fs.total_bytes
     }),
     ("usage_bytes", "Bytes in use.", |fs| {
         fs.total_bytes - fs.free_bytes
     }),
-    ("inodes_total", "Inodes of the file system.", |fs| fs.inodes),
-    ("inodes_free", "Inodes that are free.", |fs| fs.free_inodes),
+    (
+        "inodes_total",
+        "Number of inodes of the file system.",
+        |fs| fs.inodes,
+    ),
+    ("inodes_free", "Number of free inodes.", |fs| fs.free_inodes),
 ];
 
 /// A metric's name suffix, its help text, its value for a whole disk, and its value for a cgroup.

@@ -236,7 +236,7 @@ fn reject_duplicate_ports(
                 let protocol = mapping.protocol;
                 let path = &other.item.path;
                 return Err(Error::usage(format!(
-                    "port {port}/{protocol} is published by {path} already"
+                    "port {port}/{protocol} is already published by {path}"
                 ))
                 .with_hint("publish another port of the host"));
             }

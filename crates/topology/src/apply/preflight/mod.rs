@@ -110,7 +110,7 @@ fn no_managed_or_changed_network_involved(ctx: &Context, topology: &Topology) ->
 fn require_name_for_prune(topology: &Topology, options: &ApplyOptions) -> Result<()> {
     if options.prune == PruneMode::Own && topology.name.is_none() {
         return Err(
-            Error::usage("--prune needs the topology's name, and the file has none")
+            Error::usage("--prune requires the topology's name, and the file has none")
                 .with_hint(
                     "add one, such as `name: shop`, before you apply the file for the first time",
                 )
