@@ -49,7 +49,8 @@ pub struct DeniedTrafficCommand {
 }
 
 const MASQUERADED_CLIENT_WARNING: &str = "the host has masqueraded a client of a published port, so no list can name it; let a \
-    container connect by name, and for other clients exempt the interfaces `npr*` from the MASQUERADE rule of your VPN or firewall";
+     container connect by name, and for other clients exempt the interfaces `npr*` from the \
+     MASQUERADE rule of your VPN or firewall";
 
 impl RunCommand for DeniedTrafficCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Report;
@@ -109,12 +110,14 @@ fn format_nothing_denied(deny_logs: &CollectedDenyLogs, target: Option<&Target>)
         format!("nothing{target_text} was denied on the hosts that have answered")
     } else if deny_logs.has_access_lists(target) {
         format!(
-            "nothing{target_text} was denied in the last {hours} hours that the lists do not allow now"
+            "nothing{target_text} was denied in the last {hours} hours that the lists do not \
+             allow now"
         )
     } else {
         format!(
-            "nothing{target_text} was denied, because there is no access list; to record connections \
-             without blocking them, run: netpipe network add NETWORK --in watch --out watch"
+            "nothing{target_text} was denied, because there is no access list; to record \
+             connections without blocking them, run: netpipe network add NETWORK --in watch \
+             --out watch"
         )
     }
 }
@@ -157,7 +160,11 @@ fn print_table(rows: &[DeniedTrafficRow], show_hosts: bool, out: &ConsolePrinter
 /// each tenant's containers outside Compose.
 fn suggestions_to_compose_yaml(suggestions: &[AccessListSuggestion]) -> Vec<String> {
     if suggestions.is_empty() {
-        return vec!["# nothing to suggest: these containers' lists have no `watch`, and have denied nothing".into()];
+        return vec![
+            "# nothing to suggest: these containers' lists have no `watch`, and have denied \
+             nothing"
+                .into(),
+        ];
     }
 
     let mut lines = Vec::new();

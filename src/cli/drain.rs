@@ -94,7 +94,8 @@ impl DrainArgs {
         }
 
         let still_drained_hint = format!(
-            "the host stays drained; repeat the command to wait again, or end the drain: {undo_command}"
+            "the host stays drained; repeat the command to wait again, or end the drain: \
+             {undo_command}"
         );
         let mut remaining = wait_options
             .wait_until_drained(ctx, host, &impact.awaited)

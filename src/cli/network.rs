@@ -290,8 +290,9 @@ impl NetworkAddArgs {
             || name.starts_with("br") || std::path::Path::new("/sys/class/net").join(name).exists();
         if is_new && has_no_link && !is_named_after_link() {
             out.print_warning(&format!(
-                "a network with only --subnet just manages addresses, and Docker cannot use it; for `docker run \
-                 --network`, run: netpipe network add {name} --tenant {name} --subnet {subnets} --exact"
+                "a network with only --subnet just manages addresses, and Docker cannot use it; \
+                 for `docker run --network`, run: netpipe network add {name} --tenant {name} \
+                 --subnet {subnets} --exact"
             ));
         }
         Ok(is_new)

@@ -135,7 +135,10 @@ impl SetupCommand {
                 .tracked_netns_cookies()
                 .is_empty()
         {
-            out.print_warning("running containers get their engines' DNS back, which asks public servers for netpipe's names");
+            out.print_warning(
+                "running containers get their engines' DNS back, which asks public servers for \
+                 netpipe's names",
+            );
         }
 
         let units = if self.dry_run {

@@ -264,7 +264,8 @@ pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord)
     if inherited_settings::is_on_old_bridge_or_vlan(ctx, member, &network)? {
         let AttachmentId { target, ifname, .. } = &member.owner;
         return Err(Error::failed(format!("network `{name}` has left `{}`", member.link)).with_hint(format!(
-            "apply the topology again, or run: netpipe attach {target} net:{name} -i {ifname} --exact"
+            "apply the topology again, or run: netpipe attach {target} net:{name} -i {ifname} \
+             --exact"
         )));
     }
     apply_network_settings_to_member(ctx, member, &network, &[])
@@ -325,19 +326,23 @@ fn try_warn_of_outdated_members(
     for (names, message) in [
         (
             outdated_hosts,
-            "follow through their host's agent, or at `netpipe check --repair` (releases up to 0.5.0 do not), on",
+            "follow through their host's agent, or at `netpipe check --repair` (releases up to \
+             0.5.0 do not), on",
         ),
         (
             other_prefix,
-            "keep the prefix length that they specify, until `netpipe attach --exact` or their file changes it:",
+            "keep the prefix length that they specify, until `netpipe attach --exact` or their \
+             file changes it:",
         ),
         (
             missing_family,
-            "get no address in the new subnet, because their options exclude it, an earlier release attached them, or their engine must restart them:",
+            "get no address in the new subnet, because their options exclude it, an earlier \
+             release attached them, or their engine must restart them:",
         ),
         (
             new_resolver,
-            "have a new DNS server, so restart programs that read resolv.conf only once, such as nginx, in",
+            "have a new DNS server, so restart programs that read resolv.conf only once, such \
+             as nginx, in",
         ),
     ] {
         if !names.is_empty() {

@@ -466,7 +466,8 @@ impl HostPortAllocator {
         let first = AUTO_PORT_RANGE.start();
         let last = AUTO_PORT_RANGE.end();
         Err(Error::conflict(format!(
-            "the host has no port left for port {}: netpipe chooses at most the ports {first} to {last}",
+            "the host has no port left for port {}: netpipe chooses at most the ports {first} \
+             to {last}",
             requested.container_port
         ))
         .with_hint("specify the host's ports, as in -p 8000-8009:8000-8009"))

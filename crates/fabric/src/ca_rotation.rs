@@ -189,7 +189,8 @@ impl FabricAdminClient {
             ))
         })?;
 
-        let retry_hint = "the managers replace the CA as soon as they can; `netpipe fabric status` has a fault until then";
+        let retry_hint = "the managers replace the CA as soon as they can; `netpipe fabric status` has a \
+             fault until then";
         require_rotation_support(&hosts).map_err(|error| error.with_hint(retry_hint))?;
 
         let retry_timer = ctx.interrupt.retry_timer(
@@ -220,7 +221,10 @@ impl FabricAdminClient {
         let finished = outcome.filter(|rotated| !rotated.outdated_hosts.contains(&ctx.host));
         finished.ok_or_else(|| {
             Error::failed("the CA is not replaced yet")
-                .with_hint("see `netpipe fabric status`: start the managers' agents, or remove the managers that no longer exist")
+                .with_hint(
+                    "see `netpipe fabric status`: start the managers' agents, or remove the \
+                     managers that no longer exist",
+                )
                 .with_hint(retry_hint)
         })
     }

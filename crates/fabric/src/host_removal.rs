@@ -304,8 +304,8 @@ pub fn change_etcd_credentials_hint(etcd: &SharedStoreConfig) -> String {
     }
 
     format!(
-        "the removed host still has the credentials for the etcd at {members}: {}; then give the new credentials \
-         to each host with `netpipe setup --kv`",
+        "the removed host still has the credentials for the etcd at {members}: {}; then give \
+         the new credentials to each host with `netpipe setup --kv`",
         changes.join(", and ")
     )
 }

@@ -82,7 +82,8 @@ impl FabricInitOptions {
             Ok(())
         } else {
             Err(Error::conflict("this host is in a fabric with another transport or other ports")
-                .with_hint("see `netpipe fabric status`; to start again, run `netpipe fabric leave` on each host"))
+                .with_hint("see `netpipe fabric status`; to start again, run `netpipe fabric leave` on \
+                     each host"))
         }
     }
 }

@@ -111,9 +111,14 @@ pub fn leave(
 fn add_force_hint(error: Error, is_voter: bool) -> Error {
     match error.kind() {
         ErrorKind::Unreachable if is_voter => error
-            .with_hint("if the other managers are permanently lost, first run: netpipe fabric init \
-                --recover")
-            .with_hint("to leave without contacting the fabric, and set this copy of its store aside: netpipe fabric leave --force"),
+            .with_hint(
+                "if the other managers are permanently lost, first run: netpipe fabric init \
+                --recover",
+            )
+            .with_hint(
+                "to leave without contacting the fabric, and set this copy of its store aside: \
+                 netpipe fabric leave --force",
+            ),
         ErrorKind::Unreachable => {
             error.with_hint("to leave without contacting the fabric: netpipe fabric leave --force")
         }
@@ -382,8 +387,12 @@ fn hand_over_manager_role(
         }
 
         if !retry_timer.sleep_before_retry()? {
-            return Err(Error::unreachable("no other host takes this manager's place")
-                .with_hint("see `netpipe fabric status`: start the other managers' agents and open their ports, or remove lost hosts with `netpipe host del`"));
+            return Err(
+                Error::unreachable("no other host takes this manager's place").with_hint(
+                    "see `netpipe fabric status`: start the other managers' agents and open \
+                     their ports, or remove lost hosts with `netpipe host del`",
+                ),
+            );
         }
     }
 }

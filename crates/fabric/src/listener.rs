@@ -79,9 +79,14 @@ impl ConnectionLimiter {
 pub fn bind_control_port(local: IpAddr, port: u16) -> Result<TcpListener> {
     let listener = TcpListener::bind(SocketAddr::new(default_route_prefix(local).ip(), port));
     let listener = listener.inspect(|tcp| _ = setsockopt(tcp, sockopt::TcpMaxSeg, &TCP_MSS_BYTES));
-    listener.or_fail_with(|| format!("cannot listen on TCP port {port}")).map_err(|error| {
-        error.with_hint("stop the program that uses it (`ss -ltnp`), or pass another --control-port to `fabric init`")
-    })
+    listener
+        .or_fail_with(|| format!("cannot listen on TCP port {port}"))
+        .map_err(|error| {
+            error.with_hint(
+                "stop the program that uses it (`ss -ltnp`), or pass another --control-port to \
+             `fabric init`",
+            )
+        })
 }
 
 /// Accepts connections within the limits, one thread each, until the process exits.

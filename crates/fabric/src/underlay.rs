@@ -440,7 +440,8 @@ impl VtepPublisher {
             && membership.local != membership.chosen.0
         {
             return Err(Error::conflict(format!(
-                "the machine at {} has this host's key: if this one is its clone, run `netpipe fabric leave --force` here",
+                "the machine at {} has this host's key: if this one is its clone, run `netpipe \
+                 fabric leave --force` here",
                 stored.address
             )));
         }

@@ -89,8 +89,9 @@ pub fn warn_nat_networks_unreachable_by_route(ctx: &Context) {
         for (name, record) in records {
             if record.is_ok_and(|network| network.spec.nat && !network.is_for_cni()) {
                 ctx.warn_once(format!(
-                    "network `{name}` has NAT, so other hosts, such as that of {route}, reach only its published \
-                     ports; to route to its containers, use a bridge without --nat, or a fabric"
+                    "network `{name}` has NAT, so other hosts, such as that of {route}, reach \
+                     only its published ports; to route to its containers, use a bridge without \
+                     --nat, or a fabric"
                 ));
             }
         }

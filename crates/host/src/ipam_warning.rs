@@ -22,8 +22,8 @@ pub fn warn_if_tunnel_peers_may_reuse_ip(ctx: &Context, segment: &Segment, netwo
             && record.port_vlans().is_none_or(carries_segment_vlan)
     }) {
         ctx.warn_once(format!(
-            "the hosts behind tunnel `{}` may choose the same address on {segment}: use a shared store, or give \
-             each host its own range of addresses",
+            "the hosts behind tunnel `{}` may choose the same address on {segment}: use a \
+             shared store, or give each host its own range of addresses",
             tunnel.name
         ));
     }

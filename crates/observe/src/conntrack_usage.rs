@@ -43,7 +43,8 @@ pub(super) fn raise_tenant_limit_hint(tenant: &str) -> String {
 
 pub(super) fn table_full_message(ConntrackUsage { entries, size }: ConntrackUsage) -> String {
     format!(
-        "the conntrack table is full, with {entries} of {size} tracked connections, so new ones are dropped"
+        "the conntrack table is full, with {entries} of {size} tracked connections, so new ones \
+         are dropped"
     )
 }
 

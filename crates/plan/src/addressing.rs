@@ -376,7 +376,8 @@ fn default_routes_to_replace(
                     route: other_route.clone(),
                 }),
                 _ => Err(Error::conflict(format!(
-                    "the default route `{other_route}` has several next hops or a next-hop object, and could not be restored"
+                    "the default route `{other_route}` has several next hops or a next-hop \
+                     object, and could not be restored"
                 ))
                 .with_hint("pass --metric to add a default route beside it")),
             }

@@ -59,7 +59,10 @@ impl ReconciledObject for SnoopingAndConntrackObject {
         if (self.repairs || tracking.table.is_some())
             && vlan_notrack::is_nft_table_outdated(&tracking)
         {
-            lines.push(format!("the table `{NOTRACK_TABLE}`, which exempts VLANs from connection tracking, is missing or outdated"));
+            lines.push(format!(
+                "the table `{NOTRACK_TABLE}`, which exempts VLANs from connection tracking, is \
+                 missing or outdated"
+            ));
         }
         Ok(ObjectDiff::from_lines(lines))
     }

@@ -240,14 +240,17 @@ impl ReconciledObject for DisputedAddress {
             }
         }
 
-        let evictions = find_local_losers_of_ip_conflict(ctx, self)?.into_iter().map(|(owner, reason)| {
-            let ip = self.ip;
-let ifname = &owner.ifname;
-let target = &owner.target;
-            format!(
-                "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because {reason}"
-            )
-        });
+        let evictions = find_local_losers_of_ip_conflict(ctx, self)?
+            .into_iter()
+            .map(|(owner, reason)| {
+                let ip = self.ip;
+                let ifname = &owner.ifname;
+                let target = &owner.target;
+                format!(
+                    "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because \
+                 {reason}"
+                )
+            });
         let evictions: Vec<_> = evictions.collect();
         if !evictions.is_empty() {
             return Ok(ObjectDiff::from_lines(evictions));

@@ -224,8 +224,8 @@ impl FabricHosts {
                 .map(|host| format!("`{}`", escape_and_truncate(host))),
         );
         Err(Error::conflict(format!(
-            "network `{network}` can have neither default access lists nor an exit: an earlier release \
-             of netpipe runs on {hosts}"
+            "network `{network}` can have neither default access lists nor an exit: an earlier \
+             release of netpipe runs on {hosts}"
         ))
         .with_hint(format!(
             "upgrade netpipe on {hosts}, or omit them; containers may still have their own lists"
@@ -245,7 +245,8 @@ impl FabricHosts {
                 .map(|host| format!("`{}`", escape_and_truncate(host))),
         );
         Err(Error::conflict(format!(
-            "service `{service}` cannot work on all hosts: an earlier release of netpipe runs on {hosts}"
+            "service `{service}` cannot work on all hosts: an earlier release of netpipe runs \
+             on {hosts}"
         ))
         .with_hint(format!("upgrade netpipe on {hosts}")))
     }

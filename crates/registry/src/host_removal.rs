@@ -60,8 +60,12 @@ impl Registry<'_> {
     /// Lists the records of another host, whether or not its agent is running.
     pub fn records_of_other_host(&self, host: &str) -> Result<HostRecordsToRemove> {
         if host == self.host {
-            return Err(Error::usage(format!("`{}` is this host", escape_and_truncate(host)))
-                .with_hint("run this on another host once this one is off; `netpipe detach` frees one link"));
+            return Err(
+                Error::usage(format!("`{}` is this host", escape_and_truncate(host))).with_hint(
+                    "run this on another host once this one is off; `netpipe detach` frees one \
+                     link",
+                ),
+            );
         }
 
         let mut to_remove = HostRecordsToRemove {

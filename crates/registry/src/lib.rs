@@ -128,10 +128,16 @@ impl From<AddressConflict> for Error {
         let belongs_to = format!("belongs to {}", existing.describe_owner());
 
         let (ownership, hint) = match (&existing.host_link, &existing.owner, note) {
-            (Some(link), ..) => (belongs_to, free_hint(&link.host, link.delete_command_hint())),
+            (Some(link), ..) => (
+                belongs_to,
+                free_hint(&link.host, link.delete_command_hint()),
+            ),
             (.., ReservationNote::Docker(owner_host, DockerContainerReservation { name, .. })) => (
                 format!("belongs to the Docker container `{name}` on that network"),
-                free_hint(owner_host, "remove the container, then run `netpipe gc`".to_owned()),
+                free_hint(
+                    owner_host,
+                    "remove the container, then run `netpipe gc`".to_owned(),
+                ),
             ),
             (_, Some(owner), _) => {
                 let command = format!("netpipe detach {} {}", owner.target, owner.ifname);
@@ -143,7 +149,9 @@ impl From<AddressConflict> for Error {
             ),
             (_, None, ReservationNote::Service(_)) => (
                 belongs_to,
-                "specify another address; `netpipe gc` frees this one once the service has no backends".to_owned(),
+                "specify another address; `netpipe gc` frees this one once the service has no \
+                 backends"
+                    .to_owned(),
             ),
             (_, None, ReservationNote::Other) if existing.is_engine_reservation() => (
                 belongs_to,

@@ -492,7 +492,8 @@ impl AttachRequest {
         }
 
         Err(Error::usage(format!(
-            "the table of route `{destination}` needs an address of the same family on the interface"
+            "the table of route `{destination}` needs an address of the same family on the \
+             interface"
         ))
         .with_hint("specify an ADDRESS of its family, or omit `table=`"))
     }

@@ -161,7 +161,8 @@ impl DeclaredNetworkResources {
     fn check_addresses(&self) -> Result<()> {
         if self.addresses.len() > MAX_RESERVED_ADDRESSES {
             return Err(Error::usage(format!(
-                "{} addresses are more than the {MAX_RESERVED_ADDRESSES} that a service can reserve",
+                "{} addresses are more than the {MAX_RESERVED_ADDRESSES} that a service can \
+                 reserve",
                 self.addresses.len()
             ))
             .with_hint("exclude a range instead"));

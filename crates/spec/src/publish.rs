@@ -147,7 +147,8 @@ impl PortMapping {
             .sum();
         if count > MAX_PUBLISHED_PORTS {
             return Err(Error::usage(format!(
-                "{count} ports are more than the {MAX_PUBLISHED_PORTS} that one interface can publish"
+                "{count} ports are more than the {MAX_PUBLISHED_PORTS} that one interface can \
+                 publish"
             )));
         }
 
@@ -214,7 +215,8 @@ impl FromStr for PortMapping {
 
     fn from_str(text: &str) -> Result<Self> {
         let invalid = |reason: &str| {
-            let hint = "write [ADDRESS:]HOST-PORT:PORT[/udp], such as 8080:80, 127.0.0.1:5353:53/udp or fabric:443:8000";
+            let hint = "write [ADDRESS:]HOST-PORT:PORT[/udp], such as 8080:80, 127.0.0.1:5353:53/udp \
+                 or fabric:443:8000";
             invalid_value_error(text, format_args!("a published port: {reason}"), hint)
         };
 

@@ -62,7 +62,8 @@ impl FromStr for ServiceName {
             Err(invalid_value_error(
                 text,
                 "a service name",
-                "use 1 to 63 letters, digits, '_' or '-', starting with a letter or digit, and not only digits",
+                "use 1 to 63 letters, digits, '_' or '-', starting with a letter or digit, and \
+                 not only digits",
             ))
         }
     }
@@ -108,8 +109,14 @@ impl FromStr for AnnouncedPort {
         });
 
         parsed.ok_or_else(|| {
-            Error::usage(format!("`{}` is not a valid service and port", escape_and_truncate(text)))
-                .with_hint("write NAME for a service address, or NAME:PORT to announce a port, such as shop:8080")
+            Error::usage(format!(
+                "`{}` is not a valid service and port",
+                escape_and_truncate(text)
+            ))
+            .with_hint(
+                "write NAME for a service address, or NAME:PORT to announce a port, such as \
+                     shop:8080",
+            )
         })
     }
 }

@@ -198,7 +198,8 @@ impl FromStr for Target {
             Some((kind, _)) => Err(invalid_value_error(
                 kind,
                 "a kind of target",
-                "the kinds are `docker:`, `pid:`, `netns:`, `cgroup:` and a path that starts with /",
+                "the kinds are `docker:`, `pid:`, `netns:`, `cgroup:` and a path that starts \
+                 with /",
             )),
         }
     }

@@ -109,7 +109,8 @@ pub const STORE_FULL_HINT: &str = "`netpipe status` prints the commands that fre
 /// repeated compaction fails and must not stop the rest.
 pub fn format_free_space_commands(revision: i64) -> String {
     format!(
-        "netpipe kv compact {revision} --physical --command-timeout 10m; netpipe kv defrag --cluster; netpipe kv alarm disarm"
+        "netpipe kv compact {revision} --physical --command-timeout 10m; netpipe kv defrag \
+         --cluster; netpipe kv alarm disarm"
     )
 }
 

@@ -120,7 +120,8 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
     define_value_flag("name", "NAME", "default", "The name of this member [default: the host's name]"),
     define_value_flag("data-dir", "DIR", "", "The data directory, with log and state [default: STATE_DIR/cluster]"),
     define_value_flag("wal-dir", "DIR", "",
-        "The directory of the write-ahead log, such as one on a separate disk [default: in --data-dir]"),
+        "The directory of the write-ahead log, such as one on a separate disk [default: in \
+         --data-dir]"),
     define_value_flag("listen-client-urls", "URLS", "http://localhost:2379",
         "The URLs on which clients connect, separated by commas [default: http://localhost:2379]").with_alias("listen-client"),
     define_value_flag("advertise-client-urls", "URLS", "http://localhost:2379",
@@ -132,19 +133,26 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
     define_value_flag("initial-cluster", "NAME=URL,…", "default=http://localhost:2380",
         "The first members of the cluster, each with its peer URL [default: only this one]"),
     define_value_flag("discovery", "URL", "",
-        "Find the first members at another store, in place of --initial-cluster: `netpipe kv discovery new` prints the URL"),
+        "Find the first members at another store, in place of --initial-cluster: `netpipe kv \
+         discovery new` prints the URL"),
     define_value_flag("discovery-srv", "DOMAIN", "",
-        "Find the first members in the DNS: SRV records of _etcd-server._tcp, or _etcd-server-ssl._tcp with TLS"),
+        "Find the first members in the DNS: SRV records of _etcd-server._tcp, or \
+         _etcd-server-ssl._tcp with TLS"),
     define_value_flag("initial-cluster-token", "TOKEN", "etcd-cluster",
-        "A token from which the cluster and member IDs are derived; must differ between clusters [default: etcd-cluster]"),
+        "A token from which the cluster and member IDs are derived; must differ between \
+         clusters [default: etcd-cluster]"),
     define_value_flag("initial-cluster-state", "STATE", "new",
-        "new: start a new cluster; existing: join --initial-cluster after `member add` there [default: new]"),
+        "new: start a new cluster; existing: join --initial-cluster after `member add` there \
+         [default: new]"),
     define_bool_flag("insecure", "false",
-        "Accept connections from other hosts without TLS; anyone who reaches the port can read and write everything"),
+        "Accept connections from other hosts without TLS; anyone who reaches the port can read \
+         and write everything"),
     define_bool_flag("force-new-cluster", "false",
-        "Start a new cluster of this member alone with its existing data, after the majority is permanently lost"),
+        "Start a new cluster of this member alone with its existing data, after the majority is \
+         permanently lost"),
     define_value_flag("config-file", "FILE", "",
-        "Read all options from an etcd YAML file, and ignore the other options and the environment"),
+        "Read all options from an etcd YAML file, and ignore the other options and the \
+         environment"),
     define_value_flag("cert-file", "FILE", "", "The server certificate for clients"),
     define_value_flag("key-file", "FILE", "", "The private key of --cert-file"),
     define_value_flag("trusted-ca-file", "FILE", "", "The CA certificates that sign client certificates"),
@@ -165,23 +173,29 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
     define_value_flag("max-request-bytes", "BYTES", "1572864", "The maximum size of a request [default: 1572864]"),
     define_value_flag("auto-compaction-mode", "MODE", "periodic", "The unit of --auto-compaction-retention: periodic or revision [default: periodic]"),
     define_value_flag("auto-compaction-retention", "LENGTH", "0",
-        "The history to keep: a duration (in hours without a unit) or a number of revisions; 0: all [default: 0]"),
+        "The history to keep: a duration (in hours without a unit) or a number of revisions; 0: \
+         all [default: 0]"),
     define_value_flag("corrupt-check-time", "DURATION", "0s",
-        "The time between the leader's checks that all members have the same data; 0s: no checks [default: 0s]"),
+        "The time between the leader's checks that all members have the same data; 0s: no \
+         checks [default: 0s]"),
     define_bool_flag("initial-corrupt-check", "false",
         "Refuse to start if the data differ from the other members' [default: false]"),
     define_value_flag("auth-token", "TYPE", "simple",
-        "The type of authentication tokens: simple, or jwt,sign-method=RS256,priv-key=FILE,… as for etcd [default: simple]"),
+        "The type of authentication tokens: simple, or jwt,sign-method=RS256,priv-key=FILE,… as \
+         for etcd [default: simple]"),
     define_value_flag("auth-token-ttl", "SECONDS", "300", "The time after which an unused token expires [default: 300]"),
     define_value_flag("bcrypt-cost", "COST", "10", "The bcrypt cost of password hashes, 4 to 31 [default: 10]"),
     define_bool_flag("strict-reconfig-check", "true",
         "Refuse membership changes that would lose the majority [default: true]"),
     define_bool_flag("pre-vote", "true",
-        "Ask the other members before an election, so that a reconnected member does not depose the leader [default: true]"),
+        "Ask the other members before an election, so that a reconnected member does not depose \
+         the leader [default: true]"),
     define_value_flag("max-segment-size", "BYTES", "0",
-        "The maximum TCP segment size, for paths that silently drop large packets [default: 0, as the path allows]"),
+        "The maximum TCP segment size, for paths that silently drop large packets [default: 0, \
+         as the path allows]"),
     define_bool_flag("known-users-only", "false",
-        "With authentication on, close the connections and watches of a client whose certificate names no user [default: false]"),
+        "With authentication on, close the connections and watches of a client whose \
+         certificate names no user [default: false]"),
     define_value_flag("max-learners", "COUNT", "1", "The maximum number of learners [default: 1]"),
     define_value_flag("listen-metrics-urls", "URLS", "",
         "Additional URLs for /metrics and /health").with_alias("listen-metrics"),

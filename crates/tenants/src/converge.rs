@@ -612,7 +612,8 @@ fn converge_nat_and_router(
         .filter(|name| managed_networks.is_host_local_vlan(name))
     {
         ctx.warn(format!(
-            "the fabric does not carry the VLAN of `{name}`, for trunks may join its bridges; if none do, add it with --layer2"
+            "the fabric does not carry the VLAN of `{name}`, for trunks may join its bridges; \
+             if none do, add it with --layer2"
         ));
     }
 

@@ -76,12 +76,14 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
     match wait_for_hosts_to_apply(ctx, tenant) {
         Ok(hosts) => hosts.iter().for_each(|host| {
             ctx.warn_once(format!(
-                "host `{}` has not applied this change, so its containers of tenant `{tenant}` keep their earlier \
-                 access until its agent does; see `netpipe fabric status`",
+                "host `{}` has not applied this change, so its containers of tenant `{tenant}` \
+                 keep their earlier access until its agent does; see `netpipe fabric status`",
                 escape_and_truncate(host)
             ));
         }),
-        Err(error) => ctx.warn(format!("cannot determine whether the other hosts have applied this change: {error}")),
+        Err(error) => ctx.warn(format!(
+            "cannot determine whether the other hosts have applied this change: {error}"
+        )),
     }
 }
 

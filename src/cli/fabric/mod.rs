@@ -539,8 +539,8 @@ fn probe_and_print_join_result(
     }
     if let Some(token) = token {
         let instruction = if verb == "recovered" {
-            "next: the other hosts reconnect automatically; remove a lost host with `netpipe host del HOST`\n\
-             on a host that has a new address"
+            "next: the other hosts reconnect automatically; remove a lost host with `netpipe \
+             host del HOST`\non a host that has a new address"
         } else {
             "on each other host"
         };

@@ -13,8 +13,8 @@ use netpipe_observe::graph::model::{
 pub fn render(graph: &NetworkGraph) -> String {
     let palette = NetworkPalette::new(graph.network_names());
     let mut out = String::from(
-        "graph netpipe {\n  rankdir=LR;\n  node [shape=box, style=rounded, fontname=\"sans-serif\", fontsize=11];\n  \
-         edge [fontname=\"sans-serif\", fontsize=9];\n",
+        "graph netpipe {\n  rankdir=LR;\n  node [shape=box, style=rounded, \
+         fontname=\"sans-serif\", fontsize=11];\n  edge [fontname=\"sans-serif\", fontsize=9];\n",
     );
 
     for (index, host) in nodes_of_kind(graph, NodeKind::Host).enumerate() {
@@ -90,7 +90,8 @@ fn format_edge(
     match edge.to.as_deref().map(quote_string) {
         Some(to) => format!("  {from} -- {to} [label={label}, {style}];\n"),
         None => format!(
-            "  nowhere{index} [shape=point];\n  {from} -- nowhere{index} [label={label}, {style}];\n"
+            "  nowhere{index} [shape=point];\n  {from} -- nowhere{index} [label={label}, \
+             {style}];\n"
         ),
     }
 }

@@ -119,9 +119,12 @@ impl GraphCommand {
                 let tenant = &graph.tenant;
                 let count = graph.edges.len();
                 return Err(Error::failed(format!(
-                    "tenant `{tenant}` has {count} paths, and an image has room for {MAX_SVG_ARROWS_PER_TENANT}"
+                    "tenant `{tenant}` has {count} paths, and an image has room for \
+                     {MAX_SVG_ARROWS_PER_TENANT}"
                 ))
-                .with_hint("pass --format dot for Graphviz, or choose another tenant with --tenant"));
+                .with_hint(
+                    "pass --format dot for Graphviz, or choose another tenant with --tenant",
+                ));
             }
             (OutputFormat::Svg, None) => access::render_svg(&graphs),
             (OutputFormat::Dot, _) => access::render_dot(&graphs),

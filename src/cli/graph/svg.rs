@@ -24,9 +24,9 @@ pub fn render(graph: &NetworkGraph) -> String {
 /// Wraps SVG elements in a document of the given size with a white background.
 pub(super) fn wrap_in_svg_document((w, h): (i32, i32), body: &str) -> String {
     format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{w}\" height=\"{h}\" \
-         viewBox=\"0 0 {w} {h}\" role=\"img\">\n<title>netpipe</title>\n<style>{STYLESHEET}</style>\n\
-         <rect width=\"{w}\" height=\"{h}\" fill=\"#ffffff\"/>\n{body}</svg>\n"
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{w}\" height=\"{h}\" viewBox=\"0 0 \
+         {w} {h}\" role=\"img\">\n<title>netpipe</title>\n<style>{STYLESHEET}</style>\n<rect \
+         width=\"{w}\" height=\"{h}\" fill=\"#ffffff\"/>\n{body}</svg>\n"
     )
 }
 
@@ -125,8 +125,8 @@ fn draw_line(out: &mut String, line: &ConnectorLine) {
 
     let _ = writeln!(
         out,
-        "<path d=\"M{x1} {y1}C{control_x1} {y1} {control_x2} {y2} {x2} {y2}\" fill=\"none\" {stroke} \
-         stroke-width=\"{width}\"><title>{}</title></path>",
+        "<path d=\"M{x1} {y1}C{control_x1} {y1} {control_x2} {y2} {x2} {y2}\" fill=\"none\" \
+         {stroke} stroke-width=\"{width}\"><title>{}</title></path>",
         escape_xml(&line.tooltip),
     );
 }

@@ -707,7 +707,8 @@ fn warn_if_too_large_for_discovery(
         .filter(|(description, _)| description.is_too_large)
     {
         ctx.warn(format!(
-            "discovery does not list container `{}`, because its labels and exposed ports are larger than {} KiB",
+            "discovery does not list container `{}`, because its labels and exposed ports are \
+             larger than {} KiB",
             escape_and_truncate(&description.name),
             ContainerDescription::MAX_JSON_BYTES >> 10
         ));

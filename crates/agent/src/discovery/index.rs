@@ -221,8 +221,8 @@ impl ContainerDiscoveryIndex {
             awaited_host.filter(|_| !(view.is_settled || is_stalled && has_others()))
         {
             return Err(format!(
-                "host `{}` has not described its containers; it needs a running agent of this release, the store, and \
-                 for Podman also podman.socket",
+                "host `{}` has not described its containers; it needs a running agent of this \
+                 release, the store, and for Podman also podman.socket",
                 escape_and_truncate(host)
             ));
         }

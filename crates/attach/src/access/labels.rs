@@ -226,10 +226,10 @@ fn find_label_mistakes(
                 "space"
             };
             messages.push(format!(
-                    "its label `{}` has no effect, because its image has the same label; to keep it, write it \
-                     differently, such as with a {suffix} at its end",
-                    escape_and_truncate(name)
-                ));
+                "its label `{}` has no effect, because its image has the same label; to \
+                     keep it, write it differently, such as with a {suffix} at its end",
+                escape_and_truncate(name)
+            ));
         } else if !is_mistake && !is_service_or_port && !may_lack_links {
             messages.extend(
                 definition.and_then(|definition| definition.no_effect_warning(&entry_points)),
@@ -256,7 +256,8 @@ fn docker_mac_option_ignored_warning(
     let mac = requested.or_else(|| compose::read_mac_from_compose_files(&container.labels))?;
     links.iter().all(|link| link.mac != mac).then(|| {
         format!(
-            "its `mac_address` has no effect on `{}`; write `--mac {mac}` in the label {ATTACH_LABEL} instead",
+            "its `mac_address` has no effect on `{}`; write `--mac {mac}` in the label \
+             {ATTACH_LABEL} instead",
             link.owner.ifname
         )
     })
@@ -373,10 +374,13 @@ fn label_only_narrows_default_warning(
 ) -> Option<String> {
     links.iter().find_map(|link| {
         let (name, network) = networks.get_key_value(link.network.as_ref()?)?;
-        let (key, effective_list) = lists.narrowed_by_defaults(network.default_access_lists()).pop()?;
+        let (key, effective_list) = lists
+            .narrowed_by_defaults(network.default_access_lists())
+            .pop()?;
         Some(format!(
-            "its image has the same label netpipe.{key}, which therefore only narrows the default of network \
-             `{name}`, to `{effective_list}`; to replace the default, write the label differently, such as with a comma at its end"
+            "its image has the same label netpipe.{key}, which therefore only narrows the \
+             default of network `{name}`, to `{effective_list}`; to replace the default, write \
+             the label differently, such as with a comma at its end"
         ))
     })
 }
@@ -409,11 +413,14 @@ fn unapplied_service_or_port_warning(
             .is_some_and(|network| network.router_bypass_reason().is_none())
     });
     let reason = if container.network_mode.starts_with("container:") {
-        "it uses the network of another container or of a pod; give the label to that container or pod"
+        "it uses the network of another container or of a pod; give the label to that container \
+         or pod"
     } else if has_routed_network {
-        "it was not applied at the start; restart the container, or for a link of `netpipe attach`, pass --service"
+        "it was not applied at the start; restart the container, or for a link of `netpipe \
+         attach`, pass --service"
     } else {
-        "none of its networks is a routed network of a tenant; connect it to one created with `netpipe network add`"
+        "none of its networks is a routed network of a tenant; connect it to one created with \
+         `netpipe network add`"
     };
     Some(format!(
         "its label {SERVICE_LABEL} has no effect, because {reason}"
@@ -422,9 +429,8 @@ fn unapplied_service_or_port_warning(
 
 /// The warning for a sidecar or pod member, whose access lists have no effect because it shares
 /// another container's network namespace.
-pub(crate) const SHARED_NETNS_MESSAGE: &str = "its access lists cannot be enforced, because it uses the network \
-                                 of another container or of a pod; give the labels to that \
-                                 container or pod";
+pub(crate) const SHARED_NETNS_MESSAGE: &str = "its access lists cannot be enforced, because it uses the network of another container or \
+     of a pod; give the labels to that container or pod";
 
 /// Returns whether an attachment has exactly the given lists. A list that is not set in `lists` is
 /// ignored.

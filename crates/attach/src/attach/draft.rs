@@ -445,7 +445,8 @@ impl AttachmentDraft {
             && bridge.mtu != self.record.mtu
         {
             warnings.push(format!(
-                "the MTU of `{}` is {}, but that of its bridge `{}` is {}: large frames may be lost",
+                "the MTU of `{}` is {}, but that of its bridge `{}` is {}: large frames may be \
+                 lost",
                 self.record.owner.ifname, self.record.mtu, bridge.name, bridge.mtu
             ));
         }

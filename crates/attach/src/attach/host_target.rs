@@ -110,7 +110,10 @@ pub(super) fn reject_layer2_network(name: &NetworkName, spec: &NetworkSpec) -> R
     Err(Error::usage(format!(
         "network `{name}` has --layer2, where no access list could protect the host"
     ))
-    .with_hint("attach the host to a routed network of the same tenant, from which it reaches this one too"))
+    .with_hint(
+        "attach the host to a routed network of the same tenant, from which it reaches this one \
+         too",
+    ))
 }
 
 /// Rejects a second link from the host into the same tenant: the router drops a reply that arrives
@@ -165,7 +168,8 @@ pub(crate) fn check_subnets_against_host_routes(
         let destination = route.to;
         let description = find_overlap(route.to)?;
         Some(format!(
-            "the host gets no route to the tenant's subnet {destination}, which overlaps {description}"
+            "the host gets no route to the tenant's subnet {destination}, which overlaps \
+             {description}"
         ))
     });
     Ok(warnings.collect())

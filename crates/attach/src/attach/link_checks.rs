@@ -39,14 +39,17 @@ fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Resul
 
     let has_vlan = request.port_vlan().is_some();
     match kind {
-        LinkKind::Ipoib if request.mac.is_some() => {
-            Err(Error::usage("--mac cannot be used with an InfiniBand interface")
-                .with_hint("its address has 20 bytes and cannot be chosen"))
-        }
+        LinkKind::Ipoib if request.mac.is_some() => Err(Error::usage(
+            "--mac cannot be used with an InfiniBand interface",
+        )
+        .with_hint("its address has 20 bytes and cannot be chosen")),
         LinkKind::Phys if has_vlan => Err(Error::usage(
             "--vlan cannot be used with a network interface that moves into the target",
         )
-        .with_hint("move a VLAN of it: `ip link add link eth1 name eth1.10 type vlan id 10`, then `phys:eth1.10`")),
+        .with_hint(
+            "move a VLAN of it: `ip link add link eth1 name eth1.10 type vlan id 10`, then \
+             `phys:eth1.10`",
+        )),
         LinkKind::Ipoib if has_vlan => Err(Error::usage(
             "--vlan and --trunk cannot be used with an InfiniBand interface",
         )
@@ -55,7 +58,9 @@ fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Resul
         _ if request.pkey.is_some() => reject("--pkey", IPOIB_DESCRIPTION),
         _ if request.ipoib_options().mode.is_some() => reject("--mode", IPOIB_DESCRIPTION),
         LinkKind::Phys => Ok(()),
-        _ if request.take_default_route => reject("--take-default-route", "a network interface that moves"),
+        _ if request.take_default_route => {
+            reject("--take-default-route", "a network interface that moves")
+        }
         _ => Ok(()),
     }
 }

@@ -182,7 +182,8 @@ fn check_routed_network_ips_and_gateway(
         .find(|gateway| !spec.gateways.contains(gateway))
     {
         format!(
-            "{foreign_gateway} is not the gateway of network `{name}`, which is routed and has no other"
+            "{foreign_gateway} is not the gateway of network `{name}`, which is routed and has \
+             no other"
         )
     } else if addresses.is_empty() || has_lease {
         format!("network `{name}` is routed, so a container needs one of its addresses")

@@ -60,8 +60,8 @@ use previous_container_links::run_with_inherited_links_removed;
 /// The number of retries to restore a replaced attachment while the store is unreachable.
 const MAX_RESTORE_RETRIES: u32 = 5;
 
-const ACCESS_LABEL_HINT: &str = "give the container the label netpipe.in or netpipe.out, or change the network's \
-                        default: netpipe network add NAME --in LIST";
+const ACCESS_LABEL_HINT: &str = "give the container the label netpipe.in or netpipe.out, or change the network's default: \
+     netpipe network add NAME --in LIST";
 
 const SERVICE_LABEL_HINT: &str = "give the container the label netpipe.service";
 

@@ -26,7 +26,8 @@ pub(super) fn omitted_settings_kept_warning(
     let surplus = describe_unrequested_settings(ctx, request, record, &networks);
     (!surplus.is_empty()).then(|| {
         format!(
-            "`{}` keeps what this command omits ({}); to remove that, repeat the command with --exact",
+            "`{}` keeps what this command omits ({}); to remove that, repeat the command with \
+             --exact",
             record.owner.ifname,
             surplus.join("; ")
         )

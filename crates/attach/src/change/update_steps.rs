@@ -202,7 +202,8 @@ pub fn warn_settings_need_container_restart(
 ) {
     let AttachmentId { target, ifname, .. } = &record.owner;
     ctx.warn_once(format!(
-        "`{target}` has changed `{ifname}` itself, so some new settings apply only after its restart: {error}"
+        "`{target}` has changed `{ifname}` itself, so some new settings apply only after its \
+         restart: {error}"
     ));
 }
 

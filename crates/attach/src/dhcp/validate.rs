@@ -198,7 +198,8 @@ impl LeaseValidator<'_> {
 
         if ignored_count > 0 {
             warn(format!(
-                "{ignored_count} of its {} routes are ignored: they are invalid, redundant or too many",
+                "{ignored_count} of its {} routes are ignored: they are invalid, redundant or \
+                 too many",
                 offered.len()
             ));
         }

@@ -102,10 +102,12 @@ impl fmt::Display for Drift {
             Self::TargetGone(reason) | Self::TargetUnreadable(reason) => {
                 write!(f, "the target does not exist: {reason}")
             }
-Self::Stopped(None) => f.write_str("Docker has not reported the container's start"),
-Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
+            Self::Stopped(None) => f.write_str("Docker has not reported the container's start"),
+            Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
             Self::NewNamespace => f.write_str("the target has a new network namespace"),
-            Self::NetworkChanged(changes) => write!(f, "its network has changed, and gives it {changes}"),
+            Self::NetworkChanged(changes) => {
+                write!(f, "its network has changed, and gives it {changes}")
+            }
             Self::NetworkMoved => f.write_str("its network has moved to another bridge or VLAN"),
             Self::NoHostLink(name) => write!(f, "`{name}` is missing on the host"),
             Self::NoLink(name) => write!(f, "`{name}` is missing in the target"),
@@ -130,7 +132,7 @@ Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
             }
             Self::SubinterfaceMode(name, actual, expected) => {
                 let actual = actual.mode;
-let expected = expected.mode;
+                let expected = expected.mode;
                 write!(f, "the mode of `{name}` is {actual}, not {expected}")
             }
             Self::NoShim(name) => {
@@ -154,24 +156,36 @@ let expected = expected.mode;
             }
             Self::NoRenewer => f.write_str("no process renews its leases"),
             Self::DnsGuard { is_needed: true } => f.write_str(
-                "the table `netpipe-dns-guard`, which its list `out` or its exit needs, is missing or changed",
+                "the table `netpipe-dns-guard`, which its list `out` or its exit needs, is \
+                 missing or changed",
             ),
-            Self::DnsGuard { is_needed: false } => {
-                f.write_str("the table `netpipe-dns-guard` is left from an earlier list `out` or exit")
-            }
+            Self::DnsGuard { is_needed: false } => f.write_str(
+                "the table `netpipe-dns-guard` is left from an earlier list `out` or exit",
+            ),
             Self::NoRoute(_, route) => write!(f, "route `{route}` is missing"),
             Self::Shape(name, mismatch) => match &**mismatch {
                 (_, expected) if expected.is_empty() => {
                     write!(f, "`{name}` has traffic shaping that is not recorded")
                 }
-                (RootQdiscOwnership::KernelDefault, _) => write!(f, "`{name}` has lost its traffic shaping"),
-                (RootQdiscOwnership::Netpipe(_), _) => write!(f, "the traffic shaping of `{name}` differs from the record"),
+                (RootQdiscOwnership::KernelDefault, _) => {
+                    write!(f, "`{name}` has lost its traffic shaping")
+                }
+                (RootQdiscOwnership::Netpipe(_), _) => {
+                    write!(f, "the traffic shaping of `{name}` differs from the record")
+                }
                 (root @ RootQdiscOwnership::Foreign(..), _) => {
-                    write!(f, "the traffic shaping of `{name}` was replaced by `{root}`")
+                    write!(
+                        f,
+                        "the traffic shaping of `{name}` was replaced by `{root}`"
+                    )
                 }
             },
             Self::Sysctl(Sysctl { key, value }, actual) => {
-                write!(f, "the sysctl `{key}` is {}, not {value}", escape_and_truncate(actual))
+                write!(
+                    f,
+                    "the sysctl `{key}` is {}, not {value}",
+                    escape_and_truncate(actual)
+                )
             }
             Self::NoRule(rule) => write!(f, "a firewall rule is missing: {rule}"),
             Self::Ovs(drift) => drift.fmt(f),

@@ -356,7 +356,8 @@ fn check_macvlan_ipvlan_coexistence(
         );
         let message = if other.kind != record.kind {
             format!(
-                "`{name}` has {description}, and a network interface can have either macvlans or ipvlans"
+                "`{name}` has {description}, and a network interface can have either macvlans \
+                 or ipvlans"
             )
         } else if other.mode == NicSubinterfaceMode::Passthru {
             format!("`{name}` has {description}, which uses the network interface exclusively")
@@ -367,8 +368,8 @@ fn check_macvlan_ipvlan_coexistence(
             )
         } else if record.kind == LinkKind::Ipvlan && other.mode != mode {
             format!(
-                "`{name}` has {description} in mode `{}`, and all ipvlans on a network interface have the \
-                 same mode",
+                "`{name}` has {description} in mode `{}`, and all ipvlans on a network \
+                 interface have the same mode",
                 other.mode
             )
         } else {

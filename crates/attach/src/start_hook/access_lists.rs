@@ -79,7 +79,8 @@ pub(super) fn warn_about_engine_networks(
 ) {
     if resolved_target.has_networks && !label_lists.is_empty() {
         ctx.warn(
-            "its access lists have no effect on the engine's own networks; `--network none` leaves those out"
+            "its access lists have no effect on the engine's own networks; `--network none` \
+             leaves those out"
                 .into(),
         );
     }

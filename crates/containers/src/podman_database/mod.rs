@@ -115,7 +115,8 @@ pub(super) fn read_container_labels_and_dns(
 
     if !search.is_read {
         warn(&format!(
-            "cannot find Podman's database, so labels such as {IN_LABEL} have no effect; {USE_NETWORK_OPTIONS_HINT}, or as annotations with a device"
+            "cannot find Podman's database, so labels such as {IN_LABEL} have no effect; \
+             {USE_NETWORK_OPTIONS_HINT}, or as annotations with a device"
         ));
     }
 
@@ -254,7 +255,8 @@ impl ContainerSearch {
                 let label = escape_and_truncate(label);
                 let name = escape_and_truncate(&member.name);
                 return Err(Error::usage(format!(
-                    "the label `{label}` of `{name}` cannot be enforced, because the containers of a pod share one link"
+                    "the label `{label}` of `{name}` cannot be enforced, because the containers \
+                     of a pod share one link"
                 ))
                 .with_hint("give the label to the pod: podman pod create --label"));
             }
@@ -319,7 +321,7 @@ impl ContainerSearch {
 
         let image_dir = self.roots.iter().flat_map(|root| list_directory(root)).filter(|store| store.to_string_lossy().ends_with("-images")).map(|store| store.join(image)).find(|path| path.is_dir()).ok_or_else(|| {
             let message = "cannot distinguish the container's labels from those of its image, which is \
-                       not in Podman's own store";
+                 not in Podman's own store";
             Error::not_found(message).with_hint(USE_NETWORK_OPTIONS_HINT)
         })?;
 

@@ -158,8 +158,13 @@ fn read_image_annotations(
         .map(|store| store.join(&file))
         .find(|file| file.exists());
     let manifest_path = manifest_path.ok_or_else(|| {
-        Error::not_found("its image is not in Podman's own store, so the image's annotations are not known")
-            .with_hint("pull the image into that store, or pass `--device netpipe/net=NETWORK` without annotations")
+        Error::not_found(
+            "its image is not in Podman's own store, so the image's annotations are not known",
+        )
+        .with_hint(
+            "pull the image into that store, or pass `--device netpipe/net=NETWORK` without \
+                 annotations",
+        )
     })?;
 
     Ok(read_json::<ImageManifest>(&manifest_path)?.annotations)

@@ -74,7 +74,8 @@ impl Context {
 
     pub fn warn_container_named_host(&self) {
         self.warn_once(format!(
-            "`host` means the container of that name; for this host itself, write `{HOST_NETNS_PATH}`"
+            "`host` means the container of that name; for this host itself, write \
+             `{HOST_NETNS_PATH}`"
         ));
     }
 

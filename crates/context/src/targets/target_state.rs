@@ -412,14 +412,16 @@ fn reject_not_found_from_wrong_engine(
 ) -> Result<()> {
     let queried_socket = engine.canonical_socket_path();
     match &record.engine {
-        Some(recorded_socket) if !engine.is_at_socket(recorded_socket) => Err(Error::failed(format!(
-            "its container belongs to the engine at {recorded_socket}, but only the engine at \
+        Some(recorded_socket) if !engine.is_at_socket(recorded_socket) => {
+            Err(Error::failed(format!(
+                "its container belongs to the engine at {recorded_socket}, but only the engine at \
              {queried_socket} responds"
-        ))
-        .with_hint("start it, or pass --engine if it has another socket now")),
+            ))
+            .with_hint("start it, or pass --engine if it has another socket now"))
+        }
         None if host_end_exists(ctx, record)? => Err(Error::failed(format!(
-            "the engine at {queried_socket} has no such container, but its link for `{}` still exists, and \
-             the record does not name the engine",
+            "the engine at {queried_socket} has no such container, but its link for `{}` still \
+             exists, and the record does not name the engine",
             record.owner.ifname
         ))
         .with_hint(format!(

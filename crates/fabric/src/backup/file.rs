@@ -129,7 +129,8 @@ fn prepend_checksum_header(body: &[u8]) -> Vec<u8> {
 fn verify_and_strip_header(bytes: &[u8]) -> Result<&[u8]> {
     let Some(rest) = bytes.strip_prefix(MAGIC.as_bytes()) else {
         return Err(Error::failed("it is not a backup of a fabric").with_hint(
-            "specify a file of `netpipe fabric backup`, or a daily backup from `backups` in a manager's state directory",
+            "specify a file of `netpipe fabric backup`, or a daily backup from `backups` in a \
+             manager's state directory",
         ));
     };
     if bytes.len() as u64 > MAX_BACKUP_BYTES {

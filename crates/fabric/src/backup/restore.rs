@@ -555,8 +555,10 @@ impl<'a> RestoreStagingDir<'a> {
 }
 
 fn store_still_works_error() -> Error {
-    Error::conflict("the fabric's store works, so there is nothing to restore")
-        .with_hint("see `netpipe fabric status` on a manager; a new host joins with a token from `netpipe fabric token`")
+    Error::conflict("the fabric's store works, so there is nothing to restore").with_hint(
+        "see `netpipe fabric status` on a manager; a new host joins with a token from \
+             `netpipe fabric token`",
+    )
 }
 
 /// Returns the CA that the other hosts trust: the backup's, or this manager's own if that is newer.

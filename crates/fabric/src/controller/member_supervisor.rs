@@ -110,7 +110,8 @@ impl Controller {
         if self.health.is_stopped_for_lag {
             self.member = None;
             return Err(Error::failed(
-                "this host's member of the store cannot keep up, so it is stopped until it is replaced",
+                "this host's member of the store cannot keep up, so it is stopped until it is \
+                 replaced",
             ));
         }
 
@@ -189,7 +190,8 @@ impl Controller {
         FabricFileName::Recover.remove(&self.state_dir)?;
         if let Some(path) = member_process::archive_data_dir(&self.state_dir)? {
             tracing::warn!(
-                "this host's member of the store has stopped, because {reason}; its data is now in `{}`",
+                "this host's member of the store has stopped, because {reason}; its data is now \
+                 in `{}`",
                 path.display()
             );
         }

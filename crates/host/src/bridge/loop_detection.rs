@@ -11,8 +11,8 @@ use netpipe_sys::segment_probe::{self, ProbeLinkAndVlanTag};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{bridge_vlan, ovsdb};
 
-pub const LOOP_FIX_HINT: &str = "join three or more hosts with one tunnel that has several --remote, on every host; \
-    or give the bridges --stp";
+pub const LOOP_FIX_HINT: &str = "join three or more hosts with one tunnel that has several --remote, on every host; or give \
+     the bridges --stp";
 
 /// The maximum number of VLANs to probe on one port.
 const MAX_PROBED_VLANS: usize = 32;

@@ -64,7 +64,8 @@ fn check_no_port_cut_off(
         }
         let default_vlan = bridge.default_pvid.map_or(1, VlanId::get);
         return Err(Error::conflict(format!(
-            "with VLAN filtering its port `{}` would be cut off: it is not in VLAN {default_vlan}, untagged",
+            "with VLAN filtering its port `{}` would be cut off: it is not in VLAN \
+             {default_vlan}, untagged",
             port.name
         ))
         .with_hint(format!(

@@ -17,9 +17,9 @@ const INTERFACES_FILE: &str = "/etc/network/interfaces";
 
 /// The stanza options that mean the same on a bridge as on a NIC. resolvconf's `dns-*` options do
 /// too.
-const ADDRESSING_OPTIONS: &str = "address netmask network broadcast gateway metric pointopoint scope \
-    hostname client vendor leasetime dhcp autoconf accept_ra privext request_prefix \
-    preferred-lifetime dad-attempts dad-interval";
+const ADDRESSING_OPTIONS: &str = "address netmask network broadcast gateway metric pointopoint scope hostname client vendor \
+     leasetime dhcp autoconf accept_ra privext request_prefix preferred-lifetime dad-attempts \
+     dad-interval";
 
 /// The interfaces files with stanzas that give one link its addresses.
 #[derive(Debug, Clone, Default)]
@@ -161,10 +161,10 @@ impl IfupdownLinkFiles {
         // The stanzas of one link run in file order, so insert the bridge's stanza before all
         // others.
         let insert_script = format!(
-            "1i auto {bridge}\\niface {bridge} inet manual\\n  \
-             pre-up test -e /sys/class/net/{bridge} || ip link add {bridge} address {mac} type bridge\\n  \
-             pre-up ip link set {nic} master {bridge} up || true\\n\
-             iface {nic} inet manual\\n  post-up ip link set {nic} master {bridge} || true"
+            "1i auto {bridge}\\niface {bridge} inet manual\\n  pre-up test -e \
+             /sys/class/net/{bridge} || ip link add {bridge} address {mac} type bridge\\n  \
+             pre-up ip link set {nic} master {bridge} up || true\\niface {nic} inet manual\\n  \
+             post-up ip link set {nic} master {bridge} || true"
         );
 
         let name = shell_quote(bridge.as_str());

@@ -78,7 +78,8 @@ pub fn format_bridge_setup_commands(
             config_files::format_write_file_command(&path, lines)
         ),
         format!(
-            "netplan get {key} | awk '/^[a-z]/ {{own = /^({keys}):/}} own {{print \"   \" $0}}' >>{file}"
+            "netplan get {key} | awk '/^[a-z]/ {{own = /^({keys}):/}} own {{print \"   \" $0}}' \
+             >>{file}"
         ),
         format_clear_addressing_command(netplan_id),
         "netplan apply".into(),

@@ -133,9 +133,17 @@ pub fn plan_merge(
             if count > MAX_LISTED_CONFLICTS {
                 conflicts.push(format!("and {} more", count - MAX_LISTED_CONFLICTS));
             }
-            Err(Error::conflict(format!("this host's records conflict with {destination}'s:\n  {}", conflicts.join("\n  ")))
-                .with_hint("remove or change these here (`netpipe network list`, `netpipe ip list`), and try again")
-                .with_hint("the address of a container is free some 10 seconds after `docker rm -f NAME`"))
+            Err(Error::conflict(format!(
+                "this host's records conflict with {destination}'s:\n  {}",
+                conflicts.join("\n  ")
+            ))
+            .with_hint(
+                "remove or change these here (`netpipe network list`, `netpipe ip list`), \
+                     and try again",
+            )
+            .with_hint(
+                "the address of a container is free some 10 seconds after `docker rm -f NAME`",
+            ))
         }
     }
 }

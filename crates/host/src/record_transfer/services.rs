@@ -43,8 +43,8 @@ pub(super) fn merge_service_or_ports_record(
                 )
             };
             conflicts.push(format!(
-                "service `{name}` of tenant `{tenant}` has {} here, and {} in {destination}; remove its \
-                 backends here, and run `netpipe gc`",
+                "service `{name}` of tenant `{tenant}` has {} here, and {} in {destination}; \
+                 remove its backends here, and run `netpipe gc`",
                 describe(&local_service),
                 describe(&stored_service)
             ));
@@ -78,10 +78,15 @@ fn describe_port_conflict(
     let [local_service, other_service] = [local, other]
         .map(|range| format!("service `{}` of tenant `{}`", range.service, range.tenant));
 
-    (ports_overlap && local.protocol == other.protocol && local_service != other_service).then(|| {
-        let protocol = local.protocol;
-        format!("port {port}/{protocol}: {local_service} has it here, and {other_service} in {destination}")
-    })
+    (ports_overlap && local.protocol == other.protocol && local_service != other_service).then(
+        || {
+            let protocol = local.protocol;
+            format!(
+                "port {port}/{protocol}: {local_service} has it here, and {other_service} in \
+             {destination}"
+            )
+        },
+    )
 }
 
 /// Reduces the services in a leaving host's `pairs` to those with backends on that host, unless

@@ -83,7 +83,8 @@ pub fn warn_if_network_name_invalid_for_cdi(ctx: &Context, name: &NetworkName) {
     let reason = match name.as_str() {
         LABEL_DEVICE_NAME => "the device of that name is for containers with labels",
         _ => {
-            "its name must start and end with a letter or digit, and may have `_`, `-` and `.` between"
+            "its name must start and end with a letter or digit, and may have `_`, `-` and `.` \
+             between"
         }
     };
     ctx.warn(format!(

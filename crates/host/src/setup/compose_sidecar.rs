@@ -55,7 +55,8 @@ pub(super) fn plan_install(
     {
         if is_foreign_file(&path) {
             ctx.warn(format!(
-                "`{}` is not netpipe's file; to use Compose hooks, move it and run `netpipe setup` again",
+                "`{}` is not netpipe's file; to use Compose hooks, move it and run `netpipe \
+                 setup` again",
                 path.display()
             ));
             steps.push(SetupFileStep::new(path, SetupFileChangeKind::Kept));

@@ -298,8 +298,8 @@ impl PodmanNetworkDirs {
             return;
         };
         ctx.warn(format!(
-            "network `{name}`: {reason}; give it a second name there: podman network create -d netpipe \
-             -o network={name} NAME"
+            "network `{name}`: {reason}; give it a second name there: podman network create -d \
+             netpipe -o network={name} NAME"
         ));
     }
 }

@@ -216,7 +216,11 @@ impl StoreMove {
             }
         }
         if !unmoved_networks.is_empty() {
-            ctx.warn(format!("networks in which this host has no address stay with the other hosts of the former store: {}", join_with_commas(&unmoved_networks)));
+            ctx.warn(format!(
+                "networks in which this host has no address stay with the other hosts of the \
+                 former store: {}",
+                join_with_commas(&unmoved_networks)
+            ));
         }
         Ok(())
     }
@@ -286,7 +290,10 @@ impl StoreMove {
         {
             Ok(value) => {
                 if let Err(error) = self.leave_former_store(ctx, kv) {
-                    ctx.warn(format!("the last changes in the former store may be missing: {error}; see `netpipe check`"));
+                    ctx.warn(format!(
+                        "the last changes in the former store may be missing: {error}; see \
+                         `netpipe check`"
+                    ));
                 }
                 return Ok(value);
             }

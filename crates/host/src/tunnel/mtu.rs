@@ -130,7 +130,8 @@ fn fragmentation_warning(record: &TunnelRecord, underlay_interface: &UnderlayInt
     let mtu = record.mtu;
     let max_mtu = max_unfragmented_mtu(record, underlay_interface);
     format!(
-        "packets of {mtu} bytes will be fragmented on `{}`, whose MTU of {} leaves {max_mtu} for the tunnel",
+        "packets of {mtu} bytes will be fragmented on `{}`, whose MTU of {} leaves {max_mtu} \
+         for the tunnel",
         underlay_interface.link, underlay_interface.mtu
     )
 }

@@ -82,8 +82,8 @@ pub(super) fn shared_mac_learning_warning(record: &TunnelRecord) -> Option<Strin
 
     (record.encap.learning && !record.ovs && has_several_hosts && has_several_vlans).then(|| {
         format!(
-            "tunnel `{}` learns one host for each MAC, whatever its VLAN; if two VLANs may have the same MAC, as with \
-             VRRP, give the tunnel --no-learning, or use gretap",
+            "tunnel `{}` learns one host for each MAC, whatever its VLAN; if two VLANs may have \
+             the same MAC, as with VRRP, give the tunnel --no-learning, or use gretap",
             record.name
         )
     })
@@ -114,7 +114,12 @@ fn check_peer_address_and_route(
     let mismatch = route_source
         .zip(record.encap.to_kernel_form().local)
         .filter(|(route_source, local)| route_source != local);
-    Ok(mismatch.map(|(route_source, local)| format!("the tunnel sends from {local} to all hosts, so {peer} must specify that address, not {route_source}")))
+    Ok(mismatch.map(|(route_source, local)| {
+        format!(
+            "the tunnel sends from {local} to all hosts, so {peer} must specify that address, not \
+         {route_source}"
+        )
+    }))
 }
 
 fn check_bridge_vlan_and_mesh_support(
@@ -151,8 +156,11 @@ fn check_bridge_vlan_and_mesh_support(
     let registry = ctx.registry()?;
     if record.is_mesh() {
         if has_stp {
-            return Err(Error::conflict(format!("`{name}` runs the spanning tree protocol (STP), which would separate two hosts of a mesh"))
-                .with_hint("a mesh has no loop: use a bridge without --stp"));
+            return Err(Error::conflict(format!(
+                "`{name}` runs the spanning tree protocol (STP), which would separate two hosts \
+                 of a mesh"
+            ))
+            .with_hint("a mesh has no loop: use a bridge without --stp"));
         }
 
         let isolated = registry.find_attachments_on_link(name, |attachment| {
@@ -177,8 +185,9 @@ fn check_bridge_vlan_and_mesh_support(
         other_tunnels.find(|other| has_stp && other.port_vlans() != record.port_vlans());
     Ok(conflicting_tunnel.map(|other| {
         format!(
-            "the spanning tree (STP) of `{name}` ignores VLANs: if `{}` and `{}` lead to the same hosts, it blocks one \
-             of them, and cuts its VLANs off; use one tunnel with --trunk instead",
+            "the spanning tree (STP) of `{name}` ignores VLANs: if `{}` and `{}` lead to the \
+             same hosts, it blocks one of them, and cuts its VLANs off; use one tunnel with \
+             --trunk instead",
             other.name, record.name
         )
     }))

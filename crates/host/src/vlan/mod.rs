@@ -261,7 +261,10 @@ fn compute_linux_port_edits(
         .filter(|old_pvid| after.pvid != Some(*old_pvid) && after.untagged.contains(*old_pvid))
     {
         let VlanChangeRequest { bridge, port, .. } = request;
-        ctx.warn(format!("`{port}` still gets the frames of VLAN {old_pvid}; to stop that: netpipe vlan del {bridge} {port} {old_pvid}"));
+        ctx.warn(format!(
+            "`{port}` still gets the frames of VLAN {old_pvid}; to stop that: netpipe vlan del \
+             {bridge} {port} {old_pvid}"
+        ));
     }
     Ok(edits.updated_for_vlan_command(&request.vlans, &after, default_pvid))
 }
@@ -278,11 +281,11 @@ fn require_port_of_given_bridge<'a>(
     let bridge_name = &bridge.link.name;
     let link = links::find(netlink, name)?;
     Err(match link {
-        Some(_) => {
-            Error::not_found(format!("`{name}` is not a port of `{bridge_name}`")).with_hint(format!(
-                "see `netpipe bridge show {bridge_name}`; for the host itself, specify the bridge twice"
-            ))
-        }
+        Some(_) => Error::not_found(format!("`{name}` is not a port of `{bridge_name}`"))
+            .with_hint(format!(
+                "see `netpipe bridge show {bridge_name}`; for the host itself, specify the \
+                 bridge twice"
+            )),
         None => Error::not_found(format!("no such link on this host: {name}"))
             .with_hint(format!("see `netpipe bridge show {bridge_name}`")),
     })
@@ -302,7 +305,8 @@ fn reject_attachment_port(ctx: &Context, port: &IfName) -> Result<()> {
                 owner.ifname, owner.target
             ))
             .with_hint(format!(
-                "repeat its command with the new VLAN: netpipe attach {} {link} … --ifname {} --vlan N --exact",
+                "repeat its command with the new VLAN: netpipe attach {} {link} … --ifname {} \
+                 --vlan N --exact",
                 owner.target, owner.ifname
             )))
         }

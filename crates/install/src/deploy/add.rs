@@ -154,8 +154,13 @@ impl FabricAddCommand<'_> {
 
         let will_have_agent = existing.is_none() && systemd::is_init_system();
         if !will_have_agent && agent::running_pid(&ctx.state_dir).is_none() {
-            return Err(Error::failed("no agent is running on this host, so no packets would reach a new host")
-                .with_hint("run `systemctl start netpipe-agent`; without systemd, keep `netpipe agent` running"));
+            return Err(Error::failed(
+                "no agent is running on this host, so no packets would reach a new host",
+            )
+            .with_hint(
+                "run `systemctl start netpipe-agent`; without systemd, keep `netpipe agent` \
+                     running",
+            ));
         }
 
         let known_hosts = self.fabric_monitor().read_known_hosts()?;
@@ -337,7 +342,8 @@ impl FabricAddCommand<'_> {
         Err(match self.revoke_token_or_expel_host(&token, &name) {
             Ok(()) => error,
             Err(cleanup_error) => error.with_hint(format!(
-                "the fabric may still list the host ({cleanup_error}); to remove it: netpipe host del {} --force",
+                "the fabric may still list the host ({cleanup_error}); to remove it: netpipe \
+                 host del {} --force",
                 escape_and_truncate(&name)
             )),
         })

@@ -123,7 +123,10 @@ pub fn choose_install_method(facts: &DeployHostFacts, is_package: bool) -> Resul
     match preferred_install_method(facts, is_package)? {
         InstallMethod::Copy(path) if facts.is_read_only => {
             let message = format!("`{}` is on a read-only file system", path.display());
-            Err(Error::failed(message).with_hint("make it writable, or install the programs in another directory there and run `netpipe setup`"))
+            Err(Error::failed(message).with_hint(
+                "make it writable, or install the programs in another directory there and run \
+                 `netpipe setup`",
+            ))
         }
         method => Ok(method),
     }
@@ -131,8 +134,10 @@ pub fn choose_install_method(facts: &DeployHostFacts, is_package: bool) -> Resul
 
 fn preferred_install_method(facts: &DeployHostFacts, is_package: bool) -> Result<InstallMethod> {
     if !facts.has_systemd {
-        return Err(Error::failed("it does not run systemd")
-            .with_hint("install netpipe there by hand, and keep `netpipe agent` running; `netpipe fabric join` adds the host"));
+        return Err(Error::failed("it does not run systemd").with_hint(
+            "install netpipe there by hand, and keep `netpipe agent` running; `netpipe \
+                 fabric join` adds the host",
+        ));
     }
 
     let Some(installed) = &facts.installed else {

@@ -84,15 +84,17 @@ fn unreachable_manager_hint(
         ssh_client_address.filter(|ip| is_guessed && requirements.managers().contains(ip))
     {
         return format!(
-            "SSH reports {ssh_client_address} as this host's address; if it belongs to a shared router or a jump host, \
-             run `netpipe fabric init --transport wireguard` on a host that all others reach, and join from here with its token"
+            "SSH reports {ssh_client_address} as this host's address; if it belongs to a shared \
+             router or a jump host, run `netpipe fabric init --transport wireguard` on a host \
+             that all others reach, and join from here with its token"
         );
     }
 
     let ssh_client_address = ssh_client_address.filter(|ip| !requirements.managers().contains(ip));
     let address = ssh_client_address.map_or("ADDRESS".into(), |ip| ip.to_string());
     format!(
-        "if other hosts reach this one only at {address}, first run: netpipe fabric init --advertise {address} --transport {}",
+        "if other hosts reach this one only at {address}, first run: netpipe fabric init \
+         --advertise {address} --transport {}",
         requirements.transport()
     )
 }
@@ -172,7 +174,11 @@ pub fn check_new_hosts_can_reach_fabric(
     });
     let mut rules = Vec::from_iter(rules);
     if existing_count > 1 && !rules.is_empty() {
-        rules.push("the fabric's other hosts need such rules for the new addresses too; `netpipe status` prints them afterwards".into());
+        rules.push(
+            "the fabric's other hosts need such rules for the new addresses too; `netpipe \
+             status` prints them afterwards"
+                .into(),
+        );
     }
 
     let firewall_error = is_fatal.then(|| Error::failed("a firewall drops the tunnel's packets"));

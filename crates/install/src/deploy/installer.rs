@@ -40,8 +40,10 @@ impl InstallLock {
         let file = file.or_fail_with(|| format!("cannot create `{LOCK_FILE}`"))?;
 
         let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| {
-            Error::conflict("another `fabric add` or `fabric upgrade` is changing it")
-                .with_hint("run the command again when that one has finished; after a lost connection, it stops within a few minutes")
+            Error::conflict("another `fabric add` or `fabric upgrade` is changing it").with_hint(
+                "run the command again when that one has finished; after a lost connection, \
+                     it stops within a few minutes",
+            )
         });
         lock.map(|flock| Self { _lock: flock })
     }

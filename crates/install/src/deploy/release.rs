@@ -121,7 +121,8 @@ impl ReleaseBinaries {
 
         let message = format!("{source} is not a release archive or a Debian package of netpipe");
         Err(Error::usage(message).with_hint(format!(
-            "pass a file such as netpipe-{VERSION}-linux-arm64.tar.gz, and compare it with SHA256SUMS"
+            "pass a file such as netpipe-{VERSION}-linux-arm64.tar.gz, and compare it with \
+             SHA256SUMS"
         )))
     }
 
@@ -149,10 +150,11 @@ impl AvailableReleases {
             let (architecture, mut release) = ReleaseBinaries::from_file(file)?;
             if let Some(earlier) = from_files.remove(architecture) {
                 release = earlier.merge_archive_and_package(release).ok_or_else(|| {
-                    Error::usage(format!(
-                        "--from has conflicting files for {architecture}"
-                    ))
-                    .with_hint("pass at most one archive and one package for each architecture, both of one release")
+                    Error::usage(format!("--from has conflicting files for {architecture}"))
+                        .with_hint(
+                            "pass at most one archive and one package for each architecture, both \
+                         of one release",
+                        )
                 })?;
             }
             from_files.insert(architecture, release);
@@ -174,17 +176,25 @@ impl AvailableReleases {
         let architecture = uname_to_release_arch(machine);
         let local_architecture = uname_to_release_arch(std::env::consts::ARCH);
         let from_file = self.from_files.get(architecture);
-        from_file.or((architecture == local_architecture).then_some(&self.local)).ok_or_else(|| {
-            let architecture = escape_and_truncate(architecture);
-            let hint = match &*architecture {
-                "amd64" | "arm64" => format!(
-                    "pass the release file for it: --from netpipe-{VERSION}-linux-{architecture}.tar.gz"
-                ),
-                _ => "release files exist only for amd64 and arm64, with a 64-bit kernel".into(),
-            };
-            let message = format!("its architecture is {architecture}, and this host's programs are for {local_architecture}");
-            Error::failed(message).with_hint(hint)
-        })
+        from_file
+            .or((architecture == local_architecture).then_some(&self.local))
+            .ok_or_else(|| {
+                let architecture = escape_and_truncate(architecture);
+                let hint = match &*architecture {
+                    "amd64" | "arm64" => format!(
+                        "pass the release file for it: --from \
+                     netpipe-{VERSION}-linux-{architecture}.tar.gz"
+                    ),
+                    _ => {
+                        "release files exist only for amd64 and arm64, with a 64-bit kernel".into()
+                    }
+                };
+                let message = format!(
+                    "its architecture is {architecture}, and this host's programs are for \
+                 {local_architecture}"
+                );
+                Error::failed(message).with_hint(hint)
+            })
     }
 }
 

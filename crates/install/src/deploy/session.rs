@@ -197,8 +197,10 @@ impl RemoteShell {
         loop {
             let message = self.receive_message().map_err(|error| match error.kind() {
                 ErrorKind::Unreachable if !self.last_line.is_empty() => {
-                    Error::failed(format!("sudo has refused: {}", self.last_line))
-                        .with_hint("log in as root, or as a user who may run any command with sudo, without `requiretty`")
+                    Error::failed(format!("sudo has refused: {}", self.last_line)).with_hint(
+                        "log in as root, or as a user who may run any command with sudo, \
+                             without `requiretty`",
+                    )
                 }
                 _ => error,
             })?;
@@ -432,10 +434,13 @@ impl InstallerSession {
         let label = &self.label;
         error.with_hint(match outcome {
             Ok(None) => success_hint.into(),
-            Ok(Some(undo_error)) => format!("not all changes on `{label}` were undone: {undo_error}"),
+            Ok(Some(undo_error)) => {
+                format!("not all changes on `{label}` were undone: {undo_error}")
+            }
             Err(_) => format!(
-                "`{label}` has not confirmed the undo: it undoes the changes when the connection ends, but after a power cut \
-                 it keeps them; run the same command again in a minute"
+                "`{label}` has not confirmed the undo: it undoes the changes when the \
+                 connection ends, but after a power cut it keeps them; run the same command \
+                 again in a minute"
             ),
         })
     }

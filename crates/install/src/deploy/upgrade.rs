@@ -101,9 +101,12 @@ impl FabricUpgradeCommand<'_> {
                         error =
                             error.with_hint(format!("upgraded: {}", format_names(upgraded_names)));
                     }
-                    return Err(error.with_hint(format!("not upgraded: {}", format_names(remaining_names))).with_hint(
-                        "see `journalctl -u netpipe-agent` on that host, and run the same command again to continue",
-                    ));
+                    return Err(error
+                        .with_hint(format!("not upgraded: {}", format_names(remaining_names)))
+                        .with_hint(
+                            "see `journalctl -u netpipe-agent` on that host, and run the same \
+                         command again to continue",
+                        ));
                 }
             }
         }

@@ -46,11 +46,17 @@ impl Uninstaller {
             return Err(Error::usage(message).with_hint("use only one of them"));
         }
         if file.member.is_some() || is_taken_over_by_member(&options.state_dir_or_default()) {
-            return Err(
-                Error::conflict("this host runs a member of a shared store, which other hosts may need")
-                    .with_hint("remove the member from its cluster (netpipe kv member remove), or return the last member's records to its host (netpipe kv take-back)")
-                    .with_hint(format!("then delete the table [member] in `{}`", file.path.display())),
-            );
+            return Err(Error::conflict(
+                "this host runs a member of a shared store, which other hosts may need",
+            )
+            .with_hint(
+                "remove the member from its cluster (netpipe kv member remove), or \
+                         return the last member's records to its host (netpipe kv take-back)",
+            )
+            .with_hint(format!(
+                "then delete the table [member] in `{}`",
+                file.path.display()
+            )));
         }
 
         Ok(Self { options, paths })
@@ -143,7 +149,8 @@ impl Uninstaller {
         if ctx.records.is_shared() {
             let host = escape_and_truncate(&ctx.host);
             warn(&format!(
-                "the shared store still lists this host; on another host, run: netpipe host del {host}"
+                "the shared store still lists this host; on another host, run: netpipe host del \
+                 {host}"
             ));
         }
         journals.push(ctx.records.journal_path());

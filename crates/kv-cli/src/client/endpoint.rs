@@ -273,7 +273,8 @@ impl PrintableResponse for EndpointStatuses {
     }
 
     fn to_table(&self) -> Option<ResponseTable> {
-        const TABLE_HEADER: &str = "ENDPOINT|ID|VERSION|DB SIZE|IS LEADER|IS LEARNER|RAFT TERM|RAFT INDEX|RAFT APPLIED INDEX|ERRORS";
+        const TABLE_HEADER: &str = "ENDPOINT|ID|VERSION|DB SIZE|IS LEADER|IS LEARNER|RAFT TERM|RAFT INDEX|RAFT APPLIED \
+             INDEX|ERRORS";
         Some((TABLE_HEADER, format_status_rows(self)))
     }
 

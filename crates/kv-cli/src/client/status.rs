@@ -278,7 +278,8 @@ impl ClusterHealthReport {
 
         if reachable < needed {
             self.problems.push(format!(
-                "only {reachable} of {voters} voting members answer: nothing can be changed until {needed} do"
+                "only {reachable} of {voters} voting members answer: nothing can be changed \
+                 until {needed} do"
             ));
         } else if !has_majority && !self.rows.iter().any(knows_leader) {
             self.problems
@@ -297,7 +298,8 @@ impl ClusterHealthReport {
             let id = row.member.id;
             match &row.status {
                 Err(_) if row.member.name.is_empty() => self.problems.push(format!(
-                    "member {name} has not started: start it as `member add` printed, or `netpipe kv member remove {id:x}`"
+                    "member {name} has not started: start it as `member add` printed, or \
+                     `netpipe kv member remove {id:x}`"
                 )),
                 Err(StatusQueryError::Refused(reason)) => self.advice.push(format!(
                     "{name} refuses to report its status to this client: try --user root \
@@ -306,11 +308,16 @@ impl ClusterHealthReport {
                 Err(StatusQueryError::Unreachable(reason)) => {
                     let start = "start it; if its disk is lost, remove it and add it again";
                     let remedy = hint_for_tls_error_text(reason).unwrap_or(start);
-                    self.problems.push(format!("{name} does not respond: {remedy} ({reason})"));
+                    self.problems
+                        .push(format!("{name} does not respond: {remedy} ({reason})"));
                 }
                 Ok(status) => {
-                    if let Some(behind) = row.entries_behind(max_index).filter(|behind| *behind > LAG_ADVICE_THRESHOLD_ENTRIES) {
-                        self.advice.push(format!("{name} is {behind} entries behind"));
+                    if let Some(behind) = row
+                        .entries_behind(max_index)
+                        .filter(|behind| *behind > LAG_ADVICE_THRESHOLD_ENTRIES)
+                    {
+                        self.advice
+                            .push(format!("{name} is {behind} entries behind"));
                     }
                     let unused = status.db_size - status.db_size_in_use;
                     if unused > DEFRAG_ADVICE_THRESHOLD_BYTES && unused > status.db_size_in_use {

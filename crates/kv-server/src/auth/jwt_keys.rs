@@ -67,8 +67,14 @@ impl JwtKey {
                 &s::ECDSA_P384_SHA384_FIXED,
             ),
             _ => {
-                return Err(Error::usage(format!("unknown sign-method `{}`", escape_and_truncate(method)))
-                    .with_hint("it is one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256 and ES384"));
+                return Err(Error::usage(format!(
+                    "unknown sign-method `{}`",
+                    escape_and_truncate(method)
+                ))
+                .with_hint(
+                    "it is one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, \
+                         PS512, ES256 and ES384",
+                ));
             }
         };
 

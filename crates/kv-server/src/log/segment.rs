@@ -172,14 +172,15 @@ pub(super) fn unknown_record_kind_error(
     offset: usize,
 ) -> Error {
     Error::failed(format!(
-        "the Raft log `{}` has a record, at byte {offset}, of a kind that this netpipe does not know",
+        "the Raft log `{}` has a record, at byte {offset}, of a kind that this netpipe does not \
+         know",
         files.path(&LogSegment::file_name(number))
     ))
     .with_hint(NEWER_FORMAT_HINT)
 }
 
-const NEWER_FORMAT_HINT: &str = "a newer netpipe wrote it: run that one, or add the member again with an empty \
-                     data directory";
+const NEWER_FORMAT_HINT: &str = "a newer netpipe wrote it: run that one, or add the member again with an empty data \
+     directory";
 
 /// Returns the error for a segment whose data on disk is damaged.
 pub(super) fn corrupt_log_error(

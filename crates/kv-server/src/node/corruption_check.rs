@@ -73,8 +73,8 @@ pub(super) async fn check_kv_hash_matches_peers(
     };
 
     Err(Error::conflict(format!(
-        "{own_id:x} found data inconsistency with peers: member {other:x} has other data at revision \
-         {revision}"
+        "{own_id:x} found data inconsistency with peers: member {other:x} has other data at \
+         revision {revision}"
     ))
     .with_hint(
         "if most members agree with that one, remove this member, and add it again with an empty \

@@ -89,8 +89,14 @@ fn replace_store_with_marker(
              only one host",
             state_dir.display()
         ))
-        .with_hint("start a cluster of one on the host whose records you want to keep, and add the other hosts to it")
-        .with_hint(format!("or, if nothing in it is needed: mv {0} {0}.old", store_path.display())));
+        .with_hint(
+            "start a cluster of one on the host whose records you want to keep, and add the \
+             other hosts to it",
+        )
+        .with_hint(format!(
+            "or, if nothing in it is needed: mv {0} {0}.old",
+            store_path.display()
+        )));
     }
 
     let migrated_dir = state_dir.join(MIGRATED_STORE_DIR);

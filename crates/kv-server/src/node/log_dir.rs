@@ -43,7 +43,8 @@ pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
         != Some(canonicalize_dir(data_dir)?.as_os_str().as_bytes())
     {
         return Err(Error::conflict(format!(
-            "the log in {external_path} does not belong to {}, but to the data from which that was copied",
+            "the log in {external_path} does not belong to {}, but to the data from which that \
+             was copied",
             data_dir.display()
         ))
         .with_hint(format!(

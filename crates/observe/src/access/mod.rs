@@ -172,8 +172,8 @@ impl CollectedDenyLogs {
             for (tenant, container_ip) in &log.limit_hits {
                 let reason = match container_ip {
                     None => format!(
-                        "has recorded {MAX_DENY_LOG_ENTRIES} pairs of tenant `{tenant}`, which is the limit, \
-                         and records no new ones until some expire"
+                        "has recorded {MAX_DENY_LOG_ENTRIES} pairs of tenant `{tenant}`, which \
+                         is the limit, and records no new ones until some expire"
                     ),
                     Some(ip) => format!(
                         "has recorded {DENY_LOG_BURST} pairs or more for a list of `{}`, and may \

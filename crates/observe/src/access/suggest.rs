@@ -137,9 +137,12 @@ fn suggest_access_lists_for_service(
         let list = list.as_str();
         notes.extend(match precision {
             Some(ListExtensionPrecision::Widened) => Some(format!(
-                "`{list}` allows more than was seen, because a list has at most {MAX_ENTRIES} entries"
+                "`{list}` allows more than was seen, because a list has at most {MAX_ENTRIES} \
+                 entries"
             )),
-            Some(ListExtensionPrecision::Full) => Some(format!("`{list}` has no room for the traffic that was seen")),
+            Some(ListExtensionPrecision::Full) => Some(format!(
+                "`{list}` has no room for the traffic that was seen"
+            )),
             Some(ListExtensionPrecision::Exact) | None => None,
         });
     }

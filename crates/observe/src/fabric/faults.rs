@@ -100,9 +100,11 @@ pub fn missing_or_stale_backup_findings(
             && saved_at.is_none_or(|time| time + 7 * SECONDS_PER_DAY < unix_now_secs())
         {
             let hint = format!(
-                "on {manager}, run `netpipe fabric backup FILE` and keep the file on another machine"
+                "on {manager}, run `netpipe fabric backup FILE` and keep the file on another \
+                 machine"
             );
-            let detail = "the store has one copy, and no usable backup of the last 7 days other than those on its own disk";
+            let detail = "the store has one copy, and no usable backup of the last 7 days other than \
+                 those on its own disk";
             let finding = FindingCode::BackupMissing.finding("", detail);
             findings.push(finding.with_default_host(manager).with_fix(hint));
         }
@@ -268,15 +270,19 @@ fn diagnose_store_outage(
         _ if crash.is_some() => (FindingCode::StoreStopped, format!("it keeps exiting: {error}"), format!("remove that cause; {recover}{restore}")),
         // A member that refuses this host's certificate may close the connection before its reason is read.
         _ if error_mentions("expired|not valid yet|broken pipe|connection closed") => (FindingCode::ClockWrong, "a certificate is refused, probably for a wrong clock".into(),
-            format!("compare `date` here and on {names}, and set the wrong clock: timedatectl set-ntp true")),
+            format!("compare `date` here and on {names}, and set the wrong clock: timedatectl \
+                 set-ntp true")),
         _ if membership.etcd.is_some() => (FindingCode::StoreStopped, "its etcd is down or unreachable".into(), format!("{START_MEMBERS_HINT}; {restore}")),
         Some((_, name, _, Some(TcpProbeResult::Refused))) => (FindingCode::StoreStopped, format!("{name} refuses connections to TCP port {port}"),
-            format!("on {name}: systemctl start netpipe-agent; if it runs, `netpipe status` there shows the cause; {recover}").trim_end_matches("; ").into()),
+            format!("on {name}: systemctl start netpipe-agent; if it runs, `netpipe status` there \
+                 shows the cause; {recover}").trim_end_matches("; ").into()),
         Some((_, name, Some(true), _)) => (FindingCode::StoreBlocked, format!("a firewall drops TCP port {port} to {name}"),
-            format!("open TCP ports {} to {peer_port} between the hosts; `netpipe status` on {name} checks its own firewall", membership.fabric.control_port)),
+            format!("open TCP ports {} to {peer_port} between the hosts; `netpipe status` on {name} \
+                 checks its own firewall", membership.fabric.control_port)),
         Some((_, name, ..)) => (FindingCode::StoreStopped, format!("{name} is unreachable"), format!("power {name} on, or repair its network; {recover}{restore}")),
         None => (FindingCode::StoreHangs, format!("it hangs{} on {names}", if has_one_manager { "" } else { " or has no leader" }),
-            format!("a hung process is replaced within a minute; if this lasts, run `systemctl restart netpipe-agent` there, and open TCP port {peer_port} between managers")),
+            format!("a hung process is replaced within a minute; if this lasts, run `systemctl \
+                 restart netpipe-agent` there, and open TCP port {peer_port} between managers")),
     };
 
     let detail = format!("the store does not respond, because {cause}");
@@ -351,9 +357,11 @@ pub(super) fn find_own_host_and_store_faults(
     Ok(findings)
 }
 
-const RECOVER_HINT: &str = "only if most managers are lost, damaged or have new addresses, run `netpipe fabric init --recover` on an intact one; ";
+const RECOVER_HINT: &str = "only if most managers are lost, damaged or have new addresses, run `netpipe fabric init \
+     --recover` on an intact one; ";
 pub const NO_AGENT_MESSAGE: &str = "no agent is running here, so changes are not applied";
-pub const START_MEMBERS_HINT: &str = "`netpipe kv status` shows which members are down; on their hosts: systemctl restart netpipe-member (or etcd)";
+pub const START_MEMBERS_HINT: &str = "`netpipe kv status` shows which members are down; on their hosts: systemctl restart \
+     netpipe-member (or etcd)";
 const SEE_AGENT_LOG_HINT: &str =
     "see why there: `journalctl -u netpipe-agent`, or the agent's output";
 const START_AGENT_HINT: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
@@ -400,43 +408,83 @@ pub fn explain_fault_in_host_status(
         ),
         None if host.member_keeps_up == Some(false) && host.agent != Some(false) => (
             "its copy of the store does not answer with the latest data".into(),
-            format!("a manager that lags is replaced within a minute; if this lasts, open the store's TCP ports, or {SEE_AGENT_LOG_HINT}"),
+            format!(
+                "a manager that lags is replaced within a minute; if this lasts, open the \
+                 store's TCP ports, or {SEE_AGENT_LOG_HINT}"
+            ),
         ),
         _ if host.this_host => return None,
         None if host.agent == Some(false) => (
             "its agent is not running or cannot reach the store, so it applies no changes".into(),
-            format!("on {name}, `netpipe status` shows which; if the agent is not running, \
-                 {START_AGENT_HINT}"),
+            format!(
+                "on {name}, `netpipe status` shows which; if the agent is not running, \
+                 {START_AGENT_HINT}"
+            ),
         ),
         None => return None,
         Some(HostTunnelProbeResult { small: false, .. }) if host.agent == Some(false) => (
-            "no packet passes, and its agent is silent: it may be off, or cut off from the network".into(),
-            format!("power it on, try `ping {address}`, and run `netpipe status` there; if it is permanently lost, on a manager: netpipe host del {name}"),
+            "no packet passes, and its agent is silent: it may be off, or cut off from the \
+             network"
+                .into(),
+            format!(
+                "power it on, try `ping {address}`, and run `netpipe status` there; if it is \
+                 permanently lost, on a manager: netpipe host del {name}"
+            ),
         ),
-        Some(HostTunnelProbeResult { small: false, .. }) if host.behind_nat && overlay.behind_nat => match &host.relay {
-            Some(relay) => (
-                format!("no packet passes through `{relay}`, which relays between hosts behind NAT"),
-                format!("run `netpipe fabric status` on `{relay}`, which must reach both"),
-            ),
-            None => (
-                "no packet passes, because both hosts are behind NAT".into(),
-                format!("in one LAN, allow {transport_traffic} between them; for a relay, upgrade netpipe on both and on a host that they reach"),
-            ),
-        },
+        Some(HostTunnelProbeResult { small: false, .. })
+            if host.behind_nat && overlay.behind_nat =>
+        {
+            match &host.relay {
+                Some(relay) => (
+                    format!(
+                        "no packet passes through `{relay}`, which relays between hosts behind NAT"
+                    ),
+                    format!("run `netpipe fabric status` on `{relay}`, which must reach both"),
+                ),
+                None => (
+                    "no packet passes, because both hosts are behind NAT".into(),
+                    format!(
+                        "in one LAN, allow {transport_traffic} between them; for a relay, upgrade \
+                     netpipe on both and on a host that they reach"
+                    ),
+                ),
+            }
+        }
         Some(HostTunnelProbeResult { small: false, .. }) => (
             format!("no packet passes the tunnel to {address}"),
-            format!("run `netpipe status` on {name}; if `ping {address}` fails, check its power and its provider's network; if it answers, let {transport_traffic} through between the two hosts, in both directions"),
+            format!(
+                "run `netpipe status` on {name}; if `ping {address}` fails, check its power and \
+                 its provider's network; if it answers, let {transport_traffic} through between \
+                 the two hosts, in both directions"
+            ),
         ),
-        Some(HostTunnelProbeResult { full: false, largest, .. }) => {
-            let path_mtu = largest.map(|size| size + overlay.transport.total_overhead(address.is_ipv6()));
+        Some(HostTunnelProbeResult {
+            full: false,
+            largest,
+            ..
+        }) => {
+            let path_mtu =
+                largest.map(|size| size + overlay.transport.total_overhead(address.is_ipv6()));
             (
-                format!("packets of {} bytes are lost{}", host.mtu, largest.map(|size| format!(", and {size} pass")).unwrap_or_default()),
-                format!("on this host, or on {name} if all others report it, set the path's MTU: netpipe fabric init --mtu {}", path_mtu.map_or("BYTES".into(), |mtu| mtu.to_string())),
+                format!(
+                    "packets of {} bytes are lost{}",
+                    host.mtu,
+                    largest
+                        .map(|size| format!(", and {size} pass"))
+                        .unwrap_or_default()
+                ),
+                format!(
+                    "on this host, or on {name} if all others report it, set the path's MTU: \
+                     netpipe fabric init --mtu {}",
+                    path_mtu.map_or("BYTES".into(), |mtu| mtu.to_string())
+                ),
             )
         }
         Some(_) => (
             "pings pass, and TCP does not".into(),
-            "a network interface may corrupt the checksums in tunnels; on both hosts: ethtool -K INTERFACE tx-checksum-ip-generic off".into(),
+            "a network interface may corrupt the checksums in tunnels; on both hosts: ethtool \
+             -K INTERFACE tx-checksum-ip-generic off"
+                .into(),
         ),
     };
 

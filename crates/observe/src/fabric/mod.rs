@@ -310,7 +310,8 @@ pub fn probe_hosts_and_collect_status(
         .filter(|host| host.probe.is_none_or(|probe| probe.small));
     let detail = "it is a new manager, and its copy of the store is not ready yet";
     let hint = format!(
-        "if this lasts, let TCP ports {} to {} through between the managers; `netpipe doctor` there says how",
+        "if this lasts, let TCP ports {} to {} through between the managers; `netpipe doctor` \
+         there says how",
         membership.fabric.control_port,
         membership.fabric.peer_port()
     );

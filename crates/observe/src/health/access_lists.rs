@@ -12,7 +12,8 @@ use netpipe_context::Context;
 const RECENT_DENIAL_SECS: u64 = 300;
 
 pub fn find_unknown_clients(ctx: &Context) -> Result<Vec<Finding>> {
-    let fix = "correct the list (for a label, recreate the container), or start the container that it names";
+    let fix = "correct the list (for a label, recreate the container), or start the container that it \
+         names";
     let codes = [FindingCode::ListDoubtful, FindingCode::ListMistake];
     Ok(warnings_to_findings(
         unknown_client_warnings(ctx, None)?,
@@ -33,8 +34,8 @@ pub fn find_ineffective_labels(ctx: &Context) -> Result<Vec<Finding>> {
 
 /// Finds containers that Podman started, but whose labels netpipe could not read.
 pub fn find_unread_podman_labels(ctx: &Context) -> Result<Vec<Finding>> {
-    let fix = "restart it with its lists as options, or as annotations with a device: --network NETWORK:in=LIST,out=LIST; \
-               `in=any` states that it needs none";
+    let fix = "restart it with its lists as options, or as annotations with a device: --network \
+         NETWORK:in=LIST,out=LIST; `in=any` states that it needs none";
     let mut findings = Vec::new();
     for record in ctx.registry()?.attachments()?.records {
         if record.labels_unknown
@@ -43,7 +44,8 @@ pub fn find_unread_podman_labels(ctx: &Context) -> Result<Vec<Finding>> {
         {
             let name = record.owner.target.to_string();
             let detail = format!(
-                "container `{name}` is not in Podman's database, so access lists in its labels have no effect"
+                "container `{name}` is not in Podman's database, so access lists in its labels \
+                 have no effect"
             );
             findings.push(
                 FindingCode::LabelsUnknown

@@ -34,7 +34,8 @@ pub fn check_vlan_snooping_and_fragment_loss(ctx: &Context) -> Result<Vec<Findin
 
         if let Some((cause, fix)) = explain_trunk_fragment_loss(bridge, tracking.table.is_some())? {
             let detail = format!(
-                "the trunks of `{name}` lose datagrams above the MTU: br_netfilter tracks its VLANs, because {cause}"
+                "the trunks of `{name}` lose datagrams above the MTU: br_netfilter tracks its \
+                 VLANs, because {cause}"
             );
             findings.push(FindingCode::VlanTracked.finding(name, detail).with_fix(fix));
         }
@@ -60,7 +61,8 @@ fn explain_trunk_fragment_loss(
             )
         } else if bridge.tracked.contains(&family) {
             (
-                "a table of the firewall has stateful rules or allowed ports for them, and does not accept them first",
+                "a table of the firewall has stateful rules or allowed ports for them, and does \
+                 not accept them first",
                 format!("{program} -I FORWARD -i {name} -o {name} -j ACCEPT"),
             )
         } else if !has_table && !vlan_bridges::is_bridge_notrack_supported() {
@@ -78,7 +80,8 @@ fn explain_trunk_fragment_loss(
         };
 
         let fix = format!(
-            "if the host need not filter bridged frames, exempt them permanently, as in: {command} && {REPAIR_HINT}"
+            "if the host need not filter bridged frames, exempt them permanently, as in: \
+             {command} && {REPAIR_HINT}"
         );
         return Ok(Some((cause, fix)));
     }

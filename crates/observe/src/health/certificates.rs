@@ -14,7 +14,8 @@ use netpipe_store::client_config::MemberCertsAndQuota;
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 const EXPIRY_WARNING_SECS: u64 = 30 * SECONDS_PER_DAY;
 
-const RENEW_HINT: &str = "replace the files; for those of `kv certs`, repeat that command with --force where ca.key is, and copy them to each host";
+const RENEW_HINT: &str = "replace the files; for those of `kv certs`, repeat that command with --force where ca.key \
+     is, and copy them to each host";
 const RENEW_CA_HINT: &str =
     "create a new CA, add it to the CA file on each host, and then replace the certificates";
 
@@ -141,7 +142,8 @@ fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
         );
     }
 
-    let renewal_hint = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and compare the hosts' clocks";
+    let renewal_hint = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and compare the hosts' \
+         clocks";
     for (name, remedy) in [
         (FabricFileName::Ca, "on a manager: netpipe fabric rotate-ca"),
         (FabricFileName::Certificate, renewal_hint),

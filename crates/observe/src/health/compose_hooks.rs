@@ -44,10 +44,12 @@ pub(super) fn find_failed_or_unfinished_hooks(
     let findings = causes.into_iter().map(|((project, service), cause)| {
         let detail = format!("project `{project}` may differ from its file, because {cause}");
         let fix = format!(
-            "in the project, correct any error in `docker compose logs {service}`, and run the hooks again: \
-             docker compose up -d --force-recreate {service}"
+            "in the project, correct any error in `docker compose logs {service}`, and run the \
+             hooks again: docker compose up -d --force-recreate {service}"
         );
-        FindingCode::HookFailed.finding(project, detail).with_fix(fix)
+        FindingCode::HookFailed
+            .finding(project, detail)
+            .with_fix(fix)
     });
     Ok(findings.collect())
 }

@@ -111,7 +111,8 @@ fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
         let owners = quote_all(&projects);
         if projects.len() > 1 && has_client {
             let detail = format!(
-                "`{name}` in network `{network}` resolves to containers of the Compose projects {owners}"
+                "`{name}` in network `{network}` resolves to containers of the Compose projects \
+                 {owners}"
             );
             findings.push(
                 FindingCode::NameShared
@@ -120,12 +121,14 @@ fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
             );
         } else if projects.len() == 1 && hosts.len() > 1 {
             let detail = format!(
-                "`{name}` of Compose project {owners} runs on {}, each with its own volume, and its name resolves to all",
+                "`{name}` of Compose project {owners} runs on {}, each with its own volume, and \
+                 its name resolves to all",
                 quote_all(&hosts)
             );
             let fix = format!(
-                "on the host of the unwanted copy, run `docker compose rm -sf {name}`, and pass --no-deps to \
-                               `up` and `run`; for intended replicas, add the label netpipe.service={name}, or mount with :ro"
+                "on the host of the unwanted copy, run `docker compose rm -sf {name}`, and pass \
+                 --no-deps to `up` and `run`; for intended replicas, add the label \
+                 netpipe.service={name}, or mount with :ro"
             );
             findings.push(FindingCode::NameShared.finding(name, detail).with_fix(fix));
         }

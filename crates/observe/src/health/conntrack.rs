@@ -49,10 +49,15 @@ pub fn check_table_and_tenant_limits(ctx: &Context) -> Result<Vec<Finding>> {
             .map(|counters| counters.refused)
             .filter(|refused| *refused > 0)
             .map(|refused| format!("{limit_text}: {refused} were dropped"));
-        let recent_message = drops_by_uplink.get(names::host_uplink_ifname(*number).as_str()).map(|refused| match refused {
-            0 => format!("{limit_text} in the last day"),
-            _ => format!("opens connections too fast for the conntrack table: {refused} were dropped lately"),
-        });
+        let recent_message = drops_by_uplink
+            .get(names::host_uplink_ifname(*number).as_str())
+            .map(|refused| match refused {
+                0 => format!("{limit_text} in the last day"),
+                _ => format!(
+                    "opens connections too fast for the conntrack table: {refused} were dropped \
+                 lately"
+                ),
+            });
 
         // The drop counters stay above zero after the drops have ended, so check separately whether
         // connections are being dropped now.

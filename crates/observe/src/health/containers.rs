@@ -14,8 +14,8 @@ use netpipe_spec::{Target, join_with_commas};
 use netpipe_tenants::lookup;
 
 const RECREATE_HINT: &str = "with Compose, use `up -d --force-recreate` instead";
-const RERUN_HOOKS_HINT: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks again: \
-                         docker compose up -d --force-recreate netpipe";
+const RERUN_HOOKS_HINT: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks \
+     again: docker compose up -d --force-recreate netpipe";
 
 pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding>> {
     let mut engine = ctx.connect_engine()?;
@@ -134,7 +134,8 @@ pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
             None => format!("netpipe attach {target} net:{network}"),
         };
         let fix = format!(
-            "add the network again if it is missing, then: {connect}; to accept this: netpipe detach {target}"
+            "add the network again if it is missing, then: {connect}; to accept this: netpipe \
+             detach {target}"
         );
         FindingCode::ContainerDisconnected
             .finding(target.to_string(), detail)
@@ -206,6 +207,7 @@ fn crashed_or_unhealthy_finding(
 
 pub fn failed_health_check_hint(name: &str) -> String {
     format!(
-        "see why its health check fails: docker logs {name}; docker inspect -f '{{{{json .State.Health}}}}' {name}"
+        "see why its health check fails: docker logs {name}; docker inspect -f '{{{{json \
+         .State.Health}}}}' {name}"
     )
 }

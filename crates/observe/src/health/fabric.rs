@@ -60,7 +60,8 @@ pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding>
     if let Some(warning) = status.transport.unencrypted_traffic_warning(&addresses)
         && addresses.len() > 1
     {
-        let fix = "use private addresses, or let all hosts leave, and run: netpipe fabric add --transport wireguard HOST";
+        let fix = "use private addresses, or let all hosts leave, and run: netpipe fabric add \
+             --transport wireguard HOST";
         findings.push(
             FindingCode::FabricAtRisk
                 .finding("encryption", warning)

@@ -162,7 +162,8 @@ pub fn check_rp_filter_and_forwarding() -> Vec<Finding> {
     let forward = Finding::info(
         "ip_forward",
         format!(
-            "IPv4 {}, IPv6 {} for all interfaces: needed only to route between networks; `direct-route`, tenants and NAT turn on what they need",
+            "IPv4 {}, IPv6 {} for all interfaces: needed only to route between networks; \
+             `direct-route`, tenants and NAT turn on what they need",
             read_sysctl("net/ipv4/ip_forward"),
             read_sysctl("net/ipv6/conf/all/forwarding")
         ),

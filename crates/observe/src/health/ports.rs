@@ -36,8 +36,9 @@ fn find_ports_of_ipv4_only_containers(
 
     let detail = format!("IPv6 clients cannot reach the published ports in {names}");
     let fix = format!(
-        "stop the network's containers, run `netpipe network add {name} --ipv6`, and start them; if Compose \
-         creates the network, run `down`, set `enable_ipv6: true`, and run `up` instead. For IPv4 alone, publish at 0.0.0.0"
+        "stop the network's containers, run `netpipe network add {name} --ipv6`, and start \
+         them; if Compose creates the network, run `down`, set `enable_ipv6: true`, and run \
+         `up` instead. For IPv4 alone, publish at 0.0.0.0"
     );
     Some(
         FindingCode::PortWithoutIpv6

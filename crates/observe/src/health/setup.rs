@@ -43,7 +43,8 @@ pub fn check_installed_hooks_and_units(
     let engine = ctx.connect_engine();
     match engine.and_then(|mut engine| engine.query_info(&ctx.interrupt)) {
         Ok(engine) if engine.is_snap() => {
-            let detail = "Docker's snap cannot run netpipe, so `--device netpipe/net=…` and the label `netpipe.attach` do not work";
+            let detail = "Docker's snap cannot run netpipe, so `--device netpipe/net=…` and the label \
+                 `netpipe.attach` do not work";
             findings.push(
                 FindingCode::HostSetup.finding(DEVICES_CHECK_NAME, detail).with_fix(
                     "use `--network NAME` or `netpipe attach`, or install Docker's own packages",

@@ -57,6 +57,12 @@ pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Opti
     } else {
         "the fix needs the store's root user, and drops the history of all keys"
     };
-    let finding = code.finding("", format!("the store {state}; {rights}; if current keys fill the store, raise --quota-backend-bytes instead"));
+    let finding = code.finding(
+        "",
+        format!(
+            "the store {state}; {rights}; if current keys fill the store, raise \
+         --quota-backend-bytes instead"
+        ),
+    );
     Some(finding.with_fix(format_free_space_commands(revision)))
 }

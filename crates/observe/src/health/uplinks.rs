@@ -133,7 +133,8 @@ fn find_ip_rules_on_pre_nat_subnets(
             };
             if !rules.iter().any(covers_tenant) {
                 let detail = format!(
-                    "the routing rule `from {from}` misses network `{name}`, whose packets the host sees from {translated_ip}"
+                    "the routing rule `from {from}` misses network `{name}`, whose packets the \
+                     host sees from {translated_ip}"
                 );
                 let ip = if ipv6 { "ip -6" } else { "ip" };
                 let action = rule

@@ -130,7 +130,8 @@ impl PathWalker<'_> {
         let name = &end.name;
         let kind = inner.kind.as_deref().unwrap_or_default();
         let reason = format!(
-            "`{name}` has a {kind} on `{}`, and the kernel passes nothing between that and the host",
+            "`{name}` has a {kind} on `{}`, and the kernel passes nothing between that and the \
+             host",
             parent.name
         );
         let hint = format!("repeat the `attach` command of `{name}` with --host-shim --exact");
@@ -299,7 +300,10 @@ fn check_bridge_forward_rule(walker: &PathWalker<'_>, bridge: &Link) -> Result<O
         );
         let program = if is_v4 { "iptables" } else { "ip6tables" };
         let name = &bridge.name;
-        let hint = format!("{program} -A FORWARD -i {name} -o {name} -j ACCEPT; netpipe adds that rule unless --no-firewall is given");
+        let hint = format!(
+            "{program} -A FORWARD -i {name} -o {name} -j ACCEPT; netpipe adds that rule unless \
+             --no-firewall is given"
+        );
         Blockage {
             is_certain: true,
             ..Blockage::new(&walker.ctx.host, reason, hint)

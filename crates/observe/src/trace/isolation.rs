@@ -163,8 +163,8 @@ impl PathWalker<'_> {
                     .name,
             );
             let reason = format!(
-                "`{name}` is in no tenant, and for tenant `{source_tenant}`, {ip} is in its own network \
-                 `{network}`"
+                "`{name}` is in no tenant, and for tenant `{source_tenant}`, {ip} is in its own \
+                 network `{network}`"
             );
             let hint = format!("if they should communicate: netpipe attach {name} net:{network}");
             return Some(Blockage::new(&from.name, reason, hint).without_drift_repair_hint());
@@ -183,14 +183,16 @@ impl PathWalker<'_> {
 
         let reason = match source_tenant {
             Some(source_tenant) => format!(
-                "`{}` is in tenant `{source_tenant}` and `{name}` in `{destination_tenant}`, and tenants are kept apart{}",
+                "`{}` is in tenant `{source_tenant}` and `{name}` in `{destination_tenant}`, \
+                 and tenants are kept apart{}",
                 from.name,
                 self.describe_address_owner(|tenant| tenant == source_tenant)
                     .unwrap_or_default()
             ),
             None => {
                 format!(
-                    "`{name}` is in tenant `{destination_tenant}`, which is reachable only at published ports"
+                    "`{name}` is in tenant `{destination_tenant}`, which is reachable only at \
+                     published ports"
                 )
             }
         };

@@ -552,8 +552,8 @@ impl PathWalker<'_> {
         let (reason, hint) = match source_segment.zip(destination_segment) {
             Some((source_segment, destination_segment)) => (
                 format!(
-                    "`{name}` and `{destination_name}` are in separate networks, and each has {address} in its \
-                     own: on {source_segment}, and on {destination_segment}"
+                    "`{name}` and `{destination_name}` are in separate networks, and each has \
+                     {address} in its own: on {source_segment}, and on {destination_segment}"
                 ),
                 "this is by design; if they should communicate, attach both to one more network"
                     .into(),

@@ -253,7 +253,8 @@ pub(super) fn check_source_can_resolve(
             "start the agent, which starts the DNS server: systemctl start netpipe-agent".into()
         }
         Some(_) => format!(
-            "see the firewall rules and /etc/resolv.conf in {}, this host's /etc/resolv.conf, and `netpipe status`",
+            "see the firewall rules and /etc/resolv.conf in {}, this host's /etc/resolv.conf, \
+             and `netpipe status`",
             from.name
         ),
     };

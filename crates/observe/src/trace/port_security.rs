@@ -66,7 +66,8 @@ impl PathWalker<'_> {
 
         let name = &end.name;
         let reason = format!(
-            "port security drops what `{name}` sends from {rejected_source}, which netpipe has not given to its `{}`",
+            "port security drops what `{name}` sends from {rejected_source}, which netpipe has \
+             not given to its `{}`",
             link.name
         );
         let hint = format!("if `{name}` may use it, repeat its `attach` command with {remedy}");

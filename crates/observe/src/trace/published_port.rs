@@ -272,7 +272,8 @@ impl<'a> PathWalker<'a> {
                         connect().map(drop)
                     })?;
                 let reason = format!(
-                    "`{name}` listens on port {inner_port}, but connections to {outer} do not get there"
+                    "`{name}` listens on port {inner_port}, but connections to {outer} do not \
+                     get there"
                 );
                 let attachments = self.topology.attachments_of(from).chain([port.record]);
                 let explain_loss = || {

@@ -247,9 +247,12 @@ pub(super) fn add_other_tenant_hint(
             .attachments_of(from)
             .any(|record| record.tenant.as_ref() == Some(&service.tenant))
     };
-    match services.find(|service| service.name.as_str().eq_ignore_ascii_case(&name) && !is_in_source_tenant(service)) {
+    match services.find(|service| {
+        service.name.as_str().eq_ignore_ascii_case(&name) && !is_in_source_tenant(service)
+    }) {
         Some(service) => error.with_hint(format!(
-            "`{name}` is a service of tenant `{}`, which `{}` is not in: trace from a container of that tenant",
+            "`{name}` is a service of tenant `{}`, which `{}` is not in: trace from a container \
+             of that tenant",
             service.tenant, from.name
         )),
         None => error,

@@ -282,7 +282,8 @@ impl PathWalker<'_> {
                 None => format!("repeat the `attach` command of `{from}` with --vlan and --exact"),
             };
             let detail = format!(
-                "no tunnel or uplink of `{name}` carries {lost_traffic}: `{port}` has {uplink_vlans}"
+                "no tunnel or uplink of `{name}` carries {lost_traffic}: `{port}` has \
+                 {uplink_vlans}"
             );
             (detail, hint)
         } else if live_bridge.uplinks_forwarding_vlan(vlan).next().is_none() {

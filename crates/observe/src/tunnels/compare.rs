@@ -191,9 +191,11 @@ impl TunnelTopology {
         let local_network = format_network_bridge_and_vlan(local);
         let remote_network = format_network_bridge_and_vlan(remote);
         let detail = format!(
-            "tunnel `{name}` joins {local_network} with {remote_network}, because its other end is {remote_label}"
+            "tunnel `{name}` joins {local_network} with {remote_network}, because its other end \
+             is {remote_label}"
         );
-        let hint = "give each network its own key or VNI, the same on all hosts; compare `netpipe tunnel list` on both";
+        let hint = "give each network its own key or VNI, the same on all hosts; compare `netpipe \
+             tunnel list` on both";
         Some(
             TunnelFault::new(detail, hint)
                 .warning_only_if(!is_certain)
@@ -232,7 +234,8 @@ impl TunnelTopology {
         let [local_vlans, remote_vlans] =
             [local_end, remote_end].map(|end| format_or_none(end.vlans.as_ref()));
         let detail = format!(
-            "VLAN {vlan} does not cross tunnel `{name}`: its VLANs are {local_vlans}, and those of {remote_label} are {remote_vlans}"
+            "VLAN {vlan} does not cross tunnel `{name}`: its VLANs are {local_vlans}, and those \
+             of {remote_label} are {remote_vlans}"
         );
 
         let id = VlanId::new(vlan)?;
@@ -409,7 +412,8 @@ fn readd_tunnel_with_option_hint(
     setting: &str,
 ) -> String {
     format!(
-        "on `{host}`: add `{name}` again with {setting} and --exact, and keep its other options, peers and VLANs"
+        "on `{host}`: add `{name}` again with {setting} and --exact, and keep its other \
+         options, peers and VLANs"
     )
 }
 

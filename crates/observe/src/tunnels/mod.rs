@@ -156,7 +156,8 @@ pub fn find_vlan_cut_off_by_stp(bridge: &LiveBridge, vlan: u16) -> Option<Tunnel
     let name = &bridge.link.name;
     let port = &ports.clone().next()?.name;
     let detail = format!(
-        "the spanning tree (STP) of `{name}` blocks `{port}`, the only tunnel or uplink of VLAN {vlan}"
+        "the spanning tree (STP) of `{name}` blocks `{port}`, the only tunnel or uplink of VLAN \
+         {vlan}"
     );
     let hint = "carry all VLANs in one tunnel, with --trunk";
     ports

@@ -160,7 +160,8 @@ impl TunnelProber<'_> {
                 format!("a firewall rejects {outer_protocol} of tunnel `{name}` to {remote}")
             }
             Some(TunnelProbeIcmpError::Unexpected) => format!(
-                "{remote} refuses the packets of tunnel `{name}`: it has no tunnel with {}, or a firewall rejects {outer_protocol}",
+                "{remote} refuses the packets of tunnel `{name}`: it has no tunnel with {}, or \
+                 a firewall rejects {outer_protocol}",
                 record.encap.describe_key_or_vni()
             ),
             None if has_reply.is_none() || self.remote_container_addresses().is_empty() => {
@@ -232,13 +233,15 @@ impl TunnelProber<'_> {
 
         let path_mtu = reachability::find_path_mtu(MIN_IPV4_PACKET_BYTES..needed, passes);
         let detail = format!(
-            "tunnel `{name}` with the MTU {mtu} sends packets of {needed} bytes, but the path to {remote} carries only {path_mtu}"
+            "tunnel `{name}` with the MTU {mtu} sends packets of {needed} bytes, but the path \
+             to {remote} carries only {path_mtu}"
         );
         let advice = mtu_change_hint(record, path_mtu - overhead);
         let mut hint = format!("lower the MTU at all ends; {advice}");
         let can_fragment = remote.is_ipv4() && !record.ovs;
         if can_fragment && record.encap.kind == TunnelKind::Gretap {
-            hint += "; or, where `ip route get` shows the path's MTU, repeat `tunnel add` unchanged to send fragments";
+            hint += "; or, where `ip route get` shows the path's MTU, repeat `tunnel add` unchanged \
+                 to send fragments";
         }
         // Linux lets routers fragment the packets of its UDP tunnels, which is only slow, so that
         // is just a warning.

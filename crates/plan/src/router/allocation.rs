@@ -156,7 +156,8 @@ pub fn reject_subnet_or_vlan_conflict<'n>(
                 .filter(|_| is_on_same_bridge && spec.vlan == other.vlan),
         ) {
             return Err(Error::conflict(format!(
-                "network `{name}` is in VLAN {vlan} of that bridge, and tenant `{tenant}` needs the VLAN for one network alone"
+                "network `{name}` is in VLAN {vlan} of that bridge, and tenant `{tenant}` needs \
+                 the VLAN for one network alone"
             ))
             .with_hint("pass another --vlan, or `auto`"));
         }

@@ -185,7 +185,8 @@ fn format_udhcpc_or_rdisc6_command(request: &DhcpOrSlaacRequest, enter: &str) ->
             let id = format_colon_hex(&[&[client.id.type_byte()], client.id.value()].concat())
                 .replace(':', "");
             format!(
-                "{enter}udhcpc -i {dev} -n -q -t {seconds} -T 1 -x 0x3d:{id}{hostname}{requested_ip_option}"
+                "{enter}udhcpc -i {dev} -n -q -t {seconds} -T 1 -x \
+                 0x3d:{id}{hostname}{requested_ip_option}"
             )
         }
         LeaseKind::Dhcp6 => format!("{enter}udhcpc6 -i {dev} -n -q -t {seconds} -T 1"),

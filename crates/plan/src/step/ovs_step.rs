@@ -119,7 +119,8 @@ impl OvsStep {
                     .map(|mtu| format!(" -- set Interface {name} mtu_request={mtu}"));
                 let stp = if bridge.stp { " stp_enable=true" } else { "" };
                 format!(
-                    "{} add-br {name} -- set Bridge {name}{}{stp} other_config:hwaddr='\"{}\"' {}{}",
+                    "{} add-br {name} -- set Bridge {name}{}{stp} other_config:hwaddr='\"{}\"' \
+                     {}{}",
                     format_vsctl_prefix(db),
                     datapath.unwrap_or_default(),
                     bridge.mac,

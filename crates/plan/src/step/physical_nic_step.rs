@@ -44,7 +44,8 @@ impl PhysicalNicStep {
                 let netns = netns_path_from_nsenter(enter);
                 match nic.original_state.radio {
                     Some(radio) => format!(
-                        "iw phy#{radio} set netns name {netns}\n{enter} ip link set {name} name {ifname}"
+                        "iw phy#{radio} set netns name {netns}\n{enter} ip link set {name} name \
+                         {ifname}"
                     ),
                     None => format!("ip link set {name} netns {netns} name {ifname}"),
                 }

@@ -209,7 +209,8 @@ fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -
             let family = ip_family_flag(route.to);
             let rule_verb = if adds { "add" } else { "del" };
             format!(
-                "ip {family}route {verb} {route} table {mark} proto static # and: ip {family}rule {rule_verb} fwmark {mark} table {mark}"
+                "ip {family}route {verb} {route} table {mark} proto static # and: ip \
+                 {family}rule {rule_verb} fwmark {mark} table {mark}"
             )
         }
     }

@@ -172,7 +172,8 @@ impl TunnelStep {
                 from,
                 remote,
             } => format!(
-                "ip link set {from} type {kind} local any\nip link set {name} type {kind} remote {remote}"
+                "ip link set {from} type {kind} local any\nip link set {name} type {kind} \
+                 remote {remote}"
             ),
             Self::Rename { desired, before } => {
                 let MeshLinkNameAliasMac { name, alias, mac } = desired;

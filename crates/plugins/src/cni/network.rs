@@ -304,7 +304,10 @@ impl<'a> CniNetworkOptions<'a> {
             let gets_no_address =
                 !has_source && (self.has_empty_ipam() || network.subnets.is_empty());
             if gets_no_address && self.config.ipam.is_none() {
-                ctx.warn(format!("there is no `ipam`, and network `{name}` has no subnet: the interface gets no address"));
+                ctx.warn(format!(
+                    "there is no `ipam`, and network `{name}` has no subnet: the interface gets \
+                     no address"
+                ));
             }
             args.addresses.push(if gets_no_address {
                 AddressSpec::None

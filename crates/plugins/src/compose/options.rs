@@ -114,7 +114,8 @@ impl ProviderOptions {
             let message =
                 "access lists cannot be enforced: a provider's network belongs to no tenant";
             return Err(Error::usage(message).with_hint(
-                "declare the network with `driver: netpipe` and `driver_opts: {tenant: NAME, in: LIST}`",
+                "declare the network with `driver: netpipe` and `driver_opts: {tenant: NAME, \
+                 in: LIST}`",
             ));
         }
 

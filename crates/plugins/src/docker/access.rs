@@ -288,8 +288,9 @@ pub(super) fn apply_access_lists_after_start(
     })?;
     if was_open && let Some(network) = &record.network {
         ctx.warn(format!(
-            "the access lists of `{name}` took effect only after its start, as can happen before Docker 28; \
-             to close that gap, run `netpipe network add {network} --in none --out none`"
+            "the access lists of `{name}` took effect only after its start, as can happen \
+             before Docker 28; to close that gap, run `netpipe network add {network} --in none \
+             --out none`"
         ));
     }
     Ok(updated)

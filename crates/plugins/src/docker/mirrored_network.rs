@@ -204,8 +204,9 @@ pub fn sync_mirrored_network(
         _ => {
             let detail = format!("Docker's network `{name}` is not netpipe's network of that name");
             let hint = format!(
-                "disconnect any containers from it, run `docker network rm {name}`, and connect them again when \
-                 the agent has recreated it; or give netpipe's network another name"
+                "disconnect any containers from it, run `docker network rm {name}`, and connect \
+                 them again when the agent has recreated it; or give netpipe's network another \
+                 name"
             );
             Ok(Some(UnrepairedProblemReport::new(
                 "network", name, detail, &hint,

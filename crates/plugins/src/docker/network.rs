@@ -122,7 +122,8 @@ pub(super) fn create(
     // use.
     if let Some(mode) = mode.filter(|mode| mode.shares_parent_mac() && network.gives_addresses) {
         return Err(Error::usage(format!(
-            "--ipam-driver netpipe needs a MAC for each container, which mode `{mode}` does not have"
+            "--ipam-driver netpipe needs a MAC for each container, which mode `{mode}` does not \
+             have"
         ))
         .with_hint("leave --ipam-driver out"));
     }

@@ -143,7 +143,8 @@ impl DockerNetworkOptions {
 
         if bridge.is_some() && options.contains_key(TENANT_OPTION) {
             let message = format!(
-                "a tenant's network has no bridge, so `{BRIDGE_NAME_OPTION}` cannot be combined with `tenant`"
+                "a tenant's network has no bridge, so `{BRIDGE_NAME_OPTION}` cannot be combined \
+                 with `tenant`"
             );
             return Err(Error::usage(message).with_hint(
                 "omit that option; in an override file, write `driver_opts: !override`",

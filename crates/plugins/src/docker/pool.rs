@@ -194,7 +194,8 @@ pub fn handle_request_pool(
 }
 
 /// The hint for Compose 2, which does not pass `ipam.options` on to Docker.
-pub(super) const COMPOSE_IPAM_OPTION_HINT: &str = "Compose 2 drops that option, so use `docker network create`, and declare the network with `external: true`";
+pub(super) const COMPOSE_IPAM_OPTION_HINT: &str = "Compose 2 drops that option, so use `docker network create`, and declare the network with \
+     `external: true`";
 
 /// Finds or registers the network for a subnet.
 fn find_or_create_network(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {

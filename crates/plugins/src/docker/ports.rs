@@ -124,8 +124,9 @@ fn publish_or_warn_on_conflict(
     match publish_ports_and_record_gateways(ctx, endpoint, ports, gateways) {
         Err(error) if error.kind() == ErrorKind::Conflict => {
             ctx.warn(format!(
-                "{error}; a backend shares its ports only if a routed network of its tenant gets the default \
-                 route, so give that network a higher `gw_priority` than the others"
+                "{error}; a backend shares its ports only if a routed network of its tenant \
+                 gets the default route, so give that network a higher `gw_priority` than the \
+                 others"
             ));
             publish_ports_and_record_gateways(ctx, endpoint, &[], gateways)
         }
@@ -255,8 +256,8 @@ fn partition_publishable_ports(
 fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
     let address = first.address.map(|ip| ip.to_string()).unwrap_or_default();
     Error::usage(format!(
-        "port {}/{} cannot be published at [{address}]: the network has no IPv6, and netpipe does not \
-         translate IPv6 to IPv4",
+        "port {}/{} cannot be published at [{address}]: the network has no IPv6, and netpipe \
+         does not translate IPv6 to IPv4",
         first.container_port, first.protocol
     ))
     .with_hint("publish it at an IPv4 address, or use a network that was added with --ipv6")

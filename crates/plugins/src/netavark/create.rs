@@ -233,8 +233,8 @@ fn fill_default_bridge_or_parent(
     {
         let name = escape_and_truncate(&bridge.name);
         ctx.warn(format!(
-            "the bridge `{name}` keeps its addresses, so the host is not the gateway; for that, give it \
-             one: netpipe bridge add {name} --address ADDRESS"
+            "the bridge `{name}` keeps its addresses, so the host is not the gateway; for that, \
+             give it one: netpipe bridge add {name} --address ADDRESS"
         ));
     }
 

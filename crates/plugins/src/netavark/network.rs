@@ -121,7 +121,8 @@ impl NetavarkNetwork {
             // A tenant could never be cleaned up, because netavark does not notify a plugin when a
             // network is removed.
             return Err(Error::usage("a Podman network cannot create a tenant").with_hint(
-                "run `netpipe network add NAME --tenant TENANT`, which creates Podman's network too",
+                "run `netpipe network add NAME --tenant TENANT`, which creates Podman's network \
+                 too",
             ));
         }
 

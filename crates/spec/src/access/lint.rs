@@ -44,7 +44,8 @@ pub(super) fn looks_like_address_range(name: &str) -> bool {
 
 fn ineffective_negation_warning(word: &InboundSource) -> String {
     format!(
-        "`{word}` excludes nobody: it counts as a container's name, and each client in its entry is allowed"
+        "`{word}` excludes nobody: it counts as a container's name, and each client in its \
+         entry is allowed"
     )
 }
 
@@ -97,8 +98,8 @@ pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec
     for [previous, entry] in entries.array_windows() {
         if !previous.ports.is_empty() && entry.ports.is_empty() {
             warnings.push(format!(
-                "`{entry}` may connect to all ports, because a comma starts a new entry; remove the comma to \
-                 allow only {}, or put this entry first",
+                "`{entry}` may connect to all ports, because a comma starts a new entry; remove \
+                 the comma to allow only {}, or put this entry first",
                 join_with_commas(&previous.ports)
             ));
         }

@@ -194,8 +194,12 @@ fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
 
     let count: usize = list.entries.iter().map(E::rule_count).sum();
     if has_none && count > 0 {
-        return Err(Error::usage("`none` cannot be combined with other entries")
-            .with_hint("write `none` alone to allow nothing; any other list denies all that it does not allow"));
+        return Err(
+            Error::usage("`none` cannot be combined with other entries").with_hint(
+                "write `none` alone to allow nothing; any other list denies all that it does \
+                 not allow",
+            ),
+        );
     }
     if !has_none && !list.watch && count == 0 {
         // Reject an empty list, so that an unset variable in a Compose file cannot leave a
@@ -207,7 +211,10 @@ fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
         return Err(Error::usage(format!(
             "the access list has {count} entries, and the limit is {MAX_ENTRIES}"
         ))
-        .with_hint("each port counts once for each client; use a range of ports, a subnet or a shared alias"));
+        .with_hint(
+            "each port counts once for each client; use a range of ports, a subnet or a shared \
+             alias",
+        ));
     }
 
     // Records store the list in its printed form, so that form must also be short enough to parse

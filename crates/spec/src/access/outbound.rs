@@ -11,11 +11,11 @@ use super::{
 use crate::{DnsAlias, invalid_value_error};
 use netpipe_base::{Error, Result};
 
-const DESTINATION_SYNTAX_HINT: &str = "write a DNS name, *.DOMAIN, an address, a subnet, lan, internet or any, \
-                            with :PORT for one port";
+const DESTINATION_SYNTAX_HINT: &str = "write a DNS name, *.DOMAIN, an address, a subnet, lan, internet or any, with :PORT for one \
+     port";
 
-const INSIDE_TENANT_HINT: &str = "`out` is for connections that leave the tenant; to reach a container or the \
-                      host, add this client to the destination's list `in`";
+const INSIDE_TENANT_HINT: &str = "`out` is for connections that leave the tenant; to reach a container or the host, add this \
+     client to the destination's list `in`";
 
 /// The list of destinations outside its tenant that a container may connect to.
 pub type OutboundList = AccessList<OutboundEntry>;

@@ -27,7 +27,8 @@ const FORMAT_VERSION: &str = "1";
 /// The keys allowed at the top level of a topology file.
 static TOP_LEVEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
     field_reader::allowed_keys_from_names(
-        "version name network/networks bridge/bridges tunnel/tunnels attachment/attachments vlan/vlans",
+        "version name network/networks bridge/bridges tunnel/tunnels attachment/attachments \
+         vlan/vlans",
     )
 });
 

@@ -182,7 +182,8 @@ impl FailoverTransport {
 /// Returns a hint for a TLS error, which shows that the member is running. Matches rustls's
 /// message, because only the text survives gRPC.
 pub fn hint_for_tls_error_text(reason: &str) -> Option<&'static str> {
-    const WRONG_CA_HINT: &str = "another CA has signed the store's certificate: pass that CA's file with --kv-cacert (--cacert for `netpipe kv`)";
+    const WRONG_CA_HINT: &str = "another CA has signed the store's certificate: pass that CA's file with --kv-cacert \
+         (--cacert for `netpipe kv`)";
     const TLS_ERROR_HINTS: [(&str, &str); 9] = [
         ("UnknownIssuer", WRONG_CA_HINT),
         ("BadSignature", WRONG_CA_HINT),
@@ -205,7 +206,8 @@ pub fn hint_for_tls_error_text(reason: &str) -> Option<&'static str> {
         ),
         (
             "received fatal alert",
-            "the store needs a valid client certificate from its CA: see --kv-cert and --kv-key (--cert and --key for `netpipe kv`)",
+            "the store needs a valid client certificate from its CA: see --kv-cert and --kv-key \
+             (--cert and --key for `netpipe kv`)",
         ),
         (
             "corrupt message",

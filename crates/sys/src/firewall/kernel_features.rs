@@ -36,7 +36,8 @@ impl NftFeature {
         (Self::Rate, "a tenant's connections are not limited"),
         (
             Self::Rewriting,
-            "tenants reach no published ports of other hosts, and a route by a container may be bypassed",
+            "tenants reach no published ports of other hosts, and a route by a container may be \
+             bypassed",
         ),
         (Self::Arp, "a route by a container may be bypassed"),
         (

@@ -137,12 +137,20 @@ fn connect_failed_error(remote: &OvsdbRemote, error: io::Error) -> Error {
     let unreachable = Error::unreachable(format!("cannot reach the OVSDB server at `{remote}`"))
         .with_cause(error);
     match kind {
-        ErrorKind::NotFound | ErrorKind::NotADirectory => unreachable
-            .with_hint("start Open vSwitch (ovs-ctl start, or the package openvswitch-switch), or pass its socket with --ovs-db unix:/PATH"),
-        ErrorKind::PermissionDenied => unreachable.with_hint("run as root: the socket belongs to root"),
-        ErrorKind::WouldBlock => unreachable.with_hint("check whether ovsdb-server hangs: its queue is full"),
-        _ => unreachable.with_hint("no program listens there: start ovsdb-server, or pass its socket with \
-                        --ovs-db unix:/PATH"),
+        ErrorKind::NotFound | ErrorKind::NotADirectory => unreachable.with_hint(
+            "start Open vSwitch (ovs-ctl start, or the package openvswitch-switch), or pass \
+                 its socket with --ovs-db unix:/PATH",
+        ),
+        ErrorKind::PermissionDenied => {
+            unreachable.with_hint("run as root: the socket belongs to root")
+        }
+        ErrorKind::WouldBlock => {
+            unreachable.with_hint("check whether ovsdb-server hangs: its queue is full")
+        }
+        _ => unreachable.with_hint(
+            "no program listens there: start ovsdb-server, or pass its socket with --ovs-db \
+             unix:/PATH",
+        ),
     }
 }
 

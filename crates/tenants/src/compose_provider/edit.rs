@@ -77,14 +77,24 @@ pub(super) fn apply_changed_options_or_roll_back(
     }
     ctx.registry()?.update_record(existing, &record)?;
 
-    fault_injection::inject_if_due("the mark of the edit").and_then(|()| edit.apply(record)).map_err(|error| {
-        let ctx = &ctx.to_uninterruptible();
-        let undo = ServiceEdit { ctx, updater, from: to, to: from };
-        match undo.restore_service(existing) {
-            Ok(()) => error.with_hint("the service keeps its previous options"),
-            Err(undo_error) => error.with_hint(format!("the edit could not be undone ({undo_error}): run `netpipe check --repair`, or `docker compose down`")),
-        }
-    })
+    fault_injection::inject_if_due("the mark of the edit")
+        .and_then(|()| edit.apply(record))
+        .map_err(|error| {
+            let ctx = &ctx.to_uninterruptible();
+            let undo = ServiceEdit {
+                ctx,
+                updater,
+                from: to,
+                to: from,
+            };
+            match undo.restore_service(existing) {
+                Ok(()) => error.with_hint("the service keeps its previous options"),
+                Err(undo_error) => error.with_hint(format!(
+                    "the edit could not be undone ({undo_error}): run `netpipe check --repair`, or \
+                 `docker compose down`"
+                )),
+            }
+        })
 }
 
 /// Restores the recorded options of a service whose edit was killed. The caller must hold the
@@ -363,9 +373,14 @@ impl ServiceEdit<'_> {
             return Ok(());
         }
 
-        Err(Error::conflict(format!("the new options change {object}, which also belongs to {others}"))
-            .with_hint("change it for all its users: add --exact to its line of `netpipe compose up --dry-run`")
-            .with_hint("or remove its other users first"))
+        Err(Error::conflict(format!(
+            "the new options change {object}, which also belongs to {others}"
+        ))
+        .with_hint(
+            "change it for all its users: add --exact to its line of `netpipe compose up \
+                 --dry-run`",
+        )
+        .with_hint("or remove its other users first"))
     }
 
     fn desired_bridge(&self, record: &ComposeServiceRecord) -> Option<DesiredBridgeConfig> {

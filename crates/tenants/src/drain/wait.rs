@@ -126,15 +126,25 @@ impl HostDrainImpactOnServices {
 
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let container_warning = (!self.containers_without_replica.is_empty()).then(|| {
-            let names = format_truncated_list(self.containers_without_replica.iter().map(|name| format!("`{name}`")));
-            format!("discovery no longer lists these containers, which have no ready replica on another host: {names}")
-        });
-        let service_warnings = self.services_without_backend.iter().map(|(tenant, service)| {
+            let names = format_truncated_list(
+                self.containers_without_replica
+                    .iter()
+                    .map(|name| format!("`{name}`")),
+            );
             format!(
-                "service `{service}` of tenant `{tenant}` has no healthy backend on another host, so it refuses \
-                 new connections"
+                "discovery no longer lists these containers, which have no ready replica on \
+                 another host: {names}"
             )
         });
+        let service_warnings = self
+            .services_without_backend
+            .iter()
+            .map(|(tenant, service)| {
+                format!(
+                    "service `{service}` of tenant `{tenant}` has no healthy backend on another \
+                 host, so it refuses new connections"
+                )
+            });
         service_warnings.chain(container_warning)
     }
 }

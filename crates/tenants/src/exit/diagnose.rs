@@ -45,7 +45,8 @@ impl ExitFault {
                     }
                     ExitUnavailable::NoAddressOfFamily | ExitUnavailable::AddressNotOnHost => {
                         format!(
-                            "add an address of this host to the exit: {set_exit_command} {},ADDRESS",
+                            "add an address of this host to the exit: {set_exit_command} \
+                             {},ADDRESS",
                             exit.exit
                         )
                     }

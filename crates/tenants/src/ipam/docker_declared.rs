@@ -108,7 +108,9 @@ fn require_network_matches_request(
     };
 
     Err(Error::conflict(format!("network `{name}` exists and {mismatch}")).with_hint(format!(
-        "create Docker's network as `netpipe network show {name}` describes it, or with another name; to change it, first run `docker compose down` on all hosts, and detach all else that `netpipe list` shows in it, such as the host"
+        "create Docker's network as `netpipe network show {name}` describes it, or with another \
+         name; to change it, first run `docker compose down` on all hosts, and detach all else \
+         that `netpipe list` shows in it, such as the host"
     )))
 }
 

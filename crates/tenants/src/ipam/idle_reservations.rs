@@ -35,7 +35,8 @@ pub(super) fn with_reservation_rollback<T>(
     change(&undo_log).map_err(|error| match undo_log.restore() {
         Ok(()) => error,
         Err(restore_error) => error.with_hint(format!(
-            "Docker's stopped containers and services without backends may get other addresses: {restore_error}"
+            "Docker's stopped containers and services without backends may get other addresses: \
+             {restore_error}"
         )),
     })
 }

@@ -171,7 +171,8 @@ fn sync_cdi_and_warn_of_network_problems(
     let is_in_fabric = spec.tenant.is_some() && ctx.fabric_overlay().is_some();
     if spec.is_managed() && !is_in_fabric && ctx.records.has_other_hosts_records() {
         ctx.warn(format!(
-            "each host of the store has its own gateway of `{name}`, which does not lead to the containers of the others"
+            "each host of the store has its own gateway of `{name}`, which does not lead to the \
+             containers of the others"
         ));
     }
 }
@@ -398,7 +399,10 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedA
         None => {
             return Err(Error::usage(format!("network `{name}` has no bridge"))
                 .with_hint("specify the link itself, with --network for the addresses")
-                .with_hint("for an isolated network with its own gateway, add the network with --tenant NAME"));
+                .with_hint(
+                    "for an isolated network with its own gateway, add the network with \
+                     --tenant NAME",
+                ));
         }
     };
 

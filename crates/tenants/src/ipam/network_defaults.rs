@@ -84,8 +84,8 @@ pub fn warn_of_kept_access_lists_and_exit(
     if let (Some(tenant), Some(exit), None) = (&stored.tenant, &stored.exit, &requested.exit) {
         if tenant_has_other_networks(ctx, name, stored)? {
             ctx.warn(format!(
-                "network `{name}` keeps the exit {exit}, which it shares with its tenant's other networks; to \
-                 remove it from all: netpipe tenant set {tenant} --no-exit"
+                "network `{name}` keeps the exit {exit}, which it shares with its tenant's \
+                 other networks; to remove it from all: netpipe tenant set {tenant} --no-exit"
             ));
         } else {
             kept.push(format!("--exit {exit}"));
@@ -140,7 +140,8 @@ fn reject_ipv6_on_docker_network(ctx: &Context, name: &NetworkName) -> Result<()
     };
 
     let host = escape_and_truncate(&docker.host);
-    let hint = "run `docker compose down` on all hosts, set `enable_ipv6: true`, and run `docker compose up`";
+    let hint = "run `docker compose down` on all hosts, set `enable_ipv6: true`, and run `docker \
+         compose up`";
     Err(Error::conflict(format!(
         "Docker has created it without IPv6 on host `{host}`"
     ))

@@ -210,7 +210,8 @@ pub fn validate_network_change(
     let mut error = blocked_by_member_error(ctx, name, member, obstacle);
     if let (Some(tenant), None) = (&old.tenant, &new.tenant) {
         error = error.replace_hints(format!(
-            "to keep the tenant, specify it: --tenant {tenant}; to remove it, detach all members first"
+            "to keep the tenant, specify it: --tenant {tenant}; to remove it, detach all \
+             members first"
         ));
     }
     if !others.is_empty() {
@@ -255,9 +256,13 @@ fn reject_loss_of_docker_static_ips(
     }
 
     Err(Error::conflict(format!(
-        "network `{name}` would lack addresses that Docker's containers ask for with --ip: {}", join_with_commas(lost)
+        "network `{name}` would lack addresses that Docker's containers ask for with --ip: {}",
+        join_with_commas(lost)
     ))
-    .with_hint("remove those containers, run `netpipe gc` on their host, and recreate them after the change"))
+    .with_hint(
+        "remove those containers, run `netpipe gc` on their host, and recreate them after the \
+         change",
+    ))
 }
 
 /// Rejects a change that would leave a Docker network out of date. Docker cannot change a network,
@@ -303,7 +308,8 @@ fn reject_change_to_docker_network(
         escape_and_truncate(&docker.host)
     ))
     .with_hint(format!(
-        "remove it with `docker compose down` or `docker network rm {id}`, and afterwards recreate it and its containers"
+        "remove it with `docker compose down` or `docker network rm {id}`, and afterwards \
+         recreate it and its containers"
     )))
 }
 
@@ -324,7 +330,8 @@ fn reject_subnet_change_of_docker_pool(
         return Ok(());
     };
     Err(Error::conflict(format!(
-        "a Docker network takes its addresses from {subnet} of network `{name}`, and cannot change its subnet"
+        "a Docker network takes its addresses from {subnet} of network `{name}`, and cannot \
+         change its subnet"
     ))
     .with_hint("remove it with `docker network rm`, and afterwards recreate it and its containers"))
 }
@@ -349,9 +356,12 @@ pub fn reject_unmanaging_if_docker_uses(
             Some(ReservationNote::Docker(..))
         ) {
             return Err(Error::conflict(format!(
-                "a Docker container keeps {ip} in network `{name}`, which Docker cannot use without {option}"
+                "a Docker container keeps {ip} in network `{name}`, which Docker cannot use \
+                 without {option}"
             ))
-            .with_hint(format!("add {option}, or remove the containers of `docker ps -a --filter network={name}`")));
+            .with_hint(format!(
+                "add {option}, or remove the containers of `docker ps -a --filter network={name}`"
+            )));
         }
     }
     Ok(())

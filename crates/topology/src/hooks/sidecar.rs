@@ -382,8 +382,13 @@ impl LockedProjectHooks {
         self.build_request(hook, &target)?;
 
         if agent::running_pid(&self.ctx.state_dir).is_none() {
-            return Err(Error::failed(format!("`{target}` is not running, and there is no agent to attach it later"))
-                .with_hint("run `netpipe setup`, or list the service with `restart: true` in the sidecar's `depends_on`"));
+            return Err(Error::failed(format!(
+                "`{target}` is not running, and there is no agent to attach it later"
+            ))
+            .with_hint(
+                "run `netpipe setup`, or list the service with `restart: true` in the \
+                     sidecar's `depends_on`",
+            ));
         }
         self.ctx.warn(format!(
             "`{target}` is not running; the agent attaches it when it starts"

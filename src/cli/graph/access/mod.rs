@@ -103,8 +103,9 @@ fn format_node_label(node: &AccessNode) -> String {
 
 pub fn render_dot(graphs: &[AccessGraph]) -> String {
     let mut out = String::from(
-        "digraph netpipe {\n  rankdir=LR;\n  fontname=\"sans-serif\";\n  \
-         node [fontname=\"sans-serif\", fontsize=11];\n  edge [fontname=\"sans-serif\", fontsize=9];\n",
+        "digraph netpipe {\n  rankdir=LR;\n  fontname=\"sans-serif\";\n  node \
+         [fontname=\"sans-serif\", fontsize=11];\n  edge [fontname=\"sans-serif\", \
+         fontsize=9];\n",
     );
 
     for (tenant, graph) in graphs.iter().enumerate() {

@@ -137,7 +137,8 @@ pub(super) fn build_manager_reconfig_advice(
         manager.name()
     );
     let manual_instructions = format!(
-        "set the addresses and routes on `{bridge}`, and keep the other settings on `{nic}` as its port"
+        "set the addresses and routes on `{bridge}`, and keep the other settings on `{nic}` as \
+         its port"
     );
     Some(NetworkManagerAdvice::new(
         problem,

@@ -170,8 +170,9 @@ impl FirewallBlockerAdvice {
         Self {
             cause: DropCause::Missed,
             detail: format!(
-                "a rule in chain `{}` guards the ports of Docker's bridges, but not a tenant's port \
-                 {port}/{protocol} in {family}: the host sees neither the container's address nor its port",
+                "a rule in chain `{}` guards the ports of Docker's bridges, but not a tenant's \
+                 port {port}/{protocol} in {family}: the host sees neither the container's \
+                 address nor its port",
                 escape_and_truncate(chain)
             ),
             fix: format!(
@@ -187,7 +188,8 @@ impl FirewallBlockerAdvice {
         Self {
             cause: DropCause::Docker,
             detail: format!(
-                "Docker keeps its networks apart: chain `{}` of table `{DOCKER_NFT_TABLE}` drops {}",
+                "Docker keeps its networks apart: chain `{}` of table `{DOCKER_NFT_TABLE}` \
+                 drops {}",
                 escape_and_truncate(chain),
                 flow.description
             ),
@@ -442,8 +444,8 @@ fn format_firewalld_allow_command(
             };
             let policy = format!("{FIREWALL_CMD_PERMANENT} --policy={name}");
             format!(
-                "{FIREWALL_CMD_PERMANENT} -q --new-policy={name} || true; {policy} --set-priority={priority} && \
-                 {policy} --add-ingress-zone={ingress_zone} && \
+                "{FIREWALL_CMD_PERMANENT} -q --new-policy={name} || true; {policy} \
+                 --set-priority={priority} && {policy} --add-ingress-zone={ingress_zone} && \
                  {policy} --add-egress-zone=ANY && {policy} --add-rich-rule={}",
                 format_firewalld_rich_rule(flow, is_denied)
             )

@@ -303,7 +303,8 @@ fn use_bridge_ip_as_gateway_or_reject(
             };
             if !spec.nat || spec.bridge != link.bridge || address.prefix() != subnet.prefix() {
                 return Err(Error::conflict(format!(
-                    "subnet {subnet} overlaps a network of the host, which gets the address {address} in this file"
+                    "subnet {subnet} overlaps a network of the host, which gets the address \
+                     {address} in this file"
                 ))
                 .with_hint("specify another subnet, or none"));
             }
