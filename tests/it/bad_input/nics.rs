@@ -263,8 +263,8 @@ pub const CASES: &[BadInputCase<'_>] = &[
     to!(
         ["nic2", "none", "--mode", "passthru"],
         3,
-        "`nic2` has a macvlan (`mv0 of the host`), and mode `passthru` needs the network interface \
-         alone",
+        "`nic2` has a macvlan (`mv0 of the host`), and mode `passthru` requires exclusive use of \
+         the network interface",
         "ip link del mv0"
     ),
     to!(

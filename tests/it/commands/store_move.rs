@@ -97,7 +97,7 @@ fn a_conflict_or_a_dry_run_changes_nothing() {
     let stored = dump_store(&etcd);
     move_to(&host, &etcd.url)
         .status(3)
-        .stderr_has("network `lan`: the new store has another")
+        .stderr_has("network `lan`: the new store has a different one")
         .stderr_has("nothing was changed");
     assert_eq!(dump_store(&etcd), stored);
 

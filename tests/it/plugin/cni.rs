@@ -262,17 +262,17 @@ fn the_address_of_a_runtimes_container_is_no_reservation_to_use_or_release() {
 const BAD: &str = r#"
 cniVersion="2.0.0" ADD web blue => 1 version 2.0.0
 cniVersion=null ADD web blue => 1 version 0.1.0
-vlann=10 ADD web blue => 7 no option `vlann`
+vlann=10 ADD web blue => 7 unknown option `vlann`
 address="10.0.0.5/99" ADD web blue => 7 10.0.0.5/99
-bridge=null ADD web blue => 7 names no link
+bridge=null ADD web blue => 7 specifies no link
 linkInContainer=true ADD web blue => 2 `linkInContainer`
 ipam={"subnet":"10.0.0.0/24"} ADD web blue => 7 no `type`
-ipam={"type":"netpipe","rangeEnds":1} ADD web blue => 7 no option `rangeEnds`
+ipam={"type":"netpipe","rangeEnds":1} ADD web blue => 7 unknown option `rangeEnds`
 mtu=1400 ADD ../web blue => 4 CNI_CONTAINERID
 mtu=1400 ADD web no-path => 4 CNI_NETNS
 mtu=1400 MOVE web blue => 4 CNI_COMMAND
 parent="eth9" STATUS web blue => 50 second link
-mtu=1400 ADD web /run/netns/none => 100 no namespace"#;
+mtu=1400 ADD web /run/netns/none => 100 no such namespace"#;
 
 #[test]
 fn bad_calls_are_refused_with_cnis_codes() {

@@ -480,7 +480,7 @@ fn every_host_opens_the_port_and_the_backend_sees_the_client() {
     scene.join_fabric(3, &scene.create_join_token(""));
     fabric.opens(3);
     fabric.one_port_of_a_client_reaches_two_hosts();
-    let conflict = "port 8444/tcp of service `api` in tenant `acme` is taken by process `";
+    let conflict = "port 8444/tcp of service `api` in tenant `acme` is already in use by process `";
     scene
         .run_until_store_responds(3, "check")
         .status(1)

@@ -33,7 +33,7 @@ fn a_bridge_and_a_container_of_two_hosts_never_get_one_address() {
         scene.netpipe(near, line).status(0);
     }
     scene.netpipe(1, "check").status(1).stdout_has(
-        "10.1.0.1 is twice on `br0`: bridge `br0` of host `h1` has it, and bridge `br0` of host `h2`",
+        "10.1.0.1 is a duplicate on `br0`: bridge `br0` of host `h1` has it, and bridge `br0` of host `h2`",
     );
     add(2, 2).status(3).stderr_has("of host `h1`");
 
