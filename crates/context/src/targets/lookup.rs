@@ -23,8 +23,8 @@ impl Context {
                 .is_ok_and(|engine| engine.is_at_socket(socket))
         };
 
-        // A hook never switches engines: it can read only its own engine's files, which either describe
-        // the container or prove nothing.
+        // An OCI hook never switches engines. It can read only its own engine's files, and those
+        // either describe the container or prove nothing about it.
         if let Some(socket) = record.engine.as_deref()
             && !self.origin.blocks_engine_api()
             && !is_default_engine(socket)
@@ -56,7 +56,7 @@ impl Context {
     }
 
     /// Resolves a `TARGET` argument. The word `host` means this host, unless a container has that
-    /// name; a warning is printed if the host itself has attachments too.
+    /// name. In that case, warns if the host itself has attachments too.
     pub fn resolve_target_arg(&self, arg: &TargetArg) -> Result<Target> {
         if *arg == TargetArg::HostWord {
             if !self.has_container_named_host()? {

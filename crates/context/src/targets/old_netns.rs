@@ -1,6 +1,6 @@
-//! A target's previous network namespace. It survives a restart while something else uses it, such
-//! as a container that shared its network. A link without a host end then stays in the old
-//! namespace, and still answers for its addresses.
+//! A target's previous network namespace. The namespace survives the target's restart while
+//! something else uses it, such as a container that shared the target's network. A link without a
+//! host end then stays in the old namespace, and still answers for its addresses.
 
 use crate::Context;
 use crate::undo::first_failed_step_error;
@@ -19,9 +19,9 @@ pub struct OldNetns {
     pub netlink: NetlinkSocket,
 }
 
-/// Returns the namespace in which an attachment was created, if its link is still there. Veth pairs
-/// and moved NICs are ignored: a pair is deleted through its other end, and a NIC returns to the
-/// host by itself.
+/// Returns the namespace in which an attachment was created, if the attachment's link is still
+/// there. Links with a host end, veth pairs and moved NICs are ignored: a pair is deleted through
+/// its other end, and a NIC returns to the host by itself.
 pub fn find_netns_with_stale_link(
     ctx: &Context,
     record: &AttachmentRecord,

@@ -22,9 +22,9 @@ pub struct OpenTarget<'a> {
     pub host_netlink: NetlinkSocket,
     pub peer: Option<OpenVethPeerTarget>,
     /// The interfaces in this target that are peer ends of veth pairs, each with the ID of the
-    /// pair's recorded end. Read only for new attachments.
+    /// pair's recorded end. This field is filled only when creating attachments.
     pub peer_veth_ends: Vec<(IfName, AttachmentId)>,
-    /// How often another process took a chosen `auto` address first.
+    /// The number of times that another process took the chosen `auto` address first.
     pub auto_address_retries: u32,
     /// The networks in which `auto` found no free address.
     pub exhausted_networks: Vec<NetworkName>,
@@ -129,7 +129,8 @@ impl OpenVethPeerTarget {
         })
     }
 
-    /// Opens the peer target of a recorded veth pair. Returns `None` if the record is no veth pair.
+    /// Opens the peer target of a recorded veth pair. Returns `None` if the record is not for a
+    /// veth pair.
     pub fn open_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
         let Some(peer) = record.peer_view() else {
             return Ok(None);

@@ -6,7 +6,8 @@ use netpipe_containers::EngineClient;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Target, escape_and_truncate};
 
-/// Warns about each record whose container has been renamed. A slow engine is skipped.
+/// Warns about each record whose container has been renamed. Warns of nothing if the engine does
+/// not respond quickly.
 pub fn warn_of_renamed_containers<'r>(
     ctx: &Context,
     records: impl IntoIterator<Item = &'r AttachmentRecord>,

@@ -13,7 +13,7 @@ use netpipe_sys::netns::Netns;
 /// The current state of a record's target.
 #[derive(Debug)]
 pub enum TargetState {
-    /// The target exists and is the one that was recorded.
+    /// The target exists, and is the same container or namespace that was recorded.
     Here(Box<ResolvedTarget>),
     /// The target's name or path now refers to another namespace.
     Renewed(Box<ResolvedTarget>),
@@ -77,7 +77,7 @@ pub enum TargetPresence<'a> {
 /// Queries the current state of a record's target.
 ///
 /// # Errors
-/// The state is unknown, so the record must be left alone.
+/// Fails if the state cannot be determined. The caller must then leave the record alone.
 pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     reject_other_host_netns(ctx, record)?;
     if record.awaits_engine_move() {
@@ -109,10 +109,11 @@ pub struct LockedAttachment {
     pub locks: Vec<TargetLock>,
 }
 
-/// Like [`query_for_record`], for a record whose ends are about to be locked. An engine that is
-/// starting a container responds only after the hook has ended, and the hook waits for the same
-/// lock. So both ends are queried before locking, and the responses are cached for use under the
-/// locks.
+/// Queries the state of a record's target, before the caller locks the record's ends. Also queries
+/// the peer of a veth pair. The engines' responses are cached for use under the locks.
+///
+/// A query under the locks could deadlock: an engine that is starting a container responds only
+/// after the hook has ended, and the hook waits for the same lock.
 pub fn query_both_ends_before_locking(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -161,8 +162,8 @@ pub fn query_and_lock_attachment(
     }
 }
 
-/// Rejects a record that was created from another host network namespace, whose target may wrongly
-/// appear to be missing from this one.
+/// Rejects a record that was created from another host network namespace. The record's target may
+/// wrongly appear to be missing when seen from the current namespace.
 pub fn reject_other_host_netns(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     if !ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
         return Ok(());
@@ -242,7 +243,8 @@ fn query_container_state(
     let name_or_id = record.container.as_deref().unwrap_or(name);
     let mut engine = ctx.connect_engine_for_record(record)?;
 
-    // Ignore a directory that is not visible, as when netpipe runs in a container.
+    // Ignore the engine's container directory if it is not visible, as when netpipe runs in a
+    // container.
     let directory = record.described_in.as_ref().filter(|path| path.is_dir());
     let container = match (
         inspect_container_cached(ctx, target, &mut engine, name_or_id)?,
@@ -276,7 +278,7 @@ fn query_container_state(
 }
 
 /// Rejects an engine's claim that a container no longer exists if the engine may have lost its
-/// data, as when it started before its disk was mounted.
+/// data, as when the engine started before its disk was mounted.
 fn reject_if_engine_lost_data(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -404,7 +406,8 @@ fn state_given_same_name_replacement(
 }
 
 /// Accepts "no such container" only from the container's own engine. If the record names no engine,
-/// the kernel must confirm it: the link disappears with the container's namespace, and at a reboot.
+/// the link's host end must have disappeared, as it does with the container's namespace and at a
+/// reboot.
 fn reject_not_found_from_wrong_engine(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -433,8 +436,8 @@ fn reject_not_found_from_wrong_engine(
     }
 }
 
-/// Returns whether the attachment's host end still exists, which proves that its peer's namespace
-/// exists too.
+/// Returns whether the attachment's host end still exists, which proves that the namespace of the
+/// veth's other end exists too.
 fn host_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.boot_id != ctx.boot_id()? {
         return Ok(false);
@@ -448,10 +451,11 @@ fn host_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
         .is_some_and(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark()))))
 }
 
-/// Returns whether other attachments may take a record's addresses and ports. A namespace that
-/// cannot be found by name may still exist: a process may hold it, or an engine may call netpipe in
-/// another mount namespace. Then only the disappearance of the link's host end proves that it was
-/// deleted.
+/// Returns whether other attachments may take a record's addresses and ports.
+///
+/// A namespace that cannot be found by name may still exist: a process may hold it, or an engine
+/// may call netpipe in another mount namespace. In such cases, only the disappearance of the link's
+/// host end proves that the namespace was deleted.
 pub fn may_reclaim_addresses_and_ports(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -465,7 +469,8 @@ pub fn may_reclaim_addresses_and_ports(
     is_target_provably_gone(ctx, record, state, requester)
 }
 
-/// Who wants to reuse the addresses and ports of a target that seems to have ended.
+/// The kind of caller that wants to reuse the addresses and ports of a target that seems to have
+/// ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReclaimRequester {
     /// A container engine, which may call netpipe in another mount namespace.
@@ -524,8 +529,9 @@ fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<
             })
         }
         Err(error) if error.kind() == ErrorKind::Usage && is_target_in_host_netns(record)? => {
-            // A reused process id may belong to a host process. For any other target, this means
-            // that netpipe is not running where the record was created.
+            // The target is in the host's own namespace. For a PID, this means that a host process
+            // has reused the PID. For any other target, it means that netpipe is not running where
+            // the record was created.
             let is_certain = record.owner.target.is_pid_based() && record.host_cookie != 0;
             if is_certain {
                 Ok(TargetState::Gone(error.to_string()))
