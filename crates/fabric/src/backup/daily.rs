@@ -1,8 +1,8 @@
 //! The automatic daily backups that each manager's controller keeps for the last few days.
 //!
 //! A file is named `DATE-FABRIC-STATE.backup`, where `STATE` is a digest of the hosts and the CA.
-//! The day's backup is recreated when those change, because an older backup would lack a host, or
-//! be rejected by all hosts.
+//! The day's backup is recreated when the hosts or the CA change, because an older backup would
+//! lack a host, or be rejected by all hosts.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -51,7 +51,7 @@ impl DailyBackupScheduler {
         if path.exists()
             || self
                 .last_attempt
-                .is_some_and(|at| at.elapsed() < MIN_ATTEMPT_INTERVAL)
+                .is_some_and(|attempted_at| attempted_at.elapsed() < MIN_ATTEMPT_INTERVAL)
         {
             return Ok(());
         }
@@ -63,8 +63,8 @@ impl DailyBackupScheduler {
     }
 }
 
-/// Deletes the daily backups of a host that stops being a manager, because they contain the CA's
-/// key.
+/// Deletes the daily backups when this host stops being a manager, because the backups contain the
+/// CA's key.
 pub fn remove_all(state_dir: &Path, membership: &FabricMembership) -> Result<()> {
     remove_files(&list_backups(state_dir, membership))?;
 
@@ -106,8 +106,8 @@ fn list_backups(state_dir: &Path, membership: &FabricMembership) -> Vec<PathBuf>
     backups
 }
 
-/// Returns the backups that `latest` makes obsolete: others of the same day, and those beyond the
-/// retention period.
+/// Returns the backups that `latest` makes obsolete: other backups of the same day, and the oldest
+/// backups beyond the `RETENTION_DAYS` that are kept.
 fn select_outdated(backups: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
     let day = |path: &Path| {
         file_name_str(path)

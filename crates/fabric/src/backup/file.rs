@@ -1,5 +1,5 @@
-//! The backup file format: the line `netpipe fabric backup FORMAT SHA256`, followed by JSON with
-//! that digest.
+//! The backup file format: the line `netpipe fabric backup FORMAT SHA256`, followed by a JSON body
+//! whose digest is `SHA256`.
 
 use std::fs;
 use std::io::{self, Read as _};

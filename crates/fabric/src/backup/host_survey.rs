@@ -1,5 +1,5 @@
-//! Updates a backup's list of hosts by asking the running hosts, which know who has joined and left
-//! since the backup.
+//! Updates a backup's list of hosts by querying the running hosts, which know which hosts have
+//! joined and left since the backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -32,7 +32,7 @@ const MAX_EPOCH_LEAD_SECS: u64 = 365 * 24 * 60 * 60;
 /// The number of hosts that are queried at once.
 const MAX_PARALLEL_QUERIES: usize = 64;
 
-/// The maximum number of hosts to query, however many the responses name.
+/// The limit on the total number of hosts to query, however many hosts the responses name.
 const MAX_QUERIED_HOSTS: usize = 1024;
 
 /// What one host, or a backup, knows about the fabric's hosts.
@@ -58,12 +58,12 @@ impl HostListSnapshot {
     }
 }
 
-/// The host lists that other hosts returned, keyed by each responder's key digest. Hosts of earlier
-/// releases return none.
+/// The host lists that other hosts returned, keyed by each responder's key digest. Hosts that run
+/// earlier releases return no list.
 pub type HostListsByRespondingHost = BTreeMap<HexBytes32, HostListSnapshot>;
 
-/// Fetches the host list of every host that the backup or another response names. The directory
-/// `stage` has a manager certificate issued by `ca`.
+/// Fetches the host list of every host that the backup or another response names, except hosts
+/// behind NAT. The directory `stage` has a manager certificate issued by `ca`.
 pub fn fetch_all_host_lists(
     stage: &Path,
     ca: &FabricCa,
@@ -251,8 +251,8 @@ impl FabricAdminClient {
     }
 
     /// Readmits a host that joined after the backup from which the store was restored, and that no
-    /// other host reported. Its proof is a certificate that the CA issued between the backup and
-    /// the restore.
+    /// other host reported. The host must present a certificate that the CA issued between the
+    /// backup and the restore.
     pub(crate) fn readmit_host_after_restore(
         &self,
         chain: &CertificateChain,
@@ -283,8 +283,8 @@ impl FabricAdminClient {
         }
 
         if let Some((name, _)) = hosts.find_by_key_digest(node.key) {
-            // Grant access again, because an earlier attempt may have stopped between registering
-            // the host and granting it.
+            // Grant access again, because an earlier attempt may have stopped after registering the
+            // host but before granting access.
             return self.grant_host_access(name, node.key);
         }
         if !are_name_number_and_key_unused(&hosts, name, node) {
