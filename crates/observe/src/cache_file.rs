@@ -17,7 +17,7 @@ pub(super) fn write_json(path: &Path, value: &impl Serialize) {
     let _ = AtomicFile::create(path, FileMode::Private).and_then(|mut pending| {
         pending.file.write_all(&serde_json::to_vec(value)?)?;
         // Delete the old file first: ext4 flushes a file to disk immediately if it is renamed over
-        // another (`auto_da_alloc`).
+        // an existing file (`auto_da_alloc`).
         let _ = fs::remove_file(path);
         pending.commit(Durability::Unsynced)
     });

@@ -12,8 +12,8 @@ pub(super) struct RouterConntrackCounters {
     pub usage: Option<ConntrackUsage>,
     /// The number of packets dropped by any of the router's rules.
     pub dropped: u64,
-    /// The number of packets dropped by the tenant's connection limit. Each is the first packet of
-    /// a connection.
+    /// The number of packets dropped by the tenant's connection limit. Each of these packets is the
+    /// first of a connection.
     pub refused: u64,
 }
 

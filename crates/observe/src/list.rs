@@ -16,13 +16,13 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_tenants::lookup::open_router_netns;
 
-/// The state of an attachment's link in the kernel: of its end on the host or in the router, or
-/// else of the link in the target.
+/// The state of an attachment's link in the kernel. The link examined is the attachment's end on
+/// the host or in the router if it has such an end, and otherwise the link inside the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelLinkState {
-    /// Up and with carrier.
+    /// The link is up and has carrier.
     Up,
-    /// Down or without carrier.
+    /// The link is down or has no carrier.
     Down,
     /// The host end exists, but is not a port of its bridge.
     Unplugged,
@@ -99,7 +99,7 @@ pub fn remote_attachments(
     filter: impl Fn(&AttachmentRecord) -> bool,
 ) -> Result<Vec<ListedAttachment>> {
     let hosts = remote_attachments::list_by_host(ctx, |record| {
-        let peer_target = record.peer.as_ref().map(|peer_target| &peer_target.target);
+        let peer_target = record.peer.as_ref().map(|peer| &peer.target);
         filter(record)
             && target
                 .is_none_or(|target| *target == record.owner.target || Some(target) == peer_target)
@@ -154,14 +154,15 @@ pub fn read_attachment_link_states(
     Ok(listed.collect())
 }
 
-/// The links of each tenant's router that has been read so far. `None` if the router's namespace
-/// cannot be entered.
+/// A cache of the links in each tenant's router, filled on first use. An entry is `None` if the
+/// router's links cannot be read.
 #[derive(Default)]
 struct RouterLinkCache(HashMap<TenantName, Option<Vec<Link>>>);
 
 impl RouterLinkCache {
-    /// Returns the state of a routed attachment's port in the router. This avoids a query to the
-    /// container engine.
+    /// Returns the state of a routed attachment's port in the tenant's router, which avoids a query
+    /// to the container engine. Returns `None` if the attachment has no router port, or the
+    /// router's links cannot be read.
     fn router_port_state(
         &mut self,
         ctx: &Context,
@@ -218,7 +219,7 @@ pub fn is_detached_from_bridge(
         && end.is_some_and(|end| end.master.is_none() || bridge.is_some() && end.master != bridge)
 }
 
-/// Reads the state of the link inside the target, for an attachment without a host end.
+/// Reads the state of an attachment's link inside the target's namespace.
 fn read_link_state_in_target(ctx: &Context, record: &AttachmentRecord) -> KernelLinkState {
     let lookup =
         target_state::query_for_record(ctx, record).and_then(|target_state| match target_state {

@@ -1,4 +1,4 @@
-//! The attachments of the other hosts that share the store, as their records describe them.
+//! Lists the attachments of the other hosts that share the store, from the records in the store.
 
 use std::collections::BTreeMap;
 

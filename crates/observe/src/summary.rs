@@ -45,7 +45,7 @@ pub struct PerHostStatusRow {
 
 #[derive(Debug, Serialize)]
 pub struct StoreHealthSummary {
-    /// `embedded`, `managers`, or the URLs of an etcd.
+    /// Where the store is: `embedded`, `managers`, or the URLs of an etcd cluster.
     pub place: String,
     pub answers: bool,
     /// The names of the managers whose copy of the store is up to date.

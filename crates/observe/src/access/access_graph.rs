@@ -14,8 +14,8 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::TenantName;
 use netpipe_spec::access::{InboundSource, PortRange};
 
-/// The maximum number of denied destinations of one service that are drawn individually. Beyond
-/// that, they are all merged into `lan` and `internet`.
+/// The maximum number of denied destinations of one service that are drawn individually. If a
+/// service has more, all its denied destinations are merged into the nodes `lan` and `internet`.
 const MAX_NAMED_DESTINATIONS: usize = 5;
 
 /// The allowed and denied connections of one tenant.

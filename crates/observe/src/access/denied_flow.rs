@@ -15,7 +15,8 @@ use netpipe_spec::{Target, TenantName};
 pub(super) struct DeniedFlowWithContainers<'s> {
     pub host: &'s str,
     pub flow: &'s LoggedFlow,
-    /// The container whose access list logged the flow, or `None` if it no longer has the address.
+    /// The container whose access list logged the flow, or `None` if no container has the logged
+    /// address any more.
     pub owner: Option<&'s AttachmentWithAccessLists>,
     pub owner_name: String,
     pub peer: FlowClientOrDestination,

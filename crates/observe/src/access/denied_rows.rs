@@ -15,7 +15,8 @@ use netpipe_spec::access::TrafficProtocolPort;
 use netpipe_spec::{Target, TenantName};
 use netpipe_tenants::access::desired::AccessDirection;
 
-/// The traffic from one client to one destination and port. Replicas and address families are added up.
+/// The denied or watched traffic from one client to one destination and port, summed over replicas
+/// and address families.
 #[derive(Debug, Serialize)]
 pub struct DeniedTrafficRow {
     pub tenant: TenantName,
@@ -29,7 +30,7 @@ pub struct DeniedTrafficRow {
     pub packets: u64,
     pub state: AccessVerdict,
     pub list: AccessDirection,
-    /// The container or service that has the list.
+    /// The name of the container or service whose access list logged the traffic.
     pub of: String,
     /// The access list entry that would allow this traffic.
     pub entry: String,
@@ -120,8 +121,8 @@ impl CollectedDenyLogs {
         }))
     }
 
-    /// Returns the rows, sorted by tenant and access list. With a target, returns only the rows
-    /// where it is the client or the destination.
+    /// Returns the rows of `netpipe denied`, sorted by tenant and access list. With a target,
+    /// returns only the rows in which the target is the client or the destination.
     pub fn build_denied_rows(&self, target: Option<&Target>) -> Vec<DeniedTrafficRow> {
         self.aggregate_rows(|flow| target.is_none_or(|target| flow.involves_target(target)))
     }

@@ -35,14 +35,14 @@ pub(super) struct HostDenyLog {
     #[serde(rename = "pairs")]
     pub flows: Vec<LoggedFlow>,
     pub probes: Vec<SentTraceProbe>,
-    /// Where a logging limit was reached: `None` for a tenant's router that logs no new flows, or
-    /// the address of a container whose list is rate-limited.
+    /// The logging limits that were reached, each with its tenant. The address identifies a
+    /// container whose access list hit the rate limit; `None` means that the router's log is full.
     #[serde(rename = "full")]
     pub limit_hits: BTreeSet<(TenantName, Option<IpAddr>)>,
     /// The number of flows that did not fit into the response.
     pub left_out: usize,
-    /// The records of exited containers that last had a now free address, in tenants with access
-    /// lists.
+    /// The records of exited containers that were the last owners of addresses that are now free.
+    /// Outside a fabric, only tenants with access lists are included.
     pub ended: Vec<AttachmentRecord>,
 }
 
@@ -162,9 +162,9 @@ impl HostDenyLog {
         Ok(log)
     }
 
-    /// Drops the flows that do not fit into a response. The access lists take turns, each
-    /// contributing first its flows inside the tenant and its busiest flows, so that a port scan of
-    /// one container does not hide the others.
+    /// Drops the flows that do not fit into a response. The access lists take turns adding a flow,
+    /// so that a port scan of one container does not crowd out the other containers. Each list adds
+    /// its flows inside the tenant first, and busier flows before quieter ones.
     fn truncate_for_response(mut self) -> Self {
         let priority = |flow: &LoggedFlow| {
             let is_outside = !matches!(flow.peer, LoggedPeer::Member(_));

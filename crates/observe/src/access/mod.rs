@@ -85,8 +85,9 @@ impl CollectedDenyLogs {
             .push(HostWithIncompleteDenyLog { host, why: reason });
     }
 
-    /// Queries the other hosts of tenants with access lists. Only hosts with a list log denials,
-    /// but the other hosts may have sent probes of `netpipe trace`.
+    /// Fetches the deny logs of the other hosts that have containers in a tenant with access lists.
+    /// Only a host with an access list logs denials, but the remaining hosts may have sent probes
+    /// of `netpipe trace`.
     fn fetch_remote_logs(&mut self, ctx: &Context) -> Result<()> {
         let remote_attachments = || {
             self.attachments
@@ -142,8 +143,8 @@ impl CollectedDenyLogs {
         Ok(())
     }
 
-    /// Adds the containers that have exited, if a logged flow has their address or a suggestion
-    /// must repeat their Compose labels.
+    /// Adds exited containers to the attachment index, if a logged flow has the container's
+    /// address, or if `denied --suggest` must repeat the container's Compose labels.
     fn add_ended_containers(&mut self) {
         let flows = self.logs.values().flat_map(|log| &log.flows);
         let mut logged_addresses = BTreeSet::new();
@@ -198,8 +199,8 @@ impl CollectedDenyLogs {
         }
     }
 
-    /// Returns whether any container has an access list. With a target, only the target's tenants
-    /// count.
+    /// Returns whether any container has an access list. With a target, considers only the
+    /// containers of the target's tenants.
     pub fn has_access_lists(&self, target: Option<&Target>) -> bool {
         let tenants = self.attachments.tenants_with_access_lists();
         self.attachments.all.iter().any(|attachment| {

@@ -46,14 +46,14 @@ pub fn read_recent_trace_probes(ctx: &Context) -> Vec<SentTraceProbe> {
     probes
 }
 
-pub fn append_sent_trace_probes(ctx: &Context, sent: Vec<SentTraceProbe>) {
-    if sent.is_empty() {
+pub fn append_sent_trace_probes(ctx: &Context, new_probes: Vec<SentTraceProbe>) {
+    if new_probes.is_empty() {
         return;
     }
 
     let mut probes = read_recent_trace_probes(ctx);
-    probes.extend(sent);
+    probes.extend(new_probes);
     let newest = &probes[probes.len().saturating_sub(MAX_LOGGED_PROBES)..];
-    let boot = ctx.boot_id().unwrap_or_default();
-    cache_file::write_json(&ctx.state_dir.join(PROBE_LOG_FILE), &(boot, newest));
+    let boot_id = ctx.boot_id().unwrap_or_default();
+    cache_file::write_json(&ctx.state_dir.join(PROBE_LOG_FILE), &(boot_id, newest));
 }

@@ -27,19 +27,19 @@ pub struct AccessListSuggestion {
     /// The Compose project of the service, or `None` outside Compose.
     pub project: Option<String>,
     pub compose_service: Option<String>,
-    /// The suggested inbound list. `None` if the service has no inbound list; none is suggested
-    /// then.
+    /// The suggested inbound list, or `None` if the service has no inbound list at present.
     #[serde(rename = "in")]
     pub inbound: Option<InboundList>,
     #[serde(rename = "out")]
     pub outbound: Option<OutboundList>,
-    /// If the target is a host, which has no labels: the command that sets its inbound list.
+    /// The command that sets the inbound list if the target is a host, which has no labels. `None`
+    /// for containers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
-    /// The things to review before the lists are applied.
+    /// Notes on what the user should review before applying the lists.
     pub notes: Vec<String>,
-    /// Whether the suggestion only repeats a Compose service's current lists, which a new override
-    /// file would otherwise drop.
+    /// Whether the suggestion only repeats a Compose service's current lists. Without the
+    /// repetition, a new override file would drop those lists.
     #[serde(skip)]
     pub is_repeated: bool,
 }
@@ -91,7 +91,7 @@ impl CollectedDenyLogs {
 }
 
 fn suggest_access_lists_for_service(
-    first: &AttachmentWithAccessLists,
+    first_attachment: &AttachmentWithAccessLists,
     attachments: &[&AttachmentWithAccessLists],
     flows: &[DeniedFlowWithContainers<'_>],
 ) -> Option<AccessListSuggestion> {
@@ -130,44 +130,48 @@ fn suggest_access_lists_for_service(
         .unzip();
 
     let mut notes = format_suggestion_caveats(flows);
-    for (list, precision) in [
+    for (direction, precision) in [
         (AccessDirection::In, inbound_precision),
         (AccessDirection::Out, outbound_precision),
     ] {
-        let list = list.as_str();
+        let direction = direction.as_str();
         notes.extend(match precision {
             Some(ListExtensionPrecision::Widened) => Some(format!(
-                "`{list}` allows more than was seen, because a list has at most {MAX_ENTRIES} \
+                "`{direction}` allows more than was seen, because a list has at most {MAX_ENTRIES} \
                  entries"
             )),
             Some(ListExtensionPrecision::Full) => Some(format!(
-                "`{list}` has no room for the traffic that was seen"
+                "`{direction}` has no room for the traffic that was seen"
             )),
             Some(ListExtensionPrecision::Exact) | None => None,
         });
     }
 
-    let host = attachments
+    let host_attachment = attachments
         .iter()
         .find(|attachment| attachment.record.is_host_target());
-    let command = host.and_then(|host| {
-        let network = host.record.network.as_ref()?;
+    let command = host_attachment.and_then(|host_attachment| {
+        let network = host_attachment.record.network.as_ref()?;
         let list = inbound.as_ref()?;
         Some(format!("netpipe attach host net:{network} --in '{list}'"))
     });
 
-    let (project, compose_service) = first
+    let (project, compose_service) = first_attachment
         .record
         .compose_project_and_service()
         .map(|(project, service)| (project.into(), service.into()))
         .unzip();
     Some(AccessListSuggestion {
-        tenant: first.tenant.clone(),
-        service: first.label.clone(),
+        tenant: first_attachment.tenant.clone(),
+        service: first_attachment.label.clone(),
         project,
         compose_service,
         inbound,
-        outbound: if host.is_none() { outbound } else { None },
+        outbound: if host_attachment.is_none() {
+            outbound
+        } else {
+            None
+        },
         command,
         notes,
         is_repeated,
@@ -199,7 +203,8 @@ fn should_suggest_flow(flow: &DeniedFlowWithContainers<'_>) -> bool {
 fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
     let (suggested, left_out): (Vec<_>, Vec<_>) =
         flows.iter().partition(|flow| should_suggest_flow(flow));
-    // Any entry for a peer also allows DNS lookups of that peer, or its pings if it is a client.
+    // Any list entry for a peer also allows DNS lookups of that peer, and pings from the peer if it
+    // is a client. So these need no note if the peer also has a flow with a port.
     let peers_with_ports: BTreeSet<_> = suggested
         .iter()
         .filter(|flow| flow.flow.traffic.ports().is_some())
@@ -227,11 +232,11 @@ fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<Stri
     }
 
     for flow in &suggested {
-        let list = flow.peer.direction();
+        let direction = flow.peer.direction();
         let traffic = flow.flow.traffic;
-        let has_no_port_flow = !peers_with_ports.contains(&(list, &flow.peer_name));
+        let has_no_port_flow = !peers_with_ports.contains(&(direction, &flow.peer_name));
         let entry = || flow.peer.format_allow_entry(traffic);
-        match (list, traffic) {
+        match (direction, traffic) {
             (AccessDirection::In, TrafficProtocolPort::Ping) | (_, TrafficProtocolPort::Lookup)
                 if !has_no_port_flow =>
             {

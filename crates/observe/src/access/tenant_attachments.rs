@@ -39,7 +39,8 @@ impl AccessVerdict {
     }
 }
 
-/// A keyword for clients outside the tenant. Only the container's own host knows which of them apply.
+/// A keyword for clients outside the tenant. Only the container's own host knows which keywords
+/// match a given client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ExternalClientZone {
@@ -74,22 +75,23 @@ pub enum FlowClientOrDestination {
 
 impl FlowClientOrDestination {
     /// Builds a client that connects to a published port. An uplink's address is never offered as a
-    /// list entry: all of the host's containers share it, so the entry would be wider than it
-    /// looks.
+    /// list entry: all of the host's containers share that address, so the entry would allow more
+    /// than it seems to.
     pub fn external_client(address: IpAddr, zones: &[ExternalClientZone]) -> Self {
         let is_public =
             zones == [ExternalClientZone::Internet] && !is_uplink_or_snat_address(address);
         let by_address = is_public.then(|| InboundSource::Subnet(address.into()));
         let zones = zones.iter().map(|zone| zone.to_inbound_source());
-        let known_as = by_address.into_iter().chain(zones).collect();
+        let matching_sources = by_address.into_iter().chain(zones).collect();
         Self::Client(InboundClient {
             address,
-            matching_sources: known_as,
+            matching_sources,
         })
     }
 
-    /// Returns whether the peer is a masqueraded client or a container of the host at a published
-    /// port, which only the entry `internet` would allow.
+    /// Returns whether the peer reached a published port from a masqueraded address, as a
+    /// masqueraded client or another container of the host does. Only the entry `internet` would
+    /// allow such a peer.
     pub fn is_masqueraded(&self) -> bool {
         matches!(self, Self::Client(client) if is_uplink_or_snat_address(client.address) && client.preferred_source() == InboundSource::Internet)
     }
@@ -213,8 +215,9 @@ impl AttachmentWithAccessLists {
         sources
     }
 
-    /// Returns the key of the group that shares this container's labels: its Compose service across
-    /// all tenants, or else its display name within its tenant.
+    /// Returns the key of the group of containers that share this container's labels. The group is
+    /// the container's Compose service across all tenants, or else its display name within its
+    /// tenant.
     pub fn service_group_key(&self) -> (Option<&TenantName>, &str, &str) {
         match self.record.compose_project_and_service() {
             Some((project, service)) => (None, project, service),
@@ -296,8 +299,8 @@ impl TenantAttachmentIndex {
         });
     }
 
-    /// Adds exited containers that last had a now free address; `records` lists the latest first.
-    /// Each container gets the current access lists of its service.
+    /// Adds exited containers whose addresses are now free. `records` must list the most recent
+    /// container first. Each added container gets the current access lists of its service.
     pub fn add_ended_containers<'r>(
         &mut self,
         records: impl Iterator<Item = &'r AttachmentRecord>,
@@ -327,8 +330,9 @@ impl TenantAttachmentIndex {
         self.qualify_duplicate_labels();
     }
 
-    /// Qualifies labels that are ambiguous within a tenant (same-named services of different
-    /// projects, and hosts), because each has its own access lists.
+    /// Replaces each display name that is ambiguous within a tenant by its qualified form. This
+    /// applies to hosts, and to same-named services of different projects, which have separate
+    /// access lists.
     fn qualify_duplicate_labels(&mut self) {
         let key = |attachment: &AttachmentWithAccessLists| {
             (attachment.tenant.clone(), attachment.label.clone())
@@ -395,27 +399,29 @@ impl TenantAttachmentIndex {
         name.map_or_else(|| ip.to_string(), str::to_owned)
     }
 
-    /// Builds the client for an address inside the tenant.
+    /// Builds the `Client` peer for an address inside the tenant, with the names by which an
+    /// inbound list can match that address.
     pub fn client_by_address(
         &self,
         tenant: &TenantName,
         address: IpAddr,
     ) -> FlowClientOrDestination {
-        let mut known_as = match self.find_by_address(tenant, address) {
+        let mut matching_sources = match self.find_by_address(tenant, address) {
             Some(attachment) => attachment.inbound_source_names(),
             None => Vec::from_iter(
                 self.name_by_address(tenant, address)
                     .and_then(InboundSource::from_container_name),
             ),
         };
-        if known_as.is_empty() {
-            known_as.push(InboundSource::Subnet(address.into()));
+        if matching_sources.is_empty() {
+            matching_sources.push(InboundSource::Subnet(address.into()));
         }
         let network = self.managed_networks.find_by_address(tenant, address);
-        known_as.extend(network.map(|network| InboundSource::Network(network.name.clone())));
+        matching_sources
+            .extend(network.map(|network| InboundSource::Network(network.name.clone())));
         FlowClientOrDestination::Client(InboundClient {
             address,
-            matching_sources: known_as,
+            matching_sources,
         })
     }
 

@@ -1,5 +1,5 @@
-//! Probes the kernel for link kinds, for the queueing disciplines of traffic shaping, and for what tenants and NAT
-//! need. Each probe runs in a temporary network namespace.
+//! Probes the kernel for link kinds, for the queueing disciplines of traffic shaping, and for the
+//! nftables features that tenants and NAT need. Each probe runs in a temporary network namespace.
 
 use super::used_features::UsedKernelFeatures;
 use crate::finding::{Finding, FindingCode};
@@ -11,16 +11,16 @@ use netpipe_sys::{kernel_module, module_blacklist};
 
 /// Probes each link kind and queueing discipline in a temporary network namespace, and returns a
 /// finding for each.
-pub fn probe_links_and_qdiscs(used: &UsedKernelFeatures) -> Vec<Finding> {
+pub fn probe_links_and_qdiscs(used_features: &UsedKernelFeatures) -> Vec<Finding> {
     match netns::create_unnamed().and_then(ScratchNetns::open) {
         Ok(mut scratch) => {
             let links = KernelLinkFeature::ALL.map(|feature| {
                 probe_link_kind(feature, &mut scratch)
-                    .hidden_unless_used(used.uses_link_kind(feature))
+                    .hidden_unless_used(used_features.uses_link_kind(feature))
             });
             let shaping = QdiscKind::ALL.map(|discipline| {
                 probe_qdisc(discipline, &mut scratch)
-                    .hidden_unless_used(used.uses_qdisc(discipline))
+                    .hidden_unless_used(used_features.uses_qdisc(discipline))
             });
             links.into_iter().chain(shaping).collect()
         }
@@ -159,12 +159,12 @@ const TENANTS_CHECK_LABEL: &str = "tenants";
 pub fn probe_required_nftables() -> Finding {
     // Do not probe features whose module is not loaded yet, because the probe would load the
     // module.
-    let is_loadable = |feature: &NftFeature| {
+    let is_unloaded = |feature: &NftFeature| {
         kernel_module::is_installed_but_unloaded(feature.module_and_kconfig().0)
     };
     let (unloaded, loaded): (Vec<_>, Vec<_>) =
-        NftFeature::REQUIRED.into_iter().partition(is_loadable);
-    if let Some(check) = unloaded.iter().find_map(|feature| {
+        NftFeature::REQUIRED.into_iter().partition(is_unloaded);
+    if let Some(finding) = unloaded.iter().find_map(|feature| {
         blocked_module_finding(
             FindingCode::HostSetup,
             TENANTS_CHECK_LABEL,
@@ -172,7 +172,7 @@ pub fn probe_required_nftables() -> Finding {
             true,
         )
     }) {
-        return check;
+        return finding;
     }
 
     let find_rejected_feature = || {
@@ -213,11 +213,11 @@ pub fn probe_required_nftables() -> Finding {
 pub fn probe_optional_nftables() -> Vec<Finding> {
     // Do not probe features whose module is not loaded yet, because the probe would load the
     // module.
-    let is_loadable = |feature: NftFeature| {
+    let is_unloaded = |feature: NftFeature| {
         kernel_module::is_installed_but_unloaded(feature.module_and_kconfig().0)
     };
     let probe_feature = |(feature, loss): (NftFeature, &str)| {
-        if is_loadable(feature) {
+        if is_unloaded(feature) {
             return None;
         }
         let error = feature.create_test_table().err()?;
@@ -235,7 +235,7 @@ pub fn probe_optional_nftables() -> Vec<Finding> {
 
     let probe_all = || {
         let has_tables =
-            !is_loadable(NftFeature::Tables) && NftFeature::Tables.create_test_table().is_ok();
+            !is_unloaded(NftFeature::Tables) && NftFeature::Tables.create_test_table().is_ok();
         if !has_tables {
             return Vec::new();
         }
@@ -256,10 +256,10 @@ fn nftables_error_finding(feature: NftFeature, error: &KernelError) -> Finding {
     let (module, option) = feature.module_and_kconfig();
     let detail =
         format!("no networks with --tenant or --nat: the kernel refuses {module}: {error}");
-    let check = FindingCode::HostSetup.finding(TENANTS_CHECK_LABEL, detail);
+    let finding = FindingCode::HostSetup.finding(TENANTS_CHECK_LABEL, detail);
     match error.errno {
-        libc::EPERM => check,
-        _ => check.with_fix(format!(
+        libc::EPERM => finding,
+        _ => finding.with_fix(format!(
             "modprobe {module}, or use a kernel built with {option}"
         )),
     }
@@ -278,17 +278,17 @@ mod tests {
 
     #[test]
     fn a_missing_kind_names_its_module() {
-        let check = link_error_finding(KernelLinkFeature::Vlan, &kernel_error(libc::EOPNOTSUPP));
-        assert_eq!(check.detail, "kernel has no 802.1Q support");
-        assert!(check.fix.unwrap().starts_with("modprobe 8021q"));
-        assert_eq!(check.status, FindingStatus::Warn);
+        let finding = link_error_finding(KernelLinkFeature::Vlan, &kernel_error(libc::EOPNOTSUPP));
+        assert_eq!(finding.detail, "kernel has no 802.1Q support");
+        assert!(finding.fix.unwrap().starts_with("modprobe 8021q"));
+        assert_eq!(finding.status, FindingStatus::Warn);
     }
 
     #[test]
     fn a_missing_discipline_names_its_module() {
-        let check = qdisc_error_finding(QdiscKind::Netem, &kernel_error(libc::ENOENT));
-        assert!(check.detail.starts_with("kernel has no netem support"));
-        assert!(check.fix.unwrap().starts_with("modprobe sch_netem"));
+        let finding = qdisc_error_finding(QdiscKind::Netem, &kernel_error(libc::ENOENT));
+        assert!(finding.detail.starts_with("kernel has no netem support"));
+        assert!(finding.fix.unwrap().starts_with("modprobe sch_netem"));
         assert_eq!(
             qdisc_error_finding(QdiscKind::Tbf, &kernel_error(libc::EPERM)).fix,
             None
@@ -306,11 +306,11 @@ mod tests {
 
     #[test]
     fn another_refusal_is_not_a_missing_module() {
-        let check = link_error_finding(KernelLinkFeature::Gre, &kernel_error(libc::EPERM));
+        let finding = link_error_finding(KernelLinkFeature::Gre, &kernel_error(libc::EPERM));
         assert!(
-            check.detail.contains("Operation not permitted"),
-            "{check:?}"
+            finding.detail.contains("Operation not permitted"),
+            "{finding:?}"
         );
-        assert_eq!(check.fix, None);
+        assert_eq!(finding.fix, None);
     }
 }

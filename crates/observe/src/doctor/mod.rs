@@ -1,5 +1,5 @@
-//! Checks everything on which netpipe depends, and suggests fixes. It tests the kernel instead of
-//! guessing, and changes nothing on the host.
+//! The checks of `netpipe doctor`, which cover everything that netpipe depends on, and suggest
+//! fixes. The checks test the kernel instead of guessing, and change nothing on the host.
 
 mod kernel_features;
 mod settings;
@@ -30,17 +30,18 @@ pub fn run_all_checks(
     let ctx = &settings.build_context(StoreAccessMode::Read, interrupt)?;
 
     let store_finding = store::check_readable(ctx).always_shown();
-    let used = if store_finding.status == FindingStatus::Ok {
+    let used_features = if store_finding.status == FindingStatus::Ok {
         UsedKernelFeatures::read(ctx).unwrap_or_default()
     } else {
         UsedKernelFeatures::default()
     };
 
     let mut findings = host_kernel::check_process_capabilities();
-    findings.extend(kernel_features::probe_links_and_qdiscs(&used));
+    findings.extend(kernel_features::probe_links_and_qdiscs(&used_features));
     findings.push(kernel_features::probe_required_nftables());
     let optional_checks = kernel_features::probe_optional_nftables().into_iter();
-    findings.extend(optional_checks.map(|check| check.hidden_unless_used(used.has_tenants)));
+    findings
+        .extend(optional_checks.map(|check| check.hidden_unless_used(used_features.has_tenants)));
     findings.extend(host_kernel::check_netns_cookie_and_mount());
     findings.extend(settings::setting_and_permission_findings(
         ctx, options, &file, &paths,
@@ -54,8 +55,8 @@ pub fn run_all_checks(
         .retain(|finding| store_finding.code.is_none() || finding.code != store_finding.code);
     findings.push(store_finding);
 
-    // Hide the risks of other hosts, which `doctor` shows when run there. A missing backup is shown
-    // everywhere, because any host may need the backup.
+    // Hide the risks of other hosts: `doctor` shows them when it runs on those hosts. A missing
+    // backup is shown everywhere, because any host may need the backup.
     let is_remote = |finding: &Finding| {
         finding.host.as_ref().is_some_and(|host| *host != ctx.host)
             && finding.code != Some(FindingCode::BackupMissing)

@@ -30,8 +30,8 @@ pub(super) fn new_finding_for_host(
     finding.with_default_host(host).with_fix(hint)
 }
 
-/// Returns a finding for each host that this host knows as removed, but that is still in the store.
-/// This happens after a restore or an interrupted removal.
+/// Returns a finding for each host that the local list of removed hosts names, but that is still in
+/// the store. This happens after a restore or an interrupted removal.
 pub(super) fn find_removed_hosts_still_recorded(ctx: &Context) -> Result<Vec<Finding>> {
     let removed = removed_hosts::read_removed_hosts_file(&ctx.state_dir).unwrap_or_default();
     if removed.0.is_empty() || ctx.records.is_offline() {
@@ -76,8 +76,8 @@ impl LatestBackupTimes {
     }
 }
 
-/// Warns if the fabric's only copy of the store has no recent backup, and if this manager's daily
-/// backups have stopped.
+/// Returns a warning if the store has only one copy and no recent backup, and another warning if
+/// this manager's daily backups have stopped.
 pub fn missing_or_stale_backup_findings(
     ctx: &Context,
     membership: &FabricMembership,
@@ -122,8 +122,8 @@ pub fn missing_or_stale_backup_findings(
     Ok(findings)
 }
 
-/// Returns why this host's store member cannot run. A crashing member is restarted constantly, so
-/// an error older than 15 seconds is ignored.
+/// Returns why this host's store member cannot run, or `None` if no failure is known. A crashing
+/// member is restarted constantly, so an error older than 15 seconds is ignored.
 fn read_local_member_crash_reason(state_dir: &Path) -> Option<String> {
     if !FabricFileName::Member
         .path(state_dir)
@@ -142,8 +142,8 @@ fn read_local_member_crash_reason(state_dir: &Path) -> Option<String> {
     (unix_now_secs().abs_diff(written_at.unsigned_abs()) < 15 && !text.is_empty()).then_some(text)
 }
 
-/// Reads from the store with longer timeouts and returns the error, which the usual short timeout
-/// would hide.
+/// Reads from the store and returns the error, if any. Uses longer timeouts, because the usual
+/// short timeout would hide the real error.
 fn probe_store_for_error(mut remote: SharedStoreConfig, host: &str) -> Option<Error> {
     [remote.access.dial_timeout, remote.access.request_timeout] = [Duration::from_secs(1); 2];
     remote
@@ -243,8 +243,8 @@ fn diagnose_store_outage(
     );
 
     let is_open = |tcp| tcp == Some(TcpProbeResult::Accepted);
-    // Pick the last manager, which is another host if possible: a wrong clock does not show when a
-    // manager talks to itself.
+    // Pick the last reachable manager, which is another host if possible: a wrong clock does not
+    // show when a manager connects to itself.
     let reachable_manager = managers
         .iter()
         .rfind(|manager| etcd.is_none() && is_open(manager.3));
@@ -268,7 +268,8 @@ fn diagnose_store_outage(
         _ if crash.is_some() && error_mentions("damaged|is missing|not a member's state") => (FindingCode::StoreDamaged, format!("this host's copy is unusable: {error}"),
             if has_one_manager { format_restore_hint(state_dir, "use a backup") } else { format!("start the other managers, which replace it; {recover}{restore}") }),
         _ if crash.is_some() => (FindingCode::StoreStopped, format!("it keeps exiting: {error}"), format!("remove that cause; {recover}{restore}")),
-        // A member that refuses this host's certificate may close the connection before its reason is read.
+        // A member that refuses this host's certificate may close the connection before its reason
+        // is read.
         _ if error_mentions("expired|not valid yet|broken pipe|connection closed") => (FindingCode::ClockWrong, "a certificate is refused, probably for a wrong clock".into(),
             format!("compare `date` here and on {names}, and set the wrong clock: timedatectl \
                  set-ntp true")),
@@ -366,8 +367,8 @@ const SEE_AGENT_LOG_HINT: &str =
     "see why there: `journalctl -u netpipe-agent`, or the agent's output";
 const START_AGENT_HINT: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
 
-/// The packet loss at which a tunnel counts as faulty: TCP is hardly usable then, and one unlucky
-/// burst stays below it.
+/// The packet loss at which a tunnel counts as faulty. TCP is hardly usable at this rate, and the
+/// loss in one unlucky burst of probes stays below it.
 const LOSS_THRESHOLD_PERCENT: u16 = 15;
 
 /// Returns a finding if the tunnel to a host works, but loses many packets.

@@ -34,11 +34,11 @@ use netpipe_tenants::{drain, lookup, mesh};
 /// The maximum number of hosts that are probed concurrently.
 const MAX_PARALLEL_PROBES: usize = 64;
 
-/// The IP packet size of a small ping probe.
+/// The IP packet size of a small ping probe, in bytes.
 const SMALL_PROBE_BYTES: u32 = 84;
 
-/// A TCP port that is closed in every hub. The kernel's reset answers the probe, so no process
-/// needs to listen there.
+/// A TCP port that is closed in every host's hub (the namespace for the fabric's probes). The
+/// kernel answers the probe with a reset, so no process needs to listen on the port.
 const CLOSED_PROBE_PORT: u16 = 9;
 
 /// The value of `FabricStatus::store` if the fabric runs its own store rather than an external
@@ -51,7 +51,7 @@ pub struct FabricStatus {
     pub port: Option<u16>,
     /// The MTU of containers on this host.
     pub mtu: u32,
-    /// `members`, or the URLs of an etcd.
+    /// `members` for the fabric's own store, or the URLs of an external etcd cluster.
     pub store: String,
     pub store_answers: bool,
     pub hosts: Vec<FabricHostStatus>,
@@ -71,11 +71,11 @@ pub struct FabricHostStatus {
     pub behind_nat: bool,
     /// The host's UDP port for tunnel traffic. `None` for GRE.
     pub port: Option<u16>,
-    /// The name of the host that relays this host's packets to the listed host, if any.
+    /// The name of the host that relays the local host's packets to the listed host, if any.
     pub relay: Option<String>,
     /// Whether the host reports that its store member keeps exiting, or lags behind.
     pub member_fails: bool,
-    /// Whether the host's store member responds with the latest data. `None` if the host is no
+    /// Whether the host's store member responds with the latest data. `None` if the host is not a
     /// voter or was not queried.
     pub member_keeps_up: Option<bool>,
     /// Whether the host's agent is running. `None` while the store is unreachable.
@@ -129,7 +129,7 @@ impl HostTunnelProbeResult {
 }
 
 /// Probes the tunnel to one host. The calling thread must be in the hub's namespace. With
-/// `measure`, also measures packet loss or the path MTU.
+/// `measure`, also measures the packet loss if full-size packets pass, and otherwise the path MTU.
 fn probe_tunnel_to_host(number: u16, mtu: u32, measure: bool) -> HostTunnelProbeResult {
     let next_hop = names::overlay_next_hop_ip_of_host(number, IpFamily::V4);
     let Some(round_trip) = reachability::measure_unfragmented_rtt(next_hop, SMALL_PROBE_BYTES)
@@ -155,8 +155,8 @@ fn probe_tunnel_to_host(number: u16, mtu: u32, measure: bool) -> HostTunnelProbe
     }
 }
 
-/// Probes the given hosts, each paired with its number in the fabric. Does nothing if this host has
-/// no hub.
+/// Probes the tunnels to `hosts`, and stores each result in the host's `probe` field. Each host is
+/// paired with its number in the fabric. Does nothing if this host has no hub namespace.
 fn probe_hosts_in_parallel(
     ctx: &Context,
     hosts: &mut [&mut (u16, FabricHostStatus)],
@@ -201,7 +201,8 @@ fn derive_host_role_from_records(
     }
 }
 
-/// Lists the fabric's hosts from the records, without probing, each paired with its number.
+/// Lists the fabric's hosts from the records, without probing them. Each host is paired with its
+/// number in the fabric.
 fn list_recorded_hosts(
     ctx: &Context,
     membership: &FabricMembership,
@@ -246,8 +247,8 @@ fn list_recorded_hosts(
     Ok(fabric_hosts.0.iter().map(to_status).collect())
 }
 
-/// Lists all hosts of the fabric, and probes once each other host for which `should_probe` is true.
-/// Returns an empty list without a fabric.
+/// Lists all hosts of the fabric, and probes each other host once if `should_probe` returns true
+/// for it. Returns an empty list without a fabric.
 pub fn list_and_probe_hosts(
     ctx: &Context,
     measure: bool,
@@ -265,8 +266,9 @@ pub fn list_and_probe_hosts(
     Ok(hosts.into_iter().map(|(_, host)| host).collect())
 }
 
-/// Probes all other hosts, or only the first `max_hosts` with a running agent. An unresponsive host
-/// is retried until `timeout`, because it may not have learnt of this host yet.
+/// Probes the other hosts and returns the fabric's status. With `max_hosts`, probes only that many
+/// hosts with a running agent. An unresponsive host is retried until `timeout`, because it may not
+/// have learnt of this host yet.
 pub fn probe_hosts_and_collect_status(
     ctx: &Context,
     membership: &FabricMembership,

@@ -1,5 +1,6 @@
-//! Decides how long a status report waits. It waits while the store's voters are changing, so that
-//! no transient fault shows right after a join, but not for a store that has lost its quorum.
+//! Decides how long a status report waits. A report waits while the store's voters are changing, so
+//! that it shows no transient fault right after a join. It does not wait for a store that has lost
+//! its quorum.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
@@ -56,8 +57,9 @@ pub fn is_store_restore_or_voter_change_recent(ctx: &Context, status: &FabricSta
             || hosts().count() > 1 && membership_age().is_some_and(|age| age < AGENT_RESTART_GRACE))
 }
 
-/// Probes all hosts, retrying while the voters change. When a third host joins, the store gains two
-/// voters and the agents restart. `reopen` must return a context with the latest membership.
+/// Probes all hosts, and retries while the store's voters are changing. For example, when a third
+/// host joins, the store gains two voters and the agents restart. `reopen` must return a context
+/// with the latest membership.
 pub fn wait_for_settled_status(
     ctx: &Context,
     membership: &FabricMembership,
@@ -81,8 +83,8 @@ pub fn wait_for_settled_status(
 /// A manager that has not accepted a connection within this time counts as down.
 const MANAGER_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Shortens the store timeout if at least half of the managers are down, because no leader can be
-/// elected then.
+/// Sets the timeout for probing the store. The timeout is short if at least half of the managers
+/// are down, because no leader can be elected then.
 pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
     let membership = settings
         .membership

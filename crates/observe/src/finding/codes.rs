@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Severity {
-    /// A risk, or a state that the user probably intended.
+    /// A risk, or a state that the user probably intended. `netpipe status` still succeeds.
     Warning,
     /// Something is broken, so `netpipe status` fails.
     Problem,
@@ -19,16 +19,16 @@ pub struct FindingCodeDefinition {
     /// as the name.
     pub check: &'static str,
     pub severity: Severity,
-    /// How long a finding must persist before it counts, because normal operation causes it
+    /// How long a finding must persist before it counts. Normal operation causes some findings
     /// briefly.
     pub min_duration: Duration,
-    /// The codes of root causes that hide this finding, if they are on the same host and have the
-    /// same subject or none.
+    /// The codes of root causes that hide this finding. A cause must be on the same host, and must
+    /// have the same subject or no subject.
     pub explained_by: &'static [FindingCode],
 }
 
 macro_rules! define_finding_codes {
-    ($($(#[$serde:meta])? $code:ident $check:literal $severity:ident $lasts:literal $($cause:ident)*,)*) => {
+    ($($(#[$serde:meta])? $code:ident $check:literal $severity:ident $min_seconds:literal $($cause:ident)*,)*) => {
         /// The kind of a finding. The names are stable.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
@@ -37,7 +37,7 @@ macro_rules! define_finding_codes {
         pub(super) static FINDING_CODE_RULES: &[(FindingCode, FindingCodeDefinition)] = &[$((FindingCode::$code, FindingCodeDefinition {
             check: $check,
             severity: Severity::$severity,
-            min_duration: Duration::from_secs($lasts),
+            min_duration: Duration::from_secs($min_seconds),
             explained_by: &[$(FindingCode::$cause),*],
         })),*];
     };

@@ -33,7 +33,7 @@ pub struct Finding {
     /// The affected host, or `None` if the finding applies to all hosts.
     pub host: Option<String>,
     pub check: String,
-    /// Together with `is_risk`, the finding's severity.
+    /// The finding's status. Together with `is_risk`, it gives the severity.
     pub status: FindingStatus,
     #[serde(rename = "risk")]
     pub is_risk: bool,
@@ -53,8 +53,8 @@ pub struct Finding {
 /// The code, host and subject, which identify a finding across checks.
 pub type FindingId = (Option<FindingCode>, Option<String>, String);
 
-/// The defaults for findings from release 0.4.0, which sends no codes, and for a tunnel only
-/// `host`, `what` and `hint`.
+/// Supplies defaults for the fields that release 0.4.0 omits. That release sends no codes, and for
+/// a tunnel it sends only `host`, `what` and `hint`.
 impl Default for Finding {
     fn default() -> Self {
         FindingCode::Other.finding("", "")
@@ -161,7 +161,7 @@ impl Finding {
         }
     }
 
-    /// Returns the finding as the JSON of `netpipe status` and `netpipe fabric` shows it.
+    /// Returns the finding in the short JSON form that `netpipe status` and `netpipe fabric` print.
     pub fn to_brief_json(&self) -> serde_json::Value {
         json!({
             "code": self.code, "subject": self.subject, "host": self.host, "check": self.check,
@@ -175,8 +175,8 @@ impl Finding {
         self
     }
 
-    /// Overrides the check's name. This keeps the released name of a check that shares its code
-    /// with another check.
+    /// Overrides the check's name. A check that shares its finding code with another check uses
+    /// this to keep the name that it had in earlier releases.
     pub(crate) fn with_check_name(mut self, check: &str) -> Self {
         check.clone_into(&mut self.check);
         self
@@ -188,7 +188,8 @@ impl Finding {
         self
     }
 
-    /// Hides a warning about a feature that this host does not use.
+    /// Hides the finding unless `is_used` says that this host uses the checked feature. A finding
+    /// with the status `Bad` is never hidden.
     pub(crate) fn hidden_unless_used(mut self, is_used: bool) -> Self {
         self.matters &= is_used || self.status == FindingStatus::Bad;
         self
@@ -214,8 +215,8 @@ mod tests {
     #[test]
     fn the_manual_has_each_code_with_its_severity_and_time() {
         let page = include_str!("../../../../docs/status.md");
-        for (code, rule) in FINDING_CODE_RULES {
-            let kind = match (rule.severity, rule.min_duration.as_secs()) {
+        for (code, definition) in FINDING_CODE_RULES {
+            let kind = match (definition.severity, definition.min_duration.as_secs()) {
                 (Severity::Warning, 0) => "warning".into(),
                 (_, 0) => "problem".into(),
                 (_, seconds) => format!("problem after {seconds} s"),
@@ -228,8 +229,8 @@ mod tests {
     /// In a cycle of `explained_by`, all findings would hide each other.
     #[test]
     fn no_code_explains_itself() {
-        for (code, rule) in FINDING_CODE_RULES {
-            let mut causes = rule.explained_by.to_vec();
+        for (code, definition) in FINDING_CODE_RULES {
+            let mut causes = definition.explained_by.to_vec();
             for _ in FINDING_CODE_RULES {
                 causes = Vec::from_iter(
                     causes

@@ -1,5 +1,5 @@
 //! Builds the graph of hosts, bridges, VLANs, NICs, tunnels, routers and containers. The records
-//! describe all hosts; the kernel adds the state of this one.
+//! describe all hosts; the kernel supplies the state of this host's links.
 
 mod fabric;
 pub mod model;
@@ -338,8 +338,8 @@ impl<'a> GraphBuilder<'a> {
         self.edges.push(edge);
     }
 
-    /// Finishes the graph. A bridge without VLANs gets the network of its attachments, if they
-    /// agree.
+    /// Finishes the graph. A node without a network, such as a bridge without VLANs, gets the
+    /// network of its attachments if they are all in the same network.
     fn into_graph(mut self) -> NetworkGraph {
         let mut networks_by_parent: HashMap<String, Vec<&str>> = HashMap::new();
         for edge in &self.edges {

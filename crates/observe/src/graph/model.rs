@@ -5,7 +5,8 @@ use serde::{Serialize, Serializer};
 /// The description (`about`) of an uplink node in drawings.
 pub(super) const OUTBOUND_NAT_LABEL: &str = "outbound NAT";
 
-/// Serialises `about`, keeping the released wording for an uplink, because scripts may match it.
+/// Serialises a node's `about` field. An uplink's description keeps the wording of earlier
+/// releases, because scripts may match that text.
 fn serialize_with_legacy_nat_label<S: Serializer>(
     about: &Option<String>,
     serializer: S,
@@ -77,7 +78,7 @@ pub enum GraphElementState {
     Up,
     Down,
     Missing,
-    /// Known only from the records, for example because it is on another host.
+    /// The element is known only from the records, for example because it is on another host.
     #[default]
     Recorded,
 }
@@ -138,7 +139,7 @@ impl GraphNode {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EdgeKind {
-    /// From a container's interface to a bridge, a VLAN, a NIC, a network, or nothing.
+    /// An edge from a container's interface to a bridge, a VLAN, a NIC, a network, or nothing.
     #[default]
     Attachment,
     /// A veth pair between two containers.
@@ -146,7 +147,7 @@ pub enum EdgeKind {
     VethPair,
     Port,
     Tunnel,
-    /// From a router's network to the bridge VLAN that carries the network.
+    /// An edge from a router's network to the bridge VLAN that carries the network.
     #[serde(rename = "leg")]
     RouterVlanLink,
 }
@@ -192,8 +193,8 @@ impl GraphEdge {
         }
     }
 
-    /// Formats a backend's state, such as `service api: healthy`. Returns `None` if the edge is no
-    /// backend.
+    /// Formats a backend's state, such as `service api: healthy`. Returns `None` if the attachment
+    /// is not a backend.
     pub fn format_backend_state(&self) -> Option<String> {
         let state = self.backend?;
         Some(format!("service {}: {state}", self.services.join(", ")))

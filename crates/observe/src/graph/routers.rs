@@ -74,7 +74,8 @@ pub(super) fn add_routers_and_uplinks(ctx: &Context, builder: &mut GraphBuilder<
 }
 
 impl GraphBuilder<'_> {
-    /// Adds a tenant's network and its router, and sets the state of both.
+    /// Adds a tenant's network and its router if they are missing, and sets the state of both.
+    /// Returns the network's node ID, or `None` if the network has no tenant.
     pub(super) fn ensure_network_node(
         &mut self,
         host: &str,
@@ -99,8 +100,8 @@ impl GraphBuilder<'_> {
         Some(node.id.clone())
     }
 
-    /// Adds a network's bridge. The record does not say whether it is a Linux or an Open vSwitch
-    /// bridge, so look that up.
+    /// Adds a network's bridge, and returns its node ID. Looks up whether the bridge is a Linux or
+    /// an Open vSwitch bridge, because the network's record does not say.
     fn ensure_network_bridge_node(&mut self, ctx: &Context, name: &str) -> String {
         let is_ovs = !self.bridges.contains(name)
             && ctx.has_ovs()

@@ -176,8 +176,9 @@ pub(super) fn add_tunnel_nodes_and_edges(builder: &mut GraphBuilder<'_>, ends: &
     }
 }
 
-/// Returns whether packets that `end` sends to `remote` arrive at `other`: some tunnel of that host
-/// has `remote` as its local address, or both ends are in the same multicast group.
+/// Returns whether packets that `end` sends to `remote` arrive at `other`. The two ends must match
+/// in kind and key. `remote` must be the multicast group or the local address of `other`; if
+/// `other` has no local address, the local address of any tunnel on its host counts.
 fn tunnel_reaches_end(
     end: &GraphTunnelEnd,
     remote: IpAddr,

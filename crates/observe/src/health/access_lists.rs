@@ -8,7 +8,7 @@ use netpipe_attach::access::{
 use netpipe_base::Result;
 use netpipe_context::Context;
 
-/// How long denied traffic is reported after its last packet.
+/// How many seconds denied traffic is reported after its last packet.
 const RECENT_DENIAL_SECS: u64 = 300;
 
 pub fn find_unknown_clients(ctx: &Context) -> Result<Vec<Finding>> {

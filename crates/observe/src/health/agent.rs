@@ -21,7 +21,8 @@ const REPAIR_HINT: &str = "remove that cause, then: netpipe check --repair";
 const AGENT_LOG_HINT: &str = "journalctl -p warning -u netpipe-agent";
 
 /// Runs `query` in a thread, and returns `None` if it does not finish within `QUERY_TIMEOUT`. The
-/// clients' usual timeouts are longer than another host waits for this host's findings.
+/// usual timeouts of netpipe's clients are too long here: another host that waits for this host's
+/// findings would give up first.
 pub fn run_in_thread_with_timeout<T: Send + 'static>(
     query: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {

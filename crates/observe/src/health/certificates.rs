@@ -58,11 +58,11 @@ pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
             } else {
                 earliest_expiry(&file.contents)
             };
-            if let Some((file_code, when)) =
+            if let Some((file_code, expiry_text)) =
                 expiry.and_then(|expires_at| classify_expiry(expires_at, unix_now_secs()))
                 && file_code == code
             {
-                details.insert(format!("certificate {} {when}", file.path.display()));
+                details.insert(format!("certificate {} {expiry_text}", file.path.display()));
                 remedies.insert(file.remedy.as_str());
             }
         }
@@ -78,8 +78,8 @@ pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
     codes.into_iter().filter_map(finding_for_code).collect()
 }
 
-/// Checks the certificates that the store's members present, because their machines may not run
-/// netpipe.
+/// Checks the expiry of the certificates that the store's members present. The members' machines
+/// may not run netpipe, so nothing checks the files there.
 pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota]) -> Vec<Finding> {
     if ctx
         .membership
@@ -93,8 +93,12 @@ pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota])
     let is_local =
         |member: &MemberCertsAndQuota| files.iter().any(|file| file.contents == member.chain);
     let to_finding = |member: &MemberCertsAndQuota| {
-        let (code, when) = classify_expiry(earliest_expiry(&member.chain)?, unix_now_secs())?;
-        let detail = format!("the certificate of the store at {} {when}", member.url);
+        let (code, expiry_text) =
+            classify_expiry(earliest_expiry(&member.chain)?, unix_now_secs())?;
+        let detail = format!(
+            "the certificate of the store at {} {expiry_text}",
+            member.url
+        );
         let remedy = "on that machine, replace the files of --cert-file and --peer-cert-file";
         Some(code.finding(&member.url, detail).with_fix(remedy))
     };
@@ -153,7 +157,7 @@ fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
             CertificateFile::read(&name.path(&ctx.state_dir), name == FabricFileName::Ca);
         file.remedy = remedy.into();
         // Ignore expired host certificates: they are still renewed automatically, and the outage
-        // until then has its own finding.
+        // before the renewal has its own finding.
         file.contents
             .retain(|cert| name == FabricFileName::Ca || cert.expires_at >= unix_now_secs());
         files.push(file);
@@ -194,9 +198,9 @@ fn read_local_member_cert_files(ctx: &Context) -> Vec<CertificateFile> {
 /// matches, the newest CA of the bundle counts.
 fn earliest_expiry_of_used_cas(
     bundle: &[CertNamesAndExpiry],
-    used: &[CertNamesAndExpiry],
+    used_certs: &[CertNamesAndExpiry],
 ) -> Option<u64> {
-    let issuer_expiries = used.iter().filter_map(|certificate| {
+    let issuer_expiries = used_certs.iter().filter_map(|certificate| {
         let issuers = bundle.iter().filter(|ca| ca.subject == certificate.issuer);
         issuers.map(|ca| ca.expires_at).max()
     });
@@ -209,11 +213,11 @@ fn classify_expiry(expires_at: u64, now: u64) -> Option<(FindingCode, String)> {
     let Some(seconds_left) = expires_at.checked_sub(now) else {
         return Some((FindingCode::CertificateExpired, "has expired".into()));
     };
-    let when = match seconds_left.div_ceil(SECONDS_PER_DAY) {
+    let expiry_text = match seconds_left.div_ceil(SECONDS_PER_DAY) {
         0 | 1 => "expires within a day".into(),
         days => format!("expires in {days} days"),
     };
-    (seconds_left <= EXPIRY_WARNING_SECS).then_some((FindingCode::CertificateExpiring, when))
+    (seconds_left <= EXPIRY_WARNING_SECS).then_some((FindingCode::CertificateExpiring, expiry_text))
 }
 
 #[cfg(test)]

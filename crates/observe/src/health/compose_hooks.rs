@@ -9,8 +9,8 @@ use netpipe_context::Context;
 use netpipe_registry::compose_hooks::{HookTarget, RecordedHook, SidecarRun};
 use netpipe_spec::labels::{compose_project_and_service, is_one_off};
 
-/// Finds Compose projects whose last run of hooks failed or did not finish. The earlier hooks stay
-/// in effect then, so no container shows the fault.
+/// Finds Compose projects whose last run of hooks failed or did not finish. The hooks of earlier
+/// runs stay in effect in that case, so no container shows the fault.
 pub(super) fn find_failed_or_unfinished_hooks(
     ctx: &Context,
     containers: &[ListedContainer],
@@ -54,8 +54,8 @@ pub(super) fn find_failed_or_unfinished_hooks(
     Ok(findings.collect())
 }
 
-/// Returns whether this is a sidecar whose hook failed: its main process then exits with 2, or
-/// `netpipe-hook` kills it with SIGUSR1 (status 138).
+/// Returns whether a container is a sidecar whose hook failed. After a failed hook, the sidecar's
+/// main process exits with 2, or `netpipe-hook` kills that process with SIGUSR1 (status 138).
 fn has_failed_hook(container: &ListedContainer) -> bool {
     ["Exited (2)", "Exited (138)"]
         .iter()
@@ -64,8 +64,9 @@ fn has_failed_hook(container: &ListedContainer) -> bool {
         && !is_one_off(&container.labels)
 }
 
-/// Finds a sidecar run that has left hooks of an earlier run neither repeated nor undone, although
-/// the sidecar has stopped or has been running for a minute.
+/// Finds a sidecar's latest run if hooks of an earlier run are still recorded, which means that the
+/// run has neither repeated nor undone them. A sidecar that has been running for less than a minute
+/// is ignored, because its hooks may still be running.
 fn find_unfinished_run<'h>(
     hooks: &'h [RecordedHook],
     containers: &[ListedContainer],
@@ -95,7 +96,7 @@ pub(super) fn list_hook_target_containers(
     containers: &[ListedContainer],
 ) -> Result<Vec<String>> {
     let mut names = Vec::new();
-    let mut rebooted = Vec::new();
+    let mut rebooted_projects = Vec::new();
     for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
         for hook in record.hooks.iter().filter(|hook| !hook.expired) {
             if let Some(HookTarget::Service(service)) = hook.target() {
@@ -103,15 +104,16 @@ pub(super) fn list_hook_target_containers(
             }
         }
         if record.boot_id != ctx.boot_id()? {
-            rebooted.push(record.project);
+            rebooted_projects.push(record.project);
         }
     }
 
-    // Also use the sidecar's `depends_on`, because the record lacks the hooks after a failed hook
-    // (which stops the sidecar), and all hooks of release 0.5.0's files.
+    // Also use the sidecar's `depends_on`, because the record can be incomplete. It lacks the hooks
+    // that follow a failed hook (which stops the sidecar), and all hooks of Compose files from
+    // release 0.5.0.
     for container in containers {
         let is_rebooted = compose_project_and_service(&container.labels)
-            .is_some_and(|(project, _)| rebooted.contains(&project));
+            .is_some_and(|(project, _)| rebooted_projects.contains(&project));
         let is_recorded = container.command.contains("NETPIPE_SIDECAR")
             && (container.state == "running" || is_rebooted);
         if !is_recorded {

@@ -103,7 +103,7 @@ fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
 
     for (key @ (network, name), projects) in projects_in_network {
         // Report a clash only if some project has a possible client in the network. On a proxy's
-        // network, many projects have a `web`, and none looks up that name.
+        // network, many projects have a service `web`, but no container looks up that name.
         let has_client = projects
             .iter()
             .any(|project| project_services[&(network, *project)].len() > 1);

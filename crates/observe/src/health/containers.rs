@@ -47,17 +47,17 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
             .find(|network| networks.contains(network));
         let is_labelled = container.labels.keys().any(|label| is_netpipe_label(label));
 
-        // Judge by the status text in the list where possible. This saves an engine request for
-        // each container that has been running well for a while.
+        // Decide from the status text in the container list where possible. This saves an engine
+        // request for each container that has been running well for a while.
         let is_steady = container.state == "running"
             && unhealthy.iter().all(|other| other.id != container.id)
             && !status.contains("second");
-        let is_hooked = container.network_mode == "none" && hook_targets.contains(name);
+        let is_hook_target = container.network_mode == "none" && hook_targets.contains(name);
         let closed_port = attachments
             .iter()
             .find_map(|record| probe_and_describe_closed_tcp_port(ctx, record));
         let is_skipped = if attachments.is_empty() {
-            network.is_none() && !is_labelled && !is_hooked
+            network.is_none() && !is_labelled && !is_hook_target
         } else {
             is_steady && closed_port.is_none()
         };
@@ -79,7 +79,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
                     Some(network) => {
                         format!("docker network connect {network} {name}; {RECREATE_HINT}")
                     }
-                    None if is_hooked => RERUN_HOOKS_HINT.into(),
+                    None if is_hook_target => RERUN_HOOKS_HINT.into(),
                     None => continue,
                 };
                 let detail = format!("container `{name}` is not connected to any network");

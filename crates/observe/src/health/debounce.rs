@@ -6,17 +6,19 @@ use std::time::Duration;
 
 use crate::finding::{Finding, FindingCode, FindingId};
 
-/// After both this time and this number of rounds, newly appearing problems no longer extend the
-/// wait. On a busy host, one transient problem may follow another.
+/// The time and the number of check rounds during which a new problem extends the wait. The limit
+/// applies once both have passed. Without it, one transient problem after another could prolong the
+/// wait on a busy host.
 const NEW_PROBLEM_WINDOW: (Duration, usize) = (Duration::from_secs(10), 4);
 
 /// Tracks how long each problem has persisted across rounds of checks.
 #[derive(Default)]
 pub struct ProblemDebouncer {
-    /// When each problem was first seen, in an unbroken series of rounds.
+    /// When each current problem was first seen, as the time since the first round. A problem's
+    /// entry is removed when the problem clears.
     first_seen: BTreeMap<FindingId, Duration>,
     rounds: usize,
-    /// The time of the latest round whose new problems extend the wait.
+    /// The time of the latest round in which a new problem still extends the wait.
     last_admitted_round: Duration,
 }
 
@@ -29,8 +31,8 @@ impl ProblemDebouncer {
         findings: &mut [Finding],
         now: Duration,
     ) -> Option<Duration> {
-        // A round with a failed check clears no problem, and must not be the last round of a
-        // successful run.
+        // A round with a failed check is incomplete: it cannot show that a problem has cleared, and
+        // must not be the last round of a successful run.
         let incomplete_codes = [
             FindingCode::CheckFailed,
             FindingCode::AgentHangs,

@@ -42,7 +42,8 @@ pub fn check_process_capabilities() -> Vec<Finding> {
     Capability::ALL.into_iter().map(check).collect()
 }
 
-/// Checks that namespaces have cookies, and that named ones are visible in other mount namespaces.
+/// Checks that network namespaces have cookies, and that named network namespaces are visible in
+/// other mount namespaces.
 pub fn check_netns_cookie_and_mount() -> Vec<Finding> {
     let cookie = match netns::current_netns_cookie() {
         0 => FindingCode::HostUnusable
@@ -143,7 +144,7 @@ fn format_forward_policy(filter: &FilterTableForwardPolicy) -> Option<String> {
     Some(format!("FORWARD policy {policy} ({})", filter.backend))
 }
 
-/// Checks the sysctls that affect traffic.
+/// Checks the `rp_filter` sysctl, and reports whether IP forwarding is enabled.
 pub fn check_rp_filter_and_forwarding() -> Vec<Finding> {
     let strict = sysctl::get("net/ipv4/conf/all/rp_filter").as_deref() == Some("1");
     let rp_filter = if strict {

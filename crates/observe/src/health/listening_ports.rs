@@ -9,7 +9,7 @@ use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_sys::{firewall::L4Protocol, listeners, netns::Netns};
 
 /// Returns a description if the container refuses TCP connections on a port that it publishes or
-/// allows. Also returns `None` if the container has just exited.
+/// allows. Returns `None` otherwise, and also if the container has just exited.
 pub fn probe_and_describe_closed_tcp_port(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -29,8 +29,8 @@ pub fn probe_and_describe_closed_tcp_port(
             .then(|| format!(", only on {}", join_with_commas(listening.iter().take(4))));
         let other_ports = other_ports.unwrap_or_default();
 
-        // Confirm with a real connection, because the container may redirect the port. This comes
-        // last, because the connection may appear in the container's log.
+        // Confirm with a real connection, because the container may redirect the port. Connect only
+        // as the last step, because the connection may appear in the container's log.
         let is_refused =
             reachability::probe_tcp_port((container_ip, port).into()) == TcpProbeResult::Refused;
         is_refused.then(|| {

@@ -58,8 +58,8 @@ pub struct HealthReport {
 }
 
 impl HealthReport {
-    /// Checks this host, probes the other hosts and queries their agents. These run concurrently,
-    /// so that a dead host costs only one timeout.
+    /// Checks this host, probes the other hosts and queries their agents. The three steps run
+    /// concurrently, so that a dead host costs only one timeout.
     pub fn collect(ctx: &Context, paths: &SetupPaths, check_scope: HealthCheckScope) -> Self {
         let settings = &*ctx.settings;
         let interrupt = &ctx.interrupt;
@@ -88,8 +88,8 @@ impl HealthReport {
                 _ => remote_hosts::request_health_from_agents(&open_context()?, unreachable_hosts),
             });
 
-            // Skip the store's members for commands that only add warnings, because a member that
-            // is down would delay them.
+            // Do not query the store's members for commands that only print these findings as
+            // warnings: a member that is down would delay the command.
             let remote = ctx
                 .records
                 .shared_store_config()
@@ -111,7 +111,7 @@ impl HealthReport {
             )
         });
 
-        let mut sources = vec![
+        let mut finding_groups = vec![
             fabric_status
                 .iter()
                 .flat_map(fabric::status_to_findings)
@@ -129,7 +129,7 @@ impl HealthReport {
         // Each thread has its own store connection, so a slow store may respond to only some of the
         // threads.
         match ctx.records.outage_error().map_or(responses, Err) {
-            Ok(responses) => sources
+            Ok(responses) => finding_groups
                 .extend(responses.into_findings_per_host(&ctx.host, faults.unwrap_or_default())),
             Err(_)
                 if fabric_status
@@ -139,7 +139,7 @@ impl HealthReport {
             Err(error) => {
                 let error = error.with_prefix("cannot query the other hosts");
                 let fix = "run `netpipe status` on each manager";
-                sources.push(vec![
+                finding_groups.push(vec![
                     FindingCode::CheckFailed
                         .finding_from_error("store", &error)
                         .with_fix(fix),
@@ -147,14 +147,14 @@ impl HealthReport {
             }
         }
 
-        // Drop findings that an earlier source has already reported. Within one source, several
+        // Drop findings that an earlier group has already reported. Within one group, several
         // findings may share an ID.
         let fabric = fabric_status;
         let mut findings = Vec::new();
-        for mut source in sources {
+        for mut group in finding_groups {
             let known_ids = BTreeSet::from_iter(findings.iter().map(Finding::id));
-            source.retain(|finding| finding.code.is_none() || !known_ids.contains(&finding.id()));
-            findings.extend(source);
+            group.retain(|finding| finding.code.is_none() || !known_ids.contains(&finding.id()));
+            findings.extend(group);
         }
 
         tunnels::downgrade_unproven_silent_tunnels(&mut findings, examined_hosts);
@@ -165,8 +165,8 @@ impl HealthReport {
         }
     }
 
-    /// Like `collect`, but retries while new managers are taking up their role. `ctx` is rebuilt
-    /// for each retry, because the store's addresses may change.
+    /// Runs `collect`, and retries while new managers are becoming voters in the store. `ctx` is
+    /// rebuilt for each retry, because the store's addresses may change.
     pub fn collect_when_settled(
         options: &HostGlobalOptions,
         ctx: &mut Context,
@@ -210,8 +210,8 @@ impl HealthReport {
         Ok(self)
     }
 
-    /// Runs the checks until they are confirmed, and returns the root causes. Meant for
-    /// long-running programs.
+    /// Repeats the checks until their problems are confirmed or have cleared, and returns the root
+    /// causes. Meant for long-running programs.
     pub fn collect_confirmed_findings(
         settings: &ResolvedHostOptions,
         check_scope: HealthCheckScope,
@@ -252,8 +252,8 @@ impl HealthReport {
         let mut causes = self.findings.clone();
         causes.retain(|effect| !self.findings.iter().any(|cause| cause.is_cause_of(effect)));
 
-        // Report a missing client only once, although the access lists of all replicas on all hosts
-        // name it.
+        // Report an unknown client name only once, although the access lists of all replicas on all
+        // hosts contain the name.
         let list_codes = [FindingCode::ListMistake, FindingCode::ListDoubtful];
         let mut reported = BTreeSet::new();
         causes.retain(|finding| {

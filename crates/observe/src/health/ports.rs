@@ -12,7 +12,7 @@ use netpipe_sys::{addr::InterfaceAddress, firewall, listeners};
 use netpipe_tenants::ports::desired::to_l4_protocol;
 
 /// Finds published ports that IPv6 clients cannot reach, because the container has only IPv4. Users
-/// may not expect this: on its own networks, Docker proxies such clients.
+/// may not expect this, because Docker proxies IPv6 clients on its own networks.
 fn find_ports_of_ipv4_only_containers(
     host_addresses: &[InterfaceAddress],
     has_ipv4: bool,
@@ -72,8 +72,8 @@ pub fn check_port_conflicts_and_default_route(ctx: &Context) -> Result<Vec<Findi
     }
 
     let dnat_ports = firewall::list_dnat_ports()?;
-    // A program may have bound a published port while no agent held it. Skip plugin attachments,
-    // because their runtimes bind the ports themselves.
+    // A program may have bound a published port while no agent held the port. Skip CNI and netavark
+    // attachments, because their runtimes bind the ports themselves.
     records.retain(|record| record.engine_network.is_none() || record.is_docker_endpoint());
     for protocol in PortProtocol::ALL {
         let bound_ports = listeners::list_bound_ports(to_l4_protocol(protocol));

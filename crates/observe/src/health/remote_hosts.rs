@@ -19,8 +19,8 @@ use netpipe_registry::host::AgentRecord;
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_spec::escape_and_truncate;
 
-/// How long to wait for the response of a host that no probe reaches. If only its tunnel is
-/// blocked, the response names the cause.
+/// How long to wait for the response of a host that no probe reaches. The host may still respond if
+/// only its tunnel is blocked, and its response then names the cause.
 const UNREACHABLE_HOST_TIMEOUT: Duration = Duration::from_millis(1400);
 
 /// The maximum number of findings in a response.
@@ -79,8 +79,8 @@ pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
         .publish_query_response(HostQueryKind::Health, encode(&response)?)
 }
 
-/// For each other host: its agent's record if the agent is running, and its response if it sent
-/// one.
+/// The result of querying the other hosts, by host name. Each entry has the agent's record if the
+/// agent is running, and the host's response if it sent one.
 #[derive(Default)]
 pub struct HealthResponses(BTreeMap<String, (Option<AgentRecord>, Option<HealthResponse>)>);
 
@@ -90,7 +90,8 @@ fn is_too_old_to_respond(agent: &AgentRecord) -> bool {
 }
 
 /// Queries the other hosts' agents for their findings. Another thread fills `unreachable_hosts`
-/// with the hosts that no probe reaches, which are then not waited for.
+/// with the hosts that no probe reaches; the wait for those hosts ends after
+/// `UNREACHABLE_HOST_TIMEOUT`.
 pub fn request_health_from_agents(
     ctx: &Context,
     unreachable_hosts: &OnceLock<BTreeSet<String>>,
@@ -145,8 +146,8 @@ impl HealthResponses {
             .filter_map(|(host, (_, response))| response.is_some().then_some(host))
     }
 
-    /// Returns the findings of each other host, omitting those that repeat the `faults` that this
-    /// host found itself.
+    /// Returns a list of findings for each other host. `faults` are the fabric faults that this
+    /// host found itself; findings that only repeat them are omitted.
     pub fn into_findings_per_host(self, local_host: &str, faults: &[Finding]) -> Vec<Vec<Finding>> {
         let has_known_fault = |host: &str| {
             faults

@@ -74,9 +74,9 @@ pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
         .collect())
 }
 
-/// Returns one finding for the service if it has no healthy backend, or else one for each failed
-/// backend. Stopped backends are skipped, because only their own host knows whether a user stopped
-/// them.
+/// Returns one finding for the service if it has no healthy backend, or else one finding for each
+/// failed backend. Stopped backends are skipped, because only a backend's own host knows whether a
+/// user stopped it.
 fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
     let name = &service.name;
     let tenant = &service.tenant;

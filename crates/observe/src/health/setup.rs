@@ -1,5 +1,5 @@
-//! Checks the files of `netpipe setup`. Containers attached by hand need none of them, so only a
-//! broken file is a fault, not a missing one.
+//! Checks the files that `netpipe setup` installs. Containers attached by hand need none of these
+//! files, so a broken file is a fault, but a missing file is not.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -62,7 +62,8 @@ pub fn check_installed_hooks_and_units(
     findings
 }
 
-/// Checks that the file and the program that it names exist.
+/// Checks a hook or unit file: the file and the program that it names must exist, only its owner
+/// may write it, and it must have no legacy options.
 fn check_file_and_its_program_exist(name: &str, path: &Path) -> Finding {
     let path_text = path.display();
     match setup::read_program_path_from_hook_or_unit(path) {
@@ -197,7 +198,8 @@ fn check_engine_reads_cdi(engine: &EngineInfo, paths: &SetupPaths) -> Finding {
         ))
 }
 
-/// Checks that netpipe's runtime is configured in Docker and can be run. Podman needs none.
+/// Checks that netpipe's runtime is configured in Docker and can be run. Returns `None` for Podman,
+/// which needs no such runtime.
 fn check_netpipe_runtime_in_docker(engine: &EngineInfo) -> Option<Finding> {
     if engine.is_podman() {
         return None;
@@ -227,10 +229,11 @@ fn check_netpipe_runtime_in_docker(engine: &EngineInfo) -> Option<Finding> {
     })
 }
 
-/// Turns a passed check of the CDI file at `path` into a warning if the file is out of date.
+/// Returns a warning if the CDI file at `path` is out of date and `check`, the result of the
+/// earlier check of that file, is OK. Otherwise returns `check`.
 fn check_cdi_file_is_current(ctx: &Context, path: &Path, check: Finding) -> Finding {
-    // Ignore errors: without the store there is nothing to compare with, and another check reports
-    // that.
+    // Ignore errors: without the store there is nothing to compare the file with, and another check
+    // reports the store's failure.
     let is_outdated =
         || cdi_devices::render_spec_if_outdated(ctx, path).is_ok_and(|spec| spec.is_some());
     if check.status != FindingStatus::Ok || !is_outdated() {

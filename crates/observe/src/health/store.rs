@@ -11,9 +11,9 @@ use netpipe_spec::join_with_commas;
 use netpipe_store::local::{FILE_FORMAT_VERSION, LocalKv, STORE_FILE_NAME};
 use netpipe_store::{Kv, RangeRequest};
 
-/// Free bytes below which the check warns.
+/// The free disk space, in bytes, below which the check warns.
 const LOW_DISK_SPACE_BYTES: u64 = 64 << 20;
-/// Free bytes below which a commit may fail.
+/// The free disk space, in bytes, below which a commit to the store may fail.
 const CRITICAL_DISK_SPACE_BYTES: u64 = 1 << 20;
 
 /// Checks that the store opens. Creates nothing.
@@ -24,13 +24,13 @@ pub fn check_readable(ctx: &Context) -> Finding {
     }
 }
 
-/// Checks that the state directory is writable and has free space. It contains the embedded store,
-/// or the local copy of this host's records.
+/// Checks that the state directory is writable and has free space. The directory contains the
+/// embedded store, or the local copy of this host's records.
 pub fn check_state_dir_access_and_space(state_dir: &Path) -> Vec<Finding> {
-    let existing = nearest_existing_ancestor(state_dir);
+    let existing_dir = nearest_existing_ancestor(state_dir);
     vec![
-        check_state_dir_writable(state_dir, existing),
-        check_free_disk_space(existing),
+        check_state_dir_writable(state_dir, existing_dir),
+        check_free_disk_space(existing_dir),
     ]
 }
 
@@ -93,10 +93,10 @@ fn check_embedded_store(state_dir: &Path) -> Finding {
     }
 }
 
-fn check_state_dir_writable(state_dir: &Path, existing: &Path) -> Finding {
+fn check_state_dir_writable(state_dir: &Path, existing_dir: &Path) -> Finding {
     let name = "store writable";
     let file = state_dir.join(STORE_FILE_NAME);
-    let directory = access(existing, AccessFlags::W_OK | AccessFlags::X_OK);
+    let directory = access(existing_dir, AccessFlags::W_OK | AccessFlags::X_OK);
     let file = if file.exists() {
         access(&file, AccessFlags::R_OK | AccessFlags::W_OK)
     } else {
@@ -107,16 +107,16 @@ fn check_state_dir_writable(state_dir: &Path, existing: &Path) -> Finding {
         Err(errno) => FindingCode::HostUnusable
             .finding(
                 name,
-                format!("cannot write {}: {}", existing.display(), errno.desc()),
+                format!("cannot write {}: {}", existing_dir.display(), errno.desc()),
             )
             .with_fix("run as root, or specify another directory with --state-dir"),
     }
 }
 
-fn check_free_disk_space(existing: &Path) -> Finding {
+fn check_free_disk_space(existing_dir: &Path) -> Finding {
     let name = "store room";
-    let dir = existing.display();
-    let free = match statvfs(existing) {
+    let dir = existing_dir.display();
+    let free = match statvfs(existing_dir) {
         #[allow(clippy::useless_conversion, reason = "32 bits wide on some machines")]
         Ok(fs) => u64::from(fs.blocks_available()).saturating_mul(u64::from(fs.fragment_size())),
         Err(errno) => {

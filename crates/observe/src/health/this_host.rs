@@ -1,4 +1,4 @@
-//! The checks that only a host itself can run.
+//! The health checks that must run on the host that they examine.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,7 +30,8 @@ pub enum HealthCheckScope {
 }
 
 /// Runs all checks of this host. `has_store` says whether the records can be read, at least from
-/// the local copy. A check is skipped only if a prerequisite is missing that has its own finding.
+/// the local copy. A check is skipped if `check_scope` excludes it, or if a prerequisite is
+/// missing; the missing prerequisite has its own finding.
 pub fn run_all_checks(
     ctx: &Context,
     paths: &SetupPaths,
@@ -151,12 +152,13 @@ pub fn run_all_checks(
         .collect()
 }
 
-/// Returns one finding for each kind of object that `netpipe check` would report, ignoring objects
-/// that already have a problem in `known`.
+/// Returns one finding for each kind of object that `netpipe check` would report, with unused
+/// objects in a separate finding. Ignores objects that already have a problem in
+/// `earlier_findings`.
 fn check_records_against_kernel(
     ctx: &Context,
     scope: ReconcileScope<'_>,
-    known: &[Finding],
+    earlier_findings: &[Finding],
 ) -> Result<Vec<Finding>> {
     let mut drift_by_kind = BTreeMap::<_, Vec<_>>::new();
     for outcome in netpipe_reconcile::check_or_repair_scope(ctx, scope, false, |_, _| {})? {
@@ -167,8 +169,8 @@ fn check_records_against_kernel(
             .object
             .attachment_record()
             .map(|record| &record.owner.target);
-        // A container that failed has its own finding in `known`, so a user must have stopped or
-        // removed this one.
+        // A crashed container has its own finding in `earlier_findings`. So a container that is
+        // stopped or missing here was stopped or removed by a user.
         let is_unused = match diff.remedy {
             Some(DriftRemedy::Start(_)) => true,
             Some(DriftRemedy::Prune) => matches!(target, Some(Target::Container(_))),
@@ -179,7 +181,7 @@ fn check_records_against_kernel(
         let is_cause =
             |finding: &Finding| finding.subject == label || Some(&finding.subject) == name.as_ref();
         if !diff.lines.is_empty()
-            && !known
+            && !earlier_findings
                 .iter()
                 .any(|finding| finding.is_problem() && is_cause(finding))
         {
@@ -187,7 +189,8 @@ fn check_records_against_kernel(
                 outcome.kind,
                 FindingCode::LinkDiffers.replaced_if(is_unused, FindingCode::LinkUnused),
             );
-            // A repair of the whole host would also undo the routes of unrelated VPN containers.
+            // Suggest repairing only this target: a repair of the whole host would also undo the
+            // routes of unrelated VPN containers.
             let fix = match (&diff.remedy, target) {
                 (Some(DriftRemedy::Repair), Some(target)) => {
                     Some(format!("`netpipe check {target} --repair` restores it"))

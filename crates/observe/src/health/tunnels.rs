@@ -62,11 +62,11 @@ pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Find
     Ok(findings)
 }
 
-/// Downgrades a silent tunnel to a warning unless its remote host is in `examined` and has all its
-/// links in use. Only then does silence prove a fault.
+/// Downgrades the finding of a silent tunnel to a warning, unless the remote host is in
+/// `examined_hosts` and has all its links in use. Only in that case does silence prove a fault.
 pub fn downgrade_unproven_silent_tunnels(
     findings: &mut [Finding],
-    mut examined: Vec<Option<String>>,
+    mut examined_hosts: Vec<Option<String>>,
 ) {
     let doubtful_codes = [
         FindingCode::LinkUnused,
@@ -78,11 +78,13 @@ pub fn downgrade_unproven_silent_tunnels(
         .iter()
         .filter(|finding| doubtful_codes.contains(&finding.code))
     {
-        examined.retain(|host| *host != finding.host);
+        examined_hosts.retain(|host| *host != finding.host);
     }
 
     for finding in findings {
-        if finding.code == Some(FindingCode::TunnelSilent) && !examined.contains(&finding.host) {
+        if finding.code == Some(FindingCode::TunnelSilent)
+            && !examined_hosts.contains(&finding.host)
+        {
             (finding.code, finding.is_risk) = (Some(FindingCode::TunnelAtRisk), true);
         }
     }
@@ -155,8 +157,8 @@ fn run_fault_probes_in_threads<T: Sync>(
         .collect()
 }
 
-/// Detects a loop from the records alone. Probes cannot find such a loop while one of its hosts is
-/// off.
+/// Detects a bridging loop from the records alone. Probes cannot find a loop while one of the hosts
+/// in the loop is off.
 fn predict_loop_from_records(
     ctx: &Context,
     snapshot: &TunnelAndBridgeSnapshot,

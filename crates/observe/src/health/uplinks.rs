@@ -1,5 +1,5 @@
-//! Checks the addresses to which tenants are translated on the host against the host's routes and
-//! routing rules.
+//! Checks the host's routes and routing rules against the source NAT addresses that the tenants'
+//! traffic has on the host.
 
 use std::net::IpAddr;
 
@@ -19,8 +19,8 @@ use netpipe_tenants::nat::uplink_addressing;
 
 const CHECK_NAME: &str = "uplinks";
 
-/// Routes with a shorter prefix are ignored, because such a wide range is unlikely to have a
-/// machine at a tenant's address.
+/// The shortest prefix of a route that can conflict with a tenant's NAT address. A wider route is
+/// ignored, because it is unlikely to have a machine at that address.
 const MIN_CONFLICT_PREFIX_LEN: u8 = 16;
 
 pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
@@ -48,7 +48,7 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
     destinations.retain(|destination| {
         range.is_private() && destination.prefix() >= MIN_CONFLICT_PREFIX_LEN
     });
-    let hidden = managed_networks
+    let route_conflict = managed_networks
         .tenants
         .iter()
         .find_map(|(tenant, number)| {
@@ -63,7 +63,7 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
         });
 
     let summary = format!("the host sees tenants in {}", range.subnet(IpFamily::V4));
-    findings.push(match hidden {
+    findings.push(match route_conflict {
         Some((tenant, address, destination)) => {
             let detail = format!(
                 "{summary}, so tenant `{tenant}` hides {address} of the route to {destination}"
@@ -88,9 +88,9 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-/// Finds routing rules that match a tenant's subnet as the source, which the host never sees
-/// because of NAT. Rules that cover one of `host_addresses` are meant for the host, and are
-/// ignored.
+/// Finds routing rules that match a tenant's subnet as the source. Such a rule has no effect,
+/// because the host sees the tenant's packets only after NAT. Rules that cover one of
+/// `host_addresses` are meant for the host, and are ignored.
 fn find_ip_rules_on_pre_nat_subnets(
     managed_networks: &ManagedNetworks,
     rules: &[RoutingRule],

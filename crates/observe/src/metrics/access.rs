@@ -1,5 +1,5 @@
 //! The `netpipe_access_…` metrics. Their labels name no client or port, because a port scan would
-//! add a series for each.
+//! add a time series for each port.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -108,8 +108,8 @@ fn append_dhcp_lease_metrics(
 fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
     let mut pools = Vec::new();
     let networks = network::list(ctx)?;
-    // Skip these metrics while offline: the local copy of the records has only this host's
-    // addresses.
+    // Skip these metrics while the store is unreachable and no cache has its records: the local
+    // copy of the records has only this host's addresses.
     if ctx.records.is_offline()
         && !ctx
             .records
@@ -163,9 +163,9 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
     Ok(())
 }
 
-/// Counts the free addresses of one family in a network. The result is a float, because IPv6 counts
-/// overflow an integer.
-fn count_free_addresses(spec: &NetworkSpec, taken: &[IpAddr], is_v4: bool) -> f64 {
+/// Counts the free addresses of one family in a network. The result is a float, because the count
+/// for IPv6 can overflow an integer.
+fn count_free_addresses(spec: &NetworkSpec, used_ips: &[IpAddr], is_v4: bool) -> f64 {
     let allocatable = allocatable_ranges(spec, is_v4);
     let excluded = merge_overlapping_ranges(
         spec.exclude
@@ -195,7 +195,7 @@ fn count_free_addresses(spec: &NetworkSpec, taken: &[IpAddr], is_v4: bool) -> f6
     let contains = |ranges: &[NumericIpRange], ip: u128| {
         ranges.iter().any(|range| (range.0..=range.1).contains(&ip))
     };
-    let mut used: Vec<u128> = taken
+    let mut used: Vec<u128> = used_ips
         .iter()
         .chain(&spec.gateways)
         .filter(|ip| ip.is_ipv4() == is_v4)

@@ -1,5 +1,5 @@
-//! The services of all tenants, as this host sees them. All views use this model, whose field names
-//! are the keys of `--json`.
+//! The services of all tenants, as this host sees them. All commands that show services use these
+//! types, whose field names are the keys of `--json`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -65,8 +65,8 @@ pub struct BackendView {
     /// The number of open connections. `None` if the backend's host was not queried or did not
     /// respond.
     pub connections: Option<usize>,
-    /// The backend's published ports. For a backend of several services, they are listed only under
-    /// the first service.
+    /// The backend's published ports. If the container is a backend of several services, the ports
+    /// are listed only under the first service.
     pub ports: Vec<PortMapping>,
     #[serde(skip)]
     pub owner: AttachmentId,
@@ -120,8 +120,8 @@ impl AllServicesStatus {
         Ok(services)
     }
 
-    /// Adds other hosts' backends while the store is offline. The local copy of the records lacks
-    /// them, but the agent has saved the healthy ones for the routers.
+    /// Adds the backends on other hosts while the store is offline. The local copy of the records
+    /// lacks those backends, but the agent has saved the healthy backends for the routers.
     fn add_cached_remote_backends(
         &mut self,
         saved: &[MeshBackend],
@@ -159,13 +159,13 @@ impl AllServicesStatus {
         }
     }
 
-    /// Returns an attachment's backend state, or `None` if it is no backend.
+    /// Returns an attachment's backend state, or `None` if the attachment is not a backend.
     pub fn backend_state(&self, owner: &AttachmentId) -> Option<BackendState> {
         self.states.get(owner).copied()
     }
 
-    /// Removes all services except the one with this name. Fails if no service or several services
-    /// match.
+    /// Removes all services from `self.all` except the service called `name`. Fails if no service
+    /// or several services match.
     pub fn retain_named_service(&mut self, name: &str, tenant: Option<&TenantName>) -> Result<()> {
         let bare_name: ServiceName = name.split('.').next().unwrap_or(name).parse()?;
         let services = &mut self.all;
@@ -204,8 +204,9 @@ impl AllServicesStatus {
         Ok(())
     }
 
-    /// Queries the relevant hosts for their connection counts and port conflicts, and warns about
-    /// each host that does not respond.
+    /// Queries hosts for their connection counts and port conflicts, and warns about each host that
+    /// does not respond. Only the backends' hosts are queried, unless a port is published on all
+    /// hosts.
     pub fn fetch_host_reports(&mut self, ctx: &Context) -> Result<()> {
         let backends = self.all.iter().flat_map(|service| &service.backends);
         let mut hosts = BTreeSet::from_iter(backends.map(|backend| backend.host.clone()));

@@ -31,7 +31,8 @@ pub(super) struct AttachmentsByTarget {
 }
 
 impl AttachmentsByTarget {
-    /// Reads the records. A failure is only a warning, since usage can be reported without them.
+    /// Reads this host's attachment records. A failure is only a warning, because usage can be
+    /// reported without the records.
     pub fn read(ctx: &Context) -> Self {
         let listing = ctx.registry().and_then(|registry| registry.attachments());
         let records = match listing {
@@ -109,13 +110,14 @@ impl AttachmentsByTarget {
 /// a cgroup.
 #[derive(Debug)]
 pub(super) struct ContainerCounterSource {
-    /// The container's id, or the target.
+    /// The container's ID, or the target name for an LXC container or a namespace.
     pub key: String,
     /// The name to show if no engine lists the container.
     pub target: Option<String>,
     pub cgroup: Option<PathBuf>,
-    /// The /proc directory of one of the container's processes. `None` if its network namespace is
-    /// counted elsewhere.
+    /// The /proc directory of one of the container's processes, through which the interface
+    /// counters are read. `None` if there is no process, or if the traffic of the network namespace
+    /// is counted for the host or for another container.
     process: Option<PathBuf>,
     netns: Option<Netns>,
 }
@@ -137,7 +139,8 @@ fn cgroup_to_container_key(group: &Path) -> Option<String> {
         return Some(format!("cgroup:{name}"));
     }
 
-    // The cgroup of conmon, Podman's monitor, has the id too.
+    // Find the container ID in the name. Skip the cgroup of conmon (Podman's monitor process),
+    // whose name contains the ID too.
     let mut parts = name.split(['-', '.', '_', ':']);
     // Count the hex digits instead of stopping at the first mismatch, which avoids an unpredictable
     // branch for each byte.
@@ -148,8 +151,8 @@ fn cgroup_to_container_key(group: &Path) -> Option<String> {
     (!name.contains("conmon")).then(|| id.to_owned())
 }
 
-/// Returns whether this is the cgroup of a Podman pod, which the cgroupfs manager names after the
-/// pod's ID. Docker's many cgroups have similar names, and are skipped without listing their
+/// Returns whether `group` is the cgroup of a Podman pod, which the cgroupfs manager names after
+/// the pod's ID. Docker's many cgroups have similar names, and are ruled out without listing their
 /// children.
 fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
     let is_member = |child: &PathBuf| {
@@ -168,8 +171,8 @@ fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
 /// The counter sources, by `ContainerCounterSource::key`.
 pub(super) type CounterSourcesByContainer = HashMap<String, ContainerCounterSource>;
 
-/// Finds the cgroups of all containers. Returns for each the key, the path relative to the root,
-/// and the full path.
+/// Finds the cgroups of all containers. Returns each container's key, with its cgroup's path
+/// relative to the hierarchy's root and its full path.
 fn find_container_cgroups() -> Vec<(String, (PathBuf, PathBuf))> {
     let mut groups = HashMap::new();
     for root in cgroup::v2_and_v1_devices_mount_points().unwrap_or_default() {
@@ -207,8 +210,9 @@ fn find_container_cgroups_and_procs(
     let (mut containers, host_netns) =
         parallel_map(&find_container_cgroups(), with_process, read_host_netns);
 
-    // Containers may share a network namespace with each other or with the host. Count its traffic
-    // only once: for the container that netpipe attached, or else for the lowest PID.
+    // Containers may share a network namespace with each other or with the host. Count each
+    // namespace's traffic only once: for the host, or else for the container that netpipe attached,
+    // or else for the container with the lowest PID.
     let mut counted_netns: HashSet<u64> = host_netns.into_iter().collect();
     containers
         .sort_by_cached_key(|(key, _, pid, _)| (!attachments.containers.contains_key(key), *pid));
@@ -374,12 +378,14 @@ impl CounterSnapshot {
     }
 }
 
-/// The number of containers that justifies another thread.
+/// The number of containers for each thread that reads counters. Fewer containers do not justify
+/// another thread.
 const CONTAINERS_PER_THREAD: usize = 64;
 const MAX_THREADS: usize = 8;
 
-/// Maps `work` over `items` in parallel, returning the results in any order. Reads are slow because
-/// the kernel sums its counters each time. The calling thread runs `first` before it takes part.
+/// Maps `work` over `items` in parallel, and returns the results in any order, together with the
+/// result of `first`. The calling thread runs `first` before it joins the work. Threads help
+/// because the kernel sums its counters on each read, which is slow.
 fn parallel_map<T: Sync, U: Send, V>(
     items: &[T],
     work: impl Fn(&T) -> U + Sync,

@@ -15,11 +15,12 @@ use netpipe_containers::{EngineClient, engine_socket, engine_status};
 use netpipe_context::Context;
 use netpipe_sys::signal::Interrupt;
 
-/// The minimum number of containers for which an engine's list is cached. From there on, Docker
-/// takes longer to list them than the kernel takes to report their counters.
+/// The minimum number of containers for which an engine's list is cached. With that many, Docker
+/// takes longer to list the containers than the kernel takes to report their counters.
 const MIN_CONTAINERS_TO_CACHE: usize = 32;
 
-/// The maximum age of a cached list. A few changes have no event, such as a failed removal.
+/// The maximum age of a cached container list. The limit is needed because a few changes cause no
+/// engine event, such as a failed removal.
 const CACHE_MAX_AGE: Duration = Duration::from_mins(1);
 
 /// One engine's containers and images.

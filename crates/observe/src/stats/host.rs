@@ -1,4 +1,4 @@
-//! The host itself: processors, memory, file systems and its own network interfaces.
+//! Statistics of the host itself: processors, memory, file systems and network interfaces.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -40,14 +40,14 @@ pub struct HostMemoryStats {
     pub swap_free_bytes: u64,
 }
 
-/// A file system on a device.
+/// The size and usage of a mounted local file system.
 #[derive(Debug, Serialize)]
 pub struct FilesystemStats {
     pub mount: String,
     pub device: String,
     pub kind: String,
     pub total_bytes: u64,
-    /// Includes the blocks reserved for root.
+    /// The free space, including the blocks reserved for root.
     pub free_bytes: u64,
     pub available_bytes: u64,
     pub inodes: u64,
@@ -161,8 +161,8 @@ fn interface_totals_without_rates(now: &HostCounterSample) -> Vec<InterfaceStats
 /// Disk file systems that have an anonymous device number (major 0).
 const ANONYMOUS_DEVICE_FS_TYPES: [&str; 3] = ["bcachefs", "btrfs", "zfs"];
 
-/// Lists local file systems only: a network file system may hang, and `statvfs` triggers an
-/// automount.
+/// Reads the size and usage of the local file systems. Other mounts are skipped: a network file
+/// system may hang, and `statvfs` would trigger an automount.
 fn read_filesystem_stats(with_tmpfs: bool) -> Vec<FilesystemStats> {
     let mounted = mounts::list().unwrap_or_default();
     // A later mount at the same path hides the earlier one.

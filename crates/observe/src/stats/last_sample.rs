@@ -1,5 +1,5 @@
-//! Saves the counters of the last `netpipe stats` in the state directory. Rates since then are more
-//! accurate than those of a short interval, and need no second sample.
+//! Saves the counters of the last `netpipe stats` in the state directory. Rates since that saved
+//! sample are more accurate than rates over a short interval, and save taking a second sample.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use netpipe_sys::counters::{InterfaceCounters, OneWayTrafficCounters};
 
 const LAST_SAMPLE_FILE: &str = "stats.last";
 
-/// The maximum age of a sample that is used for current rates.
+/// The maximum age at which a saved sample is still used to compute current rates.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(10);
 
 /// An interface's name, and its received bytes, received packets, sent bytes and sent packets.

@@ -2,7 +2,8 @@
 //! `--json` output.
 //!
 //! A rate needs two samples of a counter. If the previous command saved a recent sample, this
-//! command takes only the second, while it queries the engines. Otherwise it takes both.
+//! command takes only the second sample, while it queries the engines. Otherwise it takes both
+//! samples.
 
 mod counter_sources;
 mod engines;
@@ -34,14 +35,15 @@ use netpipe_sys::counters::{InterfaceCounters, OneWayTrafficCounters};
 use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::procfile::OpenFileCache;
 
-/// The shortest interval for a rate: a busy processor accounts its time in steps of about 10 ms.
+/// The shortest interval over which a rate is measured. The kernel accounts a busy processor's time
+/// in steps of about 10 ms.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Serialize)]
 pub struct StatsReport {
     /// When the sample was taken, in seconds since the Unix epoch.
     pub time: u64,
-    /// The interval over which the rates were measured.
+    /// The interval over which the rates were measured, in seconds.
     pub seconds: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<HostStats>,
@@ -66,7 +68,7 @@ pub struct ContainerStats {
     pub target: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// The engine's socket.
+    /// The socket of the container's engine, or `None` if no engine lists the target.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub engine: Option<String>,
     pub state: String,
@@ -96,7 +98,7 @@ pub struct ContainerResourceUsage {
     /// CPU usage in percent of one processor.
     pub cpu_percent: f64,
     pub cpu_seconds: f64,
-    /// The working set: excludes memory that the kernel can reclaim at once.
+    /// The working set in bytes, which excludes memory that the kernel can reclaim at once.
     pub memory_bytes: u64,
     pub memory_limit_bytes: Option<u64>,
     pub disk_read_bytes: u64,
@@ -184,13 +186,13 @@ fn round_to_one_decimal(value: f64) -> f64 {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SamplingMode {
     Stats,
-    /// For `netpipe top`: container rates, but of the host only CPU and memory.
+    /// Samples for `netpipe top`: the containers' rates, and only the CPU and memory of the host.
     Screen,
-    /// Counters without rates, which need only one sample.
+    /// Samples for the metrics: counters without rates, which need only one sample.
     Metrics,
 }
 
-/// Takes repeated samples, each with the rates since the previous one.
+/// Takes repeated samples of the counters, and reports the rates since the previous sample.
 pub struct StatsSampler<'a> {
     ctx: &'a Context,
     /// The targets to report; empty means all.
@@ -237,8 +239,8 @@ impl<'a> StatsSampler<'a> {
         })
     }
 
-    /// Creates a sampler for use every second. It queries the engines and records again only after
-    /// a change.
+    /// Creates a sampler for use every second. The sampler reads the engines and the records again
+    /// only after a link has changed, or after `INVENTORY_MAX_AGE`.
     pub fn with_inventory_cache(ctx: &'a Context) -> Result<Self> {
         let events =
             LinkMonitor::subscribe().or_fail_with(|| "cannot subscribe to link events".into())?;
@@ -263,8 +265,8 @@ impl<'a> StatsSampler<'a> {
         })
     }
 
-    /// Limits full reads to these containers; the others report only processor time. `None` reads
-    /// all.
+    /// Limits the reading of all counters to `containers`; the other containers report only
+    /// processor time. `None` reads all counters of all containers.
     pub fn set_detailed_containers(&mut self, containers: Option<HashSet<String>>) {
         self.detailed_containers = containers;
     }
@@ -355,7 +357,7 @@ impl<'a> StatsSampler<'a> {
             .filter(|(collected_at, _)| !has_changed && collected_at.elapsed() < INVENTORY_MAX_AGE))
     }
 
-    /// Only an unfiltered `netpipe stats` lists images.
+    /// Returns whether the report lists images, which only `netpipe stats` without targets does.
     fn should_list_images(&self) -> bool {
         self.targets.is_empty() && self.mode == SamplingMode::Stats
     }
@@ -417,8 +419,8 @@ impl<'a> StatsSampler<'a> {
         })
     }
 
-    /// Keeps only the requested containers. A name may match several, because two engines may each
-    /// have a container of that name.
+    /// Keeps only the requested containers. A name may match several containers, because two
+    /// engines may each have a container of that name.
     fn filter_requested_containers(
         &self,
         mut containers: Vec<ContainerStats>,
@@ -645,7 +647,8 @@ impl ContainerStats {
         .with_inferred_network()
     }
 
-    /// Assigns the only interface that netpipe did not create to the engine's only other network.
+    /// Infers the network of an interface that netpipe did not create. This is possible if the
+    /// container has exactly one such interface, and exactly one entry in `other_networks`.
     fn with_inferred_network(mut self) -> Self {
         let mut foreign = self
             .interfaces

@@ -30,8 +30,8 @@ use netpipe_tenants::access::desired::{
 };
 use netpipe_tenants::{access, mesh};
 
-/// An upper bound of the packets, in both directions, of a successful TCP probe: a connection that
-/// receives a greeting and is closed at once.
+/// An upper bound of the packets, in both directions, of a successful TCP probe. The probe
+/// connects, receives a greeting, and closes the connection at once.
 const MAX_TCP_PROBE_PACKETS: u64 = 8;
 
 /// An access list that has no entry for the traced connection.
@@ -68,7 +68,7 @@ impl AccessListCheck<'_> {
         let outbound = attachment.outbound.clone();
         let own_lists = record.own_access_lists().text_by_direction();
         let effective_lists = AccessLists { inbound, outbound }.text_by_direction();
-        let (is_own, is_in_force) = match direction {
+        let (has_own_list, is_own_list_effective) = match direction {
             AccessDirection::In => (record.inbound.is_some(), own_lists[0] == effective_lists[0]),
             AccessDirection::Out => (
                 record.outbound.is_some(),
@@ -77,8 +77,12 @@ impl AccessListCheck<'_> {
         };
 
         let origin = match &record.network {
-            Some(_) if !is_in_force && is_own => Some(format!(" ({IMAGE_LABEL_NARROWS_HINT})")),
-            Some(name) if !is_in_force => Some(format!(" (the default of network `{name}`)")),
+            Some(_) if !is_own_list_effective && has_own_list => {
+                Some(format!(" ({IMAGE_LABEL_NARROWS_HINT})"))
+            }
+            Some(name) if !is_own_list_effective => {
+                Some(format!(" (the default of network `{name}`)"))
+            }
             _ => None,
         };
         format!(
@@ -132,8 +136,8 @@ impl AccessListCheck<'_> {
         }
     }
 
-    /// Returns whether an outbound list has DNS names. The kernel then allows addresses that the
-    /// records do not show.
+    /// Returns whether this is an outbound list with DNS names. For such a list, the kernel allows
+    /// addresses that the records do not show.
     fn has_dns_names(&self) -> bool {
         let mut domains = self
             .attachment
@@ -143,7 +147,8 @@ impl AccessListCheck<'_> {
         self.peer.direction() == AccessDirection::Out && domains.next().is_some()
     }
 
-    /// Returns a note on what the list does that the probes' result does not show.
+    /// Returns a note about an effect of the access list that the result of the probes does not
+    /// show. `has_passed` says whether the probes reached the destination.
     fn explanatory_note(&self, has_passed: bool) -> Option<String> {
         let list = self.describe_list();
         let peer = self.describe_peer();
@@ -178,8 +183,8 @@ impl AccessListCheck<'_> {
         }
     }
 
-    /// Returns log entries for the probes that this list will log. A denied path gets only one kind
-    /// of probe.
+    /// Returns probe log entries for the probes that this access list will log. If the path is
+    /// denied (`is_denied`), only the traced traffic is sent; otherwise pings are sent too.
     fn probe_log_entries(&self, is_denied: bool) -> Vec<SentTraceProbe> {
         let pings = (!is_denied && self.traffic != TrafficProtocolPort::Ping)
             .then_some(TrafficProtocolPort::Ping);
@@ -213,7 +218,7 @@ impl AccessListCheck<'_> {
     }
 }
 
-/// The access lists on a path, in order. There are two if the path leaves a tenant and enters a
+/// The access lists on a path, in order. A path has two lists if it leaves a tenant and enters a
 /// published port.
 #[derive(Default)]
 pub(super) struct AccessListsOnPath<'a>(Vec<AccessListCheck<'a>>);
@@ -242,8 +247,8 @@ impl<'a> AccessListsOnPath<'a> {
         !self.0.iter().any(denies)
     }
 
-    /// Returns the list that denied the connection, or else a list that would deny it without
-    /// `watch`.
+    /// Returns the missing entry of the list that denied the connection, or else of a list that
+    /// would deny the connection without `watch`.
     pub fn find_missing_entry(&self, has_passed: bool) -> Option<MissingAccessEntry> {
         let denying = if has_passed {
             None
@@ -399,8 +404,8 @@ impl<'a> PathWalker<'a> {
         Some(build_published_port_check(attachment, client, inner, lan))
     }
 
-    /// Finds the access list behind a port that another host of the fabric publishes. That host
-    /// sees this host as the client.
+    /// Finds the access list behind a port that another host of the fabric publishes. The other
+    /// host sees this host as the client.
     fn find_list_behind_remote_port(&self, port: u16) -> Option<AccessListCheck<'a>> {
         let topology = self.topology;
         let ip = self.address;
@@ -461,8 +466,8 @@ fn normalize_dns_name(name: &str) -> Option<DnsAlias> {
 }
 
 /// Resolves a name from the source's outbound list through the tenant's DNS server, as the source
-/// would: only a lookup there opens the name's addresses in the firewall. Returns nothing for other
-/// names.
+/// would: only a lookup at that server opens the name's addresses in the firewall. Returns an empty
+/// list if the name is not in the outbound list.
 pub(super) fn resolve_listed_name_via_tenant_dns(
     topology: &HostTopology<'_>,
     name: &str,

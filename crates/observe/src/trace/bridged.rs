@@ -200,7 +200,8 @@ impl PathWalker<'_> {
             })
     }
 
-    /// Detects endpoints on different bridges or in different VLANs, which may be intended.
+    /// Detects endpoints on different bridges or in different VLANs. That separation may be
+    /// intended.
     fn check_same_segment(
         &self,
         source_segment: &TracedL2Segment,
@@ -250,7 +251,8 @@ impl PathWalker<'_> {
         Some(Blockage::new(&self.ctx.host, reason, hint))
     }
 
-    /// Detects a duplicate MAC: a bridge forwards to the port where it last saw the address.
+    /// Detects endpoints with the same MAC address. A bridge forwards frames only to the port where
+    /// it last saw the address.
     fn check_duplicate_mac(
         &self,
         to: &TraceEndpointNetns,

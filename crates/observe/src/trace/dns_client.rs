@@ -12,18 +12,18 @@ use netpipe_exec::dns::resolv_conf::{self, ResolvConf};
 use netpipe_spec::default_route_prefix;
 use netpipe_sys::reachability;
 
-/// The timeout for each DNS server, the same as glibc's resolver uses.
+/// The timeout for each DNS server. glibc's resolver uses the same timeout.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reads a file from a container's /etc. Returns `None` for other targets, whose programs may use
-/// any file.
+/// Reads a file from a container's /etc. Returns `None` if the file is unreadable, or if the target
+/// is not a container, in which case its programs may use any file.
 pub(super) fn read_container_etc_file(from: &TraceEndpointNetns, name: &str) -> Option<ResolvConf> {
     let path = format!("/proc/{}/root/etc/{name}", from.container_pid?);
     ResolvConf::read(Path::new(&path)).ok()
 }
 
-/// Returns a name's addresses in the text of a hosts(5) file. If there are any, resolvers do not
-/// query DNS.
+/// Returns a name's addresses in the text of a hosts(5) file. If the file has an address for the
+/// name, resolvers do not query DNS.
 pub(super) fn find_in_hosts_file(text: &str, name: &str) -> Vec<IpAddr> {
     let parse_line = |line: &str| {
         let mut fields = line.split('#').next()?.split_whitespace();
@@ -102,14 +102,14 @@ mod tests {
 
     #[test]
     fn a_hidden_server_is_not_asked() {
-        for (is_alone, hides_fallback, count) in
+        for (is_only_server, hides_fallback, count) in
             [(false, false, 2), (true, false, 1), (false, true, 1)]
         {
             let server = [10, 0, 0, 1].into();
             let process = None;
             let conf = ResolvConf {
                 netpipe_server: Some(NetpipeNameserver { server, process }),
-                is_only_server: is_alone,
+                is_only_server,
                 hides_fallback,
                 engine_lines: "nameserver 192.0.2.53\n".into(),
             };

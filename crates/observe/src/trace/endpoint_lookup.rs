@@ -71,12 +71,12 @@ pub(super) fn resolve_and_open_source_netns(
     }
 }
 
-/// Returns whether a failed local lookup leaves open that the target is on another host.
+/// Returns whether the target may be on another host, given the `error` of the local lookup.
 fn may_be_on_other_host(ctx: &Context, error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || ctx.connect_engine().is_err()
 }
 
-/// Resolves `to` to its destinations, of which there is at least one.
+/// Resolves the argument `to` to one or more destinations.
 pub(super) fn resolve_destinations(
     topology: &HostTopology<'_>,
     to: &TraceEndpointArg,
@@ -128,9 +128,9 @@ pub(super) fn destination_for_address(
     })
 }
 
-/// Resolves a name. For a tenant's container, the tenant's DNS names come first, because a local
-/// container of that name may belong to another tenant. Next come the targets of this host and of
-/// other hosts, names without a tenant, and external DNS.
+/// Resolves a name to destinations. If the source is a tenant's container, the tenant's DNS names
+/// come first, because a local container of that name may belong to another tenant. Next come the
+/// targets of this host and of other hosts, names without a tenant, and external DNS.
 fn resolve_name_to_destinations(
     topology: &HostTopology<'_>,
     target: &Target,
@@ -197,8 +197,9 @@ fn resolve_name_to_destinations(
     }
 }
 
-/// Converts resolved addresses to destinations. A stopped replica that still has its name becomes a
-/// destination that fails; if all replicas have stopped, returns the first one's error.
+/// Converts resolved addresses to destinations. A stopped replica that still has its DNS name
+/// becomes a destination whose trace fails. If all replicas have stopped, returns the error of the
+/// first replica.
 fn addresses_to_destinations(
     ctx: &Context,
     answers: Vec<AddressWithAttachment>,
@@ -269,8 +270,9 @@ fn pick_attachment_nearest_source(
     })
 }
 
-/// Picks the address of `end` that `from` reaches most directly. Addresses from netpipe come first,
-/// because a container's address in an engine's network is rarely the broken one.
+/// Picks the address of `end` that `from` reaches most directly. Among equally direct addresses,
+/// those that netpipe assigned are preferred, because an address in an engine's own network is
+/// rarely the one with the fault.
 fn pick_nearest_endpoint_address(
     topology: &HostTopology<'_>,
     end: TraceEndpointNetns,
@@ -278,7 +280,7 @@ fn pick_nearest_endpoint_address(
 ) -> Result<TraceDestination> {
     let mut candidates: Vec<IpAddr> = Vec::new();
     if !end.is_host {
-        // Use the record, since the kernel may have lost the address.
+        // Take the addresses from the records too, because the kernel may have lost an address.
         let records = topology
             .ctx
             .registry()?

@@ -1,5 +1,5 @@
-//! Simulates the firewalls of the host and of the destination for the parts of a path that pass
-//! them.
+//! Simulates the host's firewall and the destination's firewall, for the parts of a path that pass
+//! through those firewalls.
 
 use super::endpoint::EgressRoute;
 use super::{Blockage, PathWalker};
@@ -11,8 +11,8 @@ use netpipe_sys::firewall::{
 use netpipe_sys::link::BridgeNfCallFlags;
 
 impl PathWalker<'_> {
-    /// Returns the firewall rule that blocks a flow's pings or their replies. Saves the flow for
-    /// [`PathWalker::check_firewalls_for_port`].
+    /// Returns a blockage if a rule of the host's firewall blocks a flow's pings or their replies.
+    /// Saves the flow for [`PathWalker::check_firewalls_for_port`].
     pub(super) fn check_host_firewall(&mut self, flow: SimulatedFlow) -> Result<Option<Blockage>> {
         let service = FlowProtocol::Ping;
         let flow = SimulatedFlow { service, ..flow };
@@ -39,7 +39,8 @@ impl PathWalker<'_> {
         Ok(blocker.map(|blocker| firewall_blocker_to_blockage(&self.ctx.host, blocker)))
     }
 
-    /// Returns the firewall rule that blocks TCP connections to `port`, although pings pass.
+    /// Returns a blockage if a rule of the host's or the destination's firewall blocks TCP
+    /// connections to `port`, although pings pass.
     pub(super) fn check_firewalls_for_port(
         &self,
         egress: Option<&EgressRoute>,
@@ -59,8 +60,8 @@ impl PathWalker<'_> {
             .or_else(|| self.check_destination_firewall(egress?, service)))
     }
 
-    /// Returns the rule in the destination's own firewall that blocks the traffic. An unreadable
-    /// firewall is assumed to block nothing.
+    /// Returns a blockage if a rule in the destination's own firewall blocks the traffic. An
+    /// unreadable firewall is assumed to block nothing.
     pub(super) fn check_destination_firewall(
         &self,
         egress: &EgressRoute,

@@ -134,8 +134,8 @@ impl PathWalker<'_> {
         )
     }
 
-    /// Detects strict `rp_filter`, which drops packets that arrive on a different interface than
-    /// the replies would leave by.
+    /// Detects strict `rp_filter`, which drops a packet if the reply would leave by another
+    /// interface than the packet arrived on.
     fn check_rp_filter(&self, source: IpAddr, entry: &Link) -> Result<Option<Blockage>> {
         let name = &entry.name;
         let key = |name: &str| format!("net/ipv4/conf/{name}/rp_filter");
@@ -225,8 +225,8 @@ impl PathWalker<'_> {
         Some(Blockage::new(&self.ctx.host, reason, hint))
     }
 
-    /// Probes the destination from the host, to find out whether packets are lost beyond it.
-    /// `egress` is the container's route, and `exit` the host's.
+    /// Probes the destination from the host, to find out whether packets are lost beyond the host.
+    /// `egress` is the container's route, and `exit` is the host's route.
     pub(super) fn probe_beyond_host(
         &self,
         egress: &EgressRoute,
@@ -277,7 +277,7 @@ impl PathWalker<'_> {
         let record = self.topology.attachment_of_link(self.from, &egress.link);
         if record.is_some_and(|record| self.topology.managed_network_of(record).is_some()) {
             // netpipe has its own NAT rules for managed networks, and the caller compares those
-            // with the records.
+            // rules with the records.
             return None;
         }
 

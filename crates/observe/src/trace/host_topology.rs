@@ -21,8 +21,9 @@ use netpipe_sys::bridge_vlan;
 use netpipe_sys::link::Link;
 use netpipe_sys::ovsdb::{self, OvsdbClient};
 
-/// How long to wait for a container that has just started. Its record gets its name only when the
-/// agent receives Docker's event, which may be after `docker run -d` has returned.
+/// How long to wait for a container that has just started. The container's record gets the
+/// container's name only when the agent receives Docker's event, which may be after `docker run -d`
+/// has returned.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct HostTopology<'a> {
@@ -35,7 +36,7 @@ pub(super) struct HostTopology<'a> {
     pub tenant_attachments: TenantAttachmentIndex,
     pub services: AllServicesStatus,
     /// The Open vSwitch bridges, read lazily. Open vSwitch may hang, so it is queried only once,
-    /// and only for its own ports.
+    /// and only if a traced link may be one of its ports.
     ovs_bridges: OnceCell<Result<Vec<ovsdb::OvsBridgeRow>>>,
     tunnels: OnceCell<TunnelAndBridgeSnapshot>,
 }
@@ -50,7 +51,8 @@ pub(super) struct TracedBridgePort {
     pub is_ovs: bool,
 }
 
-/// A bridge or NIC of the host, and a port's VLANs there if it has any.
+/// A layer 2 segment: a bridge or NIC of the host, with the VLANs that the traced port has there,
+/// if any.
 #[derive(Clone)]
 pub(super) struct TracedL2Segment {
     pub link: String,
@@ -58,8 +60,8 @@ pub(super) struct TracedL2Segment {
 }
 
 impl TracedL2Segment {
-    /// Returns whether untagged frames from this port reach `other`. They enter this port's PVID,
-    /// which must be untagged on the other port.
+    /// Returns whether untagged frames from this port reach `other`. Untagged frames enter the VLAN
+    /// that is this port's PVID, and that VLAN must be untagged on the other port.
     pub fn can_reach(&self, other: &Self) -> bool {
         let is_same_vlan = match (&self.vlans, &other.vlans) {
             (Some(source), Some(destination)) => source
@@ -170,8 +172,9 @@ impl<'a> HostTopology<'a> {
             .find(|link| is_stacked && Some(link.index) == inner.peer)
     }
 
-    /// Returns the bridge port of a container's interface, or a blockage if its host end is in no
-    /// bridge. Returns `None` if the interface has no end on the host.
+    /// Returns the bridge port of a container's interface, or a blockage if the interface's host
+    /// end is in no bridge or its port cannot be read. Returns `None` if the interface has no end
+    /// on the host.
     pub fn find_bridge_port(&self, inner: &Link) -> Option<Result<TracedBridgePort, Blockage>> {
         let end = self.find_host_veth_end(inner)?;
         let is_master_bridge = |link: &&Link| Some(link.index) == end.master && link.is_bridge();
@@ -349,8 +352,8 @@ impl<'a> HostTopology<'a> {
     }
 }
 
-/// Returns the end of a command line with a placeholder for an address that only the user can
-/// choose.
+/// Returns the end of a suggested command: the placeholder `ADDRESS` with the subnet's prefix
+/// length, and a shell comment that tells the user to choose a free address.
 pub(super) fn free_address_placeholder(subnet: &ipnetwork::IpNetwork) -> String {
     let network = subnet.network();
     let length = subnet.prefix();

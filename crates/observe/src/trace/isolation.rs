@@ -1,8 +1,8 @@
 //! Determines the tenant of each endpoint of a trace, and detects endpoints that tenant isolation
 //! separates.
 //!
-//! Probes cannot detect this, because the same address may belong to another container in the
-//! source's tenant.
+//! Probes cannot detect tenant isolation, because the same address may belong to another container
+//! in the source's tenant.
 
 use std::net::IpAddr;
 
@@ -75,8 +75,8 @@ impl HostTopology<'_> {
                 .is_ok_and(|egress| egress.gateway.is_none())
     }
 
-    /// Returns whether `ip`, as seen from the endpoint, refers to this attachment rather than to
-    /// one of another tenant.
+    /// Returns whether `ip`, as seen from the endpoint `end`, refers to the attachment `record`
+    /// rather than to an attachment of another tenant.
     pub fn is_in_same_address_space(
         &self,
         end: &TraceEndpointNetns,
@@ -206,8 +206,8 @@ impl PathWalker<'_> {
         )
     }
 
-    /// Explains why another host of the fabric does not respond to a tenant. That host drops the
-    /// packets, so no local counter shows the drops.
+    /// Explains why another host of the fabric does not respond to a tenant's container. The other
+    /// host drops the packets, so no local counter shows the drops.
     pub(super) fn check_fabric_host_isolation(&self) -> Option<Blockage> {
         let ctx = self.ctx;
         let ip = self.address;
@@ -268,15 +268,18 @@ impl PathWalker<'_> {
             })
     }
 
-    /// Returns a clause that names the address's owner in one of the tenants for which `among` is
-    /// true.
+    /// Returns a clause for a message that names the local owner of the destination address. Only
+    /// tenants for which `is_searched_tenant` returns true are searched.
     pub(super) fn describe_address_owner(
         &self,
-        among: impl Fn(&TenantName) -> bool,
+        is_searched_tenant: impl Fn(&TenantName) -> bool,
     ) -> Option<String> {
         let ip = self.address;
         self.topology.records.iter().find_map(|record| {
-            let tenant = record.tenant.as_ref().filter(|tenant| among(tenant))?;
+            let tenant = record
+                .tenant
+                .as_ref()
+                .filter(|tenant| is_searched_tenant(tenant))?;
             let target = &record.owner.target;
             attachment_has_address(record, ip)
                 .then(|| format!("; in tenant `{tenant}`, {ip} is the address of `{target}`"))

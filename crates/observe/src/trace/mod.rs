@@ -1,7 +1,7 @@
 //! Traces the path from one container, host or address to another, and finds where it is blocked.
 //!
-//! The trace first follows the kernel's configuration: interfaces, ports, VLANs, routes and routers.
-//! Then it sends probes, and counters show which rule dropped them.
+//! The trace first follows the kernel's configuration: interfaces, ports, VLANs, routes and
+//! routers. Then it sends probes, and the rules' counters show which rule dropped the probes.
 
 mod access_lists;
 mod bridged;
@@ -81,7 +81,7 @@ pub struct TraceResult {
     pub hops: Vec<TraceHop>,
     #[serde(rename = "stop", skip_serializing_if = "Option::is_none")]
     pub blockage: Option<Blockage>,
-    /// The access list that has no entry for the connection.
+    /// The access list that has no entry for the connection, if there is such a list on the path.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access: Option<MissingAccessEntry>,
     /// Facts about access lists and NAT that the probes do not show.
@@ -157,7 +157,7 @@ impl Blockage {
     }
 }
 
-/// Follows one path hop by hop, and holds what has been found so far.
+/// Follows one path hop by hop, and collects the hops and facts found so far.
 struct PathWalker<'a> {
     ctx: &'a Context,
     topology: &'a HostTopology<'a>,
@@ -241,8 +241,8 @@ impl<'a> PathWalker<'a> {
         }
     }
 
-    /// Returns the namespaces on the path: source, destination and router, but not the host in
-    /// between.
+    /// Returns the network namespaces on the path: those of the source, the local destination and
+    /// the tenant's router. A host that only forwards the packets is not included.
     fn namespaces_on_path(&self) -> impl Iterator<Item = &TraceEndpointNetns> {
         [Some(self.from), self.to, self.router.as_ref()]
             .into_iter()
@@ -263,8 +263,9 @@ impl<'a> PathWalker<'a> {
     }
 }
 
-/// Traces to every address of `to`. Returns the first trace that fails, or else the first trace,
-/// with the rest in `others`. So the result has `reached` only if all addresses were reached.
+/// Traces the path to every address of `to`. Returns the first trace that fails, or else the first
+/// trace, with the remaining traces in `others`. The result's `reached` is therefore true only if
+/// all addresses were reached.
 pub fn trace_and_probe_path(
     ctx: &Context,
     from: &TraceEndpointArg,
@@ -485,12 +486,17 @@ impl PathWalker<'_> {
     }
 
     /// Removes the hops that the packets do not reach. `name` is the destination's name.
-    fn truncate_hops_at_blockage(&mut self, blockage: &Blockage, name: &str, is_denied: bool) {
-        let router = self.hops.iter().rposition(|hop| hop.at == blockage.at);
-        if is_denied && let Some(router) = router {
-            self.hops.truncate(router + 1);
+    fn truncate_hops_at_blockage(
+        &mut self,
+        blockage: &Blockage,
+        destination_name: &str,
+        is_denied: bool,
+    ) {
+        let blocking_hop = self.hops.iter().rposition(|hop| hop.at == blockage.at);
+        if is_denied && let Some(blocking_hop) = blocking_hop {
+            self.hops.truncate(blocking_hop + 1);
         } else if let Some(last) = self.hops.last()
-            && (last.at == name
+            && (last.at == destination_name
                 || self
                     .remote_attachment
                     .is_some_and(|remote| last.at == remote.owner.host))
@@ -576,8 +582,8 @@ impl PathWalker<'_> {
         missing.unwrap_or(blockage)
     }
 
-    /// If no endpoint of the source's tenant has the address, adds to the explanation that another
-    /// tenant uses it.
+    /// Adds to the blockage's explanation that another tenant uses the destination address, if no
+    /// endpoint of the source's tenant has that address.
     fn with_other_tenant_explanation(&self, mut blockage: Blockage) -> Blockage {
         if self.to.is_none() && self.remote_attachment.is_none() {
             let source_tenant = self.topology.tenant_on_route_to(self.from, self.address);

@@ -25,7 +25,8 @@ pub(super) fn resolve_in_tenants_of_source(
     match_dns_records_to_attachments(topology, dns_records.iter().collect(), from)
 }
 
-/// Resolves a name in the source's tenants to bare addresses, which may include a service's.
+/// Resolves a name in the source's tenants to addresses without their attachments. The result may
+/// include the address of a service.
 pub(super) fn resolve_tenant_addresses(
     topology: &HostTopology<'_>,
     name: &str,
@@ -138,8 +139,8 @@ fn match_dns_records_to_attachments(
         .collect())
 }
 
-/// Resolves a name that contains a dot: through the agent if the source's outbound list has the
-/// name, and otherwise with the host's resolver.
+/// Resolves a name that contains a dot. Uses the tenant's DNS server if the source's outbound list
+/// has the name, and otherwise the host's resolver.
 pub(super) fn resolve_external_name(
     topology: &HostTopology<'_>,
     name: &str,
@@ -261,8 +262,8 @@ pub(super) fn check_source_can_resolve(
     Ok(Some(to_blockage(reason, hint)))
 }
 
-/// Keeps the addresses of the IP families that the source has. If none remain, keeps one other
-/// address, so that the trace can show why it fails.
+/// Keeps the addresses of the IP families that the source has. If no address would remain, keeps
+/// the first address anyway, so that the trace can show why it is unreachable.
 fn filter_by_source_family(mut addresses: Vec<IpAddr>, from: &TraceEndpointNetns) -> Vec<IpAddr> {
     addresses.sort_unstable();
     addresses.dedup();

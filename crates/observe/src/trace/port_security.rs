@@ -22,8 +22,9 @@ impl PathWalker<'_> {
         self.check_port_security(to, &return_route.link, self.address)
     }
 
-    /// Looks for a neighbour with port security that has assigned itself the destination's address,
-    /// which therefore has no record.
+    /// Looks for a container in the source's segment that has port security, and that has assigned
+    /// itself the destination address. Such an address has no record, so port security drops its
+    /// packets.
     pub(super) fn check_unrecorded_address_owner(&self, egress: &EgressRoute) -> Option<Blockage> {
         if self.to.is_some() || self.remote_attachment.is_some() || egress.gateway.is_some() {
             return None;

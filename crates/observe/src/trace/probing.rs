@@ -19,8 +19,8 @@ use netpipe_tenants::nft::{NAT_TABLE, ROUTER_TABLE, UNDERLAY_FIREWALL_TABLE};
 use netpipe_tenants::router::proxy_arp_mac_rewrite::NEIGHBOURS_NFT_TABLE;
 use netpipe_tenants::{access, exit};
 
-/// Sends probes and explains why they do not arrive. `predicted` is the blockage that the
-/// configuration predicts.
+/// Sends probes along the path. Returns a blockage that explains why they do not arrive, or `None`
+/// if the path works. `predicted` is the blockage that the configuration predicts.
 pub(super) fn probe_path_and_explain_loss(
     walker: &PathWalker<'_>,
     egress: &EgressRoute,
@@ -189,7 +189,7 @@ fn check_echo_ignore_sysctl(walker: &PathWalker<'_>) -> Option<Blockage> {
     })
 }
 
-/// A payload size that fits every MTU.
+/// A ping payload size, in bytes, that fits every MTU.
 const SMALL_PING_BYTES: usize = 8;
 
 fn ping_destination(walker: &PathWalker<'_>, size: usize) -> Result<bool> {
@@ -231,8 +231,8 @@ fn last_hop_name(walker: &PathWalker<'_>) -> String {
     last.map_or_else(|| walker.from.name.clone(), |hop| hop.at.clone())
 }
 
-/// A sample of the drop counters of the host, both endpoints and a router between them. Each entry
-/// has the namespace's name, its drop rules, and its count of rp_filter drops.
+/// A sample of the drop counters of the host, of both endpoints, and of the tenant's router on the
+/// path. Each entry has the namespace's name, its drop rules, and its count of rp_filter drops.
 pub(super) struct DropCounters(Vec<(String, Vec<DropRule>, u64)>);
 
 impl DropCounters {
@@ -249,14 +249,14 @@ impl DropCounters {
 
     fn read_netns(name: String, netns: &Netns) -> Result<(String, Vec<DropRule>, u64)> {
         let read = || -> Result<_> {
-            let filtered = counters::read_tcp_ext_counter(
+            let rp_filter_drops = counters::read_tcp_ext_counter(
                 Path::new("/proc/thread-self"),
                 "IPReversePathFilter",
             );
-            Ok((firewall::list_counted_drop_rules()?, filtered))
+            Ok((firewall::list_counted_drop_rules()?, rp_filter_drops))
         };
-        let (rules, filtered) = netns.run_inside(read)??;
-        Ok((name, rules, filtered))
+        let (rules, rp_filter_drops) = netns.run_inside(read)??;
+        Ok((name, rules, rp_filter_drops))
     }
 
     /// Returns the rules and reverse path filters that have dropped at least `min_drops` packets
@@ -280,8 +280,8 @@ impl DropCounters {
             .collect()
     }
 
-    /// Finds what has dropped at least `min_drops` packets since this sample. Calls `send_probes`
-    /// again to confirm the cause, because other traffic may have raised the counter.
+    /// Finds the rule or filter that has dropped at least `min_drops` packets since this sample.
+    /// Calls `send_probes` to confirm the cause, because other traffic may have raised the counter.
     pub fn confirm_drop_cause(
         self,
         walker: &PathWalker<'_>,
@@ -446,7 +446,7 @@ fn first_engine_network_of_destination(walker: &PathWalker<'_>) -> Option<String
 }
 
 /// Detects another machine that answers for the destination's address, in addition to the
-/// destination or instead of it. Another VLAN may use the same addresses.
+/// destination or instead of it. This can happen because another VLAN may use the same addresses.
 fn probe_for_duplicate_address(
     walker: &PathWalker<'_>,
     egress: &EgressRoute,
@@ -560,7 +560,8 @@ fn probe_for_silent_next_hop(
     Ok(Some(Blockage::new(&walker.from.name, reason, hint)))
 }
 
-/// Detects a stale neighbour entry.
+/// Detects that the source's ARP or neighbour entry for the next hop has a MAC that no longer
+/// answers for that address.
 fn check_stale_neighbour_entry(
     walker: &PathWalker<'_>,
     egress: &EgressRoute,
@@ -647,8 +648,8 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
     )
 }
 
-/// Returns the largest common MTU that passes. Sizes are tried in ascending order, because only a
-/// lost ping takes time.
+/// Returns the largest of the commonly used MTUs that passes and is less than `below`, or 576 if
+/// none does. Sizes are tried in ascending order, because only a lost ping takes time.
 fn probe_path_mtu(walker: &PathWalker<'_>, below: u32) -> Result<u32> {
     let mut largest = 576;
     for mtu in [1200, 1280, 1350, 1400, 1420, 1450, 1476, 1492, 1500, 8950] {

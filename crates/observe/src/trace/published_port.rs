@@ -24,8 +24,8 @@ fn publishes_tcp_port(mapping: &PortMapping, port: u16) -> bool {
     mapping.protocol == PortProtocol::Tcp && mapping.host_ports().contains(&port)
 }
 
-/// Returns the container's address and port if the attachment publishes `outer`, an address and
-/// port of its host.
+/// Returns the container's address and port to which `outer` is forwarded, or `None` if the
+/// attachment does not publish `outer`. `outer` is an address and port of the attachment's host.
 pub(super) fn attachment_dnat_address(
     record: &AttachmentRecord,
     outer: SocketAddr,
@@ -226,8 +226,9 @@ impl<'a> PathWalker<'a> {
         Ok(())
     }
 
-    /// Connects to the published port. If that fails, connects from the container's gateway, which
-    /// shows on which side of the gateway the cause lies.
+    /// Connects to the published port, and returns a blockage if that fails. After a failure, also
+    /// connects from the container's gateway, which shows on which side of the gateway the cause
+    /// lies.
     fn probe_published_port(
         &self,
         port: &TracedPortMapping<'_>,

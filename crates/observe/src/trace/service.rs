@@ -1,4 +1,5 @@
-//! Traces a connection to a service: to its address, or to a port of a host that its backends publish.
+//! Traces a connection to a service: to the service's address, or to a port of a host that the
+//! service's backends publish.
 //!
 //! The router picks a backend at random, so one probe proves little. Each healthy backend is
 //! therefore traced separately, and the service's own address is probed only if all backends are
@@ -22,8 +23,8 @@ use netpipe_tenants::services::desired::Frontend;
 use netpipe_tenants::{mesh, services};
 
 impl Tracer<'_> {
-    /// Traces to a service's name or address. Returns nothing if the destination is no service of
-    /// the source's tenants.
+    /// Traces to a service's name or address. Returns an empty list if the destination is not a
+    /// service of the source's tenants.
     pub(super) fn trace_service(&self, to: &TraceEndpointArg) -> Result<Vec<TraceResult>> {
         let topology = self.wiring;
         let from = self.from;
@@ -116,7 +117,8 @@ impl Tracer<'_> {
     }
 }
 
-/// Traces to a port that a service's backends publish. Returns nothing if `outer` is no such port.
+/// Traces to a port that a service's backends publish. Returns an empty list if no service
+/// publishes `outer`.
 pub(super) fn trace_published_service_port(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
@@ -193,8 +195,9 @@ pub(super) fn trace_published_service_port(
     Ok(tag_first_trace_with_service(vec![trace], service))
 }
 
-/// Returns the host that the source reaches at `ip`. Other hosts count only for a trace from this
-/// host itself, because their access lists do not see any other source's own address.
+/// Returns the name of the host that the source reaches at `ip`. Another host is returned only if
+/// the source is this host itself, because the other host's access lists would not see a
+/// container's own address.
 fn find_host_by_address(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
@@ -282,29 +285,30 @@ impl TracedFrontend<'_> {
     }
 
     /// Returns a blockage if the router's backends for the service address differ from `healthy`,
-    /// as happens without an agent.
+    /// as happens when no agent is running.
     fn check_stale_router_backends(&self, healthy: &BTreeSet<IpAddr>) -> Option<Blockage> {
         let mut active_backends =
             services::read_active_backends(self.topology.ctx, &self.service.tenant).ok()?;
-        let used = active_backends
+        let router_backends = active_backends
             .remove(&Frontend::Address(self.address))
             .unwrap_or_default();
-        let used = BTreeSet::from_iter(used.iter().map(SocketAddr::ip));
+        let router_backends = BTreeSet::from_iter(router_backends.iter().map(SocketAddr::ip));
 
-        let text = if used.is_empty() {
+        let text = if router_backends.is_empty() {
             "no backend".to_owned()
         } else {
-            join_with_commas(&used)
+            join_with_commas(&router_backends)
         };
         let reason = format!(
             "it sends connections to {text}, but the healthy backends are {}",
             join_with_commas(healthy)
         );
-        (used != *healthy).then(|| Blockage::with_repair_hint(self.router_label(), reason))
+        (router_backends != *healthy)
+            .then(|| Blockage::with_repair_hint(self.router_label(), reason))
     }
 
-    /// Probes the address with a TCP connection, or with pings if there is no port. The inner error
-    /// describes the evidence of a failure.
+    /// Probes the service's address with a TCP connection, or with pings if there is no port. The
+    /// inner error describes the evidence of a failure.
     fn probe_reachability(&self, port: Option<u16>) -> Result<Result<(), &'static str>> {
         let address = self.address;
         let Some(port) = port else {

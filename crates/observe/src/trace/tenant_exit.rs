@@ -32,9 +32,8 @@ impl PathWalker<'_> {
             Blockage::new(host, fault.message, fault.hint).without_drift_repair_hint()
         });
         let Ok(route) = &outbound.egress_path else {
-            let is_certain = true;
             return Ok(fault.map(|blockage| Blockage {
-                is_certain,
+                is_certain: true,
                 ..blockage
             }));
         };

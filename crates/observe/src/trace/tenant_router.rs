@@ -157,8 +157,8 @@ impl<'a> PathWalker<'a> {
             .unwrap_or(link)
     }
 
-    /// Probes the fabric's tunnel to the destination's host, if the path uses it, and returns its
-    /// fault.
+    /// Probes the fabric's tunnel to the destination's host, if the path uses that tunnel. Returns
+    /// a blockage if the tunnel has a fault.
     pub(super) fn probe_fabric_tunnel(&self) -> Result<Option<Blockage>> {
         let remote = self
             .remote_attachment
@@ -234,7 +234,8 @@ impl<'a> PathWalker<'a> {
             }
 
             if !network.spec.is_routed() || network.spec.layer2 {
-                // Machines behind the trunk have no records, so an unknown address may still exist.
+                // Machines behind the VLAN trunk have no records, so an address without a record
+                // may still exist.
                 self.add_hop(
                     &attachment.router_label(),
                     self.router_bridge_or_link(network, names::vlan_link_ifname(name))
@@ -408,7 +409,7 @@ impl<'a> PathWalker<'a> {
         ))
     }
 
-    /// Creates a blockage that is intended by design, and marks the path accordingly.
+    /// Creates a blockage that exists by design, and sets `is_blocked_by_design`.
     fn mark_intended_blockage(
         &mut self,
         location: String,

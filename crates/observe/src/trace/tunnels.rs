@@ -41,8 +41,8 @@ impl PathWalker<'_> {
                 .ends_at_address(prober.remote)
                 .any(is_on_destination_host)
         };
-        // Prefer tunnels that carry the VLAN and end at the destination's host. Without such a
-        // tunnel, any other may lead there through a hub.
+        // Prefer tunnels that carry the VLAN and end at the destination's host. If there is no
+        // direct tunnel, any other tunnel may lead there through an intermediate host.
         let rank =
             |prober: &TunnelProber<'_>| (prober.local_end.carries_vlan(vlan), is_direct(prober));
         let best = probers.iter().map(rank).max();
@@ -79,8 +79,8 @@ impl PathWalker<'_> {
             };
             let mut faults = Vec::from_iter(probers.iter().flat_map(compare));
             faults.retain(|fault| fault.vlan.is_none_or(|id| id == vlan));
-            // Keep mere risks only if the destination is known, because only then do they explain
-            // why it is not reached.
+            // Keep faults that are only risks if the destination is known: only then can a risk
+            // explain why the destination is not reached.
             faults.retain(|fault| !fault.is_risk || self.remote_attachment.is_some());
             let remote_end = self
                 .destination_tunnel_end()
@@ -124,7 +124,7 @@ impl PathWalker<'_> {
         }
     }
 
-    /// Returns the tunnel end on the destination's bridge, preferring one that carries the
+    /// Returns the tunnel end on the destination's bridge, preferring an end that carries the
     /// destination's VLAN.
     fn destination_tunnel_end(&self) -> Option<&TunnelEnd> {
         let segment = attachment_host_bridge_vlan(self.remote_attachment?);
@@ -190,8 +190,8 @@ impl PathWalker<'_> {
         Some(self.tunnel_fault_to_blockage(self.tunnel_probers.iter().find_map(find_fault)?))
     }
 
-    /// Detects a destination on another host that is in a different network with the same subnet as
-    /// the source.
+    /// Detects a destination on another host that is in a different network than the source,
+    /// although both networks have the same subnet.
     pub(super) fn check_separate_networks(&self, name: &str) -> Option<Blockage> {
         let remote = self
             .remote_attachment
@@ -204,8 +204,8 @@ impl PathWalker<'_> {
 
         let tunnel_topology = &self.topology.tunnels().topology;
         let reached = tunnel_topology.simulate_broadcast(attachment_host_bridge_vlan(source));
-        // Check whether the tunnels lead to the source's own network on that host, or to another
-        // owner of the address.
+        // Check whether the tunnels lead to the source's own network on the destination's host, or
+        // to another owner of the address.
         let mut reachable = reached
             .iter()
             .flat_map(|segment| tunnel_topology.attachments_in_vlan(*segment));
@@ -250,7 +250,7 @@ impl PathWalker<'_> {
     }
 
     /// Detects a bridge that forwards the source's frames to no uplink. `likely` is the tunnel that
-    /// should carry them.
+    /// should carry the frames, if any.
     fn check_bridge_uplinks(
         &self,
         source_port: &TracedBridgePort,

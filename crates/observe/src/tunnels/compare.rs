@@ -17,7 +17,7 @@ pub struct TunnelFault {
     pub hint: String,
     /// Whether the fault is only a risk: it may be intended, or it breaks nothing yet.
     pub is_risk: bool,
-    /// The only local VLAN that the fault affects, or `None` for all.
+    /// The only local VLAN that the fault affects, or `None` if it affects all VLANs.
     pub vlan: Option<u16>,
     /// Whether a reply through the tunnel would disprove the fault. The records omit anything
     /// configured by hand, and do not show NAT.
@@ -128,8 +128,8 @@ impl TunnelTopology {
             "tunnel `{name}` has {setting} {local_value}, and {remote_label} has {remote_value}"
         );
 
-        // Never advise changing an end that works with other hosts. If neither does, decide by host
-        // name, so that both hosts advise the same change.
+        // Never advise changing an end that works with other hosts. If neither end works with
+        // another host, decide by host name, so that both hosts advise the same change.
         let has_partner =
             |end: &TunnelEnd| self.ends.iter().any(|other_end| end.pairs_with(other_end));
         let keep_local = has_partner(local_end)
@@ -148,9 +148,9 @@ impl TunnelTopology {
         TunnelFault::new(detail, hint)
     }
 
-    /// Detects a tunnel that joins two different networks, as swapped keys do. Hosts may use
-    /// different VLANs and bridges for one network, so the fault is certain only if one of the two
-    /// networks also exists elsewhere on the other host, by name or VLAN.
+    /// Detects a tunnel that joins two different networks, as happens when keys are swapped. Hosts
+    /// may use different VLANs and bridges for one network. So the fault is certain only if one of
+    /// the two networks also exists elsewhere on the other host, by name or VLAN.
     fn check_cross_connected_networks(
         &self,
         local_end: &TunnelEnd,
@@ -204,7 +204,7 @@ impl TunnelTopology {
     }
 
     /// Detects a VLAN that one end carries and the other end does not accept. A host in a mesh
-    /// needs only its own VLANs.
+    /// needs to carry only the VLANs that it uses.
     fn check_vlan_on_both_ends(
         &self,
         local_end: &TunnelEnd,
@@ -324,8 +324,8 @@ fn format_or_none(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "none".into(), |value| value.to_string())
 }
 
-/// Returns an attachment's network, unless that is merely the default network named after its
-/// bridge.
+/// Returns an attachment's network name, or `None` if the network is merely the default network
+/// that is named after the attachment's bridge.
 fn attachment_non_default_network_name(record: &AttachmentRecord) -> Option<&NetworkName> {
     let implied = NetworkName::default_for_link(&record.link, record.access_vlan());
     record.network.as_ref().filter(|name| **name != implied)
@@ -405,8 +405,8 @@ pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -
     args.join(" ")
 }
 
-/// Returns a hint in words rather than a command, because a command derived from the record would
-/// drop the settings that the record lacks.
+/// Returns a hint to add a tunnel again with another `setting`. The hint is prose, because a
+/// command derived from the record would drop the settings that the record lacks.
 fn readd_tunnel_with_option_hint(
     TunnelRecord { host, name, .. }: &TunnelRecord,
     setting: &str,
@@ -417,8 +417,8 @@ fn readd_tunnel_with_option_hint(
     )
 }
 
-/// Returns a hint on how to change a tunnel's MTU. An Open vSwitch tunnel has no MTU itself, so its
-/// containers' MTU must change.
+/// Returns a hint on how to change a tunnel's MTU. An Open vSwitch tunnel has no MTU setting, so
+/// the hint is to change the containers' MTU instead.
 pub fn mtu_change_hint(record: &TunnelRecord, mtu: u32) -> String {
     let host = &record.host;
     let option = format!("--mtu {mtu}");

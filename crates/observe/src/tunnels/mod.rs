@@ -46,8 +46,8 @@ impl TunnelAndBridgeSnapshot {
                 .and_then(|index| link::get_by_index(&mut netlink, index).ok()?);
             record.bridge = record.bridge.take().or_else(|| master?.name.parse().ok());
 
-            // A UDP tunnel's packets are fragmented implicitly if `--mtu` is too large for the
-            // host's underlay link.
+            // Treat a UDP tunnel as fragmenting if its `--mtu` is too large for the host's underlay
+            // link, because its packets are then fragmented implicitly.
             let remote = record.remotes().next();
             let path = remote.and_then(|ip| resolve_for_tunnel_peer(&mut netlink, record, ip).ok());
             let underlay = path.and_then(|path| link::find(&mut netlink, &path.link).ok()?);

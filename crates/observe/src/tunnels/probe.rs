@@ -63,8 +63,8 @@ impl TunnelProber<'_> {
         })
     }
 
-    /// Returns the remote's own address as a probe target, unless Open vSwitch is involved, which
-    /// does not answer for it inside the tunnel.
+    /// Returns the remote host's own IPv4 address as a probe target. Returns `None` if either end
+    /// uses Open vSwitch, which does not answer ARP for that address inside the tunnel.
     fn remote_host_probe_address(&self) -> Option<Ipv4Addr> {
         let uses_ovs =
             self.local_end.record.ovs || self.remote_end.is_some_and(|end| end.record.ovs);
@@ -243,8 +243,8 @@ impl TunnelProber<'_> {
             hint += "; or, where `ip route get` shows the path's MTU, repeat `tunnel add` unchanged \
                  to send fragments";
         }
-        // Linux lets routers fragment the packets of its UDP tunnels, which is only slow, so that
-        // is just a warning.
+        // Linux lets routers fragment the packets of its UDP tunnels. Fragmenting is slow but
+        // works, so the fault is only a warning for those tunnels.
         Some(
             TunnelFault::new(detail, hint)
                 .warning_only_if(can_fragment && record.encap.port.is_some()),

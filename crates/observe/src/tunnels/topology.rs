@@ -21,8 +21,8 @@ pub fn attachment_host_bridge_vlan(record: &AttachmentRecord) -> HostBridgeVlan<
 
 pub struct TunnelEnd {
     pub record: TunnelRecord,
-    /// The VLANs of the tunnel's bridge port: from the kernel on this host, and from the record on
-    /// others. `None` means that it may pass all frames unchanged.
+    /// The VLANs of the tunnel's bridge port. They are read from the kernel on this host, and from
+    /// the record for other hosts. `None` means that the port may pass all frames unchanged.
     pub vlans: Option<PortVlans>,
 }
 
@@ -84,8 +84,8 @@ impl TunnelEnd {
             .is_none_or(|(vlans, id)| vlans.contains(id))
     }
 
-    /// Returns the segment in which a VLAN's frames arrive at `other`, or `None` if either end
-    /// drops them.
+    /// Returns the segment in which a VLAN's frames arrive at the tunnel end `other`, or `None` if
+    /// either end drops the frames.
     pub fn arrival_vlan_at<'a>(&self, other: &'a Self, vlan: u16) -> Option<HostBridgeVlan<'a>> {
         let id = VlanId::new(vlan)?;
         if !self.carries_vlan(vlan) {
@@ -179,8 +179,8 @@ impl TunnelTopology {
             })
     }
 
-    /// Returns the segments that a broadcast from `start` reaches. They include `start` only if
-    /// there is a loop.
+    /// Returns the segments that a broadcast from `start` reaches. The result includes `start` only
+    /// if there is a loop.
     pub fn simulate_broadcast<'a>(
         &'a self,
         start: HostBridgeVlan<'a>,

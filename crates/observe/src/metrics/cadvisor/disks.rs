@@ -8,7 +8,7 @@ use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_sys::cgroup_stats::BlockDeviceIo;
 
 /// The space metrics of the host's file systems. The size of a container's own files is not
-/// reported, because that would need a walk over all of them.
+/// reported, because that would need a walk over all of the container's files.
 const FS_SPACE_METRICS: [IntegerMetricDef<FilesystemStats>; 4] = [
     ("limit_bytes", "Size of the file system in bytes.", |fs| {
         fs.total_bytes
@@ -88,8 +88,8 @@ const WHOLE_DISK_METRICS: [WholeDiskMetricDef; 9] = [
     }),
 ];
 
-/// Converts milliseconds as cAdvisor does: it treats the kernel's milliseconds as nanoseconds, and
-/// its dashboards expect that.
+/// Converts milliseconds to "seconds" with cAdvisor's mistake: cAdvisor treats the kernel's
+/// milliseconds as nanoseconds, and its dashboards expect those values.
 fn millis_to_cadvisor_seconds(milliseconds: u64) -> f64 {
     milliseconds as f64 / 1e9
 }

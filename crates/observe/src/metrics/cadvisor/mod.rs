@@ -1,6 +1,6 @@
-//! cAdvisor's metrics, with its names, labels and units
-//! (<https://github.com/google/cadvisor/blob/master/docs/storage/prometheus.md>). They are opt-in,
-//! because sums would double on a host that also runs cAdvisor.
+//! The metrics that imitate cAdvisor, with cAdvisor's names, labels and units
+//! (<https://github.com/google/cadvisor/blob/master/docs/storage/prometheus.md>). These metrics are
+//! opt-in, because sums would double on a host that also runs cAdvisor.
 
 mod disks;
 
@@ -105,7 +105,8 @@ type CgroupMetricDef = (
     fn(&CgroupMeasurements<'_>) -> Option<f64>,
 );
 
-/// Returns a metric's type. Counters' names end in `_total`, with one exception.
+/// Returns a metric's type. The names of counters end in `_total`, except
+/// `container_memory_failcnt`.
 fn metric_kind_from_name(name: &str) -> MetricKind {
     if name.ends_with("_total") || name == "container_memory_failcnt" {
         MetricKind::Counter
