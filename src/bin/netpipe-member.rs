@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use netpipe_kv_server::allocator::{ALLOCATOR, Allocator};
 
-/// Replaces the C library's allocator. The server frees whole tables on a different thread than
-/// allocated them; the C allocator blocks all other threads meanwhile, and retains twice the
+/// Replaces the C library's allocator. The server allocates whole tables on one thread and frees
+/// them on another. The C allocator would block all other threads meanwhile, and retain twice the
 /// memory.
 #[global_allocator]
 static GLOBAL_ALLOCATOR: Allocator = ALLOCATOR;

@@ -130,8 +130,8 @@ impl AgentCommand {
                     dns_mode,
                 )?;
 
-                // If the agent stopped without a signal, its settings have changed, so re-execute
-                // it.
+                // If the agent stopped without a signal, its settings have changed: re-execute the
+                // program to load them.
                 match interrupt
                     .restore_default_handlers()
                     .inspect_err(|_| dns::stop_server_if_agent_in_container(&state_dir))
@@ -365,8 +365,8 @@ fn resume_repairs(
             .any(|pause| pause.name.as_deref() == Some(object_arg))
     };
 
-    // Use the name of an active pause as it is, because the object's record may have been deleted
-    // since.
+    // If the argument names an active pause, do not look it up in the records: the paused object's
+    // record may have been deleted.
     let name = match object_arg {
         Some(object_arg) if is_paused(object_arg) => Some(object_arg.to_owned()),
         Some(object_arg) => Some(pause_arg_to_recorded_object_name(
@@ -420,7 +420,8 @@ fn print_event(event: &AgentEvent, prefix: &str, out: &ConsolePrinter) {
     ];
     let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
 
-    // A drained host is expected to go away, and an agent with new settings to restart.
+    // Log planned events as `info`: a drained host is expected to leave, and an agent with new
+    // settings is expected to restart.
     let is_planned = matches!(event.state.as_deref(), Some("drained" | "restarting"));
     let level = if is_planned { "info" } else { &event.event };
     let text = format!("{prefix}{}: {}", event.event, parts.join(" "));

@@ -74,9 +74,9 @@ impl RunCommand for ApplyTopologyCommand {
         }
 
         let bar = out.progress_bar(topology.attachment_count(), "attaching");
-        let report = apply::apply(ctx, &topology, &options, &|done, total| {
+        let report = apply::apply(ctx, &topology, &options, &|completed, total| {
             bar.set_length(total as u64);
-            bar.set_position(done as u64);
+            bar.set_position(completed as u64);
         });
         bar.finish_and_clear();
         let report = report?;

@@ -193,8 +193,8 @@ impl AttachCommand {
         Ok(())
     }
 
-    /// Converts this command into a Compose hook request. `--wait` is handled here, so that the
-    /// Compose project is not locked during the wait.
+    /// Converts this command into a Compose hook request. With `--wait`, first waits for the
+    /// containers, so that the Compose project is not locked during the wait.
     pub fn build_hook_request(
         &self,
         ctx: &Context,
@@ -349,13 +349,13 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
     } else {
         format!(", freed {}", comma_list_or_dash(&outcome.freed))
     };
-    let lists: String = record
+    let access_list_text: String = record
         .own_access_lists()
         .to_shell_options()
         .into_iter()
         .flat_map(|option| [" ".to_owned(), option])
         .collect();
-    let services = record
+    let services_text = record
         .services()
         .map(|service| {
             let addresses = comma_list_or_dash(&service.addresses);
@@ -365,7 +365,7 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
         .concat();
 
     out.print_line(&format!(
-        "{verb}: {target} {ifname} in {link} with {}{}{freed_text}{services}{lists}",
+        "{verb}: {target} {ifname} in {link} with {}{}{freed_text}{services_text}{access_list_text}",
         comma_list_or_dash(record.static_and_leased_addresses()),
         peer_text.unwrap_or_default()
     ));

@@ -8,8 +8,8 @@ use super::attach::AttachCommand;
 use netpipe_console::GlobalOptions;
 use netpipe_context::OriginalAttachArgv;
 
-/// Returns this process's command line and the indices of its positional arguments, or `None` if it
-/// is not an attach command.
+/// Returns this process's command line and the indices of its positional arguments. Returns `None`
+/// in the same cases as `scan_positional_args`, such as for a command other than `attach`.
 pub fn find_positionals_in_process_argv() -> Option<OriginalAttachArgv> {
     scan_positional_args(&super::args_with_pipework_verb_from_argv0().collect::<Vec<_>>())
 }
@@ -56,7 +56,8 @@ fn option_takes_next_arg(options: &Command, option: &str) -> bool {
         .get_arguments()
         .find(|arg| match option.strip_prefix('-') {
             Some(long) => arg.get_long() == Some(long),
-            // In a longer argument, the letter is followed by its value or by more short options.
+            // Only a lone letter can take the next argument. In `-ieth1` or `-vv`, the first letter
+            // is followed by its value or by more short options.
             None => option.len() == 1 && arg.get_short() == option.chars().next(),
         });
     definition.is_some_and(|arg| arg.get_action().takes_values() && !arg.is_require_equals_set())

@@ -37,7 +37,9 @@ impl RunCommand for BatchAttachCommand {
         }
 
         let bar = out.progress_bar(requests.len(), "attaching");
-        let outcomes = batch::attach_all(ctx, &requests, |done| bar.set_position(done as u64));
+        let outcomes = batch::attach_all(ctx, &requests, |completed| {
+            bar.set_position(completed as u64)
+        });
         bar.finish_and_clear();
 
         let mut errors = Vec::new();

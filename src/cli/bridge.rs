@@ -73,19 +73,19 @@ pub struct BridgeAddArgs {
 }
 
 define_json_view! {
-    BridgeView of found: LinuxBridge {
-        name: &'a str = &found.link.name,
+    BridgeView of bridge: LinuxBridge {
+        name: &'a str = &bridge.link.name,
         kind: LinkKind = LinkKind::Bridge,
-        mac: Option<Mac> = found.link.mac,
-        mtu: u32 = found.link.mtu,
-        up: bool = found.link.up,
-        stp: bool = found.link.stp,
-        owned: bool = found.is_owned_by_netpipe(),
-        vlan_filtering: bool = found.link.vlan_filtering,
-        vlan_protocol: VlanProtocol = found.link.vlan_protocol,
-        default_pvid: Option<VlanId> = found.link.default_pvid,
-        addresses: Vec<IpNetwork> = found.addresses.iter().map(|address| address.ip).collect(),
-        ports: Vec<&'a str> = found.ports.iter().map(|port| port.name.as_str()).collect(),
+        mac: Option<Mac> = bridge.link.mac,
+        mtu: u32 = bridge.link.mtu,
+        up: bool = bridge.link.up,
+        stp: bool = bridge.link.stp,
+        owned: bool = bridge.is_owned_by_netpipe(),
+        vlan_filtering: bool = bridge.link.vlan_filtering,
+        vlan_protocol: VlanProtocol = bridge.link.vlan_protocol,
+        default_pvid: Option<VlanId> = bridge.link.default_pvid,
+        addresses: Vec<IpNetwork> = bridge.addresses.iter().map(|address| address.ip).collect(),
+        ports: Vec<&'a str> = bridge.ports.iter().map(|port| port.name.as_str()).collect(),
         #[serde(flatten)]
         switch: Option<OvsBridgeView<'a>> = None,
     }
@@ -282,10 +282,10 @@ fn print_linux_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Res
 }
 
 define_json_view! {
-    OvsBridgeView of found: ovs_bridge::OvsBridgeState {
-        datapath: &'a str = if found.bridge.has_userspace_datapath() { "netdev" } else { "system" },
+    OvsBridgeView of state: ovs_bridge::OvsBridgeState {
+        datapath: &'a str = if state.bridge.has_userspace_datapath() { "netdev" } else { "system" },
         port_details: Vec<OvsPortView<'a>> =
-            found.bridge.ports_except_local().zip(&found.owners).map(|(port, owner)| build_ovs_port_view(port, owner)).collect(),
+            state.bridge.ports_except_local().zip(&state.owners).map(|(port, owner)| build_ovs_port_view(port, owner)).collect(),
     }
 }
 

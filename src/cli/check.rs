@@ -84,8 +84,8 @@ impl RunCommand for CheckDriftCommand {
         let run_check =
             || netpipe_reconcile::check_or_repair_scope(&check_ctx, scope, self.repair, progress);
 
-        // Check again while a container is starting or stopping, but not after a repair, which the
-        // second check would not report.
+        // Repeat the check while a container is starting or stopping. Do not repeat it after a
+        // repair, because the second check would not report that repair.
         let is_repaired = |outcome: &ObjectReconcileOutcome| matches!(outcome.repair, Some(Ok(())));
         let should_retry = |outcomes: &[_]| {
             outcomes
@@ -99,7 +99,9 @@ impl RunCommand for CheckDriftCommand {
         while outcomes.as_deref().is_ok_and(should_retry) && deadline.sleep_before_retry()? {
             outcomes = run_check();
         }
-        bar.get().inspect(|bar| bar.finish_and_clear());
+        if let Some(bar) = bar.get() {
+            bar.finish_and_clear();
+        }
         let mut outcomes = outcomes?;
 
         // Show objects that the user did not ask about only if they differ from the records.
@@ -123,9 +125,9 @@ impl RunCommand for CheckDriftCommand {
             .map(|outcome| self.object_drift_to_json(ctx, outcome))
             .collect();
         out.print_json(&rows);
-        outcomes
-            .iter()
-            .for_each(|outcome| print_object_drift(outcome, out));
+        for outcome in &outcomes {
+            print_object_drift(outcome, out);
+        }
 
         self.warn_of_net_admin_targets(ctx, &outcomes, out);
         if !self.host {
@@ -135,7 +137,8 @@ impl RunCommand for CheckDriftCommand {
             }
         }
         if matches!(scope, ReconcileScope::All) {
-            // This host's links can all be in order while a firewall is closed or another host is down.
+            // Also warn of problems outside this host's links, such as a closed firewall or another
+            // host that is down.
             for message in HealthReport::collect_problem_messages(ctx) {
                 out.print_warning(&message);
             }

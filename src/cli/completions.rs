@@ -123,7 +123,7 @@ fn add_name_completers(command: clap::Command, parent: &str) -> clap::Command {
     let command =
         command.mut_args(
             |arg| match name_lister_for_arg(parent, arg.get_id().as_str()) {
-                // `attach -i` names a new interface, so the existing names are no candidates.
+                // `attach -i` names a new interface, so do not offer the existing names.
                 Some(_) if name == "attach" && arg.get_id() == "ifname" => arg,
                 Some(_) if arg.get_id() == "link" => {
                     arg.add(ArgValueCompleter::new(complete_link_arg))

@@ -107,7 +107,7 @@ define_json_view! {
 /// Returns the arguments for clap, and whether Compose is the caller. For a call from Compose,
 /// drops options with an empty value, which result from an empty variable in compose.yaml.
 pub fn strip_empty_provider_options(mut args: Vec<OsString>) -> (Vec<OsString>, bool) {
-    let arg_at = |index: usize| args.get(index).and_then(|arg_at| arg_at.to_str());
+    let arg_at = |index: usize| args.get(index).and_then(|arg| arg.to_str());
     let is_verb = |arg: &OsString| ["up", "down", "stop"].iter().any(|verb| arg == verb);
     let called_by_compose = arg_at(1) == Some("compose") && args.iter().any(is_verb);
 

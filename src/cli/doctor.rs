@@ -40,8 +40,8 @@ impl DoctorCommand {
 
         let rows: Vec<_> = findings
             .iter()
-            .filter(|check| self.all || check.matters)
-            .map(|check| format_finding_row(check, out))
+            .filter(|finding| self.all || finding.matters)
+            .map(|finding| format_finding_row(finding, out))
             .collect();
         let hidden_count = findings.len() - rows.len();
         out.print_table(&split_column_names("CHECK STATUS DETAIL"), rows);
@@ -55,8 +55,8 @@ impl DoctorCommand {
         let [failed, warnings] = [FindingStatus::Bad, FindingStatus::Warn].map(|status| {
             findings
                 .iter()
-                .filter(|check| check.status == status && check.matters)
-                .map(|check| check.check.as_str())
+                .filter(|finding| finding.status == status && finding.matters)
+                .map(|finding| finding.check.as_str())
                 .collect::<Vec<_>>()
         });
         let (colour, verdict) = format_overall_verdict(failed.len(), warnings.len());
@@ -85,18 +85,18 @@ fn format_overall_verdict(failures: usize, warnings: usize) -> (StatusColour, St
     }
 }
 
-fn format_finding_row(check: &Finding, out: &ConsolePrinter) -> Vec<String> {
-    let status = match check.status {
+fn format_finding_row(finding: &Finding, out: &ConsolePrinter) -> Vec<String> {
+    let status = match finding.status {
         FindingStatus::Ok => out.colourize(StatusColour::Good, "ok"),
         FindingStatus::Warn => out.colourize(StatusColour::Warn, "warn"),
         FindingStatus::Bad => out.colourize(StatusColour::Bad, "bad"),
         FindingStatus::Info => "info".into(),
     };
 
-    let mut detail = check.detail.clone();
-    if let Some(fix) = &check.fix {
+    let mut detail = finding.detail.clone();
+    if let Some(fix) = &finding.fix {
         detail.push_str("\nfix: ");
         detail.push_str(fix);
     }
-    vec![check.check.clone(), status, detail]
+    vec![finding.check.clone(), status, detail]
 }

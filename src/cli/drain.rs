@@ -52,8 +52,8 @@ impl DrainArgs {
             .timeout
             .map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs);
         let wait_options = DrainWaitOptions {
-            // With `--close`, wait at least the grace period: a proxy that has not yet noticed the
-            // drain would reconnect.
+            // With `--close`, wait at least `PROXY_GRACE_PERIOD`: a proxy that has not yet noticed
+            // the drain would reconnect.
             timeout: timeout.max(PROXY_GRACE_PERIOD * u32::from(self.close)),
             progress: &ConsolePrinter::print_notice,
         };
@@ -177,7 +177,7 @@ fn require_known_host(ctx: &Context, host: &str) -> Result<()> {
 }
 
 /// Fails if the drain was undone during the wait. The backends then receive new connections, so a
-/// count of zero proves nothing.
+/// connection count of zero does not show that the host is drained.
 fn require_still_drained(ctx: &Context, host: &str) -> Result<()> {
     match drain::list_drained_hosts(ctx) {
         Ok(drained_hosts) if !drained_hosts.contains_key(host) => Err(Error::conflict(format!(
@@ -213,13 +213,13 @@ fn drain_for_shutdown(
     } else {
         HostDrainImpactOnServices::default()
     };
-    let replaced = &impact.replaced;
-    if replaced.is_empty() {
+    let replaceable_backends = &impact.replaced;
+    if replaceable_backends.is_empty() {
         return print_unchanged("this host has no backend that another host can replace");
     }
 
     let changed = drain::begin_host_drain(ctx, &ctx.host, Some(ctx.boot_id()?))?;
-    let remaining = wait_options.wait_until_drained(ctx, &ctx.host, replaced)?;
+    let remaining = wait_options.wait_until_drained(ctx, &ctx.host, replaceable_backends)?;
     if remaining.count() != Some(0) {
         out.print_warning(&format!(
             "the shutdown continues, although {}",
@@ -235,8 +235,8 @@ fn drain_for_shutdown(
     Ok(())
 }
 
-/// Returns false if this host certainly has no backends. Reads only the local copy of the records,
-/// so that such a host does not wait for a store that has already shut down.
+/// Returns `false` if this host certainly has no service backends. Reads only the local copy of the
+/// records, so that a host without backends does not wait for a store that has already shut down.
 fn host_may_have_backends(ctx: &Context) -> bool {
     let local_copy = ctx.records.open_local_copy();
     let backends = local_copy.and_then(|kv| {

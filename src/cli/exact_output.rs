@@ -28,7 +28,7 @@ pub fn print_dry_run(
 pub fn print_bridge_or_tunnel_outcome(
     result: &ExactApplyOutcome,
     mut view: Value,
-    object: &str,
+    description: &str,
     out: &ConsolePrinter,
 ) {
     let verb = match result.action {
@@ -39,7 +39,7 @@ pub fn print_bridge_or_tunnel_outcome(
     view["made"] = json!(result.action == Some(ChangeAction::Add));
     view["changes"] = json!(result.differences);
 
-    out.print_json_or_line(&view, &format!("{verb}: {object}"));
+    out.print_json_or_line(&view, &format!("{verb}: {description}"));
     print_corrected_differences(&result.differences, out);
 }
 

@@ -13,8 +13,8 @@ use clap::error::ErrorKind;
 const HELP_TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n\
                         {before-help}{all-args}{after-help}";
 
-/// The headings that group long lists of options, one `subcommand: heading: options` a line.
-/// Unlisted options appear under "Options".
+/// The headings that group long lists of options. Each line has the form
+/// `subcommand: heading: options`. Unlisted options appear under "Options".
 const OPTION_GROUP_HEADINGS: &str = "\
 attach: Addresses and routes: reserved network subnet gateway default-route metric route
 attach: Interface: ifname host-ifname mac mtu sysctl port-security no-port-security
@@ -105,8 +105,8 @@ pub fn rerender_help_or_usage_error(args: &[OsString], error: clap::Error) -> cl
             with_help_layout(super::build_clap_command())
                 .override_help(super::help_overview::TOP_LEVEL_HELP)
         }
-        // Hide the global options: clap treats an option that an environment variable sets as
-        // typed, and would list it in the usage line.
+        // Hide the global options. Otherwise clap's usage line would list each option that an
+        // environment variable sets, as if the user had typed it.
         ErrorKind::MissingRequiredArgument | ErrorKind::ArgumentConflict => {
             super::build_clap_command().mut_args(|arg| arg.hide(true))
         }

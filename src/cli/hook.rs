@@ -49,8 +49,8 @@ pub struct OciHookCommand {
     listing: Option<String>,
 }
 
-/// Returns the exit code for a failed command. A failed `netpipe hook` is logged and exits with 0
-/// if its environment says to ignore errors.
+/// Returns the exit code for a failed command, normally `status`. If the command is `netpipe hook`
+/// and an environment variable tells it to ignore errors, logs the error and returns success.
 pub fn log_if_ignorable_and_get_exit_code(
     args: &[OsString],
     error: &dyn Display,

@@ -195,8 +195,9 @@ fn remove_host_and_its_records(
     }
 }
 
-/// With `force`, rotates the fabric's CA if the removed host has the CA's key; without `force`,
-/// only warns. Returns the new CA as JSON, or null.
+/// Handles a removed host that has the key of the fabric's CA: rotates the CA with `force`, and
+/// prints a warning without `force`. Returns the result of the rotation as JSON, or null if the CA
+/// was not rotated.
 #[cfg(feature = "cluster")]
 fn rotate_exposed_ca_if_forced(
     ctx: &Context,
@@ -227,7 +228,8 @@ fn rotate_exposed_ca_if_forced(
         .into())
 }
 
-/// Prints what was removed, and returns it as JSON.
+/// Prints the records and addresses that removing a host deletes, and returns the same report as
+/// JSON.
 fn print_removal_report(
     out: &ConsolePrinter,
     host: &str,

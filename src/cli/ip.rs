@@ -61,18 +61,18 @@ fn parse_reservation_note(text: &str) -> std::result::Result<String, String> {
 }
 
 define_json_view! {
-    pub(super) RegisteredAddressView of taken: (NetworkName, IpAddr, AddressRecord) {
-        network: &'a NetworkName = &taken.0,
-        address: IpAddr = taken.1,
-        owner: Option<&'a AttachmentId> = taken.2.owner.as_ref(),
-        reserved: bool = taken.2.is_reservation(),
+    pub(super) RegisteredAddressView of allocation: (NetworkName, IpAddr, AddressRecord) {
+        network: &'a NetworkName = &allocation.0,
+        address: IpAddr = allocation.1,
+        owner: Option<&'a AttachmentId> = allocation.2.owner.as_ref(),
+        reserved: bool = allocation.2.is_reservation(),
         #[serde(skip)]
-        is_engines: bool = taken.2.is_engine_reservation(),
+        is_engines: bool = allocation.2.is_engine_reservation(),
         #[serde(skip_serializing_if = "Option::is_none")]
-        service: Option<&'a str> = taken.2.service_name(),
-        note: Option<&'a str> = taken.2.note.as_deref(),
+        service: Option<&'a str> = allocation.2.service_name(),
+        note: Option<&'a str> = allocation.2.note.as_deref(),
         #[serde(skip_serializing_if = "Option::is_none")]
-        holder: Option<&'a HostLinkId> = taken.2.host_link.as_ref(),
+        holder: Option<&'a HostLinkId> = allocation.2.host_link.as_ref(),
     }
 }
 

@@ -13,7 +13,7 @@ use netpipe_context::Context;
 use netpipe_spec::Target;
 
 macro_rules! define_passthrough_command {
-    ($name:ident, $words:literal, $about:literal, $examples:literal) => {
+    ($name:ident, $command_prefix:literal, $about:literal, $examples:literal) => {
         #[doc = $about]
         ///
         /// The host's program runs in the container's network namespace, as with `netpipe exec`.
@@ -32,7 +32,8 @@ macro_rules! define_passthrough_command {
 
         impl RunCommand for $name {
             fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-                let mut command: Vec<OsString> = $words.split(' ').map(Into::into).collect();
+                let mut command: Vec<OsString> =
+                    $command_prefix.split(' ').map(Into::into).collect();
                 command.extend(self.arguments);
                 exec_in_target_netns(ctx, out, &self.target, &command)
             }

@@ -193,8 +193,8 @@ impl RunCommand for ListAttachmentsCommand {
     }
 }
 
-/// Returns the columns that a narrow terminal may hide, least useful first. A column that shows a
-/// fault is never hidden.
+/// Returns the columns that a narrow terminal may hide, least useful first. STATE and KERNEL are
+/// included only if no row shows a fault in them.
 fn hideable_columns(rows: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str> {
     let all_records =
         |predicate: fn(&AttachmentRecord) -> bool| rows.iter().all(|(record, _)| predicate(record));

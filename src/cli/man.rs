@@ -117,8 +117,8 @@ pub(super) fn render_all_pages() -> Result<Vec<(String, String)>> {
         .collect()
 }
 
-/// Returns a redirect to the page of `top` for each subcommand at any depth. Each redirect contains
-/// `MAN_PAGE_TITLE`, by which `netpipe setup` recognises its own files.
+/// Returns a redirect to the page of `top` for each subcommand of `command`, at any depth. Each
+/// redirect contains `MAN_PAGE_TITLE`, by which `netpipe setup` recognises its own files.
 fn render_subcommand_redirect_pages(command: &Command, top: &Command) -> Vec<(String, String)> {
     let text = format!(".so man1/{}.1\n.\\\" {MAN_PAGE_TITLE}\n", page_name(top));
     let redirect = |subcommand| (format!("{}.1", page_name(subcommand)), text.clone());
@@ -143,11 +143,11 @@ fn render_page(command: &Command, parents: &[&str]) -> Result<String> {
 
     page.push_str(&render_clap_section(command, Page::render_name_section)?);
     page.push_str(&render_page_body(command)?);
-    if !parents.is_empty() {
-        append_subcommand_sections(command, &mut page)?;
-    } else {
+    if parents.is_empty() {
         let subcommands = render_clap_section(command, Page::render_subcommands_section)?;
         page.push_str(&backquotes_to_bold(&subcommands));
+    } else {
+        append_subcommand_sections(command, &mut page)?;
     }
 
     append_section_heading(&mut page, "SEE ALSO");
@@ -263,8 +263,8 @@ fn help_footer_to_roff(text: &str) -> String {
     page
 }
 
-/// Escapes text for roff: backslashes, leading control characters, and hyphens, which must stay
-/// ASCII so that options can be copied.
+/// Escapes backslashes, hyphens, and a `.` or `'` at the start of a line for roff. Hyphens must
+/// stay ASCII, so that options can be copied from the page.
 fn escape_roff(text: &str) -> String {
     let escaped = text.replace('\\', "\\e").replace('-', "\\-");
     let lines = escaped.lines().map(|line| {

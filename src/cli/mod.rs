@@ -343,7 +343,7 @@ fn args_with_pipework_verb_from_argv0() -> impl Iterator<Item = OsString> {
 }
 
 /// The program name under which netpipe acts as an OCI runtime, for engines without CDI support.
-/// The wrapper adds netpipe's hook to each new container, and then executes runc.
+/// Under this name, netpipe adds its hook to each new container, and then executes runc.
 const RUNC_WRAPPER_NAME: &str = "netpipe-runc";
 
 pub fn main() -> ExitCode {

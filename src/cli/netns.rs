@@ -35,11 +35,11 @@ pub struct NetnsNameArg {
 }
 
 define_json_view! {
-    NetnsView of named: NamedNetns {
-        name: &'a str = &named.name,
-        namespace: bool = named.is_valid,
+    NetnsView of named_netns: NamedNetns {
+        name: &'a str = &named_netns.name,
+        namespace: bool = named_netns.is_valid,
         attachments: Vec<&'a str> =
-            named.attachments.iter().map(|record| record.owner.ifname.as_str()).collect(),
+            named_netns.attachments.iter().map(|record| record.owner.ifname.as_str()).collect(),
     }
 }
 

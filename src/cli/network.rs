@@ -269,7 +269,9 @@ impl NetworkAddArgs {
         out: &ConsolePrinter,
     ) -> Result<bool> {
         request.spec.tenant = self.effective_tenant()?;
-        if let Some(tenant) = request.spec.tenant.as_ref().filter(|_| self.no_exit) {
+        if self.no_exit
+            && let Some(tenant) = &request.spec.tenant
+        {
             exit::validate::reject_conflicting_exit(ctx, tenant, None)?;
         }
 
@@ -283,8 +285,8 @@ impl NetworkAddArgs {
             )?;
         }
 
-        // An attachment to a link uses the network named after the link, so such a network is
-        // useful without a bridge.
+        // An attachment to a link uses the network that has the link's name, so a network that is
+        // named after a link is useful even without a bridge.
         let name = self.name.as_str();
         let is_named_after_link =
             || name.starts_with("br") || std::path::Path::new("/sys/class/net").join(name).exists();
@@ -379,7 +381,7 @@ impl NetworkAddArgs {
     }
 }
 
-/// Returns the table header. The TENANT and OUTSIDE columns appear only for managed networks.
+/// Returns the table header, with the TENANT and OUTSIDE columns if `show_tenant_columns` is set.
 fn format_table_header(show_tenant_columns: bool) -> String {
     let extra_columns = if show_tenant_columns {
         " TENANT OUTSIDE"

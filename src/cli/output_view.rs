@@ -20,13 +20,13 @@ use netpipe_spec::{
     PortMapping, PortVlanMode, RouteSpec, ServiceName, TenantName, TrafficShape, VlanId,
 };
 
-/// Defines a struct for the `--json` output of a value, with one `name: type = expression` a field.
-/// Expressions that several fields share follow `where`.
+/// Defines a struct for the `--json` output of a value. Each field is written as
+/// `name: type = expression`. Expressions that several fields share follow `where`.
 macro_rules! define_json_view {
     (
         $(#[$attribute:meta])*
         $visible:vis $name:ident of $value:ident: $source:ty
-        $(where $($part:ident = $found:expr),+;)? {
+        $(where $($part:ident = $part_value:expr),+;)? {
             $($(#[$about:meta])* $field:ident: $type:ty = $content:expr,)*
         }
     ) => {
@@ -38,7 +38,7 @@ macro_rules! define_json_view {
 
         impl<'a> From<&'a $source> for $name<'a> {
             fn from($value: &'a $source) -> Self {
-                $($(let $part = $found;)+)?
+                $($(let $part = $part_value;)+)?
                 Self { $($field: $content,)* }
             }
         }

@@ -70,7 +70,8 @@ pub struct PipeworkCompatCommand {
 }
 
 impl PipeworkCompatCommand {
-    /// Runs the command. Failures exit with status 1, as in the pipework script.
+    /// Runs the pipework-compatible command. Failures exit with status 1, as in the pipework
+    /// script.
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         self.parse_and_run(global, out)
             .map_err(|error| with_interface_conflict_hint(error).into_generic_failure())
@@ -180,7 +181,8 @@ fn attach_guest(
         return Ok(());
     }
 
-    // A renewer from an earlier attach keeps running, unless its link was removed.
+    // A DHCP renewer from an earlier attach is still running, unless its link was removed. Start a
+    // new renewer only if none is left.
     let has_no_renewer = if outcome.may_have_stale_renewer() {
         renewer_process::wait_for_exit(ctx, owner)?
     } else {

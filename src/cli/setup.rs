@@ -185,8 +185,8 @@ impl SetupCommand {
         if !self.dry_run {
             print_next_steps(out, &plan.steps);
         }
-        // Skip the engine's CDI support with `--json`, whose output has no field for it. A missing
-        // engine is no error, because packages are built without one.
+        // Do not print the engine's CDI support with `--json`, whose output has no field for it. A
+        // missing engine is not an error, because packages are built without an engine.
         if !self.undo && !out.is_json() {
             print_engine_cdi_support(&plan.ctx, out);
         }
@@ -213,7 +213,8 @@ impl SetupCommand {
             "moved: this host's records ({count}), to the new store"
         ));
 
-        // Converge the host, because tenants may have different numbers in the new store.
+        // Update the host's networks from the new store, in which tenants may have different
+        // numbers.
         let records = RecordStore::open(plan.ctx.records.config().clone(), StoreAccessMode::Claim);
         let ctx = plan.ctx.with_record_store(records, Interrupt::default());
         let converge_result = netpipe_tenants::converge(&ctx, ConvergeScope::Host);

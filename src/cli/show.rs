@@ -98,7 +98,8 @@ impl ShowAttachmentsCommand {
         let mut records = ctx.list_target_interfaces(target)?;
         filter_by_ifname_else_other_fields(&mut records, name);
         match name.to_ifname() {
-            // `list_attachments_with_drift` also reports an unreadable record.
+            // Prefer `list_attachments_with_drift` for a single interface, because it also reports
+            // an unreadable record.
             Some(ifname) if records.iter().all(|record| record.owner.ifname == ifname) => {
                 check::list_attachments_with_drift(ctx, target, Some(&ifname))
             }
@@ -206,11 +207,11 @@ fn print_host_link_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, 
 
     print_field("partition", comma_list_or_dash(record.ipoib.pkey));
     print_field("mode", comma_list_or_dash(record.ipoib.mode));
-    if let Some(home) = &record.original_nic_state {
-        let original_state = if home.up { "up" } else { "down" };
-        let addresses = comma_list_or_dash(home.addresses.iter().map(|addresses| addresses.ip));
+    if let Some(original) = &record.original_nic_state {
+        let original_state = if original.up { "up" } else { "down" };
+        let addresses = comma_list_or_dash(original.addresses.iter().map(|address| address.ip));
         let link = &record.link;
-        let mac = &home.mac;
+        let mac = &original.mac;
         print_field(
             "at home",
             format!("{link} {mac} {original_state} {addresses}"),

@@ -21,8 +21,8 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_topology::hooks::{HostObjectRequest, OwnComposeSidecarContext};
 
 /// The value of `NETPIPE_SIDECAR`, which the sidecar's Compose file sets to `hook`, `main` or
-/// `command`. The files of 0.5.0 do not set it, so their hooks run as plain commands.
-/// [`enter_host_mount_namespace`] reads it before any thread starts.
+/// `command`. The Compose files of netpipe 0.5.0 do not set the variable, so their hooks run as
+/// plain commands. [`enter_host_mount_namespace`] reads the variable before any thread starts.
 static SIDECAR_ROLE: LazyLock<Option<OsString>> =
     LazyLock::new(|| host_mount_namespace::read_and_unset_env_var("NETPIPE_SIDECAR"));
 
@@ -165,8 +165,8 @@ pub fn run_compose_hook(
         return run_and_print_warnings(ctx, out, |ctx| command.run(ctx, out));
     };
 
-    // A hook that is already recorded only restores, so it must work while the shared store is
-    // unreachable.
+    // A hook that is already recorded only restores its objects, and must work while the shared
+    // store is unreachable. So check for the record with a context that tolerates an outage.
     let is_read_only = command.store_access().is_read_only();
     let restore_ctx = global.build_context(
         if is_read_only {
@@ -293,8 +293,8 @@ fn parse_innermost_subcommand(
     Ok((definition, matches))
 }
 
-/// Returns the typed arguments in a canonical spelling. Global options are omitted, because they
-/// may contain secrets.
+/// Returns the arguments that the user passed on the command line, in a canonical spelling. Global
+/// options are omitted, because they may contain secrets.
 fn clap_matches_to_canonical_argv(definition: &clap::Command, matches: &ArgMatches) -> Vec<String> {
     let mut options = Vec::new();
     let mut positionals = vec!["--".to_owned()];

@@ -70,7 +70,7 @@ impl RunCommand for ContainerStatsCommand {
             return Ok(());
         };
 
-        let mut warned = HashSet::new();
+        let mut printed_warnings = HashSet::new();
         let mut watch_loop = || loop {
             let stats = sampler.sample()?;
             out.print_json_line(&stats);
@@ -79,7 +79,7 @@ impl RunCommand for ContainerStatsCommand {
 
             // Print each warning only once: an unresponsive source warns again on every sample.
             for warning in ctx.take_warnings() {
-                if warned.insert(warning.clone()) {
+                if printed_warnings.insert(warning.clone()) {
                     out.print_warning(&warning);
                 }
             }
@@ -231,7 +231,7 @@ fn format_container_row(container: &ContainerStats, out: &ConsolePrinter) -> Vec
     ]
 }
 
-/// The maximum length of a container's command in the table.
+/// The maximum number of characters of a container's command that the table shows.
 const MAX_COMMAND_CHARS: usize = 30;
 
 fn truncate_command(command: &str) -> String {

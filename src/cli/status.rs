@@ -113,17 +113,17 @@ fn format_host_row(
 ) -> Vec<String> {
     // While the store is unreachable, only this host is examined, so other hosts' containers are
     // unknown.
-    let is_known = summary.store.answers || host.reachable.is_none();
+    let are_containers_known = summary.store.answers || host.reachable.is_none();
     let state = match host.problems {
         _ if host.reachable == Some(false) => out.colourize(StatusColour::Bad, "unreachable"),
-        0 if !is_known => "reachable".into(),
+        0 if !are_containers_known => "reachable".into(),
         0 if host.drained => out.colourize(StatusColour::Warn, "drained"),
         0 => out.colourize(StatusColour::Good, "ok"),
         count => out.colourize(StatusColour::Bad, &format_count_with_noun(count, "problem")),
     };
 
     let role = if host.manager { "manager" } else { "host" };
-    let containers = comma_list_or_dash(is_known.then_some(host.containers));
+    let containers = comma_list_or_dash(are_containers_known.then_some(host.containers));
     vec![
         escape_and_truncate(&host.name),
         comma_list_or_dash(host.address),

@@ -12,8 +12,8 @@ use netpipe_context::OriginalAttachArgv;
 use netpipe_spec::pipework::{self, PipeworkAction};
 use netpipe_spec::{AddressSpec, IfName, StaticAddress};
 
-/// Adds a corrected command line to a usage error, if the arguments are in pipework's or Docker's
-/// syntax, or are those of `attach` in the wrong order.
+/// Adds a corrected command line to a usage error, if the arguments use pipework's or Docker's
+/// syntax, or contain a common mistake with `attach`, such as the wrong order.
 pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> clap::Error {
     if error.kind() == ErrorKind::ValueValidation
         && let Some((problem, hint)) =
@@ -54,8 +54,8 @@ fn looks_like_link_name(word: &str) -> bool {
     word.parse::<IfName>().is_ok() && parse_error.is_some_and(|error| !is_misspelt(&error))
 }
 
-/// Diagnoses a common mistake in the arguments of `attach`. Returns a description and the corrected
-/// command line.
+/// Diagnoses a common mistake in the arguments of `attach`. Returns a description of the mistake
+/// and a hint with the correction, or `None` if no known mistake matches.
 fn diagnose_attach_args(argv: &OriginalAttachArgv) -> Option<(String, String)> {
     if let Some(diagnosis) = diagnose_missing_equals(argv) {
         return Some(diagnosis);

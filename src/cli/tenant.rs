@@ -177,11 +177,11 @@ define_json_view! {
 }
 
 define_json_view! {
-    RemoteHostAttachmentsView of other: RemoteHostAttachments {
-        host: &'a str = &other.name,
-        agent: bool = other.has_agent,
-        attachments: Vec<AttachmentView<'a>> = other.attachments.iter().map(AttachmentView::from).collect(),
-        ports: Vec<&'a PortMapping> = other.attachments.iter().flat_map(|record| &record.publish).collect(),
+    RemoteHostAttachmentsView of remote_host: RemoteHostAttachments {
+        host: &'a str = &remote_host.name,
+        agent: bool = remote_host.has_agent,
+        attachments: Vec<AttachmentView<'a>> = remote_host.attachments.iter().map(AttachmentView::from).collect(),
+        ports: Vec<&'a PortMapping> = remote_host.attachments.iter().flat_map(|record| &record.publish).collect(),
     }
 }
 
@@ -218,8 +218,8 @@ fn format_table_row(overview: &TenantAcrossHosts) -> Vec<String> {
     ]
 }
 
-/// Prints a row for each tenant. The EXIT column appears if a tenant has an exit, and HOSTS if
-/// another host has an attachment.
+/// Prints a table with a row for each tenant. The EXIT column appears only if a tenant has an exit,
+/// and the HOSTS column only if a tenant has an attachment on another host.
 fn print_tenant_table(tenants: &[TenantAcrossHosts], out: &ConsolePrinter) {
     let mut header = split_column_names("TENANT NETWORKS ATTACHMENTS PORTS UPLINK ROUTER STATE");
     let has_remote_hosts = tenants.iter().any(|tenant| !tenant.remote_hosts.is_empty());

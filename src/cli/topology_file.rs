@@ -155,8 +155,8 @@ mod tests {
 
     #[test]
     fn every_option_has_its_key() {
-        // These options control the command and are no properties of the object, so they have no
-        // key.
+        // These options control the command and are not properties of the object, so they have no
+        // key in a topology file.
         const CLI_ONLY_OPTIONS: [&str; 10] = [
             "help",
             "dry-run",

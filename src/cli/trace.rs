@@ -69,28 +69,28 @@ impl FromStr for DestinationArg {
     /// Parses a destination. An IPv6 address needs brackets before a port. `pid:80` is a target
     /// without a port, and `netns:vrf:80` can be read both ways.
     fn from_str(text: &str) -> Result<Self> {
-        let whole = text.parse::<TraceEndpointArg>();
-        let split = text.rsplit_once(':').and_then(|(prefix, port)| {
+        let without_port = text.parse::<TraceEndpointArg>();
+        let with_port = text.rsplit_once(':').and_then(|(prefix, port)| {
             let has_target_prefix = prefix.contains(':') && text.parse::<IpAddr>().is_err();
             let port = port.parse().ok().filter(|port| *port > 0);
             let unbracketed = prefix
                 .strip_prefix('[')
                 .and_then(|rest| rest.strip_suffix(']'));
             let endpoint = unbracketed.unwrap_or(prefix).parse().ok();
-            if whole.is_err() || has_target_prefix {
+            if without_port.is_err() || has_target_prefix {
                 endpoint.zip(port)
             } else {
                 None
             }
         });
 
-        let whole = match split {
-            Some(_) => whole.ok(),
-            None => Some(whole?),
+        let without_port = match with_port {
+            Some(_) => without_port.ok(),
+            None => Some(without_port?),
         };
         Ok(Self {
-            without_port: whole,
-            with_port: split,
+            without_port,
+            with_port,
         })
     }
 }
@@ -100,13 +100,15 @@ impl DestinationArg {
         self,
         exists: impl Fn(&TraceEndpointArg) -> bool,
     ) -> Option<(TraceEndpointArg, Option<u16>)> {
-        let whole = self
+        let without_port = self
             .without_port
             .filter(|endpoint| self.with_port.is_none() || exists(endpoint));
-        let split = self
-            .with_port
-            .map(|(endpoint, port)| (endpoint, Some(port)));
-        whole.map(|endpoint| (endpoint, None)).or(split)
+        match without_port {
+            Some(endpoint) => Some((endpoint, None)),
+            None => self
+                .with_port
+                .map(|(endpoint, port)| (endpoint, Some(port))),
+        }
     }
 }
 
@@ -114,7 +116,10 @@ impl RunCommand for TracePathCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let exists = |endpoint: &TraceEndpointArg| matches!(endpoint, TraceEndpointArg::Target(target) if ctx.resolve_target(target, None).is_ok());
+        let exists = |endpoint: &TraceEndpointArg| match endpoint {
+            TraceEndpointArg::Target(target) => ctx.resolve_target(target, None).is_ok(),
+            _ => false,
+        };
         let destination = self.to.into_endpoint_and_port(exists);
         let (to, inline_port) =
             destination.ok_or_else(|| Error::usage("no destination is given"))?;
@@ -193,7 +198,7 @@ fn print_trace_result(
     is_one_of_several: bool,
     out: &ConsolePrinter,
 ) {
-    let Some(stop) = &result.blockage else {
+    let Some(blockage) = &result.blockage else {
         return out.print_line(&format!(
             "{}: {endpoints}",
             out.colourize(StatusColour::Good, "reaches")
@@ -209,11 +214,14 @@ fn print_trace_result(
 
     let indent = if is_one_of_several { "  " } else { "" };
     let label = out.colourize(StatusColour::Bad, "ends");
-    out.print_line(&format!("{indent}{label} at {}: {}", stop.at, stop.why));
-    if let Some(proof) = &stop.proof {
+    out.print_line(&format!(
+        "{indent}{label} at {}: {}",
+        blockage.at, blockage.why
+    ));
+    if let Some(proof) = &blockage.proof {
         out.print_line(&format!("{indent}proof: {proof}"));
     }
-    out.print_line(&format!("{indent}hint: {}", stop.hint));
+    out.print_line(&format!("{indent}hint: {}", blockage.hint));
 }
 
 #[cfg(test)]

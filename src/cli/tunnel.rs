@@ -295,7 +295,7 @@ define_json_view! {
     TunnelView of listed: TunnelListEntry where
         port = listed.ovs_port.as_ref(),
         record = listed.record.as_ref(),
-        link = listed.kernel_tunnel.as_ref().map(|found| &found.link),
+        link = listed.kernel_tunnel.as_ref().map(|tunnel| &tunnel.link),
         encap = encap_params_of_list_entry(listed),
         gre = encap.kind.is_gre();
     {

@@ -122,21 +122,18 @@ pub fn rotate_ca(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
 /// Prints the outcome of a CA rotation as text, and returns it as JSON.
 pub fn print_ca_rotation(
     out: &ConsolePrinter,
-    CaRotationOutcome {
-        ca,
-        outdated_hosts: behind,
-    }: &CaRotationOutcome,
+    CaRotationOutcome { ca, outdated_hosts }: &CaRotationOutcome,
 ) -> Value {
     out.print_line("replaced: the fabric's CA; all tokens are revoked");
-    if !behind.is_empty() {
+    if !outdated_hosts.is_empty() {
         out.print_warning(&format!(
             "these hosts trust the old CA until their agents reach a manager: {}",
-            join_with_commas(behind)
+            join_with_commas(outdated_hosts)
         ));
     }
     out.print_line(
         "next: earlier backups have the old CA, so create a new backup on a manager: netpipe \
          fabric backup FILE",
     );
-    json!({ "ca": ca, "behind": behind })
+    json!({ "ca": ca, "behind": outdated_hosts })
 }

@@ -31,7 +31,8 @@ use netpipe_tenants::drain::{self, DrainWaitOptions};
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
-/// How many hosts a newly joined host probes, and how long it waits for them to learn of the join.
+/// How many other hosts a newly joined host probes, and how long it waits for those hosts to learn
+/// of the join.
 const JOIN_PROBE_COUNT_AND_TIMEOUT: (usize, Duration) = (16, Duration::from_secs(3));
 
 /// Manage a fabric: a cluster of hosts that share all tenant networks
@@ -251,8 +252,8 @@ impl FabricCommand {
                     warn_if_unencrypted_or_firewalled(&enrolment.ctx);
                 }
 
-                // Create no token for a mere `--mtu` change: `fabric status` suggests that command,
-                // and users paste its output into bug reports.
+                // Create no token if the command only changes `--mtu`: `fabric status` suggests
+                // that command, and users paste its output into bug reports.
                 let wants_token = enrolment.is_new || recover || !changes_mtu || out.is_json();
                 let token = if wants_token
                     && let Ok(admin) =
@@ -371,8 +372,8 @@ fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
     }
 }
 
-/// Runs `enrol`, which creates, joins or restores a fabric. Renders the manual pages in a thread
-/// meanwhile, and installs them if the systemd units were installed.
+/// Calls `enrol`, which creates, joins or restores a fabric. Renders the manual pages in a thread
+/// meanwhile, and installs the pages if `enrol` installed the systemd units.
 fn enrol_and_install_man_pages(
     out: &ConsolePrinter,
     enrol: impl FnOnce(&Interrupt) -> Result<EnrolmentOutcome>,
@@ -385,9 +386,9 @@ fn enrol_and_install_man_pages(
     let enrolment = enrol(&interrupt)?;
     if enrolment.has_units
         && let Some(render_thread) = render_thread
-        && let Ok(manual) = JoinHandle::join(render_thread)
+        && let Ok(manual_files) = JoinHandle::join(render_thread)
     {
-        setup::sync_man_and_completion_files(manual, &host_paths(), false, out);
+        setup::sync_man_and_completion_files(manual_files, &host_paths(), false, out);
     }
     Ok(enrolment)
 }
@@ -467,12 +468,16 @@ fn prompt_before_leaving_fabric(global: &GlobalOptions) -> Result<()> {
 }
 
 fn read_join_token_from_arg_or_stdin(arg: &str) -> Result<JoinToken> {
-    let mut text = String::new();
-    if arg == "-" {
-        let result = std::io::stdin().take(4096).read_to_string(&mut text);
-        result.or_fail_with(|| "cannot read the token".into())?;
+    if arg != "-" {
+        return arg.parse();
     }
-    if arg == "-" { &text } else { arg }.parse()
+
+    let mut text = String::new();
+    std::io::stdin()
+        .take(4096)
+        .read_to_string(&mut text)
+        .or_fail_with(|| "cannot read the token".into())?;
+    text.parse()
 }
 
 fn probe_and_print_join_result(
@@ -484,12 +489,12 @@ fn probe_and_print_join_result(
     let EnrolmentOutcome {
         ctx,
         is_new,
-        imported_count: imported,
+        imported_count,
         has_units,
     } = enrolment;
     let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
 
-    // The host has already joined, so a failed probe is no error.
+    // The host has already joined, so a failed probe is not an error.
     let probe_result = fabric_view::probe_hosts_and_collect_status(
         ctx,
         membership,
@@ -515,7 +520,7 @@ fn probe_and_print_join_result(
     let mtu = membership.overlay_config().inner_mtu();
     out.print_json(&json!({
         "host": membership.name, "address": membership.address, "transport": transport, "port": membership.overlay_config().port, "mtu": mtu,
-        "changed": is_new, "brought": imported, "token": token.map(JoinToken::to_string), "faults": faults,
+        "changed": is_new, "brought": imported_count, "token": token.map(JoinToken::to_string), "faults": faults,
     }));
 
     let verb = if *is_new { verb } else { "there already" };
@@ -528,9 +533,9 @@ fn probe_and_print_join_result(
             "port: this host has UDP port {port} for WireGuard"
         ));
     }
-    if *imported > 0 {
+    if *imported_count > 0 {
         out.print_line(&format!(
-            "imported: {imported} of this host's networks and attachments"
+            "imported: {imported_count} of this host's networks and attachments"
         ));
     }
 

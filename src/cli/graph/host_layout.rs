@@ -28,7 +28,7 @@ const MIN_SEGMENT_HEIGHT_PX: i32 = 46;
 
 pub struct HostDrawing {
     pub diagram: Diagram,
-    /// The point at which a tunnel line meets the host, by the ID of the port's node.
+    /// The point at which a tunnel line meets the host's drawing, keyed by the node ID of the port.
     pub tunnel_anchors: HashMap<String, (i32, i32)>,
 }
 
@@ -117,11 +117,11 @@ pub fn draw_host<'g>(
 /// box.
 pub fn mirror_horizontally(host: &mut HostDrawing) {
     let width = host.diagram.width;
-    for block in &mut host.diagram.boxes {
-        let old_x = block.area.x;
-        block.area.x = width - block.area.right();
-        for label in &mut block.labels {
-            label.x += block.area.x - old_x;
+    for diagram_box in &mut host.diagram.boxes {
+        let old_x = diagram_box.area.x;
+        diagram_box.area.x = width - diagram_box.area.right();
+        for label in &mut diagram_box.labels {
+            label.x += diagram_box.area.x - old_x;
         }
     }
 
@@ -202,9 +202,10 @@ impl<'g> HostDrawingBuilder<'g> {
                 w: parent_width,
                 h: (y - top - if parent.segments.is_empty() { 0 } else { 2 }).max(44),
             };
-            let block = self.lay_out_parent_box(parent.node, area);
-            // Insert the parent before its segments, so that it is drawn behind them.
-            self.diagram.boxes.insert(block_index, block);
+            let diagram_box = self.lay_out_parent_box(parent.node, area);
+            // Insert the parent's box before the boxes of its segments, so that the parent is drawn
+            // behind the segments.
+            self.diagram.boxes.insert(block_index, diagram_box);
             y = area.bottom() + PARENT_GAP_PX;
         }
 
@@ -262,7 +263,7 @@ impl<'g> HostDrawingBuilder<'g> {
                 .get(edge.from.as_str())
                 .copied()
                 .unwrap_or_default();
-            let (from, to, swing) = match edge.kind {
+            let (from, to, curve) = match edge.kind {
                 EdgeKind::VethPair => {
                     let Some(to) = find_anchor(to, &edge.peer_ifname) else {
                         continue;
@@ -277,7 +278,7 @@ impl<'g> HostDrawingBuilder<'g> {
                     (30, -30),
                 ),
             };
-            self.draw_edge_line(edge, from, to, swing);
+            self.draw_edge_line(edge, from, to, curve);
         }
     }
 
@@ -286,12 +287,12 @@ impl<'g> HostDrawingBuilder<'g> {
         edge: &GraphEdge,
         from: (i32, i32),
         to: (i32, i32),
-        swing: (i32, i32),
+        curve: (i32, i32),
     ) {
         self.diagram.lines.push(ConnectorLine {
             from,
             to,
-            curve: swing,
+            curve,
             thick: false,
             colour: self.palette.colour_for(edge.network.as_deref()),
             state: edge.state,
@@ -299,7 +300,7 @@ impl<'g> HostDrawingBuilder<'g> {
         });
     }
 
-    /// Draws an arc from each of a router's networks to its VLAN, on the side away from the
+    /// Draws an arc from each network of a router to the network's VLAN, on the side away from the
     /// containers.
     fn draw_router_vlan_links(&mut self) {
         for edge in edges_of_kind(self.graph, EdgeKind::RouterVlanLink) {
@@ -331,7 +332,7 @@ impl<'g> HostDrawingBuilder<'g> {
         };
 
         let x = PADDING_PX + FontStyle::Name.text_width(&text) + 8;
-        let block = DiagramBox {
+        let diagram_box = DiagramBox {
             kind: DiagramBoxKind::Host,
             area: Rect::new(0, 0, width, height),
             colour: self.palette.colour_for(None),
@@ -344,7 +345,7 @@ impl<'g> HostDrawingBuilder<'g> {
         };
 
         (self.diagram.width, self.diagram.height) = (width, height);
-        self.diagram.boxes.insert(0, block);
+        self.diagram.boxes.insert(0, diagram_box);
     }
 
     fn draw_segment_box(
@@ -371,7 +372,7 @@ impl<'g> HostDrawingBuilder<'g> {
         }
 
         self.node_areas.insert(&segment.id, area);
-        let title = match segment.kind {
+        let tooltip = match segment.kind {
             NodeKind::Vlan => format!(
                 "VLAN {} of {}\n{network_label}",
                 segment.name, parent.node.name
@@ -386,7 +387,7 @@ impl<'g> HostDrawingBuilder<'g> {
             area,
             colour: self.palette.colour_for(segment.network.as_deref()),
             state: segment.state,
-            tooltip: title,
+            tooltip,
             labels,
         });
     }
@@ -416,8 +417,9 @@ impl<'g> HostDrawingBuilder<'g> {
         }
     }
 
-    /// Draws the column of tunnels, uplinks, services and NICs that are bridge ports, each level
-    /// with the box it belongs to. Returns the column's right and bottom coordinates.
+    /// Draws the column of tunnels, uplinks, services and NICs that are bridge ports. Each is
+    /// placed at the height of the box that it connects to, if there is room. Returns the column's
+    /// right and bottom coordinates.
     fn draw_port_column(&mut self, host: &'g str, parents_right: i32) -> (i32, i32) {
         let is_port = |node: &&GraphNode| {
             node.kind == NodeKind::Tunnel || !self.node_areas.contains_key(node.id.as_str())
@@ -474,8 +476,8 @@ impl<'g> HostDrawingBuilder<'g> {
         (left + width, y - BOX_GAP_PX)
     }
 
-    /// Returns the y coordinate at which a line to a port leaves its box: at the header of a tall
-    /// bridge or a router, and otherwise in the middle.
+    /// Returns the y coordinate at which the line to a port leaves the box `target_area`: at the
+    /// header if the box is a router or a tall bridge, and otherwise in the middle.
     fn port_line_start_y(&self, target_area: &Rect, edge: Option<&GraphEdge>) -> i32 {
         let to = edge
             .and_then(|edge| edge.to.as_deref())
@@ -535,7 +537,7 @@ impl<'g> HostDrawingBuilder<'g> {
     }
 
     fn draw_container_box(&mut self, container: &ContainerBox<'g>, area: Rect) {
-        let mut title = vec![container.node.name.clone()];
+        let mut tooltip_lines = vec![container.node.name.clone()];
         let mut networks = Vec::new();
         for (row, edge, is_peer_end) in &container.edge_rows {
             let y = area.y + 29 + ROW_HEIGHT_PX * i32::try_from(*row).unwrap_or(0);
@@ -545,7 +547,7 @@ impl<'g> HostDrawingBuilder<'g> {
                 name.unwrap_or_default().to_owned(),
             );
             self.interface_anchors.insert(key, (area.x, y));
-            title.push(format_edge_tooltip(edge, *is_peer_end));
+            tooltip_lines.push(format_edge_tooltip(edge, *is_peer_end));
             networks.push(edge.network.as_deref());
         }
 
@@ -560,7 +562,7 @@ impl<'g> HostDrawingBuilder<'g> {
             area,
             colour: self.palette.colour_for(network),
             state: container.node.state,
-            tooltip: title.join("\n"),
+            tooltip: tooltip_lines.join("\n"),
             labels: build_container_box_text_labels(container, area),
         });
     }
@@ -569,8 +571,8 @@ impl<'g> HostDrawingBuilder<'g> {
 /// The box of a bridge, NIC or router, with the segments drawn inside it.
 struct ParentDeviceBox<'g> {
     node: &'g GraphNode,
-    /// A router's networks. For a bridge or NIC: the device itself if it has untagged attachments,
-    /// and then its VLANs.
+    /// The boxes inside the device's box. For a router, these are its networks. For a bridge or
+    /// NIC, these are the device itself (if it has untagged attachments), and then its VLANs.
     segments: Vec<&'g GraphNode>,
 }
 
@@ -589,15 +591,15 @@ fn collect_bridges_routers_and_nics<'g>(
             _ => NodeKind::Vlan,
         };
         for node in graph.nodes_on_host(host, kind) {
-            let mut vlans: Vec<&GraphNode> = graph
+            let mut child_segments: Vec<&GraphNode> = graph
                 .nodes_on_host(host, segment_kind)
-                .filter(|vlan| vlan.parent.as_ref() == Some(&node.id))
+                .filter(|segment| segment.parent.as_ref() == Some(&node.id))
                 .collect();
-            vlans.sort_by(|a, b| compare_natural_order(&a.name, &b.name));
+            child_segments.sort_by(|a, b| compare_natural_order(&a.name, &b.name));
 
             let mut segments: Vec<&GraphNode> = Vec::new();
             segments.extend(has_attachments(&node.id).then_some(node));
-            segments.extend(vlans);
+            segments.extend(child_segments);
             // A NIC without segments is only a bridge port, and is drawn in the port column.
             if kind == NodeKind::Bridge || !segments.is_empty() {
                 parents.push(ParentDeviceBox { node, segments });
@@ -607,8 +609,9 @@ fn collect_bridges_routers_and_nics<'g>(
     parents
 }
 
-/// Returns the two lines of a segment's box: the VLAN and its network (unless named like the
-/// parent), or a router's network and its description.
+/// Returns the two text lines of a segment's box. For a VLAN, these are its label and its network;
+/// the network is omitted if it has the parent's name. For a router's network, these are its name
+/// and its description.
 fn format_vlan_or_network_labels(
     parent: &ParentDeviceBox<'_>,
     segment: &GraphNode,
@@ -643,10 +646,10 @@ fn parent_device_box_width(parent: &ParentDeviceBox<'_>) -> i32 {
         .max(subtitle_width)
         + 24;
     let segment_widths = parent.segments.iter().map(|segment| {
-        let (first, second) = format_vlan_or_network_labels(parent, segment);
+        let (label, subtitle) = format_vlan_or_network_labels(parent, segment);
         FontStyle::Plain
-            .text_width(&first)
-            .max(FontStyle::Small.text_width(&second))
+            .text_width(&label)
+            .max(FontStyle::Small.text_width(&subtitle))
             + 34
     });
     segment_widths

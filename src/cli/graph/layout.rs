@@ -210,10 +210,10 @@ fn build_tunnel_line(
     peer_areas: &BTreeMap<&str, Rect>,
 ) -> Option<ConnectorLine> {
     let (x, y, opens_right) = *anchors.get(&edge.from)?;
-    let swing_for = |opens_right: bool| if opens_right { 60 } else { -60 };
+    let curve_for = |opens_right: bool| if opens_right { 60 } else { -60 };
     let to = edge.to.as_deref()?;
-    let (to, swing) = match (anchors.get(to), peer_areas.get(to)) {
-        (Some((x, y, opens_right)), _) => ((*x, *y), swing_for(*opens_right)),
+    let (to, end_curve) = match (anchors.get(to), peer_areas.get(to)) {
+        (Some((x, y, opens_right)), _) => ((*x, *y), curve_for(*opens_right)),
         (None, Some(area)) if opens_right => ((area.x, area.center_y()), -30),
         (None, Some(area)) => ((area.right(), area.center_y()), 30),
         (None, None) => return None,
@@ -226,7 +226,7 @@ fn build_tunnel_line(
     Some(ConnectorLine {
         from: (x, y),
         to,
-        curve: (swing_for(opens_right), swing),
+        curve: (curve_for(opens_right), end_curve),
         thick: true,
         colour: palette.colour_for(node.network.as_deref()),
         state: edge.state,
@@ -249,7 +249,8 @@ fn format_object_counts(graph: &NetworkGraph, networks: usize) -> String {
     .join(" · ")
 }
 
-/// Draws the title and the colour legend. The returned diagram's height is the height of both.
+/// Draws the title and the colour legend. The returned diagram is as high as the title and the
+/// legend together.
 fn draw_title_and_legend(
     graph: &NetworkGraph,
     palette: &NetworkPalette<'_>,

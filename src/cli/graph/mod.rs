@@ -28,8 +28,8 @@ use netpipe_observe::graph;
 use netpipe_observe::graph::model::{EdgeKind, GraphEdge, GraphNode, NetworkGraph, NodeKind};
 use netpipe_spec::TenantName;
 
-/// The maximum number of arrows for one tenant in an SVG image. More would be unreadable and slow
-/// to lay out.
+/// The maximum number of arrows for one tenant in an SVG image. More arrows would be unreadable and
+/// slow to lay out.
 const MAX_SVG_ARROWS_PER_TENANT: usize = 300;
 
 /// Draw a diagram of hosts, bridges, VLANs, tunnels, routers, services and containers
@@ -195,8 +195,8 @@ fn format_edge_label(edge: &GraphEdge) -> String {
     lines.join("\n")
 }
 
-/// Returns the network that determines an edge's colour: the edge's network, or else that of its
-/// source node.
+/// Returns the network that determines an edge's colour: the edge's own network, or else the
+/// network of its source node.
 fn edge_network_name<'g>(graph: &'g NetworkGraph, edge: &'g GraphEdge) -> Option<&'g str> {
     edge.network
         .as_deref()

@@ -87,10 +87,10 @@ pub struct Diagram {
 
 impl Diagram {
     pub fn shift_by(&mut self, x: i32, y: i32) {
-        for block in &mut self.boxes {
-            block.area.x += x;
-            block.area.y += y;
-            for label in &mut block.labels {
+        for diagram_box in &mut self.boxes {
+            diagram_box.area.x += x;
+            diagram_box.area.y += y;
+            for label in &mut diagram_box.labels {
                 label.x += x;
                 label.y += y;
             }

@@ -34,19 +34,23 @@ fn diagram_to_svg(diagram: &Diagram) -> String {
     let mut out = String::new();
     // Draw back to front: hosts and parent devices, then lines, then the other boxes, and last the
     // dots at the ends of the lines.
-    let is_behind =
-        |block: &&DiagramBox| matches!(block.kind, DiagramBoxKind::Host | DiagramBoxKind::Parent);
+    let is_behind = |diagram_box: &&DiagramBox| {
+        matches!(
+            diagram_box.kind,
+            DiagramBoxKind::Host | DiagramBoxKind::Parent
+        )
+    };
     let (behind, in_front): (Vec<&DiagramBox>, Vec<&DiagramBox>) =
         diagram.boxes.iter().partition(is_behind);
 
-    for block in behind {
-        draw_box(&mut out, block);
+    for diagram_box in behind {
+        draw_box(&mut out, diagram_box);
     }
     for line in &diagram.lines {
         draw_line(&mut out, line);
     }
-    for block in in_front {
-        draw_box(&mut out, block);
+    for diagram_box in in_front {
+        draw_box(&mut out, diagram_box);
     }
     for line in &diagram.lines {
         draw_line_end_dots(&mut out, line);
@@ -63,10 +67,10 @@ fn format_stroke_for_link_state(colour: &str, state: GraphElementState) -> Strin
     }
 }
 
-fn draw_box(out: &mut String, block: &DiagramBox) {
-    let kind = block.kind;
-    let area = block.area;
-    let colour = &block.colour;
+fn draw_box(out: &mut String, diagram_box: &DiagramBox) {
+    let kind = diagram_box.kind;
+    let area = diagram_box.area;
+    let colour = &diagram_box.colour;
     let (radius, fill, opacity, width) = match kind {
         DiagramBoxKind::Host => (10, "#f6f8fa", "1", "1"),
         DiagramBoxKind::Parent | DiagramBoxKind::Port => (6, "#ffffff", "1", "1.5"),
@@ -76,12 +80,12 @@ fn draw_box(out: &mut String, block: &DiagramBox) {
     };
 
     out.push_str("<g>");
-    if !block.tooltip.is_empty() {
-        let _ = write!(out, "<title>{}</title>", escape_xml(&block.tooltip));
+    if !diagram_box.tooltip.is_empty() {
+        let _ = write!(out, "<title>{}</title>", escape_xml(&diagram_box.tooltip));
     }
     let stroke = match kind {
         DiagramBoxKind::Host => "stroke=\"#d1d9e0\"".to_owned(),
-        _ => format_stroke_for_link_state(colour, block.state),
+        _ => format_stroke_for_link_state(colour, diagram_box.state),
     };
     if area.w > 0 {
         let _ = write!(
@@ -91,7 +95,7 @@ fn draw_box(out: &mut String, block: &DiagramBox) {
             area.x, area.y, area.w, area.h
         );
     }
-    for label in &block.labels {
+    for label in &diagram_box.labels {
         draw_label(out, label);
     }
     out.push_str("</g>\n");

@@ -60,11 +60,11 @@ pub fn sample_graph() -> NetworkGraph {
     }
 
     let [from, to] = ["container:osaka/db1", "container:osaka/cache1"];
-    let mut wire = sample_attachment_edge(from, Some(to), "sync0", &["10.255.0.1/30"]);
-    wire.kind = EdgeKind::VethPair;
-    wire.peer_ifname = Some("sync0".into());
-    wire.peer_addresses = vec!["10.255.0.2/30".into()];
-    graph.edges.push(wire);
+    let mut veth_pair = sample_attachment_edge(from, Some(to), "sync0", &["10.255.0.1/30"]);
+    veth_pair.kind = EdgeKind::VethPair;
+    veth_pair.peer_ifname = Some("sync0".into());
+    veth_pair.peer_addresses = vec!["10.255.0.2/30".into()];
+    graph.edges.push(veth_pair);
     graph
 }
 

@@ -39,8 +39,8 @@ fn assert_no_overlaps(graph: &NetworkGraph) {
         for other in &blocks[index + 1..] {
             let may_contain =
                 |outer: &DiagramBox, inner: &DiagramBox| match (outer.kind, inner.kind) {
-                    (DiagramBoxKind::Host, look) => {
-                        !matches!(look, DiagramBoxKind::Host | DiagramBoxKind::Peer)
+                    (DiagramBoxKind::Host, inner_kind) => {
+                        !matches!(inner_kind, DiagramBoxKind::Host | DiagramBoxKind::Peer)
                     }
                     (DiagramBoxKind::Parent, DiagramBoxKind::Segment) => true,
                     _ => false,

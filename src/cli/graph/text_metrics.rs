@@ -73,7 +73,7 @@ pub fn compare_natural_order(left_name: &str, right_name: &str) -> Ordering {
                 a.len().cmp(&b.len()).then(a.cmp(b))
             }
             (true, true) => Ordering::Equal,
-            // Only one name has a digit here; the other name has a letter or has ended.
+            // Only one name has a digit here; the other name has another character or has ended.
             _ => left.chars().next().cmp(&right.chars().next()),
         };
 

@@ -123,7 +123,7 @@ fn format_shortcut_footer(screen: &ScreenState) -> String {
 }
 
 fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect) {
-    let (lines, selected) = screen.visible_rows(usize::from(area.height.saturating_sub(1)));
+    let (table_rows, selected) = screen.visible_rows(usize::from(area.height.saturating_sub(1)));
     let has_tenants = screen
         .containers()
         .iter()
@@ -141,7 +141,7 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
             .filter(|(_, column)| is_shown(column.0, column.1))
     };
 
-    let rows = lines.iter().map(|line| match line {
+    let rows = table_rows.iter().map(|line| match line {
         NetworkHeadingOrContainerRow::Group(..) => Row::default().height(1),
         NetworkHeadingOrContainerRow::Container(index) => {
             let container = &screen.containers()[*index];
@@ -163,7 +163,7 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
     frame.render_stateful_widget(table, area, &mut state);
 
     // Draw the group headings separately, because each spans the whole line.
-    for (line, row) in lines.iter().zip(area.rows().skip(1)) {
+    for (line, row) in table_rows.iter().zip(area.rows().skip(1)) {
         if let NetworkHeadingOrContainerRow::Group(name, count) = line {
             let bold = colour_style_if_enabled(screen, Color::Cyan).add_modifier(Modifier::BOLD);
             frame.render_widget(Paragraph::new(format!("{name} ({count})")).style(bold), row);

@@ -23,7 +23,7 @@ use netpipe_observe::stats::StatsSampler;
 use netpipe_observe::trace::{self, TraceEndpointArg, TraceResult};
 use screen_state::{KeyPressAction, ScreenState};
 
-/// The pause between health checks, which is long because each check makes all hosts examine
+/// The pause between health checks. The pause is long because each check makes all hosts examine
 /// themselves.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -92,8 +92,8 @@ fn exit_on_terminal_hangup() {
     }
 }
 
-/// Starts a thread that periodically checks the health of all hosts and sends a summary line. A
-/// dead host makes the check too slow for the drawing loop.
+/// Starts a thread that periodically checks the health of all hosts and sends a summary line. The
+/// check cannot run in the drawing loop, because it is slow if a host is down.
 fn spawn_all_hosts_health_poller(ctx: &Context) -> mpsc::Receiver<String> {
     let settings = ctx.settings.clone();
     let (sender, health_receiver) = mpsc::channel();
@@ -230,11 +230,14 @@ fn trace_from_host_to_container(ctx: &Context, screen: &ScreenState, target: &st
 }
 
 fn format_trace_result(result: &TraceResult) -> Vec<String> {
-    let Some(stop) = &result.blockage else {
+    let Some(blockage) = &result.blockage else {
         return vec![format!("reaches {}", result.address)];
     };
-    let reason = format!("ends at {}: {}", stop.at, stop.why);
-    let proof = stop.proof.as_ref().map(|proof| format!("proof: {proof}"));
-    let hint = format!("hint: {}", stop.hint);
+    let reason = format!("ends at {}: {}", blockage.at, blockage.why);
+    let proof = blockage
+        .proof
+        .as_ref()
+        .map(|proof| format!("proof: {proof}"));
+    let hint = format!("hint: {}", blockage.hint);
     std::iter::once(reason).chain(proof).chain([hint]).collect()
 }

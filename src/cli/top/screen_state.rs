@@ -38,8 +38,9 @@ pub(super) struct ScreenState {
     /// The summary line of the latest health check, or `None` until the first check has finished.
     pub health: Option<String>,
     pub services: Vec<ServiceView>,
-    /// The names of the services of each local backend, by target. An unhealthy backend's state
-    /// follows the name.
+    /// For each container of this host that is a backend, the names of its services, keyed by
+    /// target name. If the backend is not healthy, its state follows the service's name in
+    /// parentheses.
     pub backends: HashMap<String, Vec<String>>,
     pub sort: ContainerSortKey,
     pub grouped: bool,
@@ -48,7 +49,8 @@ pub(super) struct ScreenState {
     pub is_editing_filter: bool,
     /// The index of the selected row, counting only container rows.
     pub selected: usize,
-    /// The first warning of the latest sample, such as an unresponsive engine.
+    /// The first warning of the latest sample, such as an unresponsive engine, or `None` if there
+    /// was none.
     pub warning: Option<String>,
     /// The lines of the trace popup, which is shown until the next key press.
     pub popup: Option<Vec<String>>,

@@ -1,4 +1,5 @@
-//! Places boxes in columns, so that arrows lead from left to right (Sugiyama, Tagawa and Toda, 1981).
+//! Places boxes in columns, so that arrows lead from left to right (Sugiyama, Tagawa and Toda,
+//! 1981).
 //!
 //! Each arrow gets a slot in every column that it passes, and one of these slots holds its label.
 //! Thus no arrow crosses a box or a label.
@@ -158,8 +159,8 @@ fn orient_edges_acyclic(node_count: usize, arrows: &[LayoutEdge]) -> Vec<[usize;
     oriented
 }
 
-/// Assigns each node a rank by the longest path to it. A node with more outgoing than incoming
-/// edges then moves right, which shortens its arrows.
+/// Assigns each node a rank (its column among the boxes): the length of the longest path to the
+/// node. A node with more outgoing than incoming edges then moves right, which shortens its arrows.
 fn compute_node_ranks(nodes: &[LayoutNode], ends: &[[usize; 2]]) -> Vec<usize> {
     let start = usize::from(nodes.iter().any(|node| node.is_first));
     let initial_rank = |node: &LayoutNode| if node.is_first { 0 } else { start };
@@ -246,7 +247,7 @@ impl ColumnGrid {
             self.set_provisional_y();
             for column in columns {
                 let mut order = std::mem::take(&mut self.columns[column]);
-                // Reverse slots that sort as equal in half of the passes, to escape a local
+                // In half of the passes, reverse the slots that sort as equal, to escape a local
                 // minimum.
                 if pass % 4 >= 2 {
                     order.reverse();
@@ -455,8 +456,8 @@ impl ColumnGrid {
         ranges
     }
 
-    /// Returns the y at which an arrow meets a box. The arrows on one side are spread out in the
-    /// order of their next slots.
+    /// Returns the y coordinate at which an arrow meets a box. The arrows on one side of the box
+    /// are spread out vertically, in the order of the slots that they lead to.
     fn arrow_end_y(&self, node: usize, side: usize, next: usize) -> i32 {
         let slot = &self.slots[node];
         let next_y = self.slots[next].center_y;

@@ -57,7 +57,8 @@ pub fn render_svg(graphs: &[AccessGraph]) -> String {
     wrap_in_svg_document((width + MARGIN_PX, top), &body)
 }
 
-/// Draws a legend entry for each verdict that occurs, and returns the legend's right x.
+/// Draws a legend entry for each verdict that occurs, and returns the x coordinate of the legend's
+/// right edge.
 fn draw_legend(out: &mut String, graphs: &[AccessGraph]) -> i32 {
     let mut left = MARGIN_PX;
     for (state, meaning) in [
@@ -144,19 +145,19 @@ fn draw_tenant_graph(out: &mut String, graph: &AccessGraph, layout: &LayeredLayo
     {
         let from = &graph.nodes[edge.from].name;
         let to = &graph.nodes[edge.to].name;
-        let mut title = format!("{from} to {to}, {}", edge.state.as_str());
-        title.extend(edge.ports.iter().map(|port| format!(" {port}")));
-        title.extend(edge.packets.map(|count| format!(", {count} packets")));
-        let _ = write!(out, "<g><title>{}</title>", escape_xml(&title));
+        let mut tooltip = format!("{from} to {to}, {}", edge.state.as_str());
+        tooltip.extend(edge.ports.iter().map(|port| format!(" {port}")));
+        tooltip.extend(edge.packets.map(|count| format!(", {count} packets")));
+        let _ = write!(out, "<g><title>{}</title>", escape_xml(&tooltip));
         draw_arrow(out, edge, geometry);
         out.push_str("</g>\n");
     }
 
     for (index, (node, area)) in graph.nodes.iter().zip(&layout.boxes).enumerate() {
-        let mut title = node.name.clone();
-        title.extend(node.inbound.iter().map(|list| format!("\nin: {list}")));
-        title.extend(node.outbound.iter().map(|list| format!("\nout: {list}")));
-        let _ = write!(out, "<g><title>{}</title>", escape_xml(&title));
+        let mut tooltip = node.name.clone();
+        tooltip.extend(node.inbound.iter().map(|list| format!("\nin: {list}")));
+        tooltip.extend(node.outbound.iter().map(|list| format!("\nout: {list}")));
+        let _ = write!(out, "<g><title>{}</title>", escape_xml(&tooltip));
 
         let (radius, fill) = match node.kind {
             AccessNodeKind::Service => (6, "#ffffff"),

@@ -19,7 +19,7 @@ fn parse_access_graph(lines: &str) -> AccessGraph {
             continue;
         };
         let [from, to] = [from, to].map(|name| {
-            let position = names.iter().position(|known| *known == name);
+            let position = names.iter().position(|known_name| *known_name == name);
             names.extend(position.is_none().then_some(name));
             position.unwrap_or(names.len() - 1)
         });
@@ -96,7 +96,7 @@ fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
     let graph = parse_access_graph(SAMPLE_SHOP_EDGES);
     let layout = super::svg::lay_out_tenant_access_graph(&graph);
 
-    let labels = layout.arrows.iter().map(|route| &route.label);
+    let labels = layout.arrows.iter().map(|arrow| &arrow.label);
     let areas = Vec::from_iter(layout.boxes.iter().chain(labels));
     for (index, area) in areas.iter().enumerate() {
         assert!(
@@ -111,14 +111,14 @@ fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
         (x == area.x || x == area.right()) && (area.y..area.bottom()).contains(&y)
     };
     for edge in graph.edges.iter().filter(|edge| edge.from != edge.to) {
-        assert!(layout.arrows.iter().any(|route| {
-            let mut ends = [route.points[0], *route.points.last().unwrap()];
-            ends.rotate_left(route.is_backwards.into());
+        assert!(layout.arrows.iter().any(|arrow| {
+            let mut ends = [arrow.points[0], *arrow.points.last().unwrap()];
+            ends.rotate_left(arrow.is_backwards.into());
             touches(ends[0], &layout.boxes[edge.from]) && touches(ends[1], &layout.boxes[edge.to])
         }));
     }
 
-    let backwards = layout.arrows.iter().filter(|route| route.is_backwards);
+    let backwards = layout.arrows.iter().filter(|arrow| arrow.is_backwards);
     assert_eq!(backwards.count(), 1);
 }
 
