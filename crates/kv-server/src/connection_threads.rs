@@ -66,8 +66,8 @@ impl ConnectionThread {
 }
 
 impl Drop for ConnectionThread {
-    /// Stops the thread and joins it, so that resources held by its tasks, such as the log, are
-    /// closed on return.
+    /// Stops the thread and waits for it to exit. Resources that its tasks hold, such as the Raft
+    /// log, are therefore released before this function returns.
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(join_handle) = self.join_handle.take() {

@@ -175,8 +175,8 @@ impl From<KvError> for EtcdError {
             return Self::internal(error);
         }
 
-        // The store's messages match etcd's, except for an invalid compare, which no client can
-        // send.
+        // The store's error messages match etcd's. The exception is an invalid compare, which no
+        // client can send.
         let text = error.to_string();
         Self::from_etcd_message(&text).unwrap_or_else(|| Self::new(Code::InvalidArgument, text))
     }

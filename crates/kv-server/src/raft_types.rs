@@ -17,9 +17,9 @@ pub struct RaftMember {
     pub peer_urls: Vec<String>,
     /// The URLs at which clients reach this member; empty until the member has started.
     pub client_urls: Vec<String>,
-    /// Whether the member was added as a learner and has not been promoted. A member added as a
-    /// voter is also a Raft learner until it has caught up, so that it cannot cost the quorum if it
-    /// never starts.
+    /// Whether the member was added as a learner and has not been promoted. This can differ from
+    /// Raft's view: a member added as a voter stays a Raft learner until it has caught up, so that
+    /// the cluster keeps its quorum if the member never starts.
     pub learner: bool,
 }
 

@@ -127,7 +127,7 @@ fn increment_op_counters(responses: &[OpResponse]) -> usize {
     op_counts.sum()
 }
 
-/// The round-trip times to each other member.
+/// A histogram of round-trip times for each of the other cluster members.
 static PEER_ROUND_TRIP_TIMES: Mutex<BTreeMap<MemberId, LatencyHistogram>> =
     Mutex::new(BTreeMap::new());
 

@@ -24,8 +24,8 @@ impl AuthState {
         self.revision
     }
 
-    /// Returns whether `user` exists and no role is named `revocation`. Always true while
-    /// authentication is off.
+    /// Returns whether `user` exists and has not been revoked. A role whose name is `revocation`
+    /// marks the user as revoked. Always true while authentication is off.
     pub fn has_unrevoked_user(&self, user: &str, revocation: &str) -> bool {
         !self.enabled || self.users.contains_key(user) && !self.roles.contains_key(revocation)
     }
@@ -71,8 +71,11 @@ impl AuthState {
         }
         self.check_auth_revision(identity)?;
 
-        let user = self.users.get(&identity.user);
-        if user.ok_or(EtcdError::PermissionDenied)?.is_root() {
+        let user = self
+            .users
+            .get(&identity.user)
+            .ok_or(EtcdError::PermissionDenied)?;
+        if user.is_root() {
             return Ok(());
         }
 
@@ -225,9 +228,10 @@ impl AuthState {
 
     /// Returns a user's roles. Users who are not administrators may query only themselves.
     pub fn user_get(&self, identity: &UserIdentity, name: &str) -> EtcdResult<Vec<String>> {
-        match self.check_admin(identity) {
-            Err(error) if name != identity.user => return Err(error),
-            _ => {}
+        if let Err(error) = self.check_admin(identity)
+            && name != identity.user
+        {
+            return Err(error);
         }
 
         let user = self.users.get(name).ok_or(EtcdError::UserNotFound)?;

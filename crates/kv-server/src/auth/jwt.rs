@@ -35,7 +35,7 @@ struct JwtHeader<'a> {
     typ: &'a str,
 }
 
-/// The second part of a token: its claims. Times are floats, because other programs write
+/// The second part of a token: its claims. Times are floats, because other JWT issuers write
 /// fractional seconds.
 #[derive(Deserialize)]
 struct JwtClaims {
@@ -45,7 +45,9 @@ struct JwtClaims {
     revision: u64,
     /// The expiry, in seconds since the Unix epoch.
     exp: Option<f64>,
+    /// The time before which the token is invalid, in seconds since the Unix epoch.
     nbf: Option<f64>,
+    /// The time at which the token was issued, in seconds since the Unix epoch.
     iat: Option<f64>,
 }
 

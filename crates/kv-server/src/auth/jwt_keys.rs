@@ -146,10 +146,10 @@ impl SignatureAlgorithm {
             Self::Ecdsa(..) => &[1, 2, 840, 10_045, 2, 1],
         };
 
-        let key = parse_public_key_info(pem).filter(|(oid, _)| oid.components() == expected_oid);
-        let invalid_key_error =
-            || Error::usage("pub-key is not a PEM public key for this sign-method");
-        key.map(|(_, key)| key).ok_or_else(invalid_key_error)
+        parse_public_key_info(pem)
+            .filter(|(oid, _)| oid.components() == expected_oid)
+            .map(|(_, key)| key)
+            .ok_or_else(|| Error::usage("pub-key is not a PEM public key for this sign-method"))
     }
 
     fn parse_private_key(&self, pem: &[u8]) -> Result<JwtPrivateKey> {

@@ -4,22 +4,23 @@
 //! log. [`AuthStore`] holds that state and the tokens in a member's memory. The state machine and
 //! the services share it:
 //!
-//! - The state machine loads the state at startup and from snapshots ([`AuthStore::replace_state`]),
-//!   applies auth commands ([`AuthStore::apply`]) and stores the returned rows, checks every other
-//!   command with [`AuthState::check_change`] before applying it, and reports its progress
-//!   ([`AuthStore::set_applied_index`]).
-//! - A service identifies the client ([`AuthStore::identify_user`]) and puts the [`UserIdentity`] into
-//!   the command. For requests that do not enter the log, it calls the `check_…` functions itself:
+//! - The state machine loads the state at startup and from snapshots
+//!   ([`AuthStore::replace_state`]). It applies auth commands ([`AuthStore::apply`]) and stores the
+//!   returned rows. It checks every other command with [`AuthState::check_change`] before applying
+//!   it, and reports its progress ([`AuthStore::set_applied_index`]).
+//! - A service identifies the client ([`AuthStore::identify_user`]) and puts the [`UserIdentity`]
+//!   into the command. For requests that do not enter the log, it calls the `check_…` functions
+//!   itself:
 //!
 //!   | request | check |
 //!   |---|---|
 //!   | Range, read-only Txn | `check_range`, `check_txn`; after the read `check_auth_revision` |
-//!   | Watch (create) | `check_range` with [`PermissionType::Read`]; refused in a cancelled answer |
+//!   | Watch (create) | `check_range` with [`PermissionType::Read`]; a refusal cancels the watch |
 //!   | LeaseKeepAlive | `check_authenticated`, `check_lease_write` with the lease's keys |
-//!   | LeaseTimeToLive | `check_authenticated`; with keys `check_lease_read`, then `check_auth_revision` |
+//!   | LeaseTimeToLive | `check_authenticated`; keys: `check_lease_read`, `check_auth_revision` |
 //!   | LeaseLeases | `check_authenticated`, `check_lease_read` with the keys of all leases |
 //!   | Alarm get, MemberList | `check_authenticated` |
-//!   | the rest of Alarm, Maintenance; changes of members | `check_admin` |
+//!   | other Alarm and Maintenance requests; membership changes | `check_admin` |
 
 mod check;
 mod command;
@@ -165,8 +166,8 @@ impl AuthStore {
         Ok(result)
     }
 
-    /// Records that the log has been applied up to `index`. A token from that part of the log that
-    /// is still unknown is invalid.
+    /// Records that the log has been applied up to `index`. From then on, an unknown token with a
+    /// log index up to `index` is rejected without waiting for replication.
     pub fn set_applied_index(&self, index: u64) {
         self.applied_index.send_if_modified(|applied_index| {
             let advanced = index > *applied_index;
@@ -218,7 +219,7 @@ impl AuthStore {
 
         let mut applied_index = self.applied_index.subscribe();
         let caught_up = applied_index.wait_for(|applied_index| *applied_index >= index);
-        // A timeout needs no error of its own: the lookup below then rejects the token.
+        // Ignore a timeout: the lookup below then fails and rejects the token.
         let _ = tokio::time::timeout(self.token_timeout, caught_up).await;
         look_up_user().ok_or(EtcdError::InvalidAuthToken)
     }

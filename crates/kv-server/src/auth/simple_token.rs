@@ -8,7 +8,7 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 
 use netpipe_base::{Error, Result};
 
-/// The number of random letters that start a token; 16 of 52 letters give 91 random bits.
+/// The length of a token's random prefix. 16 letters from an alphabet of 52 give 91 random bits.
 const TOKEN_PREFIX_LEN: usize = 16;
 
 /// The maximum number of tokens checked for expiry each time a token is added.

@@ -30,7 +30,7 @@ impl AuthUser {
     }
 
     pub(super) fn has_role(&self, role: &str) -> bool {
-        self.roles.iter().any(|name| name == role)
+        self.roles.iter().any(|role_name| role_name == role)
     }
 }
 
@@ -215,7 +215,7 @@ impl AuthState {
         if !user.has_role(role) {
             return Err(EtcdError::RoleNotGranted);
         }
-        user.roles.retain(|name| name != role);
+        user.roles.retain(|role_name| role_name != role);
         Ok(self.bump_revision_and_encode(&[name], &[]))
     }
 
@@ -238,7 +238,9 @@ impl AuthState {
         self.roles.remove(role).ok_or(EtcdError::RoleNotFound)?;
         let affected_users = self.users_with_role(role);
         for name in &affected_users {
-            self.user_mut(name)?.roles.retain(|name| name != role);
+            self.user_mut(name)?
+                .roles
+                .retain(|role_name| role_name != role);
         }
         let affected_users: Vec<_> = affected_users.iter().map(String::as_str).collect();
         Ok(self.bump_revision_and_encode(&affected_users, &[role]))

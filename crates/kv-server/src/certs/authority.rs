@@ -27,7 +27,8 @@ const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(60 * 60);
 
 const CA_FILE_STEM: &str = "ca";
 
-/// Makes the certificate valid from now for `days`. Returns the last day, such as `2027-11-23`.
+/// Makes the certificate valid until `days` from now, with a start that is backdated by an hour.
+/// Returns the last day of validity, such as `2027-11-23`.
 pub(super) fn set_cert_validity_period(params: &mut CertificateParams, days: u32) -> String {
     let now = since_epoch();
     let epoch = rcgen::date_time_ymd(1970, 1, 1);

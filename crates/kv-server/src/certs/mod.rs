@@ -32,7 +32,7 @@ const MAX_COMMON_NAME_LEN: usize = 64;
 pub struct CertGenerationOptions {
     /// The directory for the certificates; created if missing.
     pub directory: PathBuf,
-    /// The members' host names and IP addresses. The loopback's are always added.
+    /// The members' host names and IP addresses. `localhost`, 127.0.0.1 and ::1 are always added.
     pub hosts: Vec<String>,
     /// The users to create client certificates for. If empty, creates the server and peer
     /// certificates, and a client certificate for `root`.
@@ -74,9 +74,10 @@ struct LeafCertSpec {
 ///
 /// # Errors
 ///
-/// A certificate already exists, and either `force` is not set or no hosts were passed (nothing is
-/// created); a host or user name is invalid; the CA in the directory was not created by netpipe; or
-/// a file cannot be written.
+/// Fails if a host, a user name or the number of days is invalid, if the CA in the directory was
+/// not created by netpipe, or if a file cannot be written. If a certificate already exists, fails
+/// before creating anything unless `force` is set; renewing the server and peer certificates also
+/// requires `hosts`.
 pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSummary>> {
     let hosts = build_subject_alt_names(&options.hosts)?;
     let leaves = build_leaf_specs(&options.users)?;
@@ -110,8 +111,9 @@ pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSu
     Ok(summaries)
 }
 
-/// Fails unless the existing file `path` may be overwritten. That requires `force`, and for member
-/// certificates also the hosts, because hosts are not copied from the old certificates.
+/// Fails unless the existing file `path` may be overwritten. Overwriting requires `force`. Server
+/// and peer certificates also require `hosts`, because host names are not copied from the old
+/// certificates.
 fn check_overwrite_allowed(options: &CertGenerationOptions, path: &Path) -> Result<()> {
     let path = path.display();
     if !options.force {
@@ -164,8 +166,8 @@ fn build_leaf_specs(users: &[String]) -> Result<Vec<LeafCertSpec>> {
         .collect()
 }
 
-/// Returns the subject alternative names for server and peer certificates: `hosts` and the
-/// loopback's, without duplicates.
+/// Returns the subject alternative names for server and peer certificates: `hosts`, `localhost` and
+/// the loopback addresses, without duplicates.
 fn build_subject_alt_names(hosts: &[String]) -> Result<Vec<SanType>> {
     let mut names = Vec::new();
     for host in hosts {

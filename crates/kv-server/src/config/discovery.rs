@@ -34,8 +34,8 @@ pub fn cluster_size_key(token: &str) -> String {
 /// The delay before retrying when the discovery store is unreachable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a watch may be silent before it is reopened. A store member without a leader sends
-/// nothing, so another member should get a turn.
+/// How long a watch on the discovery store may be silent before it is reopened. A store member that
+/// has no leader sends nothing, and reopening may reach a different member.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl RawFlagValueParser<'_> {
@@ -117,7 +117,7 @@ impl RawFlagValueParser<'_> {
             let url: MemberUrl = srv_url.parse()?;
             // DNS may list each member twice, with and without TLS. Keep only the scheme that this
             // member uses.
-            if own_urls.iter().all(|own_urls| own_urls.tls != url.tls) {
+            if own_urls.iter().all(|own_url| own_url.tls != url.tls) {
                 continue;
             }
             let name = if own_urls.contains(&url) {
@@ -213,7 +213,7 @@ impl ClusterDiscoveryClient {
                 response => response?,
             };
 
-            // The first `size` members to register found the cluster.
+            // Only the first `size` members that register become founding members.
             let position = response.kvs.iter().position(|kv| kv.key == key.as_bytes());
             if position.is_none_or(|position| position >= size) {
                 return Err(
@@ -222,8 +222,8 @@ impl ClusterDiscoveryClient {
                 );
             }
             if response.kvs.len() >= size {
-                let registration = response.kvs.iter().take(size);
-                return parse_registered_member_urls(registration.map(|kv| kv.value.as_slice()));
+                let founders = response.kvs.iter().take(size);
+                return parse_registered_member_urls(founders.map(|kv| kv.value.as_slice()));
             }
 
             eprintln!(

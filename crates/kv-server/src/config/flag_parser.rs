@@ -128,23 +128,19 @@ impl RawFlagValueParser<'_> {
     }
 
     pub(super) fn log_level(&self) -> Result<Option<&'static str>> {
-        let level = self.explicit_value("log-level").unwrap_or("warn");
-        let levels = ["debug", "info", "warn", "error"];
-        let tracing_level = levels
-            .into_iter()
-            .find(|tracing_level| *tracing_level == level);
-        // `tracing` has no level above `error`, so etcd's higher levels turn logging off.
-        let above_error = ["dpanic", "panic", "fatal"].contains(&level);
-        let level = tracing_level.or(above_error.then_some("off"));
-
-        let invalid_level_error = || {
-            Self::invalid_value_error(
+        match self.explicit_value("log-level").unwrap_or("warn") {
+            "debug" => Ok(Some("debug")),
+            "info" => Ok(Some("info")),
+            "warn" => Ok(Some("warn")),
+            "error" => Ok(Some("error")),
+            // `tracing` has no level above `error`, so etcd's higher levels turn logging off.
+            "dpanic" | "panic" | "fatal" => Ok(Some("off")),
+            _ => Err(Self::invalid_value_error(
                 "log-level",
                 self.value_or_default("log-level"),
                 "is not a log level",
-            )
-        };
-        level.ok_or_else(invalid_level_error).map(Some)
+            )),
+        }
     }
 
     /// Returns the interval of progress notifications on an idle watch. As in etcd, 0 means 10

@@ -58,10 +58,11 @@ pub struct MemberTlsConfig {
     pub client_auth: bool,
     /// The common names allowed in a client's certificate; empty allows any.
     pub allowed_names: Vec<String>,
-    /// The host names, of which a client's certificate must have at least one; empty allows any.
+    /// The host names allowed in a client's certificate, which must match at least one. Empty
+    /// allows any.
     pub allowed_hosts: Vec<String>,
     /// The validity in days of a self-signed certificate created at startup; `None` without
-    /// `--auto-tls`.
+    /// `--auto-tls` (for peers, `--peer-auto-tls`).
     pub self_signed_days: Option<u32>,
 }
 
@@ -70,8 +71,9 @@ pub struct MemberConfig {
     pub name: String,
     pub data_dir: PathBuf,
     pub log_dir: Option<PathBuf>,
-    /// The host's state directory, whose embedded store the server imports, and where netpipe on
-    /// this host finds the server. `None` if `--data-dir` is set, or when running as etcd.
+    /// The host's state directory. The server imports the embedded store from there, and local
+    /// netpipe commands look there to find the server. `None` if `--data-dir` is set, or when
+    /// running as etcd.
     pub local_state_dir: Option<PathBuf>,
     /// The host's state directory, even if `--data-dir` is set; `None` when running as etcd.
     pub state_dir: Option<PathBuf>,
@@ -101,9 +103,10 @@ pub struct MemberConfig {
     /// The minimum time without a heartbeat before a follower starts an election.
     pub election_timeout: Duration,
     pub pre_vote: bool,
-    /// The number of entries after which a snapshot is taken and the log is purged.
+    /// The number of Raft log entries after which a snapshot is taken and the log is purged.
     pub snapshot_count: u64,
-    /// The number of entries kept after a purge, so that slightly lagging members need no snapshot.
+    /// The number of Raft log entries kept after a purge, so that slightly lagging members need no
+    /// snapshot.
     pub snapshot_catchup_entries: u64,
     /// The maximum database size in bytes; 0 means etcd's default of 2 GiB.
     pub quota: u64,
@@ -119,7 +122,7 @@ pub struct MemberConfig {
     /// How often the leader compares the hashes of the members' data; zero disables the check.
     pub corrupt_check: Duration,
     pub initial_corrupt_check: bool,
-    /// Signs tokens as JWTs; `None` for simple tokens.
+    /// The provider that signs auth tokens as JWTs; `None` for simple tokens.
     pub signer: Option<Arc<JwtTokenProvider>>,
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
@@ -138,7 +141,8 @@ pub struct MemberConfig {
     pub warnings: Vec<String>,
 }
 
-/// The largest allowed `--max-request-bytes`. A request is held in memory several times over.
+/// The largest allowed `--max-request-bytes`. The limit exists because the server holds several
+/// copies of a request in memory.
 const MAX_REQUEST_LIMIT_BYTES: usize = 16 << 20;
 
 /// The unparsed flag values, keyed by etcd's flag names.

@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use netpipe_base::{Error, escape_and_truncate};
 
-/// `http://HOST:PORT` or `https://HOST:PORT`; for clients also the path of a socket, `unix:///PATH`.
+/// A URL of a member: `http://HOST:PORT` or `https://HOST:PORT`. A client URL may also be a Unix
+/// socket, `unix:///PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberUrl {
     pub tls: bool,

@@ -10,8 +10,8 @@ use super::record::{self, LogRecordKind, pack_segment_and_offset};
 use super::segment::{FIRST_RECORD_OFFSET, LogSegment, PreallocatedSegment};
 use super::{ClusterAndMemberId, LogMetadata};
 
-/// The bytes at the end of a segment that entries may not use. On a full disk they still hold a
-/// vote, or the purge that frees space.
+/// The number of bytes at the end of a segment that Raft entries may not use. On a full disk, this
+/// reserve leaves room for a vote, or for the purge record that frees space.
 const METADATA_RESERVE_BYTES: u64 = 1024;
 /// The maximum size of the metadata record that starts each segment.
 const MAX_METADATA_RECORD_BYTES: u64 = 256;
@@ -22,7 +22,8 @@ struct SegmentWrite {
     segment: Arc<LogSegment>,
     offset: u64,
     bytes: Vec<u8>,
-    /// The spare file's name if this write starts a new segment; `None` for an existing segment.
+    /// The name of the preallocated spare file that becomes the segment, if this write starts a new
+    /// segment; `None` for an existing segment.
     spare_name: Option<String>,
 }
 
@@ -107,8 +108,8 @@ impl Appender {
         None
     }
 
-    /// Queues a record, for which there must be space, and returns its location. If the record
-    /// needs a new segment, that segment starts with `metadata`.
+    /// Queues a record and returns its location. The caller must have checked that there is space.
+    /// If the record needs a new segment, that segment starts with `metadata`.
     pub(super) fn queue_record(
         &mut self,
         kind: LogRecordKind,
@@ -300,8 +301,8 @@ impl LogWriteBatch {
         self.writes.iter().any(|write| write.spare_name.is_some())
     }
 
-    /// After a failed write, zeroes the batch's first record header, so that recovery does not
-    /// replay the batch. Best effort.
+    /// Zeroes the batch's first record header after a failed write, so that recovery does not
+    /// replay the batch. Errors are ignored.
     pub(super) fn zero_first_record_header(&self) {
         let extends_existing_segment =
             |write: &&SegmentWrite| write.spare_name.is_none() && !write.bytes.is_empty();

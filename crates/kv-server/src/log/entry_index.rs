@@ -23,7 +23,7 @@ impl RecordLocation {
     }
 }
 
-/// The index of all entries in the log. Their indexes are consecutive.
+/// The lookup table for all entries in the Raft log. The entries' log indexes are consecutive.
 #[derive(Debug, Default)]
 pub(super) struct EntryIndex {
     first_index: u64,
@@ -91,7 +91,11 @@ impl EntryIndex {
     /// Removes the entries from index `end` on. `last` is the id of the last remaining entry.
     pub(super) fn truncate(&mut self, end: u64, last: Option<LogId>) {
         while self.next_index() > end && self.pop().is_some() {}
-        self.last_log_id = last.filter(|_| !self.locations.is_empty());
+        self.last_log_id = if self.locations.is_empty() {
+            None
+        } else {
+            last
+        };
     }
 
     /// Removes the entries whose records are at or after `position`, and returns whether there were

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use netpipe_base::{Error, create_private_dir};
 use netpipe_store::local::disk::StorageFile;
 
-/// A directory of files. Created, renamed and removed files survive a power cut once
-/// [`LogFileSystem::sync`] has returned; until then any of it may be undone.
+/// A directory of files. Creating, renaming or removing a file survives a power cut only once
+/// [`LogFileSystem::sync`] has returned.
 pub trait LogFileSystem: Debug + Send + Sync + 'static {
     /// Returns the names of all files, in any order.
     fn list_file_names(&self) -> io::Result<Vec<String>>;

@@ -26,7 +26,8 @@ const MAX_INLINE_SYNC_ENTRIES: u64 = 4;
 /// The average sync time above which syncs move to a blocking thread, so that they do not delay
 /// other requests.
 const MAX_INLINE_SYNC_LATENCY: Duration = Duration::from_micros(700);
-/// How long the commit hint may stay unwritten. A process killed in that time loses the hint.
+/// How long the commit hint (a record with the committed index) may stay unwritten. A process
+/// killed in that time loses the hint.
 const COMMIT_HINT_DELAY: Duration = Duration::from_millis(20);
 /// An upper bound on the size of any record other than an entry.
 const MAX_NON_ENTRY_RECORD_BYTES: usize = 256;
@@ -50,8 +51,8 @@ impl RaftLog {
             .unwrap_or_else(|_| Err(io::Error::other("the Raft log was closed")))
     }
 
-    /// Applies `change`, which may queue up to two records, and schedules a flush if it returns
-    /// true. Does not wait for the flush.
+    /// Applies `change`, which may queue up to two records, and schedules a flush if `change`
+    /// returns true. Does not wait for the flush.
     pub(super) async fn update_and_schedule_flush(
         &self,
         change: impl FnOnce(&mut RaftLogState) -> io::Result<bool>,
@@ -82,7 +83,7 @@ impl RaftLog {
 }
 
 impl RaftLogInner {
-    /// Starts a flush of the queued records, unless one is running.
+    /// Schedules a flush of the queued records, unless a flush is already scheduled or running.
     pub(super) fn schedule_flush(self: &Arc<Self>) {
         {
             let mut state = self.lock_state();
@@ -178,8 +179,8 @@ impl RaftLogInner {
         }
     }
 
-    /// Adds the log's path to a disk error. Running out of file descriptors, which is temporary,
-    /// becomes [`io::ErrorKind::WouldBlock`].
+    /// Returns a disk error with the log's path added. Running out of file descriptors, which is
+    /// temporary, becomes [`io::ErrorKind::WouldBlock`].
     pub(super) fn cannot_write_error(&self, error: &io::Error) -> io::Error {
         let path = self.files.path("");
         let path = path.trim_end_matches('/');
@@ -197,7 +198,8 @@ impl RaftLogInner {
         io::Error::new(kind, text)
     }
 
-    /// Starts a timer that writes the commit hint, unless another flush writes it first.
+    /// Starts a timer that writes the commit hint (a record with the committed index), unless
+    /// another flush writes the hint first.
     pub(super) fn schedule_commit_hint(self: &Arc<Self>) {
         if self.settings.run_inline
             || std::mem::replace(&mut self.lock_state().commit_hint_timer_running, true)
@@ -227,7 +229,7 @@ impl RaftLogInner {
             state.commit_hint_timer_running = false;
         }
 
-        // The hint is not synced: losing it in a power cut is acceptable.
+        // Write the commit hint without a sync: losing it in a power cut is acceptable.
         if self.flush_once(false) {
             self.flush_all_blocking();
         }
@@ -235,8 +237,8 @@ impl RaftLogInner {
     }
 }
 
-/// Runs a function on the log when dropped, so that the work is done even if the runtime shuts down
-/// before the task runs.
+/// A guard that runs a function on the log when dropped, so that the work is done even if the
+/// runtime shuts down before the task runs.
 pub(super) struct RunOnDrop(
     pub(super) Arc<RaftLogInner>,
     pub(super) fn(&Arc<RaftLogInner>),

@@ -8,11 +8,12 @@
 //! locates each entry and caches the newest, and `read` loads the rest. `preallocation` creates and
 //! deletes segments, and `storage` implements openraft's traits.
 //!
-//! **A torn tail or a flipped bit?** Recovery stops at the first invalid record. Each record stores
-//! how far the log was durable when the record was written. If a later record proves that data
-//! beyond the stopping point was durable, the disk has lost acknowledged data: opening fails and
-//! reports the location. Otherwise the tail was never synced or acknowledged, and is discarded. A
-//! commit hint is written 20 ms after the last entries, and provides that proof for them.
+//! Recovery must tell an interrupted last write from corruption. It stops at the first invalid
+//! record. Each record stores how far the log was durable when the record was written. If a later
+//! record proves that data beyond the stopping point was durable, the disk has lost acknowledged
+//! data: opening fails and reports the location. Otherwise the tail was never synced or
+//! acknowledged, and is discarded. A commit hint (a record with the committed index) is written 20
+//! ms after the last entries, and provides that proof for them.
 
 pub mod files;
 
@@ -65,9 +66,10 @@ pub struct ClusterAndMemberId {
 /// The log's tuning parameters. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct RaftLogSizeConfig {
-    /// The size of a segment. The log uses up to two segments more than its entries need.
+    /// The size of a segment file. The log uses up to two segments more than its entries need.
     pub segment_bytes: u64,
-    /// The size of the first segment; smaller, because a new member waits for its allocation.
+    /// The size of the first segment file. It is smaller than the others, because a new member must
+    /// wait until it is allocated.
     pub first_segment_bytes: u64,
     /// How many bytes of the newest entries are cached in memory, for replication to lagging
     /// members.
@@ -96,8 +98,9 @@ pub struct RaftLogDiskUsageAndErrors {
     pub bytes: u64,
     /// Statistics of the syncs since the log was opened.
     pub syncs: FsyncStats,
-    /// The error that prevents allocating another segment, usually a full disk. The last segment
-    /// still accepts records, so only writes that free space should be made.
+    /// The error that prevents allocating another segment, usually a full disk; `None` if there is
+    /// no such error. The last segment still accepts records, but callers should then make only
+    /// writes that free space.
     pub full: Option<String>,
     /// The write error after which the log rejects writes until it is reopened. Reads still work.
     pub failed: Option<String>,
@@ -111,7 +114,8 @@ pub struct FsyncStats {
     pub entries: u64,
     /// The total duration of all syncs, including the writes before them.
     pub time: Duration,
-    /// The number of syncs that took at most 1 ms, 2 ms, 4 ms and so on.
+    /// The number of syncs by duration: up to 1 ms, over 1 and up to 2 ms, over 2 and up to 4 ms,
+    /// and so on. The counts are not cumulative.
     pub buckets: [u64; 14],
 }
 

@@ -112,8 +112,8 @@ impl RaftLogInner {
                 tracing::warn!(
                     "cannot remove `{name}`, which the Raft log no longer needs: {error}"
                 );
-                // Later segments must stay too until the log is reopened, or the log would have a
-                // gap.
+                // Keep all later segments too until the log is reopened: deleting them would leave
+                // a gap in the log.
                 let mut state = self.lock_state();
                 state.deletion_failed = true;
                 state.retired.clear();
@@ -128,7 +128,7 @@ impl RaftLogInner {
                 .then(|| state.appender.segment_size())
         };
 
-        // An allocation error shows in the log's status, and the next flush retries.
+        // Ignore an allocation error: it shows in the log's status, and the next flush retries.
         if let Some(size) = needed_size {
             let _ = self.preallocate_segment(size);
         }
@@ -144,9 +144,9 @@ impl RaftLogInner {
             .map(|(_, segment)| segment)
     }
 
-    /// Turns a retired segment into a spare if there is no spare and no reader; otherwise deletes
-    /// it. Each step is synced before the next, so that the remaining segments are always a suffix
-    /// of the log.
+    /// Keeps a purged segment's file as a spare if it has the standard size, no reader uses it, and
+    /// there is no spare yet; otherwise deletes the file. Each step is synced before the next, so
+    /// that the remaining segments are always a suffix of the log.
     fn recycle_or_delete_segment(&self, segment: Arc<LogSegment>) -> io::Result<()> {
         let name = LogSegment::file_name(segment.number);
         let spare = {

@@ -24,11 +24,12 @@ const MAX_BODY_BYTES: usize = 128 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LogRecordKind {
-    /// The log's metadata. Written at the start of each segment, and first after the log is opened.
+    /// The log's metadata. It is the first record of each segment, and the first record written
+    /// after the log is opened.
     Metadata = 1,
     Entry = 2,
     Vote = 3,
-    /// The committed index, as a hint.
+    /// The commit hint: the last committed log id, which is written lazily and may be out of date.
     Committed = 4,
     /// Deletes the entries after the log id in the body.
     Truncated = 5,

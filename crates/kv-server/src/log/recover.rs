@@ -120,8 +120,8 @@ fn cannot_write_error(files: &dyn LogFileSystem, error: io::Error) -> Error {
     }
 }
 
-/// Returns one existing spare file of the right size, if there is one, and deletes all other
-/// spares.
+/// Keeps at most one existing spare file of `size` bytes and returns it. Deletes all other spare
+/// files.
 fn reuse_or_delete_preallocated(
     files: &dyn LogFileSystem,
     names: &[String],
@@ -153,7 +153,9 @@ struct ReplayState<'f> {
     entries: EntryIndex,
     /// The checksum of the last replayed record; `None` before the first segment.
     last_checksum: Option<u64>,
+    /// The contents of the most recently replayed segment.
     bytes: Vec<u8>,
+    /// The offset in that segment just after its last valid record.
     tail: usize,
 }
 
@@ -302,8 +304,8 @@ impl<'f> ReplayState<'f> {
         }
         self.check_first_segment_present()?;
 
-        // A killed process may have left written but unsynced records. Sync them, because from now
-        // on they count as durable.
+        // A killed process may have left records that were written but not synced. Sync them,
+        // because from now on they count as durable.
         let name = LogSegment::file_name(number);
         last_segment
             .disk

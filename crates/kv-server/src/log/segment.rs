@@ -123,14 +123,11 @@ impl LogSegment {
         if !header.starts_with(MAGIC) {
             return corrupt(0, "the file does not start as a segment does");
         }
-        if read_u32(8) > FORMAT_VERSION
-            && xxh3_64(&header[..HEADER_BYTES - 8]) == read_u64(HEADER_BYTES - 8)
-        {
+        let checksum_is_valid = xxh3_64(&header[..HEADER_BYTES - 8]) == read_u64(HEADER_BYTES - 8);
+        if read_u32(8) > FORMAT_VERSION && checksum_is_valid {
             return Err(newer_format_error(files, &name, read_u32(8)));
         }
-        if xxh3_64(&header[..HEADER_BYTES - 8]) != read_u64(HEADER_BYTES - 8)
-            || read_u32(12) != number
-        {
+        if !checksum_is_valid || read_u32(12) != number {
             return corrupt(0, "the checksum of the head is wrong");
         }
 

@@ -30,19 +30,19 @@ pub(super) struct RaftLogState {
     pub(super) flushing: bool,
     /// Whether a flush task has been scheduled but has not started.
     pub(super) flush_scheduled: bool,
-    /// Whether there are queued records, with or without waiters.
+    /// Whether records have been queued since the last flush started.
     pub(super) dirty: bool,
-    /// Whether the committed index has changed since it was written.
+    /// Whether the committed index has changed since it was last written to the log.
     pub(super) commit_hint_pending: bool,
-    /// Whether the timer that writes the commit hint is running.
+    /// Whether the timer that writes the committed index to the log (the commit hint) is running.
     pub(super) commit_hint_timer_running: bool,
     /// Purged segments, each with the position up to which the log must be durable before the
     /// segment may be deleted.
     pub(super) retired: VecDeque<(u64, Arc<LogSegment>)>,
-    /// Whether deleting a retired segment failed. Later segments must then stay too, or the log
+    /// Whether deleting a purged segment failed. Later segments must then be kept too, or the log
     /// would have a gap.
     pub(super) deletion_failed: bool,
-    /// Whether a background task is allocating a spare or deleting retired segments.
+    /// Whether a background task is allocating a spare segment or deleting purged segments.
     pub(super) maintenance_running: bool,
     pub(super) last_spare_number: u64,
     pub(super) allocation_error: Option<String>,
@@ -71,7 +71,8 @@ impl FlushWaiters {
     }
 }
 
-/// A batch to write, the callbacks that wait for it, and the log's metadata after it.
+/// A batch of records to write, the callbacks that wait for the write, and the log's metadata as of
+/// the end of the batch.
 #[derive(Debug)]
 pub(super) struct FlushBatchWithWaiters {
     pub(super) batch: LogWriteBatch,
@@ -118,9 +119,10 @@ impl RaftLogState {
     }
 
     pub(super) fn check_not_failed(&self) -> io::Result<()> {
-        self.failed
-            .as_ref()
-            .map_or(Ok(()), |error| Err(clone_io_error(error)))
+        match &self.failed {
+            Some(error) => Err(clone_io_error(error)),
+            None => Ok(()),
+        }
     }
 
     /// Adds a spare segment, and clears the disk-full error.
@@ -193,8 +195,8 @@ impl RaftLogState {
         Ok(true)
     }
 
-    /// Retires the segments that hold no live entries. They are deleted once the records queued so
-    /// far are durable.
+    /// Marks the segments that hold no live entries for deletion. They are deleted once the records
+    /// queued so far are durable.
     pub(super) fn retire_unused_segments(&mut self) {
         if self.deletion_failed {
             return;

@@ -71,7 +71,11 @@ impl RaftNode {
             }
 
             let is_leader = state == ServerState::Leader;
-            let leader = leader.filter(|_| !is_leader || self.has_recent_quorum_ack());
+            let leader = if is_leader && !self.has_recent_quorum_ack() {
+                None
+            } else {
+                leader
+            };
             // openraft keeps reporting the last known leader, so also require recent contact.
             let leader = leader.filter(|id| {
                 *id == self.inner.id
@@ -134,7 +138,7 @@ impl RaftNode {
     }
 
     /// Publishes this member's name and client URLs to the cluster (etcd: `publishV3`). Returns
-    /// whether the membership already has them.
+    /// true if the cluster's member list was already up to date.
     pub(super) async fn publish_name_and_urls(&self) -> bool {
         let config = &self.inner.config;
         let client_urls: Vec<String> = config
@@ -184,8 +188,8 @@ impl RaftNode {
                 .recently_rejecting_peers(REMOVAL_CHECK_DELAY)
                 .is_empty()
                 && !self.is_leader();
-            // A removed leader first becomes a learner, and may never receive the entry that
-            // completes its removal.
+            // Also check after a long time without a leader: a removed leader first becomes a
+            // learner, and may never receive the entry that completes its removal.
             if rejected_by_peers || last_seen_leader.elapsed() > REMOVAL_CHECK_DELAY {
                 self.stop_if_removed().await;
             }
@@ -239,7 +243,8 @@ impl RaftNode {
         }
     }
 
-    /// Notifies a member of its removal, because openraft stops sending to it.
+    /// Notifies a removed member of its removal. The member would not find out otherwise, because
+    /// openraft stops replicating to it.
     pub(super) fn notify_removed_member(&self, id: MemberId) {
         let node = self.clone();
         tokio::spawn(async move {

@@ -16,8 +16,8 @@ use netpipe_store::Revision;
 const INITIAL_HASH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RaftNode {
-    /// While leading, compares the members' data every `--corrupt-check-time`, and raises an alarm
-    /// for each member that differs. The alarm blocks writes until it is disarmed.
+    /// Compares the members' data every `--corrupt-check-time` while this member is the leader, and
+    /// raises an alarm for each member that differs. The alarm blocks writes until it is disarmed.
     pub(super) async fn run_corruption_checks(self) {
         let interval = self.inner.config.corrupt_check;
         while !interval.is_zero() {
@@ -65,9 +65,9 @@ pub(super) async fn check_kv_hash_matches_peers(
     own_id: MemberId,
 ) -> Result<()> {
     let revision = machine.revision();
-    let mismatches =
-        find_hash_mismatches(machine, peers, own_id, revision, INITIAL_HASH_TIMEOUT).await;
-    let mismatches = mismatches.map_err(|error| Error::failed(error.to_string()))?;
+    let mismatches = find_hash_mismatches(machine, peers, own_id, revision, INITIAL_HASH_TIMEOUT)
+        .await
+        .map_err(|error| Error::failed(error.to_string()))?;
     let Some(other) = mismatches.first() else {
         return Ok(());
     };

@@ -73,8 +73,8 @@ fn replace_store_with_marker(
 ) -> Result<()> {
     let error_message = || cannot_take_over_message(state_dir);
     let store_path = state_dir.join(STORE_FILE_NAME);
-    // The agent creates a store as soon as it runs. A store with only leased keys holds no records,
-    // so it can be deleted.
+    // The netpipe agent creates a store as soon as it runs. A store that has only leased keys holds
+    // no lasting records, so it can be deleted.
     if !is_sole_founder && store_path.exists() {
         let pairs = LocalKv::open_read_only(state_dir).get_prefix(b"")?;
         if pairs.iter().all(|pair| pair.lease != 0) {

@@ -60,7 +60,7 @@ impl MemberBootstrapRecord {
             return Ok(None);
         };
 
-        /// The only field that every format version has.
+        /// The part of the identity file that every format version has.
         #[derive(Deserialize)]
         struct FormatVersionOnly {
             format: u32,

@@ -22,15 +22,15 @@ const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 const LOG_SOFT_LIMIT_BYTES: u64 = 64 << 20;
 
 /// The log size above which entries are purged even while a member receives a snapshot or lags.
-/// Below it purging waits, or that member would keep missing its next entries and never become a
-/// voter.
+/// Below this size, purging waits for that member; otherwise the entries that it needs next would
+/// always be gone, and it would never become a voter.
 const LOG_HARD_LIMIT_BYTES: u64 = 1 << 30;
 
 /// How often the log retries allocating a segment while the disk is full.
 const DISK_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The log space kept free on a full disk for openraft's own entries. Below it, even requests that
-/// free space are rejected.
+/// The log space kept free on a full disk for openraft's own entries. With less space left, even
+/// requests that free space are rejected.
 const LOG_RESERVE_BYTES: u64 = 1 << 20;
 
 impl RaftNode {
@@ -65,9 +65,10 @@ impl RaftNode {
         self.propose(command).await.map(drop)
     }
 
-    /// Compacts, or else raises the `NoSpace` alarm, if members with a larger quota have let the
-    /// data outgrow this member's quota (etcd: `applierV3Capped`). A disarmed alarm stays off until
-    /// the data grows again.
+    /// Checks whether the data has outgrown this member's quota, which happens if other members
+    /// have a larger quota (etcd: `applierV3Capped`). If so, compacts, and raises the `NoSpace`
+    /// alarm if compaction does not free enough. A disarmed alarm stays off until the data grows
+    /// again.
     async fn compact_or_raise_quota_alarm(&self, checked_revision: &mut Revision) {
         let machine = &self.inner.state_machine;
         let revision = machine.last_growth_revision();
@@ -112,14 +113,14 @@ impl RaftNode {
             };
             let trigger = self.inner.raft.trigger();
             let log_status = self.inner.log.status();
-            let lag = &self.inner.peers.catch_up;
+            let catch_up = &self.inner.peers.catch_up;
             let urgent = log_status.bytes > LOG_HARD_LIMIT_BYTES || log_status.full.is_some();
 
-            if lag.is_sending_snapshot() && !urgent {
+            if catch_up.is_sending_snapshot() && !urgent {
                 continue;
             }
             if urgent && snapshot_index == purged_index {
-                lag.force_snapshot_below(snapshot_index);
+                catch_up.force_snapshot_below(snapshot_index);
             }
 
             let log_is_large = log_status.bytes > LOG_SOFT_LIMIT_BYTES || urgent;

@@ -20,8 +20,8 @@ const LOG_OWNER_FILE: &str = "log.of";
 ///
 /// # Errors
 ///
-/// The external log is missing, or belongs to another data directory, from which `data_dir` was
-/// copied.
+/// Fails if the external log is missing, or if it belongs to another data directory, as happens
+/// when `data_dir` is a copy.
 pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
     let log = data_dir.join(LOG_DIR_NAME);
     let Ok(external_dir) = fs::read_link(&log) else {
@@ -117,7 +117,6 @@ pub(super) fn delete_external_log(data_dir: &Path) {
     }
 }
 
-/// Returns a directory's canonical path.
 fn canonicalize_dir(directory: &Path) -> Result<PathBuf> {
     directory
         .canonicalize()

@@ -98,9 +98,10 @@ impl RaftNode {
             learner,
             ..RaftMember::default()
         };
+        let wait_for_catch_up = false;
         self.inner
             .raft
-            .add_learner(id, member, false)
+            .add_learner(id, member, wait_for_catch_up)
             .await
             .map(|_| id)
             .map_err(|error| raft_error_to_etcd_error(&error))
@@ -210,6 +211,8 @@ impl RaftNode {
         Ok(id)
     }
 
+    /// Commits a membership change through Raft. If `retain` is set, a member that loses its vote
+    /// stays as a learner; otherwise it leaves the cluster.
     async fn commit_membership_change(
         &self,
         change: ChangeMembers<MemberId, RaftMember>,
@@ -249,7 +252,8 @@ impl RaftNode {
         }
     }
 
-    /// Returns whether this member is a voter, or was added as a learner.
+    /// Returns whether this member has the Raft role that it was added with: it is a voter, or it
+    /// was added as a learner.
     pub(super) fn has_intended_raft_role(&self) -> bool {
         let own_id = self.inner.id;
         let metrics = self.inner.raft.server_metrics();

@@ -61,11 +61,11 @@ struct RaftNodeInner {
     read_index_queue: ReadIndexQueue,
     /// Serialises membership changes.
     membership_change_lock: tokio::sync::Mutex<()>,
-    /// Read-locked by each request from choosing a leader until the response, so that a write lock
-    /// waits for all requests in flight.
+    /// Each request holds a read lock from choosing a leader until the response arrives. Taking the
+    /// write lock therefore waits for all requests in flight.
     requests_in_flight: tokio::sync::RwLock<()>,
-    /// The lowest database use, in bytes, since the last compaction forced by the quota. Locked
-    /// during such a compaction.
+    /// The lowest number of bytes that the database has used since the quota last forced a
+    /// compaction. The mutex is held while such a compaction runs.
     lowest_used_bytes: tokio::sync::Mutex<u64>,
     /// When this member last received a message from a leader.
     last_leader_contact: Mutex<Option<Instant>>,
@@ -117,7 +117,7 @@ impl RaftNode {
     pub async fn propose(&self, command: RaftCommand) -> EtcdResult<ApplyOutcome> {
         let _pending = stats::PENDING_PROPOSALS.increment_until_drop();
 
-        let proposal = async {
+        let result = async {
             match self.send_to_leader(PeerRequest::Propose(command)).await? {
                 PeerResponse::Proposed(index, outcome) => {
                     self.wait_until_applied(index).await?;
@@ -125,9 +125,9 @@ impl RaftNode {
                 }
                 _ => Err(unexpected_peer_response_error()),
             }
-        };
+        }
+        .await;
 
-        let result = proposal.await;
         stats::FAILED_PROPOSALS.add(u64::from(result.is_err()));
         result
     }
@@ -201,7 +201,8 @@ impl RaftNode {
     ) -> impl Future<Output = ()> + Send + 'static {
         let mut leader_changes = self.watch_leader();
         async move {
-            // A removed member has no leader either.
+            // The wait also ends on a member that was removed from the cluster, because it has no
+            // leader.
             while leader_changes.wait_for(Option::is_none).await.is_ok() {
                 let leader_elected = leader_changes.wait_for(Option::is_some);
                 if tokio::time::timeout(duration, leader_elected)

@@ -28,8 +28,8 @@ impl PeerRequestHandler for RaftNode {
             let metrics = self.inner.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             let members = &metrics.membership_config;
-            // A member with no membership yet accepts any peer: it gets the list from the leader,
-            // perhaps in a snapshot.
+            // A member that has no member list yet accepts any peer, because it has yet to receive
+            // the list from the leader, perhaps in a snapshot.
             members.get_node(&id).is_some()
                 || members.nodes().next().is_none()
                 || metrics.current_leader == Some(id)
@@ -79,10 +79,11 @@ impl RaftNode {
         self.inner.raft.server_metrics().borrow_watched().state == ServerState::Leader
     }
 
-    /// Returns whether this member is the leader and the only voter, and has applied all earlier
-    /// leaders' entries. Its state then has every acknowledged change, so reads need no read index.
-    /// A new voter counts as soon as its membership entry is in this log, which is before it can
-    /// vote.
+    /// Returns whether this member is the leader and the only voter, and has applied all entries of
+    /// earlier leaders. Its state then has every acknowledged change, so reads need no read index.
+    ///
+    /// A new voter is counted as soon as its membership entry is in this member's log, which is
+    /// before the new voter can vote.
     pub(super) fn is_sole_voter_and_leader(&self) -> bool {
         let is_sole_voter = {
             let metrics = self.inner.raft.server_metrics();

@@ -11,12 +11,12 @@ use crate::{RaftCommand, StateMachineOperation};
 const EARLY_COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl RaftNode {
-    /// Compacts early if another `bytes` would exceed the quota. Does nothing before that, because
-    /// clients may rely on the retention.
+    /// Compacts history ahead of the configured retention if writing another `bytes` would exceed
+    /// the quota. Never compacts earlier than that, because clients may rely on the retention.
     pub async fn compact_if_over_quota(&self, bytes: usize) {
         let machine = &self.inner.state_machine;
-        // Track the lowest use: data written since then may have become history that compaction can
-        // free.
+        // Track the lowest database usage. Data written since that low point may have become
+        // history that compaction can free.
         if let Ok(mut lowest_used) = self.inner.lowest_used_bytes.try_lock() {
             *lowest_used = machine.count_used_bytes().min(*lowest_used);
         }
@@ -49,8 +49,8 @@ impl RaftNode {
             return;
         }
 
-        // Compact half the history, then seven eighths, then all: lagging watches need the newest
-        // revisions.
+        // Compact half the history, then seven eighths, then all of it. Small steps come first,
+        // because lagging watches need the newest revisions.
         for divisor in [2, 8, i64::MAX] {
             let revisions =
                 machine.with_reader(|reader| Ok((reader.revision(), reader.compacted_revision())));

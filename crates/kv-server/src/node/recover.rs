@@ -28,9 +28,9 @@ const REPLAY_BATCH_ENTRIES: u64 = 1000;
 /// is sent the state as a snapshot.
 const INITIAL_LOG_INDEX: u64 = 1;
 
-/// Creates a founding member's data directory from a snapshot file (`etcdctl snapshot restore`).
-/// All founders must be restored from one file with matching cluster flags. Returns the snapshot's
-/// revision.
+/// Creates a founding member's data directory from a snapshot file (`etcdctl snapshot restore`),
+/// and returns the snapshot's revision. All founding members must be restored from the same file,
+/// with matching cluster flags.
 pub fn restore_member_from_snapshot(
     file: &Path,
     skip_hash_check: bool,

@@ -145,10 +145,12 @@ impl RaftNode {
         }
     }
 
-    /// Gets a first leader elected as soon as a majority is up. In term 1 every founder votes for
-    /// itself, so the member with the highest id campaigns again, with a pre-vote. Later terms are
-    /// left to openraft, because another election would abort the current one. The vote is read
-    /// from Raft's state, as the metrics lag while a slow disk writes it.
+    /// Gets a new cluster's first leader elected as soon as a majority is up.
+    ///
+    /// In term 1 every founding member votes for itself, so the member with the highest id
+    /// campaigns again, with a pre-vote. Later terms are left to openraft, because another election
+    /// would abort the current one. The vote is read from Raft's state, because the metrics lag
+    /// while a slow disk writes the vote.
     async fn trigger_first_election(self) {
         let raft = &self.inner.raft;
         loop {
@@ -263,8 +265,8 @@ fn build_initial_members(config: &MemberConfig) -> BTreeMap<MemberId, RaftMember
         let peer_urls = urls_to_sorted_strings(urls);
         let id = ids::derive_initial_member_id(peer_urls.iter().map(String::as_str), &config.token);
         let member = RaftMember {
-            // All founders must start from an identical member list, but DNS has no names. Each
-            // member publishes its name later.
+            // All founding members must start from an identical member list, but DNS SRV records do
+            // not have the members' names. Each member publishes its name later.
             name: if config.discovered_by_srv {
                 String::new()
             } else {
@@ -399,8 +401,9 @@ async fn open_state_and_log_or_force_new_cluster(
     // Use a blocking thread: repairing a large database here would stop the heartbeat that the
     // hang watchdog expects.
     let owned_config = config.clone();
-    let machine = tokio::task::spawn_blocking(move || open_state_machine(&owned_config)).await;
-    let machine = machine.map_err(|error| start_failed_error(&error))??;
+    let machine = tokio::task::spawn_blocking(move || open_state_machine(&owned_config))
+        .await
+        .map_err(|error| start_failed_error(&error))??;
 
     let mut log = open_and_claim_raft_log(config, identity).await?;
     if config.force_new_cluster {
@@ -425,8 +428,8 @@ fn open_state_machine(config: &MemberConfig) -> Result<StateMachine> {
     StateMachine::open(&config.data_dir, &options)
 }
 
-/// Creates the external log directory if `--wal-dir` is set. Called before any other change, so
-/// that a failure leaves nothing behind.
+/// Creates the external log directory if `--wal-dir` is set. Call this before changing anything
+/// else in the data directory, so that a failure leaves nothing behind.
 fn ensure_external_log_dir_if_set(config: &MemberConfig) -> Result<()> {
     match &config.log_dir {
         Some(external_dir) => log_dir::ensure_external_log_dir(&config.data_dir, external_dir),
@@ -460,7 +463,7 @@ fn build_raft_config(config: &MemberConfig) -> Result<openraft::Config> {
         election_timeout_max: millis(config.election_timeout) * 4 / 5,
         install_snapshot_timeout: 60_000,
         max_payload_entries: MAX_ENTRIES_PER_APPEND,
-        // `run_log_compaction` triggers snapshots instead.
+        // Turn off openraft's automatic snapshots: `run_log_compaction` triggers snapshots instead.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: config.snapshot_catchup_entries,
         replication_lag_threshold: config.snapshot_count + config.snapshot_catchup_entries,

@@ -99,8 +99,8 @@ impl RaftNode {
         false
     }
 
-    /// Responds once this member follows a leader other than `leaving`, and its requests in flight
-    /// have finished.
+    /// Responds to the stopping leader `leaving` once this member follows another leader and its
+    /// own requests in flight have finished. Each of the two waits has a timeout.
     pub(super) async fn drain_requests_to_old_leader(&self, leaving: MemberId) -> PeerResponse {
         if self
             .wait_for_matching_leader(SHUTDOWN_HANDOVER_TIMEOUT, |id| id != leaving)
@@ -117,9 +117,9 @@ impl RaftNode {
         PeerResponse::Done
     }
 
-    /// Stops the member. A leader first transfers leadership, and waits until the requests
-    /// forwarded to it are answered: its successor commits those changes, so the peers must not
-    /// retry them.
+    /// Stops the member. A leader first transfers leadership, and waits until the requests that
+    /// peers forwarded to it are answered. The new leader commits those changes, so the peers must
+    /// not retry them.
     pub async fn stop(&self) {
         if self.is_leader() {
             let mut connected_peers: Vec<_> =

@@ -24,12 +24,12 @@ use netpipe_base::lock_ignoring_poison;
 /// The timeout for opening a connection, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long after a failed connection attempt callers fail at once, instead of each waiting for its
-/// own attempt.
+/// For this long after a failed connection attempt, callers fail immediately instead of each
+/// waiting for another attempt.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
-/// How long a connection may receive nothing after a request before it is replaced. After a network
-/// partition, TCP would take long to retransmit.
+/// How long a connection may stay silent after a request before the connection is replaced. After a
+/// network partition, reconnecting is faster than waiting for TCP to retransmit.
 const STALE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MAX_QUEUED_FRAMES: usize = 64;
@@ -223,8 +223,8 @@ impl PeerConnection {
     ) -> Result<T, PeerCallError> {
         let (sender, receiver) = oneshot::channel();
         let id = self.register_response_sender(ResponseSender::Once(sender));
-        let bytes = frame::encode(kind, id, request);
-        let bytes = bytes.map_err(|error| PeerCallError::NotSent(error.to_string()))?;
+        let bytes = frame::encode(kind, id, request)
+            .map_err(|error| PeerCallError::NotSent(error.to_string()))?;
         self.pending.start_stale_timer();
 
         let exchange = async {
@@ -365,8 +365,8 @@ impl PeerConnectionPool {
             .collect()
     }
 
-    /// Returns the connection to member `to`, and opens it if needed. Connecting continues even if
-    /// the caller times out, as a heartbeat soon does.
+    /// Returns the connection to member `to`, and opens it if needed. The connection attempt
+    /// continues even if the caller times out, which happens quickly for a heartbeat.
     pub(super) async fn get_or_connect(
         self: &Arc<Self>,
         to: MemberId,
@@ -400,8 +400,9 @@ impl PeerConnectionPool {
             let result = pool.connect_to_member(to).await;
             slot.store_connect_result(result)
         });
-        let result = connect_task.await;
-        result.unwrap_or_else(|error| Err(PeerCallError::NotSent(error.to_string())))
+        connect_task
+            .await
+            .unwrap_or_else(|error| Err(PeerCallError::NotSent(error.to_string())))
     }
 
     async fn connect_to_member(&self, to: MemberId) -> Result<PeerConnection, ConnectError> {
@@ -473,8 +474,9 @@ pub(in super::super) async fn fetch_member_list(
     connector: &PeerConnector,
     url: &MemberUrl,
 ) -> Result<super::PeerResponse, PeerCallError> {
-    let result = connect_with_timeout(connector, url, &PeerHello::new(0, 0, 0)).await;
-    let connection = result.map_err(|error| PeerCallError::NotSent(error.to_string()))?;
+    let connection = connect_with_timeout(connector, url, &PeerHello::new(0, 0, 0))
+        .await
+        .map_err(|error| PeerCallError::NotSent(error.to_string()))?;
     connection
         .call(
             PeerFrameKind::Request,

@@ -12,8 +12,8 @@ pub(in super::super) struct CatchUpLogRetention {
 }
 
 impl CatchUpLogRetention {
-    /// Returns whether a snapshot is being sent to any member, which will then need the entries
-    /// after it.
+    /// Returns whether a snapshot is being sent to any member. That member will then need the log
+    /// entries that follow the snapshot.
     pub(in super::super) fn is_sending_snapshot(&self) -> bool {
         Arc::strong_count(&self.snapshot_transfers) > 1
     }

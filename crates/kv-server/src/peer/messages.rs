@@ -14,7 +14,8 @@ pub(super) const PROTOCOL_VERSION: u16 = 1;
 pub(super) struct PeerHello {
     pub(super) magic: [u8; 8],
     pub(super) version: u16,
-    /// The sender's cluster id; 0 if the sender is not a member yet, and may only list the members.
+    /// The sender's cluster id. It is 0 if the sender is not a member yet; such a sender may only
+    /// list the members.
     pub(super) cluster: u64,
     pub(super) from: MemberId,
     /// The id of the member that the sender wants to reach; 0 for any member.
@@ -45,9 +46,12 @@ pub(super) enum PeerHelloResponse {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) enum HandshakeRejectionReason {
-    /// The receiver uses this other version of the protocol.
+    /// The receiver speaks a different protocol version, which is given here.
     Version(u16),
+    /// The receiver belongs to a different cluster, whose id is given here.
     Cluster(u64),
+    /// The receiver is not the member that the sender wanted, or has the sender's own id. Holds the
+    /// receiver's id.
     Member(MemberId),
     /// The receiver's cluster has a leader, and the sender is not one of its members.
     Stranger,
@@ -83,7 +87,7 @@ pub(in super::super) enum PeerRequest {
     TimeToLive(LeaseId, bool),
     /// Asks the leader to change the membership.
     Change(MemberChange),
-    /// Asks the leader to transfer leadership to this member id.
+    /// Asks the leader to transfer leadership to the member with the given id.
     MoveLeader(MemberId),
     /// Notifies the receiver that it has been removed from the cluster.
     Removed,

@@ -70,7 +70,7 @@ pub(in super::super) trait PeerRequestHandler:
     ) -> impl Future<Output = PeerResponse> + Send;
 }
 
-/// Accepts and serves peer connections until the listener fails.
+/// Accepts and serves peer connections until the listener is closed.
 pub(in super::super) async fn serve_peers(
     handler: impl PeerRequestHandler,
     listener: ConnectionListener,
@@ -109,8 +109,8 @@ pub(in super::super) async fn tell_joining_peers_no_members_yet(
     }
 }
 
-/// Answers one connection's member list requests with an empty list. Closes other connections,
-/// whose peers reconnect once this member serves.
+/// Answers one connection's member list requests with an empty list. Closes the connection if the
+/// peer wants anything else; the peer reconnects once this member has started.
 async fn tell_joining_peer_no_members_yet(
     own_id: MemberId,
     cluster: u64,
@@ -238,7 +238,10 @@ fn find_handshake_rejection(
     if hello.to != own_id || hello.from == own_id {
         return Some(HandshakeRejectionReason::Member(own_id));
     }
-    (!handler.is_peer_allowed(hello.from)).then_some(HandshakeRejectionReason::Stranger)
+    if !handler.is_peer_allowed(hello.from) {
+        return Some(HandshakeRejectionReason::Stranger);
+    }
+    None
 }
 
 async fn queue_frame(out: &mpsc::Sender<Vec<u8>>, frame: Vec<u8>) -> io::Result<()> {
@@ -415,7 +418,7 @@ impl<D: PeerRequestHandler> PeerSession<D> {
     }
 }
 
-/// Sends Raft's responses to an append stream.
+/// Sends Raft's responses for the append stream `id` back to the leader.
 async fn send_append_responses<T: Serialize, E: std::fmt::Display>(
     mut responses: impl futures_util::Stream<Item = Result<T, E>> + Unpin,
     id: u32,

@@ -80,8 +80,8 @@ fn create_peer_certs(directory: &Path) -> TlsPathsAndPolicy {
     }
 }
 
-/// A snapshot's sender waits for its response without a timeout, so the server must close the
-/// connection.
+/// Checks that the server closes a connection on which it cannot respond. Otherwise the sender of a
+/// snapshot, which waits without a timeout, would hang.
 #[tokio::test]
 async fn a_connection_ends_when_a_new_ca_keeps_an_answer_back() {
     let [old_dir, new_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
@@ -110,10 +110,10 @@ async fn a_connection_ends_when_a_new_ca_keeps_an_answer_back() {
         .unwrap();
 
     let mut stream = connection.open_stream();
-    let send_result = stream
+    stream
         .send(frame::PeerFrameKind::Request, &PeerRequest::ListMembers)
-        .await;
-    send_result.unwrap();
+        .await
+        .unwrap();
 
     let response =
         tokio::time::timeout(Duration::from_secs(20), stream.receive::<PeerResponse>()).await;

@@ -27,7 +27,7 @@ const RANGE_METHOD: &str = "/etcdserverpb.KV/Range";
 /// The only client-streaming call besides watches. Its whole stream goes to one member.
 const KEEP_ALIVE_METHOD: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-/// The methods that change nothing, and so are safe to retry.
+/// The gRPC methods that are safe to retry, because they change no stored data.
 const RETRYABLE_READ_METHODS: [&str; 12] = [
     RANGE_METHOD,
     "/etcdserverpb.Lease/LeaseTimeToLive",
@@ -48,7 +48,7 @@ const RETRYABLE_READ_METHODS: [&str; 12] = [
 const FAILOVER_ERROR_MESSAGES: [&str; 3] = [
     "etcdserver: not leader",
     "etcdserver: no leader",
-    // The member may not have replicated a token yet that another member issued.
+    // Another member may have issued the token, and this member may not have received it yet.
     "etcdserver: invalid auth token",
 ];
 
@@ -173,8 +173,8 @@ impl RequestForwarder {
             return response;
         }
 
-        // Send other requests elsewhere. If the member is only slow, the next probe marks it
-        // reachable again.
+        // The member is slow to respond, so send other requests elsewhere. If it is still working,
+        // the next probe marks it reachable again.
         self.members.mark_unreachable(member);
         if !is_read {
             return exchange.await;
@@ -229,8 +229,9 @@ fn is_member_failure(status: &Status) -> bool {
         || std::error::Error::source(status).is_some()
 }
 
-/// Returns whether `body` is a serializable range request; a compressed request is assumed to be.
-/// Such reads stay with one member, because another member could return older data.
+/// Returns whether `body` is a serializable range request. A compressed request is assumed to be
+/// serializable. Serializable reads stay with one member, because another member could return older
+/// data.
 fn is_serializable_range(body: &[u8]) -> bool {
     // Skip gRPC's 5-byte prefix: the compression flag and the length.
     let message = body.get(5..).unwrap_or_default();

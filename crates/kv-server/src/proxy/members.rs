@@ -52,8 +52,8 @@ pub struct UpstreamMember {
 pub enum MemberSelectionPolicy {
     /// Round robin over the members.
     RoundRobin,
-    /// The leader if this proxy has no request in flight to it, because a follower must consult the
-    /// leader for a read. Otherwise round robin.
+    /// Picks the leader if this proxy has no request in flight to it, and otherwise uses round
+    /// robin. The leader is preferred because a follower must consult it for a read.
     IdleLeader,
     /// Always the first reachable member.
     Sticky,
@@ -115,8 +115,9 @@ impl UpstreamMember {
         self.unreachable.load(Ordering::Relaxed)
     }
 
-    /// Requests a linearizable member list, which only a member with a quorum can return, and
-    /// records whether the member is reachable.
+    /// Probes the member and records whether it is reachable. The probe is a linearizable member
+    /// list request, which only a member with a quorum can answer. Returns the member list, or
+    /// `None` if the request failed.
     pub async fn probe_and_update_health(&self) -> Option<pb::MemberListResponse> {
         let request = pb::MemberListRequest { linearizable: true };
         let call = self
@@ -190,8 +191,11 @@ impl UpstreamMemberPool {
         policy: MemberSelectionPolicy,
     ) -> Option<Arc<UpstreamMember>> {
         let members = self.read_members();
-        let is_tried =
-            |member: &Arc<UpstreamMember>| tried.iter().any(|tried| Arc::ptr_eq(tried, member));
+        let is_tried = |member: &Arc<UpstreamMember>| {
+            tried
+                .iter()
+                .any(|tried_member| Arc::ptr_eq(tried_member, member))
+        };
         let untried: Vec<_> = members.iter().filter(|member| !is_tried(member)).collect();
         let reachable: Vec<_> = untried
             .iter()

@@ -47,7 +47,8 @@ pub struct ProxyConfig {
     pub listen: Vec<MemberUrl>,
     /// The addresses that serve only health checks and metrics.
     pub listen_metrics: Vec<MemberUrl>,
-    /// The prefix of all keys that clients see.
+    /// The key prefix that clients are restricted to. The proxy adds it to their keys, and strips
+    /// it from responses.
     pub namespace: String,
     /// The proxy's name in member lists.
     pub name: String,
@@ -64,7 +65,8 @@ pub struct ProxyConfig {
     /// The maximum size of a request, in bytes.
     pub max_request_bytes: usize,
     pub max_streams: u32,
-    /// The interval of pings to an idle client, and their timeout; zero disables pings.
+    /// The interval between pings to an idle client, and the timeout of a ping. If either is zero,
+    /// pings are disabled.
     pub keepalive: (Duration, Duration),
 }
 

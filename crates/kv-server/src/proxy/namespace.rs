@@ -75,8 +75,9 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         let (error_sender, errors) = mpsc::channel(1);
         let requests = if self.method.is_client_streaming() {
             let report_error = move |status| drop(error_sender.try_send(status));
-            let next =
-                move |next: Result<_, _>| next.and_then(&add_prefix).map_err(&report_error).ok();
+            let next = move |message: Result<_, _>| {
+                message.and_then(&add_prefix).map_err(&report_error).ok()
+            };
             tokio_stream::StreamExt::map_while(requests, next).boxed()
         } else {
             let message = requests.message().await?.map(add_prefix).transpose()?;
@@ -160,8 +161,11 @@ fn prefix_request_keys(
 /// Strips the prefix from all keys in a response. A lease's keys outside the prefix are omitted.
 fn strip_key_prefix(prefix: &[u8], message: &mut DynamicMessage) {
     let strip = |value: &mut Value| {
-        let key = value.as_bytes_mut().filter(|key| key.starts_with(prefix));
-        key.map(|key| *key = key.slice(prefix.len()..)).is_some()
+        let Some(key) = value.as_bytes_mut().filter(|key| key.starts_with(prefix)) else {
+            return false;
+        };
+        *key = key.slice(prefix.len()..);
+        true
     };
 
     for (field, value) in message.fields_mut() {

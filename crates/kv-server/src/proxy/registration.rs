@@ -52,8 +52,8 @@ impl ProxyRegistrar {
         }
     }
 
-    /// Renews the lease or grants a new lease, and writes the proxy's key if it is missing, because
-    /// a client may delete it.
+    /// Renews the proxy's lease or grants a new lease, and writes the proxy's key unless it exists
+    /// with that lease. The key is checked every time, because a client may delete it.
     async fn register(
         &self,
         members: &UpstreamMemberPool,
@@ -80,14 +80,9 @@ impl ProxyRegistrar {
         };
 
         let existing = member
-            .call_with_reauth(|connection| async move { connection.kv().range(get.clone()).await });
-        if existing
-            .await?
-            .get_ref()
-            .kvs
-            .iter()
-            .any(|kv| kv.lease == *lease)
-        {
+            .call_with_reauth(|connection| async move { connection.kv().range(get.clone()).await })
+            .await?;
+        if existing.get_ref().kvs.iter().any(|kv| kv.lease == *lease) {
             return Ok(());
         }
 

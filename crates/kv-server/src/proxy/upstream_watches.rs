@@ -24,8 +24,8 @@ use pb::watch_request::RequestUnion;
 /// dropped, and subscribes again from its own revision.
 const MAX_QUEUED_UPDATES: usize = 16;
 
-/// How long no member may respond before clients that require a leader get an error. A directly
-/// connected client waits about as long for a new leader.
+/// If no member responds for this long, clients that require a leader get an error. A client that
+/// is connected directly to a member waits about as long for a new leader.
 pub const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The initial delay before a lost watch resumes at another member; doubled after each failure.
@@ -74,8 +74,8 @@ pub struct UpstreamWatchSpec {
 #[derive(Debug, Clone)]
 pub enum UpstreamWatchUpdate {
     Events(Arc<pb::WatchResponse>),
-    /// All events up to the header's revision have been sent. The flag is set if this answers a
-    /// progress request.
+    /// All events up to the header's revision have been sent. The `bool` is true if this update
+    /// answers a progress request.
     Progress(pb::ResponseHeader, bool),
     /// The member cancelled the watch: it was rejected, or its start revision has been compacted.
     Refused(Arc<pb::WatchResponse>),
@@ -323,8 +323,8 @@ impl SharedUpstreamWatches {
             && is_canceled_for_auth_token(&response)
             && failures.count < self.forwarder.members.count()
         {
-            // This member may not have replicated a token yet that another member issued, so try
-            // the other members.
+            // Another member may have issued the token, and this member may not have received it
+            // yet. So try the other members.
             return WatchEndReason::Lost(Status::unavailable(response.cancel_reason));
         }
 
@@ -375,8 +375,8 @@ impl SharedUpstreamWatches {
                 Some((revision + 1, revision == header.revision)),
                 UpstreamWatchUpdate::Events(Arc::new(response)),
             ),
-            // Do not advance on a requested progress notification: some etcd releases send it
-            // before all events.
+            // Do not advance the watch's revision on a requested progress notification: some etcd
+            // releases send the notification before they have sent all events.
             None if response.watch_id < 0 => (None, UpstreamWatchUpdate::Progress(header, true)),
             None => (
                 Some((header.revision + 1, true)),
@@ -386,9 +386,11 @@ impl SharedUpstreamWatches {
         self.broadcast_and_coalesce(spec, id, &update, position)
     }
 
-    /// Sends `update` to a watch's subscribers, and records its next revision and whether it is
-    /// live. Merges the watch into another watch that has reached the same revision. Returns
-    /// whether the watch should continue.
+    /// Sends `update` to the subscribers of the upstream watch `id`, and returns whether that watch
+    /// should continue.
+    ///
+    /// `next`, if set, is the watch's next revision and whether it has caught up. The watch is then
+    /// merged into any other watch that has reached the same revision.
     fn broadcast_and_coalesce(
         &self,
         spec: &UpstreamWatchSpec,
@@ -489,8 +491,9 @@ async fn open_watch_stream(
     let mut client =
         WatchClient::new(member.watch_transport()).max_decoding_message_size(usize::MAX);
     let mut responses = client.watch(request).await?.into_inner();
-    let first_response = responses.message().await?;
-    let first_response =
-        first_response.ok_or_else(|| Status::unavailable("the member refused the watch"))?;
+    let first_response = responses
+        .message()
+        .await?
+        .ok_or_else(|| Status::unavailable("the member refused the watch"))?;
     Ok((sender, responses, first_response))
 }

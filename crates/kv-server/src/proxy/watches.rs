@@ -37,7 +37,8 @@ const INVALID_WATCH_ID: i64 = -1;
 
 type WatchResult = Result<pb::WatchResponse, Status>;
 
-/// Sends all fragments of a response as one item, because clients accept nothing between fragments.
+/// The channel for responses to a client. All fragments of a response are one item, because clients
+/// accept nothing between fragments.
 type ResponseSender = mpsc::Sender<Vec<WatchResult>>;
 
 /// The maximum number of watches on one client stream.
@@ -95,8 +96,8 @@ struct ClientWatchStream {
     auth: AuthHeaders,
     needs_leader: bool,
     responses: ResponseSender,
-    /// By watch id: the handle that aborts the watch's task, and the signal that requests its
-    /// progress.
+    /// The stream's watches by id. Each has the handle that aborts its task, and the signal that
+    /// asks it to report its progress.
     watches: HashMap<i64, (AbortHandle, Arc<Notify>)>,
     next_id: i64,
     tasks: JoinSet<i64>,
@@ -112,8 +113,8 @@ struct PendingProgressRequest {
 }
 
 impl PendingProgressRequest {
-    /// Records that a watch reported its progress, or ended (`None`). After the last watch, returns
-    /// the response with the lowest revision.
+    /// Records that watch `id` reported its progress, or ended if `header` is `None`. Once every
+    /// watch has done so, returns a progress response with the lowest reported revision.
     fn record_watch_progress(
         &mut self,
         id: i64,
@@ -124,9 +125,11 @@ impl PendingProgressRequest {
         }
         let headers = self.lowest_header.take().into_iter().chain(header);
         self.lowest_header = headers.min_by_key(|header| header.revision);
-        let header = self
-            .lowest_header
-            .take_if(|_| self.waiting_for.is_empty())?;
+        if !self.waiting_for.is_empty() {
+            return None;
+        }
+
+        let header = self.lowest_header.take()?;
         Some(pb::WatchResponse {
             header: Some(header),
             watch_id: INVALID_WATCH_ID,
@@ -325,12 +328,13 @@ impl ClientWatchStream {
         Some(self.next_id - 1)
     }
 
-    /// Returns a header with the current revision, by reading the watched range as the client. The
-    /// inner error is the member's rejection, such as a denied permission.
+    /// Reads the watched range with the client's credentials, and returns the response header,
+    /// which has the current revision. The inner error is the member's rejection, such as a denied
+    /// permission.
     ///
     /// # Errors
     ///
-    /// There is no leader, and the client requires one.
+    /// Fails if the cluster has no leader and the client requires one.
     async fn fetch_current_revision(
         &self,
         spec: &UpstreamWatchSpec,
@@ -344,7 +348,7 @@ impl ClientWatchStream {
         };
         let request = pb::RangeRequest {
             key: first_key(&spec.key),
-            // Without a token, access is all or nothing, so reading one key is enough.
+            // An anonymous client may read either all keys or none, so reading one key is enough.
             range_end: if self.auth.is_anonymous() {
                 Vec::new()
             } else {
@@ -409,8 +413,8 @@ impl ClientWatcher {
             };
             progress_pending &= !matches!(update, UpstreamWatchUpdate::Progress(_, true));
             let is_over = match &update {
-                // The shared watch started at a compacted revision for another client. This
-                // client's revision still exists, so subscribe again.
+                // The shared upstream watch was cancelled because another client's start revision
+                // has been compacted. This client's revision still exists, so subscribe again.
                 UpstreamWatchUpdate::Refused(response)
                     if (1..self.next_revision).contains(&response.compact_revision) =>
                 {

@@ -51,8 +51,8 @@ fn select_outgoing_tls_files(client: &MemberTlsConfig, peer: &MemberTlsConfig) -
     }
 }
 
-/// Returns a member's client URLs that are reachable from this host, and that use TLS exactly if
-/// `tls` is configured.
+/// Returns the client URLs of `member` that this host can connect to. These are its `https` URLs if
+/// `tls` is configured, and otherwise its `http` URLs.
 fn dialable_client_urls(member: &RaftMember, tls: &ClientTlsFiles) -> Vec<String> {
     let parse_url = |url: &String| url.parse::<MemberUrl>().ok();
     let is_wildcard = |url: &MemberUrl| ["0.0.0.0", "::"].contains(&url.host.as_str());

@@ -89,7 +89,7 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
 
     let cause = tokio::select! {
         Some(result) = servers.join_next() => ShutdownCause::ServerExited(result),
-                reason = node.wait_until_stopped() => ShutdownCause::NodeStopped(reason),
+        reason = node.wait_until_stopped() => ShutdownCause::NodeStopped(reason),
         () = shutdown => ShutdownCause::Signal,
     };
 
@@ -128,9 +128,11 @@ fn spawn_client_servers(
     servers
 }
 
-/// Binds the Unix socket for netpipe on this host, and keeps the list of fallback endpoints next to
-/// it updated. A member with a custom data directory gets a socket only if the state directory
-/// exists and no other such member has bound it.
+/// Binds the Unix socket through which netpipe on this host reaches the member, and keeps the file
+/// of fallback endpoints next to it updated.
+///
+/// Returns `None` when running as etcd. With `--data-dir`, also returns `None` if the state
+/// directory is missing or another member has already bound the socket.
 fn bind_unix_socket_and_sync_members_file(node: &RaftNode) -> Result<Option<ConnectionListener>> {
     let (path, listener) = match (&node.config().local_state_dir, &node.config().state_dir) {
         (Some(state_dir), _) => (
@@ -290,8 +292,9 @@ pub(super) async fn bind_listeners(
 
 const LOCALHOST: &str = "localhost";
 
-/// Binds to a URL's address. Under systemd, binds even if the host lacks the address, which may
-/// arrive later by DHCP. When run by hand, a missing address is more likely a mistake, and fails.
+/// Binds a TCP listener to a URL's address. Under systemd, binds even if the host does not have the
+/// address yet, because DHCP may assign it later. Outside systemd, a missing address is more likely
+/// a mistake, so binding fails.
 async fn bind_tcp_listener(url: &MemberUrl) -> std::io::Result<TcpListener> {
     if url.host == LOCALHOST {
         return TcpListener::bind((Ipv4Addr::LOCALHOST, url.port)).await;

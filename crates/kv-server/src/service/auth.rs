@@ -78,8 +78,8 @@ impl EtcdServices {
         Ok((self.response_header(revision), result))
     }
 
-    /// Fails unless the user is an administrator. For handlers that do more work before they
-    /// propose a command.
+    /// Fails unless the request's user is an administrator, judged after a linearizable read.
+    /// Handlers call this before they do costly work or report an invalid argument.
     async fn require_admin_linearized<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.read_auth_state(request, |state, identity| state.check_admin(identity))
             .await
@@ -106,8 +106,9 @@ macro_rules! propose_and_respond {
     }};
 }
 
-/// Defines RPCs that only propose a command: `name(Request { fields }) -> Response: command;`. They
-/// are expanded by hand as `async_trait` would, because it cannot see macro output.
+/// Defines RPC handlers that only propose a command:
+/// `name(Request { fields }) -> Response: command;`. The macro writes out the signatures that
+/// `async_trait` would generate, because `async_trait` cannot see macro output.
 macro_rules! define_auth_change_rpcs {
     ($($name:ident($request_type:ident { $($field:ident),* }) -> $response:ident: $command:expr;)*) => {$(
         fn $name<'life0, 'async_trait>(
@@ -164,7 +165,8 @@ impl pb::auth_server::Auth for EtcdServices {
     }
 
     /// Checks the password locally, then signs a JWT or replicates a simple token through the log.
-    /// Retries if users or roles changed in between, because the password may have changed too.
+    /// For a simple token, retries if users or roles changed in between, because the password may
+    /// have changed too.
     async fn authenticate(
         &self,
         request: Request<pb::AuthenticateRequest>,

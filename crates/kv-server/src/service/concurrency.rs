@@ -82,8 +82,8 @@ pub fn oldest_or_newest_key_request(name: &[u8], order: SortOrder) -> RangeReque
 }
 
 impl EtcdServices {
-    /// Identifies the user. Called for every step, because users and roles may change while a
-    /// candidate waits.
+    /// Identifies the user behind a lock or election request. This runs before every step of the
+    /// request, because users and roles may change while a candidate waits.
     async fn identify_candidate(
         &self,
         credentials: &RequestCredentials,

@@ -28,8 +28,8 @@ const CORS_HEADERS: [(header::HeaderName, &str); 2] = [
 pub struct AllowedCorsOrigin(Option<HeaderValue>);
 
 impl EtcdServices {
-    /// Checks a request's `Host` and `Origin`. Continues with the allowed origin, or breaks with a
-    /// rejection or the response to a preflight request.
+    /// Checks a request's `Host` and `Origin` headers. Returns `Continue` with the allowed origin,
+    /// or `Break` with a rejection or with the response to a preflight request.
     pub(super) fn check_host_and_origin(
         &self,
         request: &Request<Body>,

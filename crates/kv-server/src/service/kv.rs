@@ -17,8 +17,8 @@ use netpipe_store::{
     DeleteRequest, Op, OpResponse, PutRequest, RangeRequest, RangeResponse, Txn, TxnResponse,
 };
 
-/// The bytes added to a request's size for its log entry; no more than etcd's `InternalRaftRequest`
-/// adds.
+/// The bytes added to a request's size to estimate the size of its Raft log entry. This is no more
+/// than etcd's `InternalRaftRequest` adds.
 const RAFT_REQUEST_OVERHEAD_BYTES: usize = 24;
 
 /// The bytes counted against the quota for each write, besides its key and value (etcd:

@@ -86,11 +86,11 @@ impl pb::lease_server::Lease for EtcdServices {
 
         let auth = self.auth();
         if auth.enabled() {
-            let auth = auth.state();
-            auth.check_authenticated(&identity)?;
+            let auth_state = auth.state();
+            auth_state.check_authenticated(&identity)?;
             if keys {
-                auth.check_lease_read(&identity, &lease.keys)?;
-                auth.check_auth_revision(&identity)?;
+                auth_state.check_lease_read(&identity, &lease.keys)?;
+                auth_state.check_auth_revision(&identity)?;
             }
         }
 
@@ -117,9 +117,9 @@ impl pb::lease_server::Lease for EtcdServices {
                     .map_err(EtcdError::from)?;
                 keys.extend(lease.keys);
             }
-            let auth = self.auth().state();
-            auth.check_authenticated(&identity)?;
-            auth.check_lease_read(&identity, &keys)?;
+            let auth_state = self.auth().state();
+            auth_state.check_authenticated(&identity)?;
+            auth_state.check_lease_read(&identity, &keys)?;
         }
 
         Ok(Response::new(pb::LeaseLeasesResponse {
@@ -192,9 +192,9 @@ impl EtcdServices {
             let lease = machine
                 .lease_time_to_live(id, true)
                 .map_err(EtcdError::from)?;
-            let auth = auth.state();
-            auth.check_authenticated(&identity)?;
-            auth.check_lease_write(&identity, &lease.keys)?;
+            let auth_state = auth.state();
+            auth_state.check_authenticated(&identity)?;
+            auth_state.check_lease_write(&identity, &lease.keys)?;
         }
 
         let ttl = self.node.lease_keepalive(id).await?;

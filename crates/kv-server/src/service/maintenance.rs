@@ -43,8 +43,8 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
             (AlarmAction::Get, kind) => AlarmRequest::Get(kind),
             (AlarmAction::Activate, Some(kind)) => AlarmRequest::Raise(alarm(kind)),
             (AlarmAction::Deactivate, Some(kind)) => AlarmRequest::End(alarm(kind)),
-            // etcd records an alarm without a kind, which has no effect. Treat the request as a
-            // read.
+            // For an alarm without a kind, etcd records an alarm that has no effect. Treat such a
+            // request as a read.
             _ => AlarmRequest::Get(Some(AlarmKind::NoSpace)),
         };
 
@@ -167,8 +167,8 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         Ok(Response::new(pb::MoveLeaderResponse { header: None }))
     }
 
-    /// Handles a downgrade request. All members have one version, so nothing is downgraded: as in
-    /// etcd, the request is only recorded until it is cancelled.
+    /// Handles a downgrade request. Nothing is actually downgraded, because all members report the
+    /// same version: as in etcd, the request is only recorded until it is cancelled.
     async fn downgrade(
         &self,
         request: Request<pb::DowngradeRequest>,

@@ -209,8 +209,8 @@ impl Future for RouterResponseFuture {
     }
 }
 
-/// A gRPC call that counts its final status code, and rewrites tonic's "too large" error to
-/// grpc-go's.
+/// The future of a gRPC call. It counts the call's final status code in the metrics, and replaces
+/// tonic's "too large" error with grpc-go's.
 pub struct StatusCountingGrpcCall {
     inner: BoxFuture<RouterHttpResponse, Infallible>,
     method: Option<Arc<GrpcMethodCounters>>,
@@ -237,20 +237,15 @@ impl Future for StatusCountingGrpcCall {
             return Poll::Pending;
         };
 
-        let code = if response.headers().contains_key(Status::GRPC_STATUS) {
+        let mut code = Code::Ok;
+        if response.headers().contains_key(Status::GRPC_STATUS) {
             let status = Status::from_header_map(response.headers());
-            status.map_or(Code::Unknown, |status| {
-                let code = status.code();
-                let rewritten = too_large_error_to_grpc_go(&status);
-                if let Some(rewritten) = rewritten {
-                    response = rewritten.into_http();
-                    return Code::ResourceExhausted;
-                }
-                code
-            })
-        } else {
-            Code::Ok
-        };
+            code = status.as_ref().map_or(Code::Unknown, Status::code);
+            if let Some(rewritten) = status.as_ref().and_then(too_large_error_to_grpc_go) {
+                response = rewritten.into_http();
+                code = Code::ResourceExhausted;
+            }
+        }
 
         match this.method.take() {
             Some(method) if code == Code::Ok && method.is_server_streaming => {

@@ -44,7 +44,7 @@ pub(super) fn encode_alarm_set(alarms: &AlarmSet) -> KvResult<Vec<u8>> {
 }
 
 impl MemberAlarm {
-    /// Converts etcd's message. Returns `None` for the alarm type `NONE`.
+    /// Converts etcd's `AlarmMember` message. Returns `None` for the alarm type `NONE`.
     pub(super) fn from_proto(message: &pb::AlarmMember) -> Option<Self> {
         let kind = match message.alarm() {
             pb::AlarmType::None => return None,

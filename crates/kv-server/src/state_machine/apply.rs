@@ -133,14 +133,16 @@ impl AppliedStoreData {
         }
         writer.finish();
 
-        if let Some(observer) = observer.filter(|_| !events.is_empty()) {
+        if let Some(observer) = observer
+            && !events.is_empty()
+        {
             observer.on_events_applied(self.revision, &Arc::<[KvEvent]>::from(events));
         }
         Ok(response)
     }
 
-    /// Updates the lessor after a grant or revoke, and marks a compaction's rows for deletion by
-    /// the next checkpoint.
+    /// Updates the lease timers after a lease grant or revoke. After a compaction, marks the
+    /// compacted rows for deletion by the next checkpoint.
     fn track_lease_or_compaction(
         &mut self,
         change: &StateMachineOperation,

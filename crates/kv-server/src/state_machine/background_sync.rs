@@ -12,7 +12,8 @@ use netpipe_store::local::disk::StorageFile;
 #[derive(Debug)]
 struct BackgroundSyncFile {
     file: Arc<File>,
-    /// Sends sync requests to the background thread; `false` requests the final sync.
+    /// The channel to the background thread. `true` requests an intermediate sync, and `false` the
+    /// final sync.
     sync_requests: SyncSender<bool>,
 }
 

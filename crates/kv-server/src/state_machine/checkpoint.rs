@@ -48,7 +48,8 @@ impl CheckpointJob {
         };
 
         let mut state = inner.lock_state();
-        (state.checkpointing, state.sweep_running) = (false, false);
+        state.checkpointing = false;
+        state.sweep_running = false;
         let replaced = match result {
             Ok((view, more_to_sweep)) => {
                 state.needs_sweep |= more_to_sweep;
@@ -66,7 +67,7 @@ impl CheckpointJob {
         inner
             .checkpoints
             .send_modify(|checkpoints| *checkpoints += 1);
-        // Drop these after releasing the lock, because freeing a large map is slow.
+        // Drop the old data only after releasing the lock, because freeing a large map is slow.
         drop((self.frozen, self.view, replaced));
         allocator::release_freed_memory();
     }

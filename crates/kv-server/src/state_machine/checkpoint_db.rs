@@ -52,8 +52,9 @@ const BULK_LOAD_LIMITS: CacheAndSyncLimits = CacheAndSyncLimits {
     max_unsynced_bytes: 16 << 20,
 };
 
-/// The bytes per commit during bulk loading. A page evicted from the cache before its commit is
-/// written, read back for its checksum, and written again.
+/// The number of bytes per commit during bulk loading. It is well below the cache size, because a
+/// page that is evicted before its commit must be written, read back for its checksum, and written
+/// again.
 pub(super) const BULK_LOAD_COMMIT_BYTES: usize = BULK_LOAD_LIMITS.cache_bytes / 8;
 
 /// The maximum number of compacted rows that one checkpoint deletes; this many take about a second.
@@ -79,7 +80,7 @@ pub(super) struct CheckpointDb {
 /// A read-only view of the database as of one checkpoint.
 #[derive(Debug, Clone)]
 pub(super) struct CheckpointView {
-    /// Keeps the database open, which `rows` needs.
+    /// The database, kept open because `rows` reads from it.
     pub(super) checkpoint_db: Arc<CheckpointDb>,
     pub(super) rows: Arc<ReadTransaction>,
     pub(super) position: AppliedLogIdAndMembership,
@@ -243,8 +244,9 @@ impl CheckpointDb {
             disk_full_flags.clone(),
             0,
         )?)?;
-        // Close and reopen the database: redb trims trailing free pages on close, and only after a
-        // clean close does it know its free pages after a crash without a full scan.
+        // Close and reopen the database, for two reasons. redb trims trailing free pages on close.
+        // And redb can skip a full scan for free pages after a crash only if it was once closed
+        // cleanly.
         let open = || Self::open_redb(disk.clone(), disk_full_flags, BULK_LOAD_LIMITS);
 
         let database = open()?;
@@ -266,8 +268,9 @@ impl CheckpointDb {
         Ok(())
     }
 
-    /// Runs `write` in a transaction, and commits it durably with `position`. redb's quick repair
-    /// syncs in two phases, and avoids a full scan after a crash.
+    /// Runs `write` in a transaction, and commits it durably together with the log position
+    /// `position`. The commit uses redb's quick repair mode, which syncs in two phases and avoids a
+    /// full scan after a crash.
     fn commit_with_position(
         &self,
         position: &AppliedLogIdAndMembership,
@@ -306,9 +309,11 @@ impl CheckpointDb {
     }
 }
 
-/// Grows a closed database to redb's header plus a power-of-two number of pages. redb doubles a
-/// full file, and allocates from the smallest free block. At any other size that block is at the
-/// file's end, and compacting it later takes longer than the load.
+/// Grows a closed database to redb's header plus a power-of-two number of pages.
+///
+/// redb doubles a full file, and allocates from the smallest free block. With any other file size,
+/// that block is at the end of the file, and compacting the file later takes longer than the bulk
+/// load.
 fn grow_file_to_power_of_two(file: &ChecksummedFile) -> io::Result<()> {
     const PAGE_BYTES: u64 = 4096;
     file.set_len(PAGE_BYTES + file.len()?.max(64 * PAGE_BYTES).next_power_of_two())

@@ -67,8 +67,8 @@ struct BlockChecksums {
     unsynced_bytes: usize,
 }
 
-/// What a file's header identifies it as: blank, another program's file, or a state file with this
-/// format version.
+/// The kind of a file according to its header: blank, another program's file, or a state file with
+/// the given format version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StateFileFormatCheck {
     Blank,
@@ -182,8 +182,9 @@ impl ChecksummedFile {
         self.disk.sync()
     }
 
-    /// Retries `write` while the disk is full. After one I/O error redb would fail permanently, for
-    /// readers too; waiting is safe, because the data is in the log.
+    /// Retries `write` while the disk is full, unless the member is shutting down. A single I/O
+    /// error would make redb fail permanently, even for readers. Waiting is safe, because the data
+    /// is in the Raft log.
     fn retry_while_disk_full(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
         let mut is_waiting = false;
         loop {

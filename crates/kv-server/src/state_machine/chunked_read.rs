@@ -19,7 +19,6 @@ impl StateMachine {
         Ok(scan.into_response())
     }
 
-    /// Runs a read-only transaction.
     pub async fn run_read_only_txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
         let mut response = TxnResponse::default();
         let scans = self
@@ -37,8 +36,9 @@ impl StateMachine {
         Ok(response)
     }
 
-    /// Starts scans with `begin`, and runs them to completion in chunks. If their revision is
-    /// compacted meanwhile, starts again, which reads a later revision or fails.
+    /// Starts range scans with `begin`, and runs them to completion in chunks. If the scans'
+    /// revision is compacted meanwhile, calls `begin` again, which either picks a later revision or
+    /// fails.
     async fn read_in_chunks<'a, W: AsMut<[RangeScan<'a>]>>(
         &self,
         mut begin: impl FnMut(&MvccReader<'_>) -> KvResult<W>,

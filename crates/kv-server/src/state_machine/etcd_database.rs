@@ -29,7 +29,7 @@ use netpipe_store::{KeyValue, KvResult, Revision};
 const COMPACT_REVISION_KEYS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
 const AUTH_ENABLED_KEY: &[u8] = b"authEnabled";
 const AUTH_REVISION_KEY: &[u8] = b"authRevision";
-/// The last byte of a deletion's revision key.
+/// The byte that ends the key of a deletion in etcd's `key` bucket.
 const TOMBSTONE_SUFFIX: u8 = b't';
 
 #[derive(Clone, PartialEq, Message)]

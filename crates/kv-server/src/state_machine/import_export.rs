@@ -43,7 +43,8 @@ fn is_partial_file_name(name: &OsStr) -> bool {
 }
 
 /// Creates a new member's state from an etcd-format snapshot, and returns its revision. `position`
-/// must be after the log's start, so that other members are sent the state as a snapshot.
+/// must have a log index above 0, so that Raft sends this state as a snapshot to members whose log
+/// is empty.
 pub fn restore_from_snapshot(
     bolt: &BoltReader,
     dir: &Path,
@@ -59,9 +60,11 @@ pub fn restore_from_snapshot(
     Ok(last_revision)
 }
 
-/// Creates the state of a new cluster's first member from an embedded store, at `position` as in
-/// [`restore_from_snapshot`]. The store is unchanged; the caller must move it away, because later
-/// writes to it do not reach the cluster.
+/// Creates the state of a new cluster's first member from an embedded store. `position` has the
+/// same meaning as in [`restore_from_snapshot`].
+///
+/// The store is not changed. The caller must move it away, because later writes to it do not reach
+/// the cluster.
 pub fn import_embedded_store(
     store: &LocalKv,
     dir: &Path,

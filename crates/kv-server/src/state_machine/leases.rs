@@ -56,8 +56,9 @@ impl StateMachine {
         }
     }
 
-    /// Returns a lease's remaining time (−1 if unknown), and its keys if `with_keys` is set. Only
-    /// the leader knows of renewals; other members report the granted TTL.
+    /// Returns a lease's remaining time, and its keys if `with_keys` is set. The time is −1 if the
+    /// lease does not exist. Only the leader tracks deadlines; other members report the granted
+    /// TTL.
     pub fn lease_time_to_live(&self, id: LeaseId, with_keys: bool) -> KvResult<LeaseTtl> {
         let state = self.lock_state();
         let mut lease = state.reader()?.lease_time_to_live(id, with_keys)?;

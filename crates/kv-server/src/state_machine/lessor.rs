@@ -46,7 +46,8 @@ struct LeaseTimer {
     ttl: i64,
     /// When the lease expires; `None` while this member is not the leader.
     deadline: Option<Instant>,
-    /// The lease's time in `Lessor::due`: its deadline, or the next retry of its revocation.
+    /// The time under which the lease is listed in `Lessor::due`: its deadline, or the next retry
+    /// of its revocation.
     due: Option<Instant>,
 }
 
@@ -107,8 +108,8 @@ impl Lessor {
         self.due.insert((deadline, id));
     }
 
-    /// Restarts every lease with its TTL plus `extend`, because its client may need that long to
-    /// find the new leader.
+    /// Restarts the timer of every lease, with its TTL plus `extend`. The extension gives clients
+    /// time to find the new leader.
     pub(super) fn start_all_timers(&mut self, extend: Duration, now: Instant) {
         self.is_primary = true;
         let ids: Vec<_> = self.leases.keys().copied().collect();
@@ -121,7 +122,8 @@ impl Lessor {
     }
 
     /// Spreads out the deadlines, as etcd does, so that leases restarted together do not all expire
-    /// together. Leases beyond three quarters of the revocation rate in any second are postponed.
+    /// together. If more than three quarters of `MAX_REVOKES_PER_SECOND` leases would expire in one
+    /// second, the excess is postponed.
     fn spread_deadlines(&mut self, extend: Duration, now: Instant) {
         const TARGET_EXPIRIES_PER_SECOND: u32 = (MAX_REVOKES_PER_SECOND * 3 / 4) as u32;
         const SECOND: Duration = Duration::from_secs(1);
@@ -154,7 +156,8 @@ impl Lessor {
         self.is_primary = false;
         self.due.clear();
         for lease in self.leases.values_mut() {
-            (lease.deadline, lease.due) = (None, None);
+            lease.deadline = None;
+            lease.due = None;
         }
     }
 

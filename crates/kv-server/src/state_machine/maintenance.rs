@@ -36,8 +36,8 @@ impl StateMachine {
         self.count_used_bytes().saturating_add(bytes as u64) < self.inner.quota
     }
 
-    /// Returns the bytes that count against the quota, including changes that are not checkpointed
-    /// yet.
+    /// Returns the bytes that count against the quota: the live data in the database, plus the
+    /// in-memory changes that no checkpoint has started to write.
     pub fn count_used_bytes(&self) -> u64 {
         let state = self.lock_state();
         state
@@ -102,8 +102,8 @@ impl StateMachine {
                 let (sender, batches) = mpsc::sync_channel(READ_AHEAD_BATCHES);
                 let rows = &view.rows;
                 let reader = scope.spawn(move || send_retained_rows_to_defragmenter(rows, &sender));
-                // After the last batch, append the reader's error, so that a failed read does not
-                // pass for a complete copy.
+                // After the last batch, append the reader's error, so that a failed read is not
+                // mistaken for a complete copy.
                 let reader_panicked =
                     || Err(netpipe_store::KvError::from(io::Error::other("no reader")));
                 let reader_result =
@@ -113,7 +113,8 @@ impl StateMachine {
                     .flatten()
                     .map(Ok)
                     .chain(reader_result.filter_map(Result::err).map(Err));
-                machine.rebuild_checkpoint_db(&view.position, rows, false)
+                let wait_for_space = false;
+                machine.rebuild_checkpoint_db(&view.position, rows, wait_for_space)
             });
 
             drop(view);

@@ -7,7 +7,8 @@
 //! - `chunked_read`: long range reads, done in chunks.
 //! - `checkpoint_db`, `checksummed_file`: the database on disk; `checkpoint`: writes to it.
 //! - `snapshot_codec`, `snapshot`: snapshots that are sent to other members.
-//! - `etcd_database`, `import_export`: conversion to and from etcd's database and the embedded store.
+//! - `etcd_database`, `import_export`: conversion to and from etcd's database and the embedded
+//!   store.
 //! - `maintenance`: sizes, hashes, defragmentation.
 //! - `raft`: openraft's state machine traits.
 
@@ -116,7 +117,8 @@ impl StateMachine {
     ///
     /// # Errors
     ///
-    /// The state is damaged, has another format, or is open in another process; or the disk fails.
+    /// Fails if the state is damaged, has another format, or is open in another process, or on a
+    /// disk error.
     pub fn open(dir: &Path, config: &QuotaAndAuthConfig) -> netpipe_base::Result<Self> {
         let path = dir.join(STATE_FILE);
         let disk_full_flags = Arc::default();
@@ -205,12 +207,12 @@ impl StateMachine {
         self.lock_state().position.clone()
     }
 
-    /// Returns a batch of the events from a revision on.
+    /// Returns a batch of past events, starting at the request's revision.
     ///
     /// # Errors
     ///
-    /// [`netpipe_store::KvError::Compacted`] if the revision is older than
-    /// [`MvccReader::compacted_revision`]; or a storage failure.
+    /// Fails with [`netpipe_store::KvError::Compacted`] if the revision is older than
+    /// [`MvccReader::compacted_revision`], and on a storage failure.
     pub fn read_events(&self, request: &EventHistoryRequest) -> KvResult<EventHistoryResponse> {
         self.with_reader(|reader| reader.read_events(request))
     }

@@ -244,10 +244,11 @@ impl StateMachine {
         position: &AppliedLogIdAndMembership,
         data: LocalOrReceivedSnapshot,
     ) -> io::Result<()> {
+        let wait_for_space = true;
         let rebuilt = match data.0 {
             SnapshotSource::View(view) => {
                 let rows = netpipe_store::state::iter_rows_of_all_tables(&view.rows);
-                self.rebuild_checkpoint_db(position, rows, true)?
+                self.rebuild_checkpoint_db(position, rows, wait_for_space)?
             }
             SnapshotSource::Received(mut temp_file) => {
                 temp_file.file.rewind()?;
@@ -259,7 +260,7 @@ impl StateMachine {
                         "the snapshot's log position differs from the announced one",
                     ));
                 }
-                self.rebuild_checkpoint_db(position, &mut decoder, true)?
+                self.rebuild_checkpoint_db(position, &mut decoder, wait_for_space)?
             }
         };
 

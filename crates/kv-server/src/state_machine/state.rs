@@ -135,7 +135,8 @@ impl AppliedStoreData {
             self.auth.set_applied_index(applied.index);
         }
 
-        (self.revision, self.alarms) = (loaded.revision, loaded.alarms);
+        self.revision = loaded.revision;
+        self.alarms = loaded.alarms;
         self.position = view.position.clone();
         let old_tables = std::mem::replace(&mut self.tables, loaded.tables);
         let replaced = (old_tables, std::mem::replace(&mut self.view, view));
@@ -146,8 +147,8 @@ impl AppliedStoreData {
         replaced
     }
 
-    /// Returns a reader of the tables. Its clock is 0, so leases never expire in the tables: the
-    /// leader revokes them.
+    /// Returns a reader of the tables. The reader's clock is fixed at 0, so it never treats a lease
+    /// as expired: only the leader expires leases, by revoking them.
     pub(super) fn reader(&self) -> KvResult<MvccReader<'_>> {
         MvccReader::begin(&self.tables, 0)
     }

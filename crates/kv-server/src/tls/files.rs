@@ -36,7 +36,7 @@ const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 pub(super) struct TlsFileChangeStamps(Vec<Option<(u64, i64, i64, u64)>>);
 
 impl TlsFileChangeStamps {
-    /// Reads the current state of the files.
+    /// Reads the length, modification time and inode of each TLS file.
     pub(super) fn stat_files(files: &TlsPathsAndPolicy) -> Self {
         let stamp = |path: &std::path::PathBuf| {
             let meta = fs::metadata(path).ok()?;
@@ -150,8 +150,8 @@ impl CertsAndKeys {
         })
     }
 
-    /// Returns the CA certificates that are not revoked. A client or member may present these
-    /// directly as self-signed certificates.
+    /// Returns the CA certificates that are not revoked. A client or member may present one of them
+    /// directly, as its self-signed certificate.
     fn unrevoked_ca_certs(&self) -> Vec<CertificateDer<'static>> {
         self.ca_certs
             .iter()
@@ -293,7 +293,8 @@ fn unusable_file_error(path: &Path, cause: impl Into<anyhow::Error>) -> Error {
     Error::failed(format!("cannot use {}", path.display())).with_cause(cause)
 }
 
-/// Accepts any server certificate, but still verifies that the server has its private key.
+/// A verifier that accepts any server certificate. It still verifies that the server has the
+/// certificate's private key.
 #[derive(Debug)]
 struct AcceptAnyServerCert(Arc<CryptoProvider>);
 

@@ -99,8 +99,9 @@ pub fn load_or_create_from_flags(
     .map(Some)
 }
 
-/// Checks a listener: an `https` URL needs a certificate, and an `http` URL must be on a loopback
-/// address unless `insecure`. Returns the TLS configuration to listen with.
+/// Returns the TLS configuration for a listener, or `None` for an `http` URL. Fails if an `https`
+/// URL has no certificate, or if an `http` URL is not on a loopback address and `insecure` is not
+/// set.
 pub fn require_https_cert_or_loopback(
     flag: &str,
     https: bool,

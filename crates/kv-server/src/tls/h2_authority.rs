@@ -26,8 +26,8 @@ const MAX_FRAME_BYTES: usize = 16 << 10;
 /// The index of `:authority` in HPACK's static table (RFC 7541, appendix A).
 const HPACK_AUTHORITY_INDEX: usize = 1;
 
-/// `http:/`, `https:/` and `unix:/` in HPACK's Huffman code (RFC 7541, appendix B), which Go uses
-/// whenever it is shorter.
+/// The URL prefixes `http:/`, `https:/` and `unix:/` in HPACK's Huffman code (RFC 7541, appendix
+/// B). Go uses that code whenever it is shorter than plain text.
 const HUFFMAN_URL_SCHEMES: [[u8; 5]; 3] = [
     [0x9d, 0x29, 0xae, 0xe3, 0x0c],
     [0x9d, 0x29, 0xad, 0x17, 0x18],
@@ -53,7 +53,7 @@ pub(super) struct AuthorityRewriter {
 enum FrameScanState {
     #[default]
     Unknown,
-    /// HTTP/2, with this many bytes left of the frame that was last scanned.
+    /// The connection is HTTP/2, and this many bytes remain of the most recently scanned frame.
     Frames(usize),
     NotHttp2,
 }
@@ -146,8 +146,8 @@ impl FrameScanState {
     }
 }
 
-/// Scans a header block for `:authority`, and overwrites it if it is a Huffman-coded URL or path.
-/// Returns `None` if the block ends first.
+/// Scans a header block for `:authority`, and overwrites its value if that is a Huffman-coded URL
+/// or path. Returns `None` if the block ends before an authority is found.
 fn overwrite_authority_if_url(fields: &mut [u8], mut offset: usize) -> Option<()> {
     loop {
         // The first bits select the HPACK representation (RFC 7541, section 6).

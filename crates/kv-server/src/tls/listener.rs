@@ -33,7 +33,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The listener's TCP keepalive idle time and probe interval, in seconds (etcd: `keepAliveConn`).
 const TCP_KEEPALIVE_SECS: u32 = 30;
 
-/// How many more connections the Raft thread's runtime takes than the other runtimes. With few
+/// How many more connections the Raft thread's runtime serves than each other runtime. With few
 /// clients, passing a request between threads costs more than serving it.
 const MAIN_RUNTIME_EXTRA_CONNECTIONS: usize = 8;
 
@@ -150,9 +150,8 @@ impl ConnectionListener {
 
     /// Makes each open connection hold one of `permits`. New connections wait while none is free.
     pub fn with_connection_limit(self, permits: &Arc<Semaphore>) -> Self {
-        let permits = Some(Arc::clone(permits));
         Self {
-            connection_permits: permits,
+            connection_permits: Some(Arc::clone(permits)),
             ..self
         }
     }
@@ -235,8 +234,8 @@ impl ConnectionListener {
         }
     }
 
-    /// Accepts one connection, for use before the listener is served. The returned future performs
-    /// the handshake.
+    /// Accepts a single connection; used while the member is bootstrapping, before the accept loop
+    /// starts. The returned future performs the handshake.
     pub async fn accept_one(
         &self,
     ) -> Option<impl Future<Output = Option<IncomingConnection>> + Send + 'static> {
@@ -290,18 +289,17 @@ impl ListenSocket {
 impl RuntimeAcceptQueue {
     fn new(runtime: Handle, is_for_clients: bool) -> (Self, IncomingConnections) {
         let (sender, connections) = mpsc::channel(64);
-        let open = Arc::default();
         let queue = Self {
             runtime,
             sender,
-            open_connections: open,
+            open_connections: Arc::default(),
             is_for_clients,
         };
         (queue, ReceiverStream::new(connections))
     }
 
-    /// Returns the queue with the fewest connections, counting `MAIN_RUNTIME_EXTRA_CONNECTIONS`
-    /// against all but the first.
+    /// Returns the queue with the fewest connections. All queues but the first are counted as
+    /// having `MAIN_RUNTIME_EXTRA_CONNECTIONS` more than they do.
     fn least_loaded(queues: &[Self]) -> Option<&Self> {
         let load = |(index, queue): &(usize, &Self)| {
             let handicap = if *index == 0 {
@@ -328,8 +326,8 @@ async fn handshake_and_enqueue(
     permit: ConnectionPermit,
     sender: mpsc::Sender<io::Result<IncomingConnection>>,
 ) {
-    // Read the generation before the handshake, so that a reload during the handshake triggers
-    // revalidation.
+    // Read the TLS reload counter before the handshake, so that a reload during the handshake makes
+    // the client's certificate be checked again.
     let generation = tls.as_ref().map(|tls| tls.refresh_and_get_generation());
     let transport = match (socket, tls.clone()) {
         (AcceptedSocket::Local(socket), _) => {

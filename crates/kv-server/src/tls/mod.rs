@@ -62,8 +62,8 @@ pub struct TlsPathsAndPolicy {
     /// The common names allowed in the remote side's certificate; empty allows any
     /// (`--peer-cert-allowed-cn`).
     pub allowed_cn: Vec<String>,
-    /// The host names or addresses, of which the remote side's certificate must match one; empty
-    /// allows any (`--peer-cert-allowed-hostname`).
+    /// The host names or addresses allowed in the remote side's certificate, which must match at
+    /// least one. Empty allows any (`--peer-cert-allowed-hostname`).
     pub allowed_hostname: Vec<String>,
     pub policy: TlsVersionsAndCiphers,
     /// Whether outgoing connections accept any server certificate, because the members'
@@ -80,15 +80,16 @@ pub struct ReloadingTls {
     /// Incremented by each successful reload.
     generation: AtomicU64,
     created_at: Instant,
-    /// The last interval of [`RELOAD_CHECK_INTERVAL_MILLIS`], counted from `created_at`, in which
-    /// the files were checked.
+    /// When the files were last checked for changes, as the number of
+    /// [`RELOAD_CHECK_INTERVAL_MILLIS`] periods since `created_at`.
     last_checked_period: AtomicU64,
 }
 
 #[derive(Debug)]
 struct LoadedTlsState {
     configs: RustlsConfigs,
-    /// The files' stamps at the last attempt to read them, even if it failed.
+    /// The size, modification time and inode of each file at the last attempt to read the files,
+    /// even if that attempt failed.
     stamp: TlsFileChangeStamps,
 }
 
@@ -129,8 +130,9 @@ impl ReloadingTls {
         cert_names::require_allowed_cn_and_hostname(&self.files, chain)
     }
 
-    /// Returns the number of reloads so far. Checks the files at most once per interval, so it is
-    /// cheap enough for every read and write.
+    /// Reloads the TLS files if they have changed, and returns the number of reloads so far. The
+    /// files are checked at most once per `RELOAD_CHECK_INTERVAL_MILLIS`, so this is cheap enough
+    /// to call on every read and write.
     fn refresh_and_get_generation(&self) -> u64 {
         let period = self.created_at.elapsed().as_millis() as u64 / RELOAD_CHECK_INTERVAL_MILLIS;
         if self.last_checked_period.load(Ordering::Relaxed) < period
@@ -144,7 +146,8 @@ impl ReloadingTls {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Returns whether the current files would have accepted a client with this chain at `time`.
+    /// Returns whether the currently loaded CAs and revocation lists accept a client with the
+    /// certificate chain `chain`, as of `time`.
     fn is_client_chain_trusted(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
         let verifier = self.with_reloaded_configs(|configs| Arc::clone(&configs.client_verifier));
         let is_verified = |(end_entity, intermediates)| {

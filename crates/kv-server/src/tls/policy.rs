@@ -98,8 +98,8 @@ fn parse_tls_version(text: &str, default: &'static str) -> Result<&'static str> 
     }
 }
 
-/// The other cipher names that Go's `crypto/tls` knows, which are accepted but have no effect: TLS
-/// 1.3 suites are always enabled, and the rest are weak.
+/// The cipher names that Go's `crypto/tls` knows and that netpipe accepts but ignores. The TLS 1.3
+/// suites are always enabled, and the rest are too weak to support.
 const OTHER_GO_CIPHER_NAMES: &str = "\
     TLS_AES_128_GCM_SHA256 TLS_AES_256_GCM_SHA384 TLS_CHACHA20_POLY1305_SHA256 \
     TLS_RSA_WITH_RC4_128_SHA TLS_RSA_WITH_3DES_EDE_CBC_SHA TLS_RSA_WITH_AES_128_CBC_SHA \

@@ -13,7 +13,7 @@ use netpipe_store::local_member::revoked_key_marker_role_name;
 /// A client's identity, taken from its certificate.
 pub struct CertNameAndRevokingAuthRole {
     pub name: Arc<str>,
-    /// The name of the marker role that, if it exists, revokes the certificate's key.
+    /// The name of the auth role whose existence marks this certificate's key as revoked.
     pub revocation_role: String,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct ClientCertRevalidator {
     /// The time of the handshake. The chain is verified as of this time, so that expiry does not
     /// close open connections.
     pub handshake_time: UnixTime,
-    /// The generation of the TLS files against which the chain was last verified.
+    /// The reload count of the TLS files when the chain was last verified.
     pub generation: u64,
     pub client: Option<(CertNameAndRevokingAuthRole, ClientAllowedPredicate)>,
 }

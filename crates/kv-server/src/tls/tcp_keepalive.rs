@@ -16,8 +16,8 @@ pub(super) fn enable(stream: &impl AsFd) {
     let _ = setsockopt(stream, sockopt::KeepAlive, &true);
 }
 
-/// Makes the kernel close the connection when sent data stays unacknowledged. Only for outgoing
-/// connections, because a client that reads slowly would be disconnected too.
+/// Makes the kernel close the connection when sent data stays unacknowledged. Use this only for
+/// outgoing connections: on incoming ones it would also disconnect a client that reads slowly.
 pub(super) fn set_user_timeout(stream: &impl AsFd) {
     let _ = setsockopt(stream, sockopt::TcpUserTimeout, &TCP_USER_TIMEOUT_MILLIS);
 }

@@ -6,8 +6,8 @@ use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// A gRPC codec for dynamic messages. Only decoding needs a type, because a message to encode
-/// carries its own.
+/// A gRPC codec for messages whose type is known only at run time. Only decoding needs a type
+/// descriptor, because a message to encode carries its descriptor.
 #[derive(Clone)]
 pub struct DynamicCodec {
     pub decode_type: MessageDescriptor,

@@ -120,7 +120,7 @@ impl JsonMessageReader {
             .map_err(|error| error.to_string())
     }
 
-    /// Called at the end of the body. Fails if anything but whitespace remains.
+    /// Fails if anything but whitespace remains in the buffer at the end of the body.
     fn check_no_trailing_data(&self) -> Result<Option<DynamicMessage>, String> {
         if self.buffer.iter().all(u8::is_ascii_whitespace) {
             Ok(None)

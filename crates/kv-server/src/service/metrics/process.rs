@@ -10,7 +10,8 @@ use netpipe_store::prometheus::MetricsTextBuilder;
 
 use super::text::write_scalar_metrics;
 
-/// The indexes of fields in `/proc/self/stat`, counted from the field after the command name.
+/// The index of `utime` in `/proc/self/stat`. This index and those below count from the field after
+/// the command name.
 const STAT_UTIME_INDEX: usize = 11;
 const STAT_STIME_INDEX: usize = 12;
 const STAT_STARTTIME_INDEX: usize = 19;

@@ -4,7 +4,8 @@ use netpipe_store::prometheus::{MetricLabels, MetricsTextBuilder};
 
 use crate::stats::LatencyHistogram;
 
-/// Writes metrics of one value each: `Gauge NAME = VALUE, HELP;`, or `Counter`.
+/// Writes metrics that have one value each. Each entry is `Gauge NAME = VALUE, HELP;` or
+/// `Counter NAME = VALUE, HELP;`.
 macro_rules! write_scalar_metrics {
     ($text:ident: $($kind:ident $name:literal = $value:expr, $help:literal;)*) => {$(
         $text.write_header(netpipe_store::prometheus::MetricKind::$kind, $name, $help);

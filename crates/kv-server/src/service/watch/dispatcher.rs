@@ -156,12 +156,12 @@ impl ApplyObserver for WatchDispatcher {
         }
 
         for ((_, id), (stream, indexes)) in matches {
-            let matches = if indexes.len() == batch.events.len() {
+            let selection = if indexes.len() == batch.events.len() {
                 SelectedEventIndexes::All
             } else {
                 SelectedEventIndexes::Some(indexes)
             };
-            stream.queue_events_or_mark_unsynced(id, &batch, &matches);
+            stream.queue_events_or_mark_unsynced(id, &batch, &selection);
         }
     }
 

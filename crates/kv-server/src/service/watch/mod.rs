@@ -56,8 +56,8 @@ struct WatchRequestHandler {
 }
 
 impl WatchRequestHandler {
-    /// Handles requests until the client closes its side. As in etcd, its watchers keep running
-    /// after that.
+    /// Handles a client's watch requests until the client closes its side of the stream. As in
+    /// etcd, the client's watchers keep running after that.
     async fn serve_requests(self, mut requests: Streaming<WatchRequest>) {
         loop {
             self.stream.wait_for_queue_space().await;

@@ -26,7 +26,8 @@ use netpipe_store::{KvError, Revision, prefix_range_end};
 /// The maximum number of revisions in one response (etcd: `watchBatchMaxRevs`).
 const MAX_REVISIONS_PER_RESPONSE: usize = 1000;
 
-/// The size in bytes at which a response with historical events takes no further revisions.
+/// Once a response with historical events has reached this size in bytes, no further revisions are
+/// added to it.
 const MAX_HISTORY_RESPONSE_BYTES: usize = 1024 * 1024;
 
 /// The number of events read from the tables at once; small, because each value may have the
@@ -228,7 +229,8 @@ impl WatchResponseStream {
 
         let mut state = self.stream.lock_state();
         let watcher = state.watchers.get_mut(&id)?;
-        (watcher.compacted, watcher.progress_due) = (true, None);
+        watcher.compacted = true;
+        watcher.progress_due = None;
         let key_range = Arc::clone(&watcher.spec.key_range);
         drop(state);
         self.services
@@ -417,11 +419,9 @@ pub fn split_into_fragments(
         match fragments.back_mut() {
             Some(current) if bytes + length < max_bytes => current.events.push(event),
             _ => {
-                let events = vec![event];
-                let fragment = true;
                 fragments.push_back(WatchResponse {
-                    events,
-                    fragment,
+                    events: vec![event],
+                    fragment: true,
                     ..response.clone()
                 });
                 bytes = empty_len;
@@ -482,8 +482,8 @@ impl Stream for WatchResponseStream {
 
 impl Drop for WatchResponseStream {
     fn drop(&mut self) {
-        if let Some(reader) = &self.request_task {
-            reader.abort();
+        if let Some(request_task) = &self.request_task {
+            request_task.abort();
         }
         self.stream.close(&self.services.watch_dispatcher);
     }

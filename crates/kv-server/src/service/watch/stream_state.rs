@@ -141,8 +141,8 @@ impl WatchStreamState {
         self.waker = Some(waker.clone());
     }
 
-    /// Returns `requested_id` if it is free, or the next free id if it is 0. Returns `None` for a
-    /// duplicate.
+    /// Returns the id for a new watcher: `requested_id`, or the next free id if `requested_id` is
+    /// 0. Returns `None` if the requested id is already in use.
     fn allocate_watch_id(&mut self, requested_id: i64) -> Option<i64> {
         if requested_id != 0 {
             return (!self.watchers.contains_key(&requested_id)).then_some(requested_id);
@@ -221,7 +221,8 @@ impl SharedWatchStream {
     ///
     /// # Errors
     ///
-    /// The stream has too many watchers, or the store has failed. The caller must end the stream.
+    /// Fails if the stream has too many watchers, or the store has failed. The caller must then end
+    /// the stream.
     pub fn create_watcher(
         self: &Arc<Self>,
         dispatcher: &WatchDispatcher,
@@ -395,8 +396,7 @@ impl RevisionEvents {
 
 pub fn estimate_event_bytes(event: &KvEvent) -> usize {
     const KV_METADATA_BYTES: usize = 32;
-    let kv_bytes =
-        |kv_bytes: &KeyValue| KV_METADATA_BYTES + kv_bytes.key.len() + kv_bytes.value.len();
+    let kv_bytes = |kv: &KeyValue| KV_METADATA_BYTES + kv.key.len() + kv.value.len();
     kv_bytes(&event.kv) + event.prev_kv.as_ref().map_or(0, kv_bytes)
 }
 

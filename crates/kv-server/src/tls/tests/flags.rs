@@ -141,9 +141,9 @@ fn members_without_certificates_make_their_own() {
             self_signed_days: Some(365),
             ..MemberTlsConfig::default()
         };
-        let result =
-            load_tls_from_flags(TlsListenerKind::Peer, &directory.path().join(name), &flags);
-        result.unwrap().unwrap()
+        load_tls_from_flags(TlsListenerKind::Peer, &directory.path().join(name), &flags)
+            .unwrap()
+            .unwrap()
     };
 
     block_on_with_timeout(async {

@@ -60,8 +60,8 @@ async fn a_read_in_pieces_is_of_one_revision_whatever_changes_between_them() {
                 .with_reader(|reader| reader.begin_range_scan(&request))
                 .unwrap();
 
-            // Vary the budget, so that a chunk has rows from `current` only, `history` only, or
-            // both.
+            // Vary the budget, so that a chunk may have rows from the `current` table, the
+            // `history` table, or both.
             let budget = 1 + rng() as usize % 4000;
             while !machine
                 .with_reader(|reader| scan.read_next_chunk(reader, &mut budget.clone()))

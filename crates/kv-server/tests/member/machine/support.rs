@@ -154,8 +154,8 @@ pub async fn try_apply_change(
         RaftCommand::with_internal_identity(change),
     );
 
-    // Without a responder the real outcome is not available, so report how far the revision
-    // advanced.
+    // The command's real outcome is only available through openraft's responder, which is not used
+    // here. Report by how much the revision advanced instead.
     machine
         .clone()
         .apply(stream::iter([Ok((entry, None))]))
@@ -171,7 +171,6 @@ pub fn open_in_memory() -> StateMachine {
     open_on_disk(&FaultDisk::default())
 }
 
-/// Opens a state machine on `disk`.
 pub fn open_on_disk(disk: &FaultDisk) -> StateMachine {
     StateMachine::open_on_disk(Arc::new(disk.clone()), &QuotaAndAuthConfig::default()).unwrap()
 }

@@ -62,7 +62,7 @@ impl FaultyFileSystem {
         self.0.lock().unwrap()
     }
 
-    /// Makes every write and sync fail after this many more operations.
+    /// Makes every write and sync fail once `operations` more of them have succeeded.
     pub fn fail_after_ops(&self, operations: usize) {
         let mut state = self.lock_state();
         (state.fail_after, state.operation_count) = (Some(operations), 0);
@@ -111,8 +111,9 @@ impl FaultyFileSystem {
             .collect()
     }
 
-    /// Returns the files after a power cut. `survives` decides for each unsynced sector, and for
-    /// each unsynced rename, creation or deletion up to the first that is lost.
+    /// Returns the files as they would be after a power cut. `survives` decides whether each
+    /// unsynced sector is kept. It also decides each unsynced rename, creation or deletion, in
+    /// order; once one of those is lost, all later ones are lost too.
     pub fn image_after_power_cut(&self, mut survives: impl FnMut() -> bool) -> DirectoryImage {
         let state = self.lock_state();
         let surviving_changes = state

@@ -199,8 +199,8 @@ fn a_power_cut_after_a_power_cut() {
     });
 }
 
-/// The commit hint is written without a sync, but a segment that starts after it chains onto it. So
-/// the hint must be durable before that segment is.
+/// The commit hint (a record with the committed index) is written without a sync, but the next
+/// segment's checksum chain continues from it. So the hint must be durable before that segment is.
 #[test]
 fn a_note_before_a_new_segment_is_there_with_it() {
     let files = FaultyFileSystem::default();

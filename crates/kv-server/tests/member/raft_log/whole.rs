@@ -97,7 +97,7 @@ fn appends_at_once_share_syncs() {
     );
 
     let status = log.status();
-    // 899 entries of about 280 bytes, in segments of 64 KiB, and a spare.
+    // The log has 899 entries of about 280 bytes, in segments of 64 KiB, plus one spare segment.
     assert!(
         status.segments <= 6 && status.bytes <= 7 * (64 << 10),
         "{status:?}"

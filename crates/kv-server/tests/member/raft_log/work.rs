@@ -36,12 +36,11 @@ pub enum LogOperation {
     Vote(u64),
     /// Deletes this many entries from the end.
     Truncate(u64),
-    /// Purges all but this many entries. 0 purges up to one index beyond the last entry.
+    /// Purges all but this many entries. With 0, the purge extends one index beyond the last entry.
     Purge(u64),
     Commit,
 }
 
-/// The contents of a log.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LogContents {
     pub vote: Option<Vote>,
