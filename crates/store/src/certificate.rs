@@ -9,7 +9,8 @@ const DER_TAG_VERSION: u8 = 0xa0;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertNamesAndExpiry {
-    /// The DER-encoded issuer, used only to find the CA certificate with that `subject`.
+    /// The DER-encoded name of the issuer, used only to find the CA certificate whose `subject`
+    /// equals it.
     pub issuer: Vec<u8>,
     pub subject: Vec<u8>,
     /// The expiry, in seconds since the Unix epoch.
@@ -38,7 +39,8 @@ impl CertNamesAndExpiry {
     }
 }
 
-/// Parses the certificates in a PEM file, and skips malformed certificates.
+/// Parses the certificates in a PEM file. Stops at the first malformed PEM block, and skips
+/// certificates whose contents cannot be parsed.
 #[cfg(feature = "etcd")]
 pub fn parse_pem_names_and_expiry(pem: Vec<u8>) -> Vec<CertNamesAndExpiry> {
     use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};

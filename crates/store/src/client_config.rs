@@ -75,8 +75,8 @@ pub struct MemberCertsAndQuota {
 pub struct KvClientConfig {
     /// The members' URLs; any member can serve a request.
     pub endpoints: Vec<MemberEndpointUrl>,
-    /// Queried for further members at each connection attempt, so that an open store follows its
-    /// members when they move.
+    /// A source of further member URLs, queried at each connection attempt, so that an open store
+    /// follows its members when they move.
     pub member_provider: Option<Arc<dyn CurrentMemberUrlProvider>>,
     pub tls: ClientTlsFiles,
     /// The user and password; `None` without authentication, or if the client certificate names the
@@ -84,8 +84,9 @@ pub struct KvClientConfig {
     pub user: Option<UserCredentials>,
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
-    /// If set, opening the store probes it and fails unless it responds within this time; for
-    /// callers that can work without the store. With `None`, nothing is sent before the first call.
+    /// If set, opening the store sends a probe, and fails unless the store responds within this
+    /// time. This suits callers that can work without the store. With `None`, nothing is sent
+    /// before the first call.
     pub probe_timeout: Option<Duration>,
 }
 

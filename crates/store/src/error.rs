@@ -38,9 +38,9 @@ macro_rules! define_kv_errors {
 }
 
 define_kv_errors! {
-    /// A request without a key (gRPC `InvalidArgument`).
+    /// The request has no key (gRPC `InvalidArgument`).
     EmptyKey = "etcdserver: key is not provided",
-    /// `ignore_value` or `ignore_lease` on a key that does not exist (`InvalidArgument`).
+    /// A put has `ignore_value` or `ignore_lease`, but its key does not exist (`InvalidArgument`).
     KeyNotFound = "etcdserver: key not found",
     /// A put has both a value and `ignore_value` (`InvalidArgument`).
     ValueProvided = "etcdserver: value is provided",
@@ -49,7 +49,7 @@ define_kv_errors! {
     /// A transaction has more than [`crate::state::MAX_TXN_OPS`] compares or operations in one list
     /// (`InvalidArgument`).
     TooManyOps = "etcdserver: too many operations in txn request",
-    /// One key changed twice in one transaction (`InvalidArgument`).
+    /// A transaction changes one key twice (`InvalidArgument`).
     DuplicateKey = "etcdserver: duplicate key given in txn request",
     /// The request is larger than [`crate::state::MAX_REQUEST_BYTES`] (`InvalidArgument`).
     RequestTooLarge = "etcdserver: request is too large",
@@ -62,11 +62,11 @@ define_kv_errors! {
     Compacted = "etcdserver: mvcc: required revision has been compacted",
     /// The requested revision is later than the current revision (`OutOfRange`).
     FutureRevision = "etcdserver: mvcc: required revision is a future revision",
-    /// No such lease (`NotFound`).
+    /// The lease does not exist (`NotFound`).
     LeaseNotFound = "etcdserver: requested lease not found",
     /// The lease id is in use (`FailedPrecondition`).
     LeaseExists = "etcdserver: lease already exists",
-    /// A TTL above [`crate::state::MAX_LEASE_TTL_SECS`] (`OutOfRange`).
+    /// The lease's TTL is above [`crate::state::MAX_LEASE_TTL_SECS`] (`OutOfRange`).
     LeaseTtlTooLarge = "etcdserver: too large lease TTL",
 }
 

@@ -18,7 +18,7 @@ impl KeyRange {
         Self { key, end }
     }
 
-    /// Every key that starts with `prefix`; all keys for an empty one.
+    /// Creates the range of all keys that start with `prefix`. An empty prefix gives all keys.
     pub fn from_prefix(prefix: impl Into<Vec<u8>>) -> Self {
         let (key, end) = prefix_to_range(prefix.into());
         Self { key, end }

@@ -67,9 +67,9 @@ pub trait Kv: Send + Sync {
     /// revision (etcd: `KV.Txn`).
     ///
     /// # Errors
-    /// [`KvError::EmptyKey`], [`KvError::DuplicateKey`], [`KvError::TooManyOps`],
-    /// [`KvError::RequestTooLarge`], [`KvError::LeaseNotFound`], what [`Kv::range`] returns, or a
-    /// storage failure. Nothing is changed by a transaction that fails.
+    /// Fails with [`KvError::EmptyKey`], [`KvError::DuplicateKey`], [`KvError::TooManyOps`],
+    /// [`KvError::RequestTooLarge`], [`KvError::LeaseNotFound`], any error of [`Kv::range`], or a
+    /// storage failure. A transaction that fails changes nothing.
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse>;
 
     /// Like [`Kv::txn`], but may return before the change is on disk, where that is faster. The
@@ -78,8 +78,9 @@ pub trait Kv: Send + Sync {
         self.txn(txn)
     }
 
-    /// Returns the store that this store wraps, to which the default methods for compaction and
-    /// leases delegate. A store that wraps nothing must implement all those methods.
+    /// Returns the inner store if this store is a wrapper. The default methods for compaction and
+    /// leases delegate to the inner store, so a store that wraps nothing must implement all of
+    /// them.
     fn wrapped_store(&self) -> KvResult<&dyn Kv> {
         let error = netpipe_base::Error::failed("this store has neither leases nor compaction");
         Err(KvError::from_storage_error(error))

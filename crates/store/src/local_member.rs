@@ -60,8 +60,8 @@ pub fn client_config_for_member_socket(socket: &Path) -> Option<KvClientConfig> 
     let members_text = fs::read_to_string(members_file_path(socket)).unwrap_or_default();
     let with_fallbacks = parse_members_file(socket_only.clone(), &members_text);
 
-    // If a TLS file is unreadable, drop the fallbacks: the socket needs no TLS, and must still
-    // work.
+    // If a TLS file is unreadable, leave out the other members: the local socket needs no TLS, and
+    // must still work.
     let files = [
         &with_fallbacks.tls.ca,
         &with_fallbacks.tls.cert,
@@ -91,9 +91,11 @@ fn parse_members_file(mut client_config: KvClientConfig, members_text: &str) -> 
     client_config
 }
 
-/// Returns the name of the role whose existence makes a member with `--known-users-only` reject the
-/// key with this SHA-256. All managers are the user `root`, so deleting a user cannot lock out a
-/// single manager.
+/// Returns the name of the auth role that marks a key as revoked; `digest` is the key's SHA-256.
+/// While that role exists, a member with `--known-users-only` rejects the key.
+///
+/// A role is needed because all of a fabric's managers authenticate as the user `root`, so deleting
+/// a user cannot lock out a single manager.
 pub fn revoked_key_marker_role_name(digest: &str) -> String {
     format!("revoked-{digest:.32}")
 }

@@ -8,8 +8,8 @@ use crate::watch::WatchableKv;
 use crate::{KvClientConfig, KvError, KvResult, LocalKv, MemberEndpointUrl, local_member};
 use netpipe_base::{Error, lock_ignoring_poison};
 
-/// The location of a store. `marker_key` is the key that each change to a shared store writes: see
-/// [`KvClientConfig::open_store`].
+/// The location of a store. In both variants, `marker_key` is the key that each change to a shared
+/// store also writes: see [`KvClientConfig::open_store`].
 #[derive(Debug, Clone)]
 pub enum StoreLocation {
     /// The embedded store in a state directory, or the local member that has imported it.
@@ -32,7 +32,8 @@ pub(crate) struct LazyStoreHandle {
     cached: Mutex<Option<(Arc<dyn WatchableKv>, TakeoverMemberUrls)>>,
 }
 
-/// The endpoints that replace the embedded store; `None` unless a member has imported it.
+/// The member endpoints that replace the embedded store; `None` unless a cluster member has
+/// imported that store.
 type TakeoverMemberUrls = Option<Vec<MemberEndpointUrl>>;
 
 impl LazyStoreHandle {
@@ -67,8 +68,8 @@ impl LazyStoreHandle {
             return Ok(Arc::clone(store));
         }
 
-        // Open the store without holding the lock, or callers would wait for an unresponsive store
-        // in turn.
+        // Open the store without holding the lock. Otherwise callers would wait for an unresponsive
+        // store one after the other.
         let store = self
             .open_store(member_config)
             .map_err(KvError::from_storage_error)?;

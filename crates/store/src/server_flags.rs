@@ -3,7 +3,7 @@
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlagValueKind {
-    /// The flag takes a value; this is the value's placeholder in the help.
+    /// The flag takes a value. The string is the value's placeholder in the help.
     Value(&'static str),
     /// A boolean flag, which may have `=true` or `=false`.
     Switch,

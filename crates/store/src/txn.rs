@@ -162,7 +162,8 @@ impl Op {
 /// An atomic if-then-else (etcd: `TxnRequest`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
-    /// The conditions, all of which must hold for `success` to run. An empty list holds.
+    /// The conditions, all of which must hold for `success` to run. With no conditions, `success`
+    /// always runs.
     pub compares: Vec<Compare>,
     pub success: Vec<Op>,
     pub failure: Vec<Op>,
@@ -204,7 +205,7 @@ pub struct PutResponse {
 pub struct DeleteResponse {
     pub revision: Revision,
     pub deleted: i64,
-    /// The deleted pairs, if requested.
+    /// The deleted key-value pairs; empty unless `prev_kv` was set.
     pub prev_kvs: Vec<KeyValue>,
 }
 

@@ -28,7 +28,7 @@ pub struct KeyValue {
 /// The order of the keys of a response (etcd: `RangeRequest.SortOrder`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SortOrder {
-    /// No explicit order: ascending by the sort target.
+    /// No explicit order was requested. Keys are then sorted in ascending order of the sort target.
     #[default]
     None,
     Ascend,
@@ -57,6 +57,7 @@ pub struct RangeRequest {
     pub range_end: Vec<u8>,
     /// The maximum number of keys to return; 0 or less means no limit.
     pub limit: i64,
+    /// The revision at which to read the keys; 0 or less means the current revision.
     pub revision: Revision,
     pub sort_order: SortOrder,
     pub sort_target: SortTarget,
@@ -97,7 +98,7 @@ impl RangeRequest {
         Self::for_range(key, range_end)
     }
 
-    /// Reads at an earlier revision.
+    /// Makes the request read the keys as they were at `revision`.
     #[must_use]
     pub fn at_revision(mut self, revision: Revision) -> Self {
         self.revision = revision;
@@ -121,7 +122,7 @@ impl RangeRequest {
 pub struct RangeResponse {
     /// The store's current revision at the time of the read, not the revision that was read.
     pub revision: Revision,
-    /// The keys, after filters, order and limit.
+    /// The key-value pairs, after filtering, sorting and applying the limit.
     pub kvs: Vec<KeyValue>,
     /// Whether the limit omitted further keys.
     pub more: bool,
@@ -129,7 +130,7 @@ pub struct RangeResponse {
     pub count: i64,
 }
 
-/// A lease just granted (etcd: `LeaseGrantResponse`).
+/// The result of granting a lease (etcd: `LeaseGrantResponse`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseGrant {
     pub id: LeaseId,

@@ -83,7 +83,7 @@ impl FromStr for MemberEndpointUrl {
             });
         }
 
-        // `srv:2379` is a host named `srv` with a port, not an SRV lookup.
+        // Treat `srv:2379` as a host named `srv` with a port, not as an SRV lookup.
         let is_port = |rest: &&str| rest.parse::<u16>().is_ok();
         if let Some(domain) = text
             .strip_prefix(SRV_SCHEME_PREFIX)

@@ -24,8 +24,8 @@ pub trait WatchableKv: Kv {
     ) -> KvResult<Box<dyn KvWatch>>;
 }
 
-/// An open watch. After an error it cannot be used: open a new watch after the last revision
-/// received.
+/// An open watch. After an error the watch is unusable: open a new one that starts after the last
+/// revision received.
 pub trait KvWatch: Send {
     /// Blocks until there are changes, or until the [`WatchWaker`] is woken.
     ///
@@ -61,7 +61,7 @@ impl WatchWaker {
     }
 
     pub fn wake(&self) {
-        // Ignore a full queue: the receiver is then already readable.
+        // Ignore a send error from a full queue: the receiver is then already readable.
         let _ = self.sender.send(&[0]);
     }
 

@@ -212,8 +212,9 @@ struct MetaPage {
     txn_id: u64,
 }
 
-/// Returns the valid meta pages. The second meta page's offset is the page size, which the first
-/// records; if the first is torn, all possible page sizes are tried.
+/// Returns the database's valid meta pages. The second meta page starts at an offset of one page
+/// size, which is recorded in the first. If the first is damaged, all possible page sizes are
+/// tried.
 fn read_valid_meta_pages(file: &File) -> Vec<MetaPage> {
     let first = read_meta_page(file, 0);
     let sizes = match &first {

@@ -182,15 +182,16 @@ impl TreeLevel {
         element: PageElement,
         pages: &mut PageWriter<'_>,
     ) -> io::Result<()> {
-        // bbolt rejects a non-root branch with a single child. So carry the last branch element
-        // over to the next page, in case that page is the level's last.
+        // bbolt rejects a non-root branch page with a single child. So move the last branch element
+        // to the next page: if that page turns out to be the level's last, it still has two
+        // children.
         let carried_over = usize::from(matches!(element.body, ElementPayload::Child(_)));
         let is_full = PAGE_HEADER_BYTES + self.size + element.encoded_len() > PAGE_BYTES;
         if is_full && self.elements.len() > 2 * carried_over {
             let carried_elements = self.elements.split_off(self.elements.len() - carried_over);
-            let is_full = std::mem::replace(&mut self.elements, carried_elements);
+            let full_page_elements = std::mem::replace(&mut self.elements, carried_elements);
             self.size = self.elements.iter().map(PageElement::encoded_len).sum();
-            let page = pages.write_elements(&is_full)?;
+            let page = pages.write_elements(&full_page_elements)?;
             self.parent
                 .get_or_insert_default()
                 .append_element(page, pages)?;
@@ -213,7 +214,6 @@ impl TreeLevel {
     }
 }
 
-/// Encodes a page's header.
 fn encode_page_header(id: u64, kind: u16, count: u16, overflow: u32) -> Vec<u8> {
     let mut out = id.to_le_bytes().to_vec();
     out.extend(kind.to_le_bytes());

@@ -22,7 +22,8 @@ impl CacheInner {
     pub(super) fn wait_until_current(&self, store: &dyn Kv) -> KvResult<()> {
         let cached_revision = lock_ignoring_poison(&self.progress).revision;
 
-        // Read a key within the cached ranges, because the user may lack permission for other keys.
+        // Read a key within the cached ranges, because the store's user may lack permission for
+        // other keys.
         let key = self.ranges.first().map(|range| range.key.clone());
         let request = RangeRequest {
             count_only: true,
@@ -68,9 +69,12 @@ impl CacheInner {
         ))))
     }
 
-    /// Asks the store whether the cached ranges are unchanged, and if so advances to its revision.
-    /// Needed where a watch cannot report progress. If no key was written since, equal key counts
-    /// prove that none was deleted. The messages are small, but the store visits every key.
+    /// Asks the store whether the cached ranges are unchanged. If so, advances the cache to the
+    /// store's revision and returns true. This is needed where a watch cannot report progress.
+    ///
+    /// The ranges are unchanged if no key was written since the cached revision and the key counts
+    /// are equal, which proves that none was deleted. The messages are small, but the store visits
+    /// every key.
     fn advance_if_unchanged(&self) -> KvResult<bool> {
         let (cached_revision, counts): (_, Vec<_>) = {
             // With this lock held, the subscribers have been notified of everything in the

@@ -24,7 +24,8 @@ impl DeltaCompressedValue {
         if let Some(neighbour) = neighbour
             && value.len() >= MIN_BYTES_TO_COMPRESS
         {
-            // Copy into an exact allocation, because shrinking the vector would leave a gap in the heap.
+            // Copy into an allocation of the exact size, because shrinking the vector would leave a
+            // gap in the heap.
             let difference: Box<[u8]> =
                 compress_prepend_size_with_dict(value, &neighbour.base)[..].into();
             if difference.len() * 2 <= value.len() {

@@ -43,10 +43,10 @@ type SubscriberCallback = Box<dyn FnMut(KvCacheEvent<'_>, &CacheContents) + Send
 /// Key ranges of a store in memory, kept current by a thread that stops when the last clone is
 /// dropped.
 ///
-/// As a [`Kv`], it serves reads within one of its ranges from memory, even while the store is
-/// unreachable. These reads see all earlier writes through this cache, but may lag behind other
-/// writers: see [`KvCache::wait_until_current`]. All other calls, and reads before the first list,
-/// go to the store.
+/// As a [`Kv`], the cache serves reads within one of its ranges from memory, even while the store
+/// is unreachable. These reads see all earlier writes through this cache, but may lag behind other
+/// writers: see [`KvCache::wait_until_current`]. All other calls go to the store, as do reads
+/// before the keys have first been loaded.
 #[derive(Clone)]
 pub struct KvCache {
     inner: Arc<CacheInner>,
@@ -72,7 +72,8 @@ struct CacheInner {
 #[derive(Debug, Clone, Copy)]
 struct SyncProgress {
     state: ConnectionState,
-    /// The revision up to which the contents and the subscribers have all changes.
+    /// The revision up to which all changes have been applied to the contents and sent to the
+    /// subscribers.
     revision: Revision,
     /// The revision of the last write through this cache, which reads must see.
     min_read_revision: Revision,
@@ -135,11 +136,13 @@ impl KvCache {
         Ok(Self { inner, _stop })
     }
 
-    /// Calls `subscriber` with each change, in order, for as long as the cache lives. It first gets
-    /// [`KvCacheEvent::Listed`] and [`KvCacheEvent::Lost`], if they describe the current state.
+    /// Calls `subscriber` with each change, in order, for as long as the cache lives. The
+    /// subscriber first gets [`KvCacheEvent::Listed`] if the keys are already loaded, and
+    /// [`KvCacheEvent::Lost`] if the store is currently unreachable.
     ///
-    /// The contents passed to it include the change, and possibly later changes that it is about to
-    /// get. It blocks the cache, so it must be quick, and must not call or own the cache.
+    /// The contents passed to the subscriber include the change, and possibly later changes that it
+    /// has not been sent yet. The subscriber blocks the cache, so it must be quick, and must not
+    /// call or own the cache.
     pub fn subscribe(
         &self,
         mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents) + Send + 'static,
@@ -149,8 +152,9 @@ impl KvCache {
         subscribers.push(Box::new(subscriber));
     }
 
-    /// Adds a listener to a subscriber that fans events out. `notify` replays the current state to
-    /// `listener`, and `register` then receives it; no change can happen in between.
+    /// Adds `listener` to an existing subscriber that passes events on to several listeners. First
+    /// `notify` replays the cache's current state to the listener, and then `register` takes
+    /// ownership of the listener. No change can happen in between.
     pub fn add_late_subscriber<S>(
         &self,
         mut listener: S,
@@ -172,7 +176,7 @@ impl KvCache {
         }
     }
 
-    /// Returns whether the first list has been loaded and delivered to the subscribers.
+    /// Returns whether the keys have been loaded for the first time, and the subscribers notified.
     pub fn has_initial_list(&self) -> bool {
         lock_ignoring_poison(&self.inner.progress).revision > 0
     }
@@ -194,13 +198,14 @@ impl KvCache {
             .then(|| lock_ignoring_poison(&self.inner.last_error).clone())
     }
 
-    /// Waits until the contents and the subscribers have every change made to the store before this
-    /// call. Costs one small read, and a progress request if the cache is behind.
+    /// Waits until every change made to the store before this call has reached the cached contents
+    /// and the subscribers. This costs one small read, and a progress request if the cache is
+    /// behind.
     ///
     /// # Errors
     ///
-    /// The read fails or times out. [`KvCache::is_disconnected`] checks the connection without
-    /// waiting.
+    /// Fails if the read fails or times out. To check the connection without waiting, use
+    /// [`KvCache::is_disconnected`].
     pub fn wait_until_current(&self) -> KvResult<()> {
         self.wait_until_current_with(&*self.inner.store.get_or_open()?)
     }
@@ -283,8 +288,8 @@ impl Kv for KvCache {
         }
     }
 
-    // Raise the read revision even if the compares fail, because the caller will read again to see
-    // why.
+    // Make later reads wait for this revision even if the compares fail, because the caller will
+    // then read the keys again to see what changed.
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
         let response = self.inner.store.open_for_writing()?.txn(txn)?;
         self.raise_min_read_revision(response.revision);

@@ -111,15 +111,16 @@ impl CacheInner {
             if progress.min_read_revision == min_read_revision {
                 progress.min_read_revision = 0;
             }
-            (progress.revision, progress.state) = (revision, ConnectionState::Current);
+            progress.revision = revision;
+            progress.state = ConnectionState::Current;
             progress.must_list = false;
         });
         Ok(())
     }
 
-    /// Resumes after a reconnection, if the store still has the history that the contents came
-    /// from. A store restored from a backup may have reached that revision again with different
-    /// changes.
+    /// Resumes the cache after a reconnection. Fails with `Compacted` unless the store still has
+    /// the history that the cached contents came from: a store restored from a backup may have
+    /// reached the cached revision again with different changes.
     fn resume_if_history_matches(&self, store: &dyn Kv) -> KvResult<()> {
         let (revision, newest) = {
             let contents = self.contents();
@@ -177,8 +178,8 @@ impl CacheInner {
         contents.revision = batch.revision;
         drop(contents);
 
-        for (event, old_entries) in batch.events.iter().zip(&old_entries) {
-            let before = old_entries.as_ref().map(|entry| entry.value.decompress());
+        for (event, old_entry) in batch.events.iter().zip(&old_entries) {
+            let before = old_entry.as_ref().map(|entry| entry.value.decompress());
             let cache_event = KvCacheEvent::Key {
                 key: &event.kv.key,
                 before: before.as_deref(),

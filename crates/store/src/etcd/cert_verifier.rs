@@ -22,8 +22,8 @@ use tokio_rustls::rustls::{
 
 use netpipe_base::{Error, Result};
 
-/// Accepts what the inner verifier accepts, and also a peer that presents one of `ca_certs` as its
-/// own certificate.
+/// A certificate verifier that accepts whatever the inner verifier accepts, and also a peer that
+/// presents one of `ca_certs` as its own certificate.
 #[derive(Debug)]
 pub struct SelfSignedAwareVerifier<V: ?Sized> {
     inner: Arc<V>,

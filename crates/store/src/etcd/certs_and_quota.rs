@@ -24,7 +24,8 @@ const METRICS_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RESPONSE_BYTES: u64 = 4 << 20;
 
 impl KvClientConfig {
-    /// Queries all members concurrently, and omits those that do not respond in time.
+    /// Fetches the certificates and quota usage of all members concurrently. Members that do not
+    /// respond in time are omitted.
     pub fn fetch_certs_and_quotas(&self) -> Vec<MemberCertsAndQuota> {
         let Ok(config) = self.resolve_srv_endpoints() else {
             return Vec::new();

@@ -33,9 +33,9 @@ const MAX_STALE_AUTH_RETRIES: u32 = 64;
 /// The delay between attempts while waiting for a quorum.
 const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Creates a request stream that starts with `first`, and stays open until the sender is dropped.
-/// It must stay open, because etcd's proxy ends the responses when the requests end; dropping the
-/// sender ends the call.
+/// Creates a gRPC request stream that starts with `first`, and stays open until the sender is
+/// dropped. Keep the sender for the whole call, because etcd's proxy ends the responses when the
+/// requests end.
 pub fn new_channel_with_first_request<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
     let (sender, requests) = mpsc::channel(4);
     // This cannot fail: the new channel is empty.
@@ -104,8 +104,8 @@ impl EtcdConnection {
         };
 
         match result {
-            Ok(result) => {
-                let token = HeaderValue::from_str(&result.into_inner().token)
+            Ok(response) => {
+                let token = HeaderValue::from_str(&response.into_inner().token)
                     .map_err(|_| Error::failed("the store's token is invalid"))?;
                 self.transport.set_token(Some(token));
                 Ok(())
@@ -119,8 +119,9 @@ impl EtcdConnection {
         }
     }
 
-    /// Obtains a new token if `status` says that the token was rejected, and returns whether it
-    /// did. The failed call was not executed, so it can be repeated.
+    /// Obtains a new auth token if `status` says that the old token was rejected, and returns
+    /// whether it obtained one. A call rejected for its token was not executed, so it can be
+    /// repeated.
     pub async fn renew_token_if_rejected(&self, status: &Status) -> Result<bool> {
         let needs_token = self.user.is_some() && grpc_error::needs_new_token(status);
         if needs_token {
@@ -140,8 +141,8 @@ impl EtcdConnection {
             let (_sender, requests) =
                 new_channel_with_first_request(pb::LeaseKeepAliveRequest { id });
             let mut responses = self.lease().lease_keep_alive(requests).await?.into_inner();
-            let result = responses.message().await?;
-            result.ok_or_else(|| Status::unavailable("the server ended the stream"))
+            let response = responses.message().await?;
+            response.ok_or_else(|| Status::unavailable("the server ended the stream"))
         };
 
         let Ok(result) = tokio::time::timeout(timeout, exchange).await else {

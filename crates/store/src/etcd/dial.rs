@@ -56,8 +56,9 @@ impl KvClientConfig {
         ))
     }
 
-    /// Like `connect`, but with `probe_timeout` set, requires a member to complete a linearizable
-    /// read in that time, because a member without a quorum also accepts connections.
+    /// Connects like `connect`. If `probe_timeout` is set, also requires a member to complete a
+    /// linearizable read within that time, because a member without a quorum accepts connections
+    /// too.
     pub(super) async fn connect_to_responsive_member(&self) -> Result<EtcdConnection> {
         let Some(limit) = self.probe_timeout else {
             return self.connect().await;

@@ -72,8 +72,8 @@ pub(super) fn status_to_kv_error(transport: &FailoverTransport, status: &Status)
         return error;
     }
 
-    // For a request more than 512 KiB over its limit, etcd's gRPC layer rejects it with this error
-    // instead.
+    // If a request exceeds etcd's size limit by more than 512 KiB, etcd's gRPC layer rejects it
+    // with its own "larger than max" error.
     let too_large = status.code() == Code::ResourceExhausted;
     if too_large && status.message().contains("larger than max") {
         return KvError::RequestTooLarge;

@@ -23,7 +23,8 @@ use netpipe_base::Error;
 /// The maximum number of versions of the marker key that are searched.
 const MAX_MARKER_VERSIONS_SEARCHED: usize = 256;
 
-/// The suffix of the marker's value for each branch, with that branch's `succeeded` flag.
+/// The suffix of the marker's value for each branch of a transaction, paired with the response's
+/// `succeeded` flag for that branch.
 const MARKER_BRANCH_SUFFIXES: [(&str, bool); 2] = [(" then", true), (" else", false)];
 
 /// The TTL of a fence key in seconds; longer than any request can stay in flight.
@@ -37,8 +38,8 @@ pub(super) struct TxnWithCommitMarker<'a> {
     /// The marker key, and the nonce that starts its value; `None` if the transaction has no
     /// marker.
     marker: Option<(&'a [u8], String)>,
-    /// The key whose existence stops the transaction from running; `None` if there is no room for
-    /// the compare, or the failure branch writes.
+    /// The fence key: once it exists, the transaction can no longer run its writes. `None` if the
+    /// transaction has no marker or no room for another compare, or if its failure branch writes.
     fence_key: Option<Vec<u8>>,
     /// A revision that the store had reached before the transaction was sent.
     revision_before: Revision,
@@ -57,8 +58,8 @@ pub(super) fn is_write_op(op: &Op) -> bool {
 }
 
 impl<'a> TxnWithCommitMarker<'a> {
-    /// Adds a marker put to each branch that writes and has room for it, and adds the fence
-    /// compare.
+    /// Prepares `original` for sending. If there is a marker `key`, adds a put of it to each branch
+    /// that writes and has room for one, and adds the compare on the fence key.
     pub(super) fn new(original: &'a Txn, key: Option<&'a [u8]>, revision_before: Revision) -> Self {
         let mut txn = original.clone();
         let nonce = || RandomState::new().hash_one(());
@@ -119,8 +120,9 @@ fn unknown_outcome_error(reason: &str) -> KvError {
 }
 
 impl EtcdKv {
-    /// Fences the transaction, and then looks up its outcome. Returns its response if it ran, or
-    /// `None` if it did not and now never will.
+    /// Creates the transaction's fence key so that the transaction can no longer run, and then
+    /// looks up its outcome. Returns its response if it ran, or `None` if it did not and now never
+    /// will.
     pub(super) async fn fence_and_recover_response(
         &self,
         sent: &TxnWithCommitMarker<'_>,
@@ -154,13 +156,15 @@ impl EtcdKv {
         }
     }
 
-    /// Searches the marker's history, and returns the transaction's response if it has run by now.
+    /// Searches the history of the marker key for the transaction. Returns the transaction's
+    /// response if it has run, and otherwise `None`.
     async fn find_response_by_marker(
         &self,
         sent: &TxnWithCommitMarker<'_>,
     ) -> KvResult<Option<TxnResponse>> {
-        let (Some((key, nonce)), true) = (&sent.marker, sent.all_writes_have_marker()) else {
-            return Err(unknown_outcome_error("the change has no mark"));
+        let (key, nonce) = match &sent.marker {
+            Some(marker) if sent.all_writes_have_marker() => marker,
+            _ => return Err(unknown_outcome_error("the change has no mark")),
         };
 
         let mut request = RangeRequest::for_key(*key);

@@ -30,7 +30,7 @@ const MAX_NAMESERVERS: usize = 3;
 ///
 /// # Errors
 ///
-/// There are no SRV records, or DNS does not respond.
+/// Fails if there are no SRV records, or if DNS does not respond.
 pub fn lookup_service_urls(service: &str, name: &str, domain: &str) -> Result<Vec<String>> {
     let name = match name {
         "" => String::new(),
@@ -154,8 +154,8 @@ fn query_over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     Ok(response)
 }
 
-/// Fills `buffer`, and fails at `deadline`. A socket's timeout restarts with each read, so it
-/// cannot stop a server that sends one byte at a time.
+/// Fills `buffer` from the stream, and fails if that takes beyond `deadline`. A plain socket
+/// timeout restarts with each read, so it would not stop a server that sends one byte at a time.
 fn read_exact_before(
     mut stream: &TcpStream,
     buffer: &mut [u8],

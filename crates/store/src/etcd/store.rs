@@ -29,10 +29,11 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The time without calls after which a connection counts as idle. Nothing polls the connection
-/// between calls.
+/// between calls, so the server may have closed an idle one unnoticed.
 const IDLE_CONNECTION_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// How long to poll an idle connection before using it, so that no write is sent on a closed one.
+/// How long to poll an idle connection before using it, so that no write is sent on a connection
+/// that the server has closed.
 const IDLE_CONNECTION_POLL_TIME: Duration = Duration::from_millis(1);
 
 /// The timeout for checking whether the store is full.
@@ -41,8 +42,9 @@ const SPACE_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client for a store that serves etcd's v3 API. Each call blocks on the client's private
 /// runtime, so it works from any thread.
 ///
-/// Reads are retried at other members until one responds. A write whose response is lost is looked
-/// up (see [`EtcdKv::with_marker_key`]), and retried only if it was not applied and never will be.
+/// Reads are retried at other members until one responds. If the response to a write is lost, the
+/// client looks up the write's outcome (see [`EtcdKv::with_marker_key`]), and retries only if the
+/// write was not applied and never will be.
 pub struct EtcdKv {
     /// The private runtime; `None` only during `drop`.
     runtime: Option<Runtime>,
@@ -179,8 +181,8 @@ impl EtcdKv {
         Ok(response)
     }
 
-    /// Returns a revision that the store has already reached. Reads one if no response has been
-    /// seen yet.
+    /// Returns a revision that the store has already reached. If no response has been seen yet,
+    /// reads the marker key to get one.
     async fn revision_lower_bound(&self) -> KvResult<Revision> {
         match (
             self.highest_revision.load(Ordering::Relaxed),
@@ -219,10 +221,11 @@ impl EtcdKv {
             });
 
             let status = match call.await {
-                Ok(call) => {
-                    let call = marked_txn.strip_marker_response(call.into_inner().try_into()?);
-                    self.update_highest_revision(call.revision);
-                    return Ok(call);
+                Ok(response) => {
+                    let response =
+                        marked_txn.strip_marker_response(response.into_inner().try_into()?);
+                    self.update_highest_revision(response.revision);
+                    return Ok(response);
                 }
                 Err(status) if !grpc_error::is_member_unavailable(&status) => {
                     return Err(self.status_to_kv_error(&status));
@@ -316,7 +319,8 @@ impl EtcdKv {
 
 impl Drop for EtcdKv {
     fn drop(&mut self) {
-        // Dropping a runtime blocks, which panics inside another runtime.
+        // Shut the runtime down in the background: dropping it would block, which panics inside
+        // another runtime.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

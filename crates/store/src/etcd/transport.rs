@@ -52,7 +52,8 @@ pub struct FailoverTransport {
     inner: Arc<TransportInner>,
 }
 
-/// Builds the endpoints of the current members, reading the TLS files again.
+/// A function that builds the endpoints of the current members, and reads the TLS files again to do
+/// so.
 pub(super) type ReloadEndpointsFn = Box<dyn Fn() -> Result<Vec<(String, Endpoint)>> + Send + Sync>;
 
 struct TransportInner {
@@ -138,8 +139,8 @@ impl FailoverTransport {
             .unwrap_or_else(|poisoned| poisoned.get_mut()) = token;
     }
 
-    /// Makes the next request go to another member. For callers that detect a silent member on a
-    /// call without a timeout.
+    /// Makes the next request go to another member. Call this when a member has gone silent during
+    /// a call that has no timeout.
     pub async fn switch_to_next_member(&self) {
         let generation = self.inner.connection.lock().await.generation;
         self.inner.switch_to_next_member(generation).await;
@@ -179,8 +180,8 @@ impl FailoverTransport {
     }
 }
 
-/// Returns a hint for a TLS error, which shows that the member is running. Matches rustls's
-/// message, because only the text survives gRPC.
+/// Returns a hint if `reason` is a TLS error, which shows that the member is running but
+/// misconfigured. The error is recognised by rustls's message, because only the text survives gRPC.
 pub fn hint_for_tls_error_text(reason: &str) -> Option<&'static str> {
     const WRONG_CA_HINT: &str = "another CA has signed the store's certificate: pass that CA's file with --kv-cacert \
          (--cacert for `netpipe kv`)";

@@ -31,9 +31,11 @@ type WatchStream = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>
 struct EtcdWatch {
     stream: WatchStream,
     waker_socket: UnixDatagram,
-    /// Whether the member's progress responses are reliable: see [`supports_ordered_progress`].
+    /// Whether the member answers a progress request only after sending all earlier events: see
+    /// [`supports_ordered_progress`].
     can_request_progress: bool,
-    /// Declared last, so that its runtime outlives the stream and the socket above.
+    /// The client that owns the runtime. It is declared last, so that the runtime outlives `stream`
+    /// and `waker_socket`.
     kv: Arc<EtcdKv>,
 }
 

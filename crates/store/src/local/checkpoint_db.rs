@@ -26,8 +26,8 @@ pub(super) const REDB_HEADER_BYTES: usize = 320;
 
 const REDB_MAGIC: &[u8] = b"redb\x1a\x0a\xa9\x0d\x0a";
 
-/// The maximum number of compacted changes that one checkpoint deletes. One journal holds fewer;
-/// only a file that was never purged has more.
+/// The maximum number of compacted changes that one checkpoint deletes. A full journal holds fewer
+/// changes than this, so the limit matters only for a file that was never purged.
 const MAX_PURGED_PER_CHECKPOINT: usize = 10_000;
 
 /// Reads redb's header, which changes with every commit and so identifies the database's state.
@@ -87,8 +87,9 @@ pub(super) fn checkpoint_tables_into_redb<D: StorageFile>(
     }
 }
 
-/// Opens the database for writing, runs `work`, and closes it. Also returns whether the disk was
-/// ever full, which redb reports only for the first failed write, and never while closing.
+/// Opens the database for writing, runs `work`, and closes the database. Also returns whether any
+/// write failed on a full disk. redb's own errors are not enough for that: it reports a full disk
+/// only for the first failed write, and never while closing.
 fn with_writable_db<D: StorageFile, T>(
     disk: &Arc<D>,
     work: impl FnOnce(&Database) -> KvResult<T>,

@@ -7,8 +7,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-/// A file whose writes are durable once [`StorageFile::sync`] returns. Before that, a power cut may
-/// keep any subset of them.
+/// A file whose writes are durable once [`StorageFile::sync`] returns. If the power fails before
+/// that, any subset of the writes may survive.
 #[allow(clippy::len_without_is_empty)]
 pub trait StorageFile: Debug + Send + Sync + 'static {
     fn len(&self) -> io::Result<u64>;
@@ -26,9 +26,9 @@ pub trait StorageFile: Debug + Send + Sync + 'static {
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The maximum bytes of zeroes written when a file grows. Syncing already allocated blocks takes
-/// about half as long (ext4: 107–166 against 236–490 µs), and a full disk is detected before a
-/// commit starts.
+/// The maximum number of zero bytes written to allocate blocks when a file grows. Allocating in
+/// advance halves the time of later syncs (ext4: 107–166 against 236–490 µs), and detects a full
+/// disk before a commit starts.
 const MAX_ZERO_FILL_BYTES: u64 = 16 << 20;
 
 impl StorageFile for Arc<File> {

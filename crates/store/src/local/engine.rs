@@ -30,8 +30,8 @@ const INITIAL_JOURNAL_READ_BYTES: usize = 32 << 10;
 /// The size of a journal read when catching up; about what one change adds.
 const CATCH_UP_READ_BYTES: usize = 256;
 
-/// The number of past revisions kept for reads and watches. netpipe itself needs none, and without
-/// a limit they would soon fill most of the file.
+/// The number of past revisions kept for reads and watches. netpipe itself needs no history, and
+/// without a limit old revisions would soon fill most of the file.
 const RETAINED_REVISIONS: Revision = 1000;
 
 /// An open embedded store. The caller must hold the file's lock during each call.
@@ -172,8 +172,8 @@ impl<D: StorageFile> StorageEngine<D> {
         Ok(disk.sync()?)
     }
 
-    /// Runs `work`, and makes its changes durable. If it fails, its changes are rolled back; if it
-    /// changes nothing, nothing is synced.
+    /// Runs `work`, and makes its changes durable. If `work` fails, its changes are rolled back. If
+    /// it changes nothing, nothing is synced.
     pub fn write<T>(
         &mut self,
         now: UnixMillis,
@@ -226,8 +226,9 @@ impl<D: StorageFile> StorageEngine<D> {
 
     fn persist_changes(&mut self, sync: bool) -> KvResult<()> {
         if self.generation == 1 && self.journal.is_empty() {
-            // The process that wrote the first checkpoint may have died before syncing the file
-            // header's flag. Later checkpoints do not need this, because they end with redb's sync.
+            // The process that wrote the first checkpoint may have died before it synced the file
+            // header's flag that says a redb database exists. Later checkpoints do not need this
+            // step, because they end with redb's sync.
             file_header::write(&*self.disk, true)?;
             self.disk.sync()?;
         }

@@ -28,7 +28,7 @@ pub(super) const CHECKPOINT_DB_OFFSET: u64 = JOURNAL_OFFSET + JOURNAL_BYTES;
 const MAGIC: &[u8; 8] = b"netpipe\n";
 const HEADER_BYTES: usize = 16;
 
-/// What a file's header identifies it as.
+/// The kind of a file, according to its header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StoreFileHeaderKind {
     /// All zeroes: the file's creation never finished, so it holds no acknowledged data.

@@ -51,8 +51,8 @@ impl JournalCursor {
         self.tail == 0
     }
 
-    /// Returns whether the last entry read is still on disk; an older file may have been copied
-    /// over the store.
+    /// Returns whether the last entry that was read is still on disk. It is not if an older file
+    /// has been copied over the store.
     pub(super) fn matches_disk(&self, disk: &impl StorageFile) -> io::Result<bool> {
         if self.is_empty() {
             return Ok(true);

@@ -116,9 +116,10 @@ fn open_store_file(path: &Path, create: bool) -> io::Result<File> {
     }
 }
 
-/// Locks the file, or returns `None` after `timeout`. A helper thread blocks in `flock`, which is
-/// prompt and fair, unlike polling. If that thread gets the lock after the timeout, it drops the
-/// lock, because the receiver is gone.
+/// Locks the file, or returns `None` after `timeout`.
+///
+/// The wait happens on a helper thread that blocks in `flock`, which is prompt and fair, unlike
+/// polling. If that thread gets the lock only after the timeout, it releases the lock again.
 fn lock_with_timeout(
     file: File,
     mode: FlockMode,

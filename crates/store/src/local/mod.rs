@@ -53,8 +53,8 @@ pub fn ensure_state_dir(state_dir: &Path) -> netpipe_base::Result<()> {
 /// The embedded store.
 ///
 /// The file lock is held only during a call, so a long-running process such as the agent blocks
-/// others for at most one commit, about half a millisecond. Data read from the file is cached
-/// between calls, and only other processes' additions are read again.
+/// other processes for at most one commit, about half a millisecond. Data read from the file is
+/// cached between calls; a call reads only what other processes have added since.
 #[derive(Debug)]
 pub struct LocalKv {
     path: PathBuf,
@@ -79,8 +79,8 @@ impl LocalKv {
         Ok(Self::new(state_dir, true))
     }
 
-    /// Opens the store in `state_dir` without creating anything. While there is no file, it reads
-    /// as empty and writes fail.
+    /// Opens the store in `state_dir` without creating anything. While the file is missing, the
+    /// store reads as empty and writes fail.
     pub fn open_read_only(state_dir: &Path) -> Self {
         Self::new(state_dir, false)
     }
@@ -232,8 +232,8 @@ impl LocalKv {
         }
     }
 
-    /// Recovers an in-memory copy, so that reads work when the file cannot be written, as on a full
-    /// disk.
+    /// Runs crash recovery on an in-memory copy of the file, so that reads work when the file
+    /// cannot be written, as on a full disk.
     fn recover_copy_in_memory(&self) -> KvResult<Option<(StoreFileLock, CachedEngine)>> {
         let Some(lock) =
             StoreFileLock::acquire(&self.path, FlockMode::Shared, false, Duration::ZERO)?

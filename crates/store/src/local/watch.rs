@@ -1,8 +1,8 @@
 //! Watches on the embedded store: inotify reports each write, and the events are then read from the
 //! history.
 //!
-//! It uses `IN_MODIFY`, because readers also open the file for writing, and would trigger
-//! `IN_CLOSE_WRITE`.
+//! The watch listens for `IN_MODIFY`, because readers also open the file for writing, and would
+//! trigger `IN_CLOSE_WRITE`.
 
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixDatagram;
@@ -21,8 +21,8 @@ use crate::watch::{
 use crate::{KeyRange, KvError, KvResult, Revision};
 use netpipe_base::Error;
 
-/// How long the file must be quiet before the watch reads it. A command writes several times in a
-/// row, and a read after each write would make it wait for the lock.
+/// How long the file must go without writes before the watch reads it. A command writes several
+/// times in a row, and a read after each write would make the command wait for the lock.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The maximum delay from the first write until the watch reads, even if writes continue.

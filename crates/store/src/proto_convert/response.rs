@@ -58,7 +58,8 @@ impl From<PutResponse> for pb::PutResponse {
     }
 }
 
-/// Fails if the response to an operation is empty, which no correct server sends.
+/// Converts a transaction's response. Fails if the response to one of its operations is empty,
+/// which no correct server sends.
 impl TryFrom<pb::TxnResponse> for TxnResponse {
     type Error = KvError;
 

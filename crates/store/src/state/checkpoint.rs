@@ -33,8 +33,8 @@ impl ChangesToCheckpoint {
     }
 }
 
-/// Deletes up to `limit` changes from before the last compaction. Returns the (negative) change in
-/// the rows' size in bytes, and whether more remain.
+/// Deletes up to `limit` changes from before the last compaction. Returns the change in the rows'
+/// total size in bytes, which is negative or zero, and whether more such changes remain.
 pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i64, bool)> {
     let compacted = match txn
         .open_table(redb_table_definition(META_TABLE))?

@@ -81,7 +81,8 @@ pub(super) fn encode_history_key(key: &[u8], revision: Revision) -> Vec<u8> {
     out
 }
 
-/// Decodes an [`encode_history_key`] into the key and its mod revision.
+/// Decodes a `history` table key, as written by [`encode_history_key`], into the key and its mod
+/// revision.
 pub(super) fn decode_history_key(row: &[u8]) -> KvResult<(Vec<u8>, Revision)> {
     let mut key = Vec::with_capacity(row.len());
     let mut rest = row;
@@ -127,5 +128,5 @@ pub(super) fn encode_lease_deadline_key(deadline: UnixMillis, id: LeaseId) -> Ve
     [&b"d"[..], &deadline.to_be_bytes(), &id.to_be_bytes()].concat()
 }
 
-/// The number of bytes before the key in an [`encode_lease_index_key`].
+/// The number of bytes that precede the key in the result of [`encode_lease_index_key`].
 pub(super) const LEASE_INDEX_PREFIX_BYTES: usize = 9;

@@ -60,11 +60,11 @@ impl MvccWriter<'_> {
         Ok(self.meta.revision)
     }
 
-    /// Grants a lease with the caller's id. The id must not be 0, because a replicated store has to
-    /// choose it before replicating.
+    /// Grants a lease with the id `id`. The caller must choose the id, because a replicated store
+    /// has to fix it before replicating the request.
     ///
     /// # Errors
-    /// As [`crate::Kv::lease_grant`]; [`KvError::LeaseNotFound`] for the id 0.
+    /// Fails like [`crate::Kv::lease_grant`], and with [`KvError::LeaseNotFound`] if `id` is 0.
     pub fn lease_grant(&mut self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
         if id == 0 {
             return Err(KvError::LeaseNotFound);

@@ -90,7 +90,8 @@ impl MvccReader<'_> {
     /// Returns a batch of the events from the request's start revision on.
     ///
     /// # Errors
-    /// [`KvError::Compacted`] below [`MvccReader::compacted_revision`]; or a storage failure.
+    /// Fails with [`KvError::Compacted`] if the start revision is below
+    /// [`MvccReader::compacted_revision`], and on a storage failure.
     pub fn read_events(&self, request: &EventHistoryRequest) -> KvResult<EventHistoryResponse> {
         if request.start_revision < self.compacted_revision() {
             return Err(KvError::Compacted);

@@ -49,9 +49,9 @@ impl MvccReader<'_> {
         Ok(())
     }
 
-    /// Visits the versions written before the last compaction that survived it. The `changes` table
-    /// no longer has them, so they are sorted here, in batches of `max_bytes`. Their original order
-    /// within a revision is lost.
+    /// Visits the key versions that were written before the last compaction and survived it. The
+    /// `changes` table no longer lists them, so they are sorted here, in batches of `max_bytes`.
+    /// Their original order within a revision is lost.
     fn visit_pre_compaction_versions(
         &self,
         max_bytes: usize,

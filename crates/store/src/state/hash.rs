@@ -17,7 +17,8 @@ use super::write::CHANGE_KIND_DELETE;
 pub struct StoreHash {
     pub hash: u32,
     pub revision: Revision,
-    /// The revision of the last compaction. Two hashes are comparable only if this is equal.
+    /// The revision of the last compaction. Two hashes can be compared only if they have the same
+    /// compacted revision.
     pub compacted: Revision,
 }
 
@@ -108,8 +109,8 @@ impl MvccReader<'_> {
         self.hash_tables(up_to_revision, &[CURRENT_TABLE, CHANGES_TABLE])
     }
 
-    /// Hashes the keys, leases, users and roles, which are equal on all members that have applied
-    /// the same entries.
+    /// Hashes the keys, leases, users, roles and alarms, which are equal on all members that have
+    /// applied the same entries.
     pub fn hash_replicated_state(&self) -> KvResult<StoreHash> {
         self.hash_tables(
             self.revision(),

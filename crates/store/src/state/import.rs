@@ -74,9 +74,9 @@ impl<'t> HistoryImporter<'t> {
         };
         for (lease, row) in [(previous.lease, None), (kv.lease, Some(&[][..]))] {
             if lease != 0 {
-                let change_key = encode_lease_index_key(lease, key);
+                let index_key = encode_lease_index_key(lease, key);
                 self.live_bytes +=
-                    layered_table::put_or_delete_row(&mut self.leases, &change_key, row)?;
+                    layered_table::put_or_delete_row(&mut self.leases, &index_key, row)?;
             }
         }
 
@@ -149,7 +149,8 @@ mod tests {
     use crate::state::{EventHistoryRequest, MvccReader, MvccTables, MvccWriter};
     use crate::{Op, Txn};
 
-    /// Covers a revision that puts a key and deletes it again, and is also the compacted revision.
+    /// Tests importing a revision that puts a key and deletes it again, and that is also the
+    /// compacted revision.
     #[test]
     fn what_the_compacted_revision_ended_can_be_told_after_an_import() {
         let mut tables = MvccTables::new(None);

@@ -9,7 +9,7 @@ pub(super) type KeyBounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeySpan<'a> {
     Point(&'a [u8]),
-    /// Every key from this key on.
+    /// All keys that are greater than or equal to the given key.
     From(&'a [u8]),
     /// The keys from the first (inclusive) to the second (exclusive).
     Between(&'a [u8], &'a [u8]),

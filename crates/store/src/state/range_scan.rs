@@ -29,9 +29,9 @@ pub struct RangeScan<'a> {
     revision: Revision,
     /// The key at which to resume in the `current` table, or `None` once that table is finished.
     resume_key: Option<Cow<'a, [u8]>>,
-    /// The key at which to resume in the `history` table; empty means the start of the span. It is
-    /// never ahead of `resume_key`, because the next write may move rows from there on out of
-    /// `current` and into `history`.
+    /// The key at which to resume in the `history` table; empty means the start of the span. It
+    /// must never be ahead of `resume_key`, because a write between chunks may move a row that has
+    /// not been read yet from `current` to `history`.
     history_resume_key: Vec<u8>,
     response: RangeResponseBuilder<'a>,
     done: bool,
@@ -209,8 +209,8 @@ impl<'a> RangeScan<'a> {
         }) {
             let (history_key, row) = entry?;
             if *budget == 0 {
-                // Never move the resume key backwards, which an older version of the key added last
-                // would do.
+                // Never move the resume key backwards. That could otherwise happen here for an
+                // older version of the key that was added last.
                 if history_key.value() > self.history_resume_key.as_slice() {
                     self.history_resume_key = history_key.value().to_vec();
                 }
@@ -249,7 +249,8 @@ impl<'a> RangeScan<'a> {
     }
 }
 
-/// Turns the `history` key just before all versions of a key into the one just after them.
+/// Converts an escaped key, which sorts just before all of that key's versions in `history`, to the
+/// `history` key that sorts just after them.
 fn key_after_all_versions(mut escaped_key: Vec<u8>) -> Vec<u8> {
     if let Some(last) = escaped_key.last_mut() {
         *last += 1;

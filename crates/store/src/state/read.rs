@@ -129,14 +129,16 @@ pub(super) struct RangeResponseBuilder<'a> {
     request: &'a RangeRequest,
     kvs: Vec<KeyValue>,
     count: i64,
-    /// How many rows to keep at most. Keeping one more than the limit shows whether there are more.
+    /// The maximum number of rows to keep. It is one above the request's limit, to detect that
+    /// further keys exist, or unlimited if all rows must be sorted first.
     max_rows: usize,
 }
 
 impl<'a> RangeResponseBuilder<'a> {
     pub(super) fn new(request: &'a RangeRequest) -> Self {
-        // Like etcd, apply the limit before sorting if a sort target has no order, unless filters
-        // are set (`rangeLimit` in server/etcdserver/txn/range.go).
+        // Match etcd: if a sort target is given without a sort order, the limit applies before
+        // sorting, unless revision filters are set (`rangeLimit` in
+        // server/etcdserver/txn/range.go).
         let has_filters = [
             request.min_mod_revision,
             request.max_mod_revision,

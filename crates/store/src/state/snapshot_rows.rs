@@ -145,8 +145,8 @@ pub fn import_rows_into_empty_db(
     Ok(total_bytes)
 }
 
-/// Inserts rows into a table, and returns their size. Nearly all rows arrive in key order, and redb
-/// appends those three times as fast as it inserts the rest.
+/// Inserts rows into a table, and returns their size in bytes. Rows that arrive in key order, as
+/// nearly all do, are appended, which redb does three times as fast as an ordinary insert.
 fn insert_table_rows(
     table: &mut Table<'_, &[u8], &[u8]>,
     rows: impl Iterator<Item = KvResult<SnapshotRow>>,

@@ -4,13 +4,12 @@
 //! |-----------|---------------------------|--------------------------------------------------|
 //! | `current` | key                       | create, mod, version, lease, value               |
 //! | `history` | escaped key, mod revision | the key of the `changes` row that superseded it  |
-//! | `changes` | revision, order within    | put or delete, key, the superseded record        |
+//! | `changes` | revision, index in it     | put or delete, key, the superseded record        |
 //! | `leases`  | `l` id                    | TTL, deadline                                    |
 //! |           | `d` deadline, id          | (finds what has expired)                         |
 //! |           | `k` id, key               | (finds the keys of a lease)                      |
 //! | `meta`    | `store`                   | format, revision, compacted revision             |
-//! |           | `generation`              | how often changes were checkpointed into redb
-//! |
+//! |           | `generation`              | the number of checkpoints written to redb        |
 //! | `system`  | caller's key              | a cluster member's users, roles and alarms       |
 //!
 //! When a version is superseded, it moves from `current` to `changes`, and `history` points to it.
@@ -30,8 +29,8 @@ use super::checkpoint::ChangesToCheckpoint;
 use super::codec::{damaged_store_error, split_leading_i64};
 use super::layered_table::{self, LayeredTable, RowBytes};
 
-/// The version of the tables' layout. A store with a higher version is rejected; lower versions are
-/// recognised by the files' own formats.
+/// The version of the tables' layout. A store with a higher version is rejected. A lower version
+/// need not be checked here, because the store's file then has an older format version too.
 const FORMAT_VERSION: i64 = 2;
 
 /// The tables' names, indexed by the table numbers that [`MvccTables::uncommitted_changes`]
@@ -200,7 +199,8 @@ impl MvccTables {
         Ok(())
     }
 
-    /// Returns roughly how much memory the changes take that no checkpoint has started to write.
+    /// Returns the approximate memory, in bytes, of the changes that no checkpoint has started to
+    /// write.
     pub fn unfrozen_bytes(&self) -> usize {
         self.all_tables()
             .iter()

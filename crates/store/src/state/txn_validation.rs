@@ -12,7 +12,8 @@ use super::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
 /// accepted: a transaction that is already committed must be applied by all members alike.
 ///
 /// # Errors
-/// [`KvError::RequestTooLarge`], [`KvError::TooManyOps`], and some of [`check_txn_is_well_formed`]'s.
+/// Fails with [`KvError::RequestTooLarge`] or [`KvError::TooManyOps`], or with any error of
+/// [`check_txn_is_well_formed`] other than a duplicate key.
 pub fn check_txn_size_limits(txn: &Txn) -> KvResult<()> {
     if estimate_txn_bytes(txn) > MAX_REQUEST_BYTES {
         return Err(KvError::RequestTooLarge);
@@ -38,8 +39,8 @@ pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
     Ok(())
 }
 
-/// Checks each request's key, and the number of operations. A nested transaction gets what the
-/// longest list of its parent leaves of the limit.
+/// Checks that no key is empty, and that no list of compares or operations is longer than `limit`.
+/// For a nested transaction, the limit is reduced by the length of its parent's longest list.
 fn check_op_count_and_empty_keys(txn: &Txn, limit: usize) -> KvResult<()> {
     let longest = txn
         .compares
