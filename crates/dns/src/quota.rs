@@ -3,8 +3,8 @@
 //!
 //! A new request always gets a permit. If its client is at the per-client limit, that client's
 //! oldest permit is evicted. If all permits are taken, the oldest permit of the client with the
-//! most is evicted. So a client that holds idle permits, under one identity or many, keeps nobody
-//! waiting.
+//! most permits is evicted. A client that holds idle permits, under one identity or many, therefore
+//! blocks no other client.
 
 use netpipe_base::lock_ignoring_poison;
 use std::cmp::Reverse;
@@ -80,8 +80,8 @@ impl<K: Hash + Eq + Copy> PerClientQuota<K> {
         }
     }
 
-    /// Returns a permit for `client`, evicting an older permit if necessary. Only waits for an
-    /// evicted permit to be dropped.
+    /// Returns a permit for `client`, evicting an older permit if necessary. The only wait is for
+    /// an evicted permit to be dropped.
     pub async fn acquire(&self, client: K) -> QuotaPermit<K> {
         let mut permit = self.add_permit_evicting_oldest(client);
         permit.permit = Arc::clone(&self.free).acquire_owned().await.ok();

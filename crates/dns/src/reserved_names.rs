@@ -9,8 +9,8 @@ use crate::response::strip_netpipe_domain;
 use crate::{NameTable, NamesVisibleToClient};
 use netpipe_exec::dns::resolv_conf::INTERNAL_DOMAIN;
 
-/// In these top-level domains, and in the private ones below, `tasks.TLD` is an ordinary host name
-/// until a service has that name.
+/// Public top-level domains in which `tasks.TLD` counts as an ordinary host name until a service
+/// has that name. The same applies to `PRIVATE_TLDS`.
 const PUBLIC_TLDS: &str = "com net org";
 const PRIVATE_TLDS: &str = "lan local localdomain home corp internal intranet private test";
 
@@ -18,7 +18,8 @@ fn is_word_in_tld_list(domains: &str, domain: &str) -> bool {
     domains.split(' ').any(|listed| listed == domain)
 }
 
-/// The names that the server has answered before. Their file has one line `TENANT/NAME` for each.
+/// The names that the DNS server has answered before. They are saved in a file, as one line
+/// `TENANT/NAME` per name.
 pub struct NeverForwardedNames {
     answered: PersistentLineSet,
 }
@@ -89,8 +90,8 @@ impl NeverForwardedNames {
             })
         };
 
-        // Only a name with at least one dot counts as expanded: `db.example.com` may be a different
-        // machine from the container `db`.
+        // Treat a name as search-expanded only if its base has at least one dot: `db.example.com`
+        // may be a different machine from the container `db`.
         let is_search_expansion = |(index, _): (usize, _)| {
             is_reserved(&name[..index])
                 && search()
@@ -129,8 +130,8 @@ impl NeverForwardedNames {
             || service.is_some_and(may_be_service)
     }
 
-    /// Returns whether `name` may be reserved in any tenant. For a server that cannot read the
-    /// records, and so does not know the client's tenant.
+    /// Returns whether `name` may be reserved in any tenant. The server uses this check when it
+    /// cannot read the records, and so does not know the client's tenant.
     pub fn may_be_reserved(&self, name: &str) -> bool {
         let suffix = format!("/{name}\n");
         name.starts_with("tasks.")

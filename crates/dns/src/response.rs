@@ -18,11 +18,11 @@ const DEFAULT_TTL_SECS: u32 = 5;
 /// connections only for a moment longer.
 const SHORT_TTL_SECS: u32 = 1;
 
-/// The maximum number of records in an answer, chosen so that they fit in one TCP message.
+/// The maximum number of records in an answer, chosen so that the answer fits in one TCP message.
 const MAX_ANSWER_RECORDS: usize = 2000;
 
-/// This constant and the following are record types, query types and classes from RFC 1035 section
-/// 3.2.
+/// The record type A. This constant and those below it are the record types, query types and
+/// classes of RFC 1035 section 3.2.
 const TYPE_A: u16 = 1;
 const TYPE_SOA: u16 = 6;
 const TYPE_PTR: u16 = 12;
@@ -33,9 +33,9 @@ const TYPE_AXFR: u16 = 252;
 const ANY_TYPE_OR_CLASS: u16 = 255;
 const CLASS_IN: u16 = 1;
 
-/// The EDNS option code of an extended DNS error (RFC 8914). The next constant is the error code
-/// "Prohibited".
+/// The EDNS option code of an extended DNS error (RFC 8914).
 const EDNS_OPTION_EXTENDED_ERROR: u16 = 15;
+/// The extended DNS error code "Prohibited" (RFC 8914).
 const EXTENDED_ERROR_PROHIBITED: u16 = 18;
 
 /// A record's owner name, as a compression pointer to the question's name.
@@ -46,11 +46,11 @@ const ROOT_NAME: &[u8] = &[0];
 #[derive(Debug, PartialEq, Eq)]
 pub enum AnswerOrForwardDecision {
     Answer(Vec<u8>),
-    /// Send this answer only if Docker's DNS server has none: a container `db` in another network
-    /// must not hide Docker's service or alias `db`.
+    /// Send this answer only if Docker's DNS server has no answer: a container `db` in another
+    /// network must not hide Docker's service or alias `db`.
     AfterDocker(Vec<u8>),
-    /// Send this answer unless Docker's DNS server has an address in one of these subnets, whose
-    /// network Docker searches first.
+    /// Send this answer unless Docker's DNS server returns an address in one of these subnets,
+    /// because Docker searches their networks first.
     UnlessDocker(Vec<u8>, Vec<IpNetwork>),
     /// Forward the query, because netpipe does not know the name.
     Forward,
@@ -131,12 +131,12 @@ fn answer_locally_or_choose_forwarding(
         .as_ref()
         .is_some_and(|records| records.is_in_other_network)
         && view.has_engine_or_custom_dns();
-    // Do not answer in netpipe's domain if Docker comes first: the client then tries the bare name,
-    // for which Docker's server is asked.
     let ttl = lookup
         .as_ref()
         .and_then(|records| records.ttl)
         .unwrap_or(DEFAULT_TTL_SECS);
+    // Do not answer a name in netpipe's domain if Docker's DNS server comes first. The client then
+    // tries the bare name, for which Docker's server is asked.
     let Some(FoundRecords {
         records,
         competing_subnets,
@@ -230,9 +230,10 @@ pub fn build_hosts_file_response(
 pub fn strip_netpipe_domain(name: &str) -> Option<&str> {
     let (bare_name, domain) =
         name.split_at_checked(name.len().checked_sub(INTERNAL_DOMAIN.len())?)?;
-    bare_name
-        .strip_suffix('.')
-        .filter(|_| domain.eq_ignore_ascii_case(INTERNAL_DOMAIN))
+    if !domain.eq_ignore_ascii_case(INTERNAL_DOMAIN) {
+        return None;
+    }
+    bare_name.strip_suffix('.')
 }
 
 /// The type and the data of a record.
@@ -428,8 +429,8 @@ fn address_to_rdata(address: IpAddr) -> TypeAndRdata {
     }
 }
 
-/// Encodes the PTR data `NAME.NETWORK`, or just `NAME` if that is too long. Returns `None` if the
-/// name is no valid DNS name either, such as a 64-digit container ID.
+/// Encodes the PTR data `NAME.NETWORK`, or just `NAME` if the former is not a valid DNS name.
+/// Returns `None` if `NAME` is invalid too, as a 64-digit container ID is.
 fn build_ptr_rdata((name, network): (&str, Option<&str>)) -> Option<TypeAndRdata> {
     let full = network.and_then(|network| message::encode_name(&format!("{name}.{network}")));
     Some((TYPE_PTR, full.or_else(|| message::encode_name(name))?))
@@ -447,8 +448,10 @@ fn parse_reverse_dns_name(name: &str) -> Option<IpAddr> {
     let mut value: u128 = 0;
     let mut count = 0;
     for digit in digits {
-        let nibble = u128::from_str_radix(digit, 16).ok();
-        value = value << 4 | nibble.filter(|_| digit.len() == 1)?;
+        if digit.len() != 1 {
+            return None;
+        }
+        value = value << 4 | u128::from_str_radix(digit, 16).ok()?;
         count += 1;
     }
     (count == 32).then(|| Ipv6Addr::from(value).into())

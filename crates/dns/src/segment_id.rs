@@ -18,8 +18,11 @@ impl SegmentId {
     /// overlap, and for a trunk, which is in several segments.
     pub fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let is_trunk = record.vlan.is_some() && record.access_vlan().is_none();
-        let mut segment =
-            Segment::from_attachment(record).filter(|_| record.tenant.is_none() && !is_trunk)?;
+        if record.tenant.is_some() || is_trunk {
+            return None;
+        }
+
+        let mut segment = Segment::from_attachment(record)?;
         // Treat VLAN 1 as untagged, because ports without a VLAN are in VLAN 1.
         segment.vlan.take_if(|id| id.get() == 1);
         Some(Self {
@@ -30,8 +33,9 @@ impl SegmentId {
     }
 
     /// Returns whether two attachments are certainly on different segments. Hosts may use different
-    /// link names for one segment, and only some may tag it, so a different name alone proves
-    /// nothing. The exception is `has_both`: this host has a Docker network on each of the two.
+    /// link names for one segment, and only some hosts may tag it, so a different name alone proves
+    /// nothing. The exception is `has_both`, which means that this host has a Docker network on
+    /// each of the two segments.
     pub fn is_different_segment(&self, other: &Self, has_both: bool) -> bool {
         let a = &self.segment;
         let b = &other.segment;

@@ -12,7 +12,8 @@ use netpipe_tenants::mesh::unreachable_hosts;
 #[derive(Debug, Default, Clone)]
 pub struct ExcludedBackendHosts {
     pub(super) drained: BTreeSet<String>,
-    /// This host's name if it is in no fabric, and so reaches no other host's backends.
+    /// This host's name if the host is in no fabric, and so reaches no other host's backends.
+    /// `None` in a fabric.
     standalone_host: Option<String>,
     state_dir: PathBuf,
 }

@@ -20,8 +20,8 @@ pub(super) struct ResolvConfUpdater {
     servers: Option<Vec<(IfName, IpNetwork)>>,
     /// The addresses on which this process used to listen, but no longer does.
     former: BTreeSet<IpAddr>,
-    /// netpipe's `nameserver` entries that were removed because the host has no address in the
-    /// container's subnet, by netns cookie.
+    /// netpipe's `nameserver` entries that were removed from containers' files because the host has
+    /// no address in the container's subnet. The key is the container's netns cookie.
     unlisted: BTreeMap<u64, NetpipeNameserver>,
 }
 
@@ -59,7 +59,8 @@ impl ResolvConfUpdater {
                         relisted.push(*cookie);
                     }
                 });
-            } else if let Some(nameserver) = nameserver.filter(|_| !self.former.is_empty())
+            } else if let Some(nameserver) = nameserver
+                && !self.former.is_empty()
                 && let Some(id) = container
                     .links
                     .iter()

@@ -98,7 +98,8 @@ impl ResolvedIpsNftWriter {
         })))
     }
 
-    /// Returns the `entries` that are in the tenant's router.
+    /// Returns those of the `entries` that are in the nftables sets of the tenant's router. Returns
+    /// nothing after a failure.
     pub(super) async fn find_existing_entries(
         &self,
         tenant: &TenantName,
@@ -117,8 +118,8 @@ impl ResolvedIpsNftWriter {
         lookup.await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
-    /// Returns once the tenant's router allows the clients to reach the addresses in `entries`.
-    /// Returns `None` after a failure.
+    /// Writes `entries` to the tenant's router, and returns once the router allows the clients to
+    /// reach those addresses. Returns `None` after a failure.
     pub(super) async fn write_entries(
         &self,
         tenant: &TenantName,
@@ -135,7 +136,15 @@ impl ResolvedIpsNftWriter {
         })
         .await
         .ok()?;
-        result.inspect_err(|error| tracing::warn!(%error, %tenant, "cannot allow a DNS answer's addresses, so the query fails")).ok()
+
+        if let Err(error) = &result {
+            tracing::warn!(
+                %error,
+                %tenant,
+                "cannot allow a DNS answer's addresses, so the query fails"
+            );
+        }
+        result.ok()
     }
 }
 

@@ -17,8 +17,8 @@ use netpipe_tenants::access::read_host_lan_addresses_by_netlink;
 /// allow.
 pub(super) struct OutboundFilteredQuery {
     policy: OutboundDnsPolicy,
-    /// The queried name in lower case. Empty if it is not plain text, so that no list could contain
-    /// it.
+    /// The queried name in lower case. Empty if the name is not plain text, in which case no list
+    /// can contain it.
     name: String,
     pub(super) verdict: NamePolicyVerdict,
     /// The upstream routes to try, in order.
@@ -33,8 +33,8 @@ impl OutboundFilteredQuery {
         container: Option<&ContainerDnsAttachments>,
     ) -> Self {
         // Docker's DNS server queries the host's servers from the container's address, where the
-        // outbound list would block or log each query. So Docker's server comes first only for
-        // names that may be its own.
+        // outbound list would block or log each query. Docker's server is therefore tried first
+        // only for names that may belong to Docker's networks.
         let uses_docker_dns = client
             .netns_upstreams
             .as_ref()
@@ -67,7 +67,8 @@ impl OutboundFilteredQuery {
     }
 }
 
-/// Returns whether `addresses` is not empty and all of them are in `lan`.
+/// Returns whether `addresses` is not empty and all of the addresses count as `lan` in an access
+/// list.
 fn are_all_lan_addresses(addresses: &[IpAddr]) -> bool {
     !addresses.is_empty()
         && read_host_lan_addresses_by_netlink()
@@ -161,8 +162,8 @@ impl DnsServer {
         }
 
         let targets = crate::response::extract_cname_srv_mx_targets(&answer);
-        // Renew the referral too, so that a client that only queries the referred name stays
-        // allowed to.
+        // Renew the referral too, so that a client that queries only the referred name may keep
+        // resolving it.
         let referred_name = (verdict != filtered.verdict).then_some(name);
         let names = targets
             .iter()

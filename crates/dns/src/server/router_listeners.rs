@@ -1,8 +1,8 @@
 //! The DNS server's sockets in tenants' routers, on port 53 of each gateway.
 //!
-//! Each socket identifies its tenant. It also keeps the router's namespace alive, so it is closed
-//! as soon as the router's name is removed from /run/netns. An event only causes work for the
-//! tenant that it concerns.
+//! The socket on which a query arrives identifies the tenant. A socket also keeps the router's
+//! namespace alive, so it is closed as soon as the router's name is removed from /run/netns. An
+//! event only causes work for the tenant that it concerns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,8 +36,8 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 struct RouterListener {
-    /// The inode of the router's namespace, which no other namespace can get while a socket is open
-    /// in it.
+    /// The inode of the router's namespace. No other namespace can get this inode while a socket is
+    /// open in the router's namespace.
     inode: u64,
     gateways: BTreeMap<IpAddr, ListenerHandle>,
 }

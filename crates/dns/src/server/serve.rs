@@ -27,8 +27,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// section 6.2.3).
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum number of pending queries on one TCP connection. Further queries are read as these
-/// are answered.
+/// The maximum number of pending queries on one TCP connection. Further queries are read only as
+/// pending ones are answered.
 const MAX_PIPELINED_QUERIES: usize = 128;
 
 /// The maximum number of datagrams that are read before other tasks get a turn.
@@ -64,8 +64,9 @@ impl ListenerNetnsAndAddress {
     }
 }
 
-/// Keeps a listener running until it is dropped. Dropping it also ends the listener's pending
-/// queries and connections, since each of their sockets would keep a deleted router alive.
+/// Keeps a listener running until this handle is dropped. Dropping the handle also ends the
+/// listener's pending queries and connections, because each of their sockets would keep a deleted
+/// router alive.
 pub(super) struct ListenerHandle {
     _stored_fds: [StoredFdGuard; 2],
     pub(super) tasks: JoinSet<()>,
@@ -94,8 +95,8 @@ impl DnsServer {
     }
 
     /// Returns a client's quota key, or `None` if the client is outside the bridge's subnet and the
-    /// tenant's subnets. Those clients get no response, so that the server cannot be used to send
-    /// traffic elsewhere.
+    /// tenant's subnets. Such a client gets no response, so that the server cannot be used to
+    /// reflect traffic at other hosts.
     fn quota_key_if_client_allowed(
         &self,
         location: &ListenerNetnsAndAddress,
@@ -174,8 +175,8 @@ impl DnsServer {
                     }
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-                // Ignore other errors: they are ICMP errors for earlier responses that nobody was
-                // waiting for.
+                // Ignore other errors: they report ICMP errors for earlier responses whose clients
+                // had stopped waiting.
                 Err(_) => {}
             }
         }

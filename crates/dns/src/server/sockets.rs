@@ -21,9 +21,9 @@ pub(super) struct UdpAndTcpSockets {
 }
 
 impl UdpAndTcpSockets {
-    /// Takes over the sockets that the previous server has stored under `name`, or binds new ones
-    /// in this thread's network namespace. No link needs to have the address: a command may be
-    /// about to add it, or may have just removed it.
+    /// Takes over the sockets that the previous server has stored under `name`, or binds new
+    /// sockets in this thread's network namespace. The address need not be on any link: a command
+    /// may be about to add it, or may have just removed it.
     pub(super) fn inherit_or_bind(name: &str, address: SocketAddr) -> io::Result<Self> {
         let name = name.replace(':', "-");
         let open = |letter, kind| {
@@ -59,8 +59,8 @@ pub(super) fn close_unused_inherited_sockets(prefix: &str) {
 }
 
 /// Closes a socket on a background thread after `delay`, because closing the netlink socket of an
-/// nftables table blocks for some milliseconds. With a delay, this process closes it last, so that
-/// systemd is not the one that blocks.
+/// nftables table blocks for some milliseconds. With a delay, this process closes the socket after
+/// systemd has closed its copy, so that systemd does not block.
 pub(super) fn close_in_background(socket: Option<(OwnedFd, StoredFdGuard)>, delay: Duration) {
     if let Some((socket, _kept)) = socket {
         let _ = thread::Builder::new().spawn(move || (thread::sleep(delay), drop(socket)));

@@ -18,8 +18,8 @@ use netpipe_exec::dns::divert::{DOCKER_DNS_IP, FORWARDER_SOURCE_IP};
 /// response during its next attempt.
 const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait for the full response over TCP after a truncated one. After that time, the
-/// client can still use the truncated response.
+/// How long to wait for the full response over TCP after a truncated UDP response. After that time,
+/// the client can still use the truncated response.
 const TCP_FALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An upstream server's response, with its quality.
@@ -93,8 +93,8 @@ impl UpstreamServer<'_> {
         }
     }
 
-    /// Returns the source address for the query. In a container, only `FORWARDER_SOURCE_IP` reaches
-    /// Docker's DNS server without being redirected to netpipe.
+    /// Returns the source address for the query. In a container, only queries from
+    /// `FORWARDER_SOURCE_IP` reach Docker's DNS server without being redirected to netpipe.
     fn source_address(self) -> SocketAddr {
         let ip = match self.address.ip() {
             DOCKER_DNS_IP if self.netns.is_some() => FORWARDER_SOURCE_IP,
