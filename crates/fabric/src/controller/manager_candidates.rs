@@ -1,6 +1,6 @@
 //! Finds the hosts that cannot be managers because they accept no incoming connections.
 //!
-//! A host cannot detect that itself: its router may forward only the transport's port, or a
+//! A host cannot detect this problem itself: its router may forward only the transport's port, or a
 //! firewall on the path may block the other ports.
 
 use std::collections::BTreeMap;
@@ -10,9 +10,11 @@ use std::time::{Duration, Instant};
 use netpipe_registry::fabric::{FabricHosts, FabricRecord};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 
-/// How long a host is skipped as a candidate. The time is short after a refused connection, which a
-/// restarting controller also causes, and long after a timeout, which is slow to detect.
+/// How long a host is skipped as a manager candidate after it refuses a connection. The time is
+/// short, because a restarting controller refuses connections too.
 const SKIP_DURATION_AFTER_REFUSAL: Duration = Duration::from_secs(2);
+/// How long a host is skipped after a probe times out. The time is long, because such probes are
+/// slow.
 const SKIP_DURATION_AFTER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The hosts that are skipped as manager candidates, and until when.
@@ -26,8 +28,8 @@ impl UnreachableCandidates {
             .is_some_and(|until| Instant::now() < *until)
     }
 
-    /// Returns whether all of `names` accept a connection on the control port. Those that do not
-    /// are skipped for a while.
+    /// Returns whether all hosts in `names` accept a connection on the control port. A host that
+    /// does not is skipped as a candidate for a while.
     pub fn probe_and_mark_unreachable(
         &mut self,
         names: &[String],

@@ -1,4 +1,5 @@
-//! Tracks for the acting manager how long new store members take to start. It does no I/O.
+//! Tracks how long new store members take to start, for the manager that assigns the roles. Does no
+//! I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,12 +7,13 @@ use std::time::{Duration, Instant};
 use crate::controller::role_planner::RaftMemberStatus;
 use netpipe_spec::HexBytes32;
 
-/// How long a new store member may take to start, and how long its host is skipped if it does not.
+/// How long a new store member may take to start, and when its host may be a manager again if the
+/// member does not start. Both times count from when the member was first seen.
 const START_TIMEOUT_AND_COOLDOWN: (Duration, Duration) =
     (Duration::from_mins(1), Duration::from_mins(10));
 
-/// Each further member on the same host gets twice the time, up to this many doublings, because the
-/// store's snapshot may just be slow to arrive.
+/// The maximum number of doublings of the start timeout. Each further member on the same host gets
+/// twice the time, because the store's snapshot may just be slow to arrive.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +29,7 @@ pub enum NewRaftMemberStartupLateness {
 /// nothing.
 #[derive(Default)]
 pub struct MemberStartupTimers {
-    /// For each host whose member was added but has not started, when that was first seen.
+    /// When each host's store member was first seen as added but not yet started.
     since: BTreeMap<HexBytes32, Instant>,
     /// For each manager, how many of its members in a row were overdue.
     overdue_counts: BTreeMap<HexBytes32, u32>,

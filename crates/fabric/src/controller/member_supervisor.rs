@@ -1,4 +1,5 @@
-//! Keeps this host's store member running while it is useful, and stops it when it is not.
+//! Keeps this host's store member running, and stops a member that lags or belongs to a superseded
+//! store.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -25,7 +26,7 @@ const FAILURE_REPORT_DURATION: Duration = Duration::from_mins(1);
 /// What the controller knows about the health of the local store member.
 #[derive(Default)]
 pub(super) struct LocalMemberHealth {
-    /// The number of consecutive early exits, and the time of the last one.
+    /// The number of consecutive failed exits of the member, and the time of its last exit.
     exits: Option<(usize, Instant)>,
     /// When the member last exited with a failure.
     crashed: Option<Instant>,
@@ -91,8 +92,8 @@ fn probe_own_then_other_voters(
 }
 
 impl Controller {
-    /// Keeps the store member running as long as it has data, because the quorum needs it until it
-    /// is removed.
+    /// Keeps the store member running as long as it has data, because the quorum needs the member
+    /// until it is removed from the cluster.
     pub(super) fn supervise_member(&mut self, membership: &mut FabricMembership) -> Result<()> {
         if membership.is_member_superseded {
             self.replace_superseded_member(membership)?;
@@ -131,8 +132,8 @@ impl Controller {
                         "the store member has exited: {status}"
                     )));
                 }
-                // The member exits with 0 both when it is removed and on a signal, so wait for the
-                // store to show which.
+                // The member exits with 0 both after its removal and on a signal, so wait until the
+                // store shows whether it was removed.
                 Some(status) if status.success() && started.elapsed() < FAILURE_RETRY_INTERVAL => {
                     return Ok(());
                 }
@@ -209,8 +210,9 @@ impl Controller {
     ) -> Result<bool> {
         let state_dir = self.state_dir.clone();
         let has_key = FabricFileName::CaKey.path(&state_dir).exists();
-        let Some(id) = member_process::read_member_id(&state_dir).filter(|_| has_key) else {
-            return Ok(false);
+        let id = match member_process::read_member_id(&state_dir) {
+            Some(id) if has_key => id,
+            _ => return Ok(false),
         };
 
         let admin = self.open_admin(membership)?;

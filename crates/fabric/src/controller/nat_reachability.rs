@@ -1,5 +1,5 @@
-//! Probes which relays, and which hosts in its own LAN, a host behind NAT can reach. The kernel has
-//! no event for that.
+//! Probes which relays, and which hosts in its own LAN, a host behind NAT can reach. The kernel
+//! sends no event when reachability changes.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -60,8 +60,8 @@ impl ControlRequestHandler {
         let mut channel = channel.or_fail_with(|| "no handshake".into())?;
         let request: ControlRequest = channel.receive()?;
 
-        // Answer this before checking for removal, so that a removed voter also learns of a newer
-        // store and stops its member.
+        // Answer the `Fabric` request before checking for removal, so that a removed voter also
+        // learns of a newer store and stops its member.
         if let ControlRequest::Fabric = request {
             return channel.reply(Ok(&membership.fabric)).map(drop);
         }
@@ -148,8 +148,8 @@ impl ControlRequestHandler {
         Ok(())
     }
 
-    /// Responds to a caller that is not removed and trusts the CA `caller_ca`: with the new CA and
-    /// a new certificate if that CA was replaced.
+    /// Answers a caller that has not been removed and trusts the CA `caller_ca`. If that CA was
+    /// replaced, returns the new CA and a new certificate.
     fn reissue_certificate_if_ca_rotated(
         &self,
         membership: &FabricMembership,
@@ -286,8 +286,8 @@ impl ManagerSession {
         };
         channel.reply(admit())?;
 
-        // If neither a commit nor a rollback arrives, keep the host, because it may have joined. If
-        // it has not, it can repeat the join with the same key.
+        // If neither a commit nor a rollback arrives, keep the host enrolled, because it may have
+        // joined. A host that has not joined can repeat the join with the same key.
         match (channel.receive()?, undo_log) {
             (JoinCommitOrRollback::Undo, Some(undo_log)) => {
                 channel.reply(self.admin.roll_back_admission(&joining_host, &undo_log))

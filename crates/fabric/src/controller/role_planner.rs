@@ -1,4 +1,4 @@
-//! Decides which hosts manage a fabric and vote in its store, one step at a time. It does no I/O.
+//! Decides which hosts manage a fabric and vote in its store, one step at a time. Does no I/O.
 
 /// The number of managers in a fabric with at least that many eligible hosts. A smaller fabric has
 /// one manager, because two voters would both be needed for every write.
@@ -107,13 +107,12 @@ pub fn plan_next_manager_or_voter_change(
             .iter()
             .filter(|other| other.name != host.name && is_voter(other));
         let live_count = other_voters.clone().filter(|other| other.is_live).count();
-        !is_voter(host)
-            || live_count
-                > if members.is_some() {
-                    other_voters.count() / 2
-                } else {
-                    0
-                }
+        let required_live = if members.is_some() {
+            other_voters.count() / 2 + 1
+        } else {
+            1
+        };
+        !is_voter(host) || live_count >= required_live
     };
     if let Some(host) = surplus.into_iter().find(|host| can_dismiss(host)) {
         return Some(RoleStep::Dismiss(host.name.clone()));
@@ -122,7 +121,8 @@ pub fn plan_next_manager_or_voter_change(
     // An external etcd has no members to manage.
     members?;
 
-    // No other host can replace a failing manager, so remove its member; it then gets a new one.
+    // No other host can replace a failing manager, so remove its store member. A later step adds a
+    // new member on the same host.
     let failing = kept.iter().find(|host| {
         if is_voter(host) {
             host.member_fails && can_dismiss(host)
@@ -146,11 +146,11 @@ pub fn plan_next_manager_or_voter_change(
         is_voter(host) || host.is_live && member_of(host).is_some_and(|member| member.has_started)
     };
     let is_complete = kept.len() == desired_count && kept.iter().all(is_ready);
-    let learner = kept
-        .iter()
-        .find(|host| !is_voter(host))
-        .filter(|_| is_complete);
-    learner.and_then(|host| host.member).map(RoleStep::Promote)
+    if !is_complete {
+        return None;
+    }
+    let learner = kept.iter().find(|host| !is_voter(host))?;
+    learner.member.map(RoleStep::Promote)
 }
 
 /// Returns the next step that makes the Raft members match the managers' records.
