@@ -1,4 +1,4 @@
-//! `netpipe kv certs`
+//! The command `netpipe kv certs`, which creates a CA and TLS certificates for a store cluster.
 
 use std::path::PathBuf;
 

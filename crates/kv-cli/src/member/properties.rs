@@ -62,8 +62,8 @@ fn read_bolt_file(path: &Path) -> Result<Buckets> {
     Ok(buckets.into_iter().collect())
 }
 
-/// Covers both layouts: small buckets are inline in their parent's page, and large buckets have
-/// branch and overflow pages.
+/// Covers both layouts of a bolt file: small buckets are inline in their parent's page, and large
+/// buckets have branch and overflow pages.
 #[test]
 fn bolt_file_round_trips_despite_a_torn_meta_page() {
     let directory = create_tmpfs_dir();
@@ -269,7 +269,8 @@ fn write_tls_files(directory: &Path, allowed: &str) -> TlsPathsAndPolicy {
     files
 }
 
-/// Only the common name decides, for every encoding of its length (X.690 section 8.1.3).
+/// Only the certificate's common name decides whether it is allowed, for every encoding of the
+/// name's length (X.690 section 8.1.3).
 #[test]
 fn only_the_exact_common_name_is_allowed() {
     let directory = create_tmpfs_dir();

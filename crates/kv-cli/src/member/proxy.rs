@@ -1,4 +1,4 @@
-//! `netpipe kv proxy`
+//! The command `netpipe kv proxy`, which forwards local clients' requests to a store's members.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

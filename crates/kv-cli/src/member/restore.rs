@@ -1,4 +1,4 @@
-//! `netpipe kv snapshot restore`
+//! The command `netpipe kv snapshot restore`, which creates a member's data from a snapshot.
 
 use std::path::PathBuf;
 

@@ -73,8 +73,8 @@ impl KvServeArgs {
         if let Some(level) = config.log_level {
             logging::init_server_log(level, ConsolePrinter::print_json_log_line);
         }
-        for note in &config.warnings {
-            out.print_warning(note);
+        for warning in &config.warnings {
+            out.print_warning(warning);
         }
 
         let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
@@ -92,8 +92,8 @@ impl KvServeArgs {
 }
 
 /// Merges `flags` over the member settings in the host's settings file. If `flags` name a different
-/// data directory, the settings are ignored: that is a different member, which must not use this
-/// member's name.
+/// data directory, they start a different member, so the settings and their member name are
+/// ignored.
 fn merge_flags_over_settings(flags: RawFlags, member: KvServeSettings) -> RawFlags {
     let directory = flags.get("data-dir").map(std::path::absolute);
     let settings_directory = member.get("data-dir").map(Path::new);
@@ -219,7 +219,7 @@ impl FromArgMatches for KvServeArgs {
             let last = matches
                 .get_many::<String>(flag.name)
                 .and_then(Iterator::last);
-            if let (true, Some(value)) = (is_on_command_line, last) {
+            if is_on_command_line && let Some(value) = last {
                 flags.insert(flag.name, value.clone());
             }
         }

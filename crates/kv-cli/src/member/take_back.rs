@@ -1,4 +1,4 @@
-//! `netpipe kv take-back`
+//! The command `netpipe kv take-back`, which moves a stopped member's data into the embedded store.
 
 use std::path::PathBuf;
 
