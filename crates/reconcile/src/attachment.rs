@@ -52,9 +52,9 @@ pub(super) fn attachments_to_reconciled_objects(list: AttachmentList) -> Reconci
     objects
 }
 
-/// Returns whether all the drift was caused by `netpipe dhcp release`. A lease that has merely
-/// expired stays in the record, and a lease with a renewer must exist at all times, so neither
-/// counts.
+/// Returns whether all the drift was caused by `netpipe dhcp release`. An expired lease does not
+/// count as released, because it stays in the record. Neither does a lease that netpipe must keep
+/// renewed.
 fn is_drift_from_dhcp_release(record: &AttachmentRecord, drift: &[Drift]) -> bool {
     let leasing = &record.leasing;
     let is_released_lease = |item: &Drift| match item {
@@ -139,8 +139,8 @@ impl ReconciledObject for AttachmentObject {
             // Keep the record: a repair attaches the container that now has the name, with the same
             // addresses.
             TargetState::Recreated(_) | TargetState::Stopped => None,
-            // A namespace has no name-based identity: if another namespace has replaced it, the
-            // target no longer exists.
+            // A namespace is not identified by its name: if another namespace now has the name, the
+            // recorded target no longer exists.
             TargetState::Renewed(_) | TargetState::Gone(_) => {
                 recover::remove_orphaned_attachment(ctx, record)?;
                 return Ok(Some(PruneOutcome::Released("the target no longer exists")));
@@ -194,7 +194,9 @@ impl ReconciledObject for AttachmentObject {
         {
             let target = end.owner.target;
             let is_file = !target.is_pid_based() && !matches!(target, Target::Container(_));
-            watch_keys.extend(target.netns_path().filter(|_| is_file).map(WatchKey::File));
+            if is_file {
+                watch_keys.extend(target.netns_path().map(WatchKey::File));
+            }
             watch_keys.extend([
                 WatchKey::Namespace(end.netns_cookie),
                 WatchKey::Target(target),
@@ -208,10 +210,8 @@ impl ReconciledObject for AttachmentObject {
                 database.unwrap_or_else(|| ctx.ovsdb_address()),
             ));
         }
-        if let Some(tenant) = record
-            .tenant
-            .as_ref()
-            .filter(|_| record.kind == LinkKind::Routed)
+        if let Some(tenant) = &record.tenant
+            && record.kind == LinkKind::Routed
         {
             watch_keys.extend(crate::router::netns_file_watch_keys(ctx, tenant));
         }

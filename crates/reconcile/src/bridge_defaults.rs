@@ -14,9 +14,9 @@ use netpipe_plan::link_kind::bridge::disable_mcast_snooping_step;
 use netpipe_spec::IfName;
 
 pub(super) struct SnoopingAndConntrackObject {
-    /// Whether enabled snooping and a missing table count as drift. Releases up to 0.5.0 left
-    /// snooping on, and wrote no table. Both are repaired, and `status` warns where they do harm,
-    /// but they must not make `check` fail after an upgrade.
+    /// Whether enabled multicast snooping and a missing nftables table count as drift. Releases up
+    /// to 0.5.0 left snooping on, and wrote no table. A repair corrects both, and `status` warns
+    /// where they do harm, but they must not make `check` fail after an upgrade.
     pub repairs: bool,
 }
 

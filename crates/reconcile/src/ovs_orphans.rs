@@ -57,10 +57,12 @@ fn remove_orphans_in_ovsdb(
                 warn_of_stale_foreign_port(ctx, bridge, port, links.contains(&port.name));
                 continue;
             };
-            let owner = alias.strip_prefix(&mark_prefix);
-            let Some(owner) = owner.filter(|_| !recorded_links.contains(&name, alias)) else {
+            let Some(owner) = alias.strip_prefix(&mark_prefix) else {
                 continue;
             };
+            if recorded_links.contains(&name, alias) {
+                continue;
+            }
 
             let link = netpipe_context::links::find(&mut netlink, &name)?;
             if !force && link.as_ref().is_some_and(stray_links::is_cross_netns_veth) {

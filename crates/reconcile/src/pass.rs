@@ -103,10 +103,10 @@ fn list_objects_in_scope(
         ReconcileScope::Host => Vec::new(),
         _ => ObjectKind::Records.list_objects(ctx)?,
     };
-    if let (ReconcileScope::Target(target), false) = (
-        scope,
-        record_problems.is_empty() || ctx.records.is_store_behind()?,
-    ) {
+    let keeps_all_problems = record_problems.is_empty() || ctx.records.is_store_behind()?;
+    if let ReconcileScope::Target(target) = scope
+        && !keeps_all_problems
+    {
         let target_key = WatchKey::Target(ctx.recorded_target_name(target)?);
         record_problems.retain(|object| object.watch_keys(ctx).contains(&target_key));
     }
@@ -190,8 +190,8 @@ pub fn check_or_repair_scope(
     let mut objects = list_objects_in_scope(ctx, scope)?;
     let mut checker = DriftChecker::new(ctx);
 
-    // Skip address conflicts at boot, so that the boot does not fail for a conflict that it cannot
-    // repair.
+    // Skip address conflicts in the `Host` scope, which runs at boot, so that the boot does not
+    // fail for a conflict that cannot be repaired.
     if !matches!(scope, ReconcileScope::Host) {
         let records: Vec<_> = objects
             .iter()
@@ -251,18 +251,20 @@ pub fn check_or_repair_scope(
     }
 
     // Check multicast snooping and connection tracking last, because they depend on the other
-    // repairs. They have no record, so they are listed only if they differ.
+    // repairs. These settings have no record, so they are listed only if they differ.
     if !matches!(scope, ReconcileScope::Target(_)) {
         let bridging = Box::new(SnoopingAndConntrackObject { repairs: repair });
         let finding =
             check_or_repair_object(ctx, &mut checker, ObjectKind::Rules, bridging, repair)?;
-        findings.extend(finding.diff.remedy.is_some().then_some(finding));
+        if finding.diff.remedy.is_some() {
+            findings.push(finding);
+        }
     }
     Ok(findings)
 }
 
 /// Prunes all objects of this host, and removes orphans. An object whose state cannot be determined
-/// is kept. Without `force`, so are orphans that containers still use. `free_kept` frees the
+/// is kept. Without `force`, orphans that containers still use are kept too. `free_kept` frees the
 /// addresses that engines' drivers still reserve, and adds a report line for each.
 pub fn prune_objects_and_remove_orphans(
     ctx: &Context,
@@ -321,7 +323,9 @@ fn prune_objects_of_kind(
         match object.prune(ctx) {
             Ok(outcome) => {
                 let is_released = matches!(outcome, Some(PruneOutcome::Released(_)));
-                pruned.released.extend(owner.filter(|_| is_released));
+                if is_released {
+                    pruned.released.extend(owner);
+                }
                 pruned
                     .actions
                     .extend(outcome.map(|outcome| format!("{label}: {outcome}")));

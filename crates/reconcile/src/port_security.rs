@@ -13,8 +13,8 @@ use netpipe_plan::{Step, port_security};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::firewall::PortIngressTable;
 
-/// The attachments that have port security. After a firewall reload, their tables can be restored
-/// from here without querying an engine or entering a container.
+/// The attachments that have port security. After a firewall reload, their nftables tables can be
+/// restored from these records, without querying an engine or entering a container.
 pub(super) struct PortSecurityAttachments(pub Vec<AttachmentRecord>);
 
 fn describe_outdated_port_rules(

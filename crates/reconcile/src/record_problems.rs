@@ -66,8 +66,8 @@ fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
     Ok(disputes)
 }
 
-/// The problem that the store has lost recent changes. Only a read-only command finds it, because
-/// any other command first restores the changes.
+/// The problem that the store has lost recent changes. Only a read-only command reports this
+/// problem, because any other command first restores the changes.
 struct StoreMissingChanges;
 
 impl ReconciledObject for StoreMissingChanges {
@@ -167,8 +167,9 @@ impl ReconciledObject for UnrecordedTunnel {
     }
 }
 
-/// Returns whether an additional owner of an address is an engine's reservation on this host. The
-/// engine does not find such a reservation, and so never frees it.
+/// Returns whether an additional owner of an address is a container engine's reservation on this
+/// host. The engine does not find a reservation that is recorded as an additional owner, and so
+/// never frees it.
 fn is_local_engine_reservation(ctx: &Context, owner_record: &AddressRecord) -> bool {
     owner_record.owner.is_none() && owner_record.owner_host() == Some(&ctx.host)
 }

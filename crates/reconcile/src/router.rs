@@ -20,8 +20,8 @@ use netpipe_spec::{HOST_KEYWORD, NETNS_DIR, TenantExitSelector, TenantName};
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::{ConvergeComponentId, ConvergeScope, access, host_member, lookup, nat};
 
-/// Lists the host's NAT and the host's network membership as objects to check. Each is listed if it
-/// is needed or has leftovers.
+/// Lists two objects to check: the host's NAT, and the host's own membership in tenants' networks.
+/// Each is listed only if it is needed or has leftovers.
 pub(super) fn list_nat_and_host_member_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let is_needed = lookup::read_managed_networks(ctx)?.nat_config().is_needed();
     let has_nat = is_needed
@@ -176,8 +176,11 @@ fn router_watch_keys(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) ->
     keys.extend(WatchKey::for_links(
         router.uplink.iter().map(|pair| &pair.outside),
     ));
-    for leg in &router.vlan_links {
-        keys.extend(WatchKey::for_links([&leg.bridge, &leg.pair.outside]));
+    for vlan_link in &router.vlan_links {
+        keys.extend(WatchKey::for_links([
+            &vlan_link.bridge,
+            &vlan_link.pair.outside,
+        ]));
         keys.push(WatchKey::Firewall);
         if ctx.has_ovs() {
             keys.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
