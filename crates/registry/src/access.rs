@@ -10,8 +10,8 @@ use netpipe_spec::{
 };
 
 impl AttachmentRecord {
-    /// Returns the name of the peer of a link in a tenant's network: the port in the router, or the
-    /// port on the bridge for a VLAN network.
+    /// Returns the name of the veth peer of an attachment in a tenant's network: the port in the
+    /// tenant's router, or the bridge port for a VLAN network.
     pub fn tenant_port_name(&self) -> Option<&IfName> {
         let bridge_port = self.host_ifname.as_ref().filter(|_| self.tenant.is_some());
         self.router_port.as_ref().or(bridge_port)
@@ -89,8 +89,8 @@ impl AttachmentRecord {
             .any(|identity| !identity.job_of.is_empty())
     }
 
-    /// Returns the names by which an inbound list's entries match this attachment. Only a member
-    /// host has the name `host`, which no container can claim.
+    /// Returns the names by which an inbound list's entries match this attachment. The name `host`
+    /// is reserved for attachments of the host itself, so no container can claim it.
     pub fn access_list_names(&self) -> BTreeSet<String> {
         let mut names = self.dns_names();
         names.extend(self.services().map(|service| service.name.to_string()));

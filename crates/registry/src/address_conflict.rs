@@ -26,7 +26,8 @@ impl AddressRecord {
         std::iter::once(self).chain(rivals).collect()
     }
 
-    /// The inverse of [`AddressRecord::into_owners`].
+    /// Chains the `owners` into one record, reversing [`AddressRecord::into_owners`]. Returns
+    /// `None` if there are no owners.
     pub(super) fn from_owners(owners: Vec<Self>) -> Option<Self> {
         owners.into_iter().rev().fold(None, |rival, owner| {
             let rival = rival.map(Box::new);
@@ -34,16 +35,11 @@ impl AddressRecord {
         })
     }
 
-    /// Returns the host of the address's first owner, or `None` for a reservation by `ip reserve`.
+    /// Returns the host of the address's first owner, or `None` if the owner belongs to no host, as
+    /// with a reservation by `ip reserve`.
     pub fn owner_host(&self) -> Option<&str> {
-        let attachment_host = self
-            .owner
-            .as_ref()
-            .map(|attachment_host| attachment_host.host.as_str());
-        let link_host = self
-            .host_link
-            .as_ref()
-            .map(|link_host| link_host.host.as_str());
+        let attachment_host = self.owner.as_ref().map(|owner| owner.host.as_str());
+        let link_host = self.host_link.as_ref().map(|link| link.host.as_str());
         attachment_host
             .or(link_host)
             .or_else(|| self.host_in_note())

@@ -92,11 +92,12 @@ pub struct AttachmentRecord {
     /// link is removed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub engine_network: Option<EngineNetworkMembership>,
-    /// The socket of the container's engine. Only this engine can confirm that the container was removed.
+    /// The socket of the container's engine. Only this engine can confirm that the container was
+    /// removed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub engine: Option<String>,
-    /// The path at which the engine stores its containers' metadata. The container exists as long
-    /// as it is listed there.
+    /// The path at which the engine stores its containers' metadata. netpipe treats the container
+    /// as existing while that metadata lists the container.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub described_in: Option<PathBuf>,
     /// The resolv.conf of a container that was attached while running, if netpipe listed its DNS
@@ -213,8 +214,8 @@ pub struct AttachmentRecord {
     pub listing: Option<ContainerDiscoveryRecord>,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
-    /// The addresses that may be reservations. The attachment borrows such a reservation, and
-    /// returns it when detached.
+    /// The requested addresses that may already be reserved (`--reserved`). The attachment borrows
+    /// each existing reservation, and returns it when detached.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub reserved: Vec<IpAddr>,
     /// The entries of `addresses` that are still being added. Crash recovery removes them.
@@ -254,9 +255,9 @@ pub struct AttachmentRecord {
     /// Set while the link is being removed. Crash recovery finishes the removal.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub detaching: bool,
-    /// The record that this record replaces. In a pending record, the previous attachment keeps its
-    /// addresses and is restored unless the replacement completes. In an active record, this is the
-    /// state before an unfinished in-place update.
+    /// The record that this record replaces. In a pending record, this is the previous attachment,
+    /// which keeps its addresses and is restored unless the replacement completes. In an active
+    /// record, this is the state before an unfinished in-place update.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub replaces: Option<Box<AttachmentRecord>>,
     #[serde(default)]
@@ -331,7 +332,7 @@ impl AttachmentRecord {
             announce: !request.no_announce && kind != LinkKind::Ipoib,
             at_start: request.at_start.clone(),
 
-            // The values that netpipe chooses or looks up for this request.
+            // The following fields hold values that netpipe chooses or looks up for this request.
             owner,
             kind,
             mac,
@@ -372,7 +373,7 @@ impl AttachmentRecord {
             pipework_for: None,
             labels_unknown: false,
 
-            // The fields that track the progress of a change.
+            // The following fields track the progress of a change.
             version: RECORD_VERSION,
             state: RecordState::Pending,
             adding: Vec::new(),
@@ -533,8 +534,8 @@ impl AttachmentRecord {
         active
     }
 
-    /// Returns the record as it was before an unfinished in-place update. The link may still have
-    /// some of that record's settings.
+    /// Returns the record as it was before an unfinished in-place update, or `None` if no update is
+    /// in progress. The link may still have some of the old record's settings.
     pub fn record_before_update(&self) -> Option<&Self> {
         if self.state == RecordState::Active {
             self.replaces.as_deref()

@@ -80,7 +80,7 @@ impl RecordCache {
     }
 
     /// Records whether a request to the store has timed out, which happens long before the watch
-    /// notices an outage. Returns the previous value.
+    /// notices an outage. Returns the flag's previous value.
     pub fn set_store_unresponsive(&self, is_unresponsive: bool) -> bool {
         self.is_unresponsive.swap(is_unresponsive, Ordering::SeqCst)
     }
@@ -287,11 +287,11 @@ mod tests {
         assert!(registry.add_reservation(&lab, own_ip, Some(note)).unwrap());
 
         let state_dir = dir.path().to_owned();
-        let mark = Vec::new();
+        let marker_key = Vec::new();
         let cache = RecordCache::start(
             StoreLocation::Host {
                 state_dir,
-                marker_key: mark,
+                marker_key,
             },
             "h",
         )

@@ -35,8 +35,8 @@ pub struct BridgeClaim {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkClaim {
     pub name: NetworkName,
-    /// The network's settings. A network with this name but other settings belongs to somebody
-    /// else.
+    /// The network's settings. A network with this name but other settings does not belong to this
+    /// service.
     pub spec: NetworkSpec,
     /// Whether the network was created for this service.
     #[serde(rename = "made", default)]
@@ -50,7 +50,7 @@ pub struct TunnelClaim {
     #[serde(rename = "made", default)]
     pub created: bool,
     /// The tunnel's encapsulation, or `None` while unknown. A tunnel with this name but another
-    /// encapsulation belongs to somebody else.
+    /// encapsulation does not belong to this service.
     #[serde(rename = "wire", skip_serializing_if = "Option::is_none", default)]
     pub encap: Option<TunnelEncapParams>,
 }
@@ -111,7 +111,7 @@ impl ComposeServiceRecord {
     }
 
     /// Builds the reservation note that marks an address as reserved by this service. The note
-    /// starts with netpipe's mark, which users' notes may not.
+    /// starts with `netpipe:`, a prefix that users may not use in their own notes.
     pub fn reservation_note(&self, label: Option<&str>) -> String {
         let name = self.qualified_name();
         match label {
@@ -121,8 +121,8 @@ impl ComposeServiceRecord {
     }
 
     /// Returns the label in an address's reservation note: `Some(None)` if this service reserved
-    /// the address without a label, and `None` if this service did not reserve it. An address that
-    /// was left to an attachment still has the note.
+    /// the address without a label, and `None` if this service did not reserve it. The note remains
+    /// while an attachment uses the address.
     pub fn reservation_label<'a>(
         &self,
         address_record: &'a AddressRecord,
@@ -190,8 +190,9 @@ impl Registry<'_> {
         Ok(reservations.collect())
     }
 
-    /// Frees an address that the service reserved, and returns the address's record. An address
-    /// that is in use stays with its attachment, and is freed when that attachment is detached.
+    /// Frees an address that the service reserved, and returns the address's record, or `None` if
+    /// the service has no such reservation. An address that is in use stays with its attachment,
+    /// and is freed when that attachment is detached.
     pub fn free_compose_reservation(
         &self,
         record: &ComposeServiceRecord,
@@ -255,8 +256,8 @@ impl Registry<'_> {
         }
 
         for (network, ips) in unreserved_ips {
-            // Leave room for the store's own comparison, which fences off a change whose response
-            // was lost.
+            // Leave room for the comparison that the store client adds, which prevents a change
+            // whose response was lost from being applied later.
             let spare_compares = (MAX_TXN_OPS - 2).saturating_sub(compares.len());
             compares.extend(self.build_absence_guards(
                 &self.sibling_address_spaces(network)?,

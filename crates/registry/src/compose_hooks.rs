@@ -107,7 +107,8 @@ pub struct HookedInterface {
     pub target: Target,
     pub ifname: IfName,
     pub container: Option<String>,
-    /// Whether the hook must be applied again, because the interface has settings that no hook requests.
+    /// Whether the hook must be applied again, because the interface has settings that no hook
+    /// requests.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub stale: bool,
 }

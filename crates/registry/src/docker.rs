@@ -42,7 +42,8 @@ pub struct DockerNetworkRecord {
     #[serde(rename = "unsure", skip_serializing_if = "std::ops::Not::not", default)]
     pub gateways_unconfirmed: bool,
     /// Whether unknown options are rejected when a container connects. Earlier releases ignored
-    /// unknown options, so containers on networks that those releases created may have some.
+    /// unknown options, so the containers of networks that those releases created may still pass
+    /// such options.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub strict: bool,
     /// Whether netpipe also allocates the network's addresses (`--ipam-driver netpipe`).
@@ -81,8 +82,8 @@ pub struct TenantNetworkDeclaration {
     pub tenant: TenantName,
     pub ipv4: bool,
     pub ipv6: bool,
-    /// The subnets that the user specified. `gateways` and `exclude` hold their gateways and
-    /// auxiliary addresses.
+    /// The subnets that the user specified. `gateways` and `exclude` hold the gateways and
+    /// auxiliary addresses of these subnets.
     pub subnets: Vec<IpNetwork>,
     pub gateways: Vec<IpAddr>,
     pub exclude: Vec<AddressRange>,

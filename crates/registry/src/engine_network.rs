@@ -51,9 +51,9 @@ impl AttachmentRecord {
             .collect()
     }
 
-    /// Returns whether Docker manages the default routes, which it moves freely between a
-    /// container's networks. Docker sets no metric, so the default routes of an internal tenant
-    /// network, which have a metric, are netpipe's.
+    /// Returns whether Docker manages the attachment's default routes, which Docker moves freely
+    /// between a container's networks. The exception is an internal tenant network: netpipe manages
+    /// its default routes, which have a metric, unlike Docker's.
     pub fn is_routed_by_docker(&self) -> bool {
         let is_internal = self.tenant.is_some() && self.metric.is_some();
         self.is_docker_endpoint() && !is_internal

@@ -37,8 +37,8 @@ pub struct FabricRecord {
 
 impl FabricRecord {
     /// Returns the time of the store's last recovery or restore, in seconds since 1970, or 0 for
-    /// the original store. The epoch is encoded in `generation`, so that earlier releases follow
-    /// and preserve it.
+    /// the original store. The epoch is encoded in `generation`, so that earlier releases also
+    /// honour and preserve it.
     pub fn epoch(&self) -> u64 {
         self.generation >> 32
     }
@@ -209,10 +209,10 @@ impl FabricHosts {
             .collect()
     }
 
-    /// Fails if there are `old_hosts`, because `network` has default access lists or an exit, and
-    /// release 0.2.0 cannot read such a network. That release would reuse the tenant's number, and
-    /// thus its VNI, for a new tenant. After a reboot, its Docker driver would start no container
-    /// on any network.
+    /// Fails if `old_hosts` is not empty. Call this for a `network` with default access lists or an
+    /// exit, which hosts on release 0.2.0 cannot read. Such a host would reuse the tenant's number,
+    /// and thus its VNI, for a new tenant, and after a reboot its Docker driver would start no
+    /// container on any network.
     pub fn require_access_list_support(old_hosts: &[String], network: &NetworkName) -> Result<()> {
         if old_hosts.is_empty() {
             return Ok(());

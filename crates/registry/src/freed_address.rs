@@ -24,8 +24,8 @@ const SHORT_ID_LEN: usize = 12;
 /// are recorded as unknown.
 const MAX_OWNER_NAMES: usize = 64;
 
-/// The previous owners of an address that some hosts may still know. An empty host and no names
-/// mean that the owners are unknown or were on several hosts.
+/// The previous owners of a freed address, which some hosts may still have in their routers. An
+/// empty `host` and no `names` mean that the owners are unknown or were on several hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FreedIpPreviousOwners {
     version: u32,
@@ -47,8 +47,8 @@ impl FreedIpPreviousOwners {
         }
     }
 
-    /// Returns whether an attachment is on the previous owner's host and has all of its names, and
-    /// thus all of its access rights. This holds for a restarted container.
+    /// Returns whether an attachment is on the previous owner's host and has all of that owner's
+    /// names, and thus all of its access rights. This is true of a restarted container.
     pub fn is_previous_owner(&self, record: &AttachmentRecord) -> bool {
         self.host == record.owner.host
             && !self.names.is_empty()
@@ -105,20 +105,20 @@ impl Registry<'_> {
         ))
     }
 
-    /// Builds the operations that record as freed each of `keys` that is an address in the
-    /// attachment's network. Returns no operations outside a tenant, or if tracking is off.
+    /// Builds the operations that write a freed-address record for each address key in `keys` that
+    /// belongs to the attachment's network. Returns no operations outside a tenant, or if tracking
+    /// is off.
     pub fn freed_address_put_ops<'k>(
         &self,
         record: &AttachmentRecord,
         keys: impl IntoIterator<Item = &'k Vec<u8>>,
     ) -> Result<Vec<Op>> {
-        let Some(tenant) = record
-            .tenant
-            .as_ref()
-            .filter(|_| self.records_freed_addresses)
-        else {
+        let Some(tenant) = &record.tenant else {
             return Ok(Vec::new());
         };
+        if !self.records_freed_addresses {
+            return Ok(Vec::new());
+        }
 
         keys.into_iter()
             .filter_map(|key| keys::parse_network_and_ip(key))

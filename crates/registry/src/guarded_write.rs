@@ -53,8 +53,8 @@ impl Registry<'_> {
     /// Commits a transaction if the records in `guards` are unchanged. Returns whether the
     /// transaction committed.
     ///
-    /// Comparing the records' JSON usually settles this without another read. A record written by
-    /// another release has other fields, so its JSON never matches. Such a record is read again,
+    /// Comparing the records' JSON usually needs no further read. A record written by another
+    /// release may have other fields, so that its JSON does not match. Such a record is read again,
     /// and the transaction compares its revision instead.
     pub(super) fn commit_if_unchanged(
         &self,

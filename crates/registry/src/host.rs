@@ -149,9 +149,9 @@ impl Registry<'_> {
         Ok(owners)
     }
 
-    /// Returns the link user index prefix of each host whose machine is recorded, sorted, with the
-    /// host's name if the host is on this machine. Hosts without a recorded machine are omitted,
-    /// since they may be on this machine.
+    /// Maps each host's prefix in the link user index to the host's name, or to `None` if the host
+    /// is on another machine. Hosts without a recorded machine ID are omitted, because they may be
+    /// on this machine.
     fn link_user_prefixes_by_host(&self) -> Result<BTreeMap<Vec<u8>, Option<String>>> {
         let Some(own_machine_id) = self.machine_id_of_host(self.host)? else {
             return Ok(BTreeMap::new());

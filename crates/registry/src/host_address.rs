@@ -209,8 +209,8 @@ impl Registry<'_> {
     }
 
     /// Writes the address entries that are missing because an earlier release wrote the link
-    /// records, for this host or for all hosts. It does not check for other owners: every owner
-    /// keeps its address, and `check` reports any conflict.
+    /// records, for this host or for all hosts. Other owners of an address are not checked: every
+    /// owner keeps its address, and `netpipe check` reports any conflict.
     pub fn add_missing_host_addresses(&self, for_all_hosts: bool) -> Result<()> {
         let all_hosts_prefixes = [
             keys::all_bridges_prefix(),
@@ -285,10 +285,10 @@ impl Registry<'_> {
         }
 
         let b_tunnels = tunnels_on_segment(b)?;
-        Ok(a_tunnels.iter().any(|a| {
+        Ok(a_tunnels.iter().any(|a_tunnel| {
             b_tunnels
                 .iter()
-                .any(|b_tunnels| are_tunnel_peers(a, b_tunnels))
+                .any(|b_tunnel| are_tunnel_peers(a_tunnel, b_tunnel))
         }))
     }
 }

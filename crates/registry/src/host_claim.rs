@@ -136,7 +136,10 @@ impl StoredHostRegistration {
             .with_hint("if the clone replaces that machine, shut that one down first"));
         }
 
-        let Some(machine) = claimant.machine.clone().filter(|_| !has_name) else {
+        if has_name {
+            return Ok(());
+        }
+        let Some(machine) = claimant.machine.clone() else {
             return Ok(());
         };
 

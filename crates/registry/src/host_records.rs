@@ -1,5 +1,5 @@
-//! Reads the part of a shared store that a host keeps in a local copy, in order to restore its own
-//! links.
+//! Reads the part of a shared store that a host copies to its own disk. The host needs this local
+//! copy to restore its own links.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,8 +48,8 @@ pub(super) fn with_modified_after_filter(
     }
 }
 
-/// Performs up to [`MAX_TXN_OPS`] range reads in one transaction. Returns the revision that they
-/// were read at, and the responses.
+/// Performs up to [`MAX_TXN_OPS`] range reads in one transaction. Returns the store's revision at
+/// the time of the read, and the responses.
 pub(super) fn read_ranges_atomically(
     kv: &dyn Kv,
     requests: impl IntoIterator<Item = RangeRequest>,

@@ -15,8 +15,8 @@ use netpipe_store::{Compare, KeyValue, Kv, Op, Revision, Txn};
 pub struct LocalRecordSnapshot<'a> {
     pub host: &'a str,
     pub pairs: &'a KeyValueMap,
-    /// Whether the host has seen every record that the store has for it. If so, a stored record
-    /// that is missing from `pairs` has been deleted.
+    /// Whether the host has seen all of its own records in the store. If so, a stored record that
+    /// is missing from `pairs` has been deleted by the host.
     pub is_complete: bool,
     /// The revision of the host's last change that the store has, or the revision of the restore.
     pub position: Revision,
@@ -71,9 +71,9 @@ pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -
     Err(concurrent_change_error())
 }
 
-/// Adds to `pairs` the address entries for the addresses that its bridge, port and tunnel records
-/// list. An earlier release wrote no such entries, and another host may have added them to the
-/// store.
+/// Adds to `pairs` an address entry for each address that the bridge, port and tunnel records in
+/// `pairs` list. An earlier release wrote no such entries, and another host may have added them to
+/// the store.
 pub fn insert_host_link_ips_into_map(pairs: &mut KeyValueMap) -> Result<()> {
     let addresses: Vec<_> = pairs
         .iter()
@@ -92,8 +92,9 @@ pub fn insert_host_link_ips_into_map(pairs: &mut KeyValueMap) -> Result<()> {
     Ok(())
 }
 
-/// Reads the host's part of a store, for republishing. The host's reservations are searched for
-/// among the keys in `addresses`, or among all addresses if that is `None`.
+/// Reads the host's part of a store, for republishing. The result also has the address records with
+/// the keys in `addresses`, or all address records if `addresses` is `None`, so that it includes
+/// the host's reservations.
 pub fn read_records_to_republish(
     kv: &dyn Kv,
     host: &str,
@@ -208,8 +209,9 @@ impl LocalRecordSnapshot<'_> {
 
         local.retain(is_own);
         if let Some(backup) = self.restored {
-            // Drop other hosts' owners from an outdated backup, because the container has moved
-            // here since. A running container also takes precedence over a stopped container.
+            // Drop another host's owner if it comes from an outdated backup, because the container
+            // has moved here since. A running container also takes precedence over a stopped
+            // container.
             let runs_here = !local.iter().all(AddressRecord::is_for_stopped_container);
             let is_on_other_host =
                 |owner: &AddressRecord| owner.owner_host().is_some_and(|host| host != self.host);

@@ -145,8 +145,8 @@ pub fn host_record_prefixes(host: &str) -> [Vec<u8>; 9] {
     kinds.map(|kind| build_key([kind, host, ""]))
 }
 
-/// Returns the key that marks a host as having moved its records to another store, which makes its
-/// earlier records here outdated.
+/// Returns the key that marks a host as having moved its records to another store. The host's
+/// records in this store are then outdated.
 pub fn host_moved_to_other_store_key(host: &str) -> Vec<u8> {
     build_key(["moved", host])
 }
@@ -312,8 +312,8 @@ pub fn network_key(name: &NetworkName) -> Vec<u8> {
 }
 
 /// Returns the key of the record of used tenant numbers. The key is under `networks`, which every
-/// host of a fabric may write and keeps a copy of. It has two parts there, so it cannot collide
-/// with a network's name.
+/// host of a fabric may write and keeps a copy of. The key has two parts after `networks`, so it
+/// cannot collide with a network's key.
 pub fn tenant_numbers_key() -> Vec<u8> {
     build_key(["networks", "tenants", "numbers"])
 }
@@ -402,7 +402,7 @@ pub fn freed_address_key(tenant: &TenantName, ip: IpAddr) -> Vec<u8> {
 
 /// Returns the prefix of the shared keys for services, fabric ports and drains. These keys are
 /// under `addresses`, which every host of a fabric may write and every agent watches. Each key has
-/// three parts there, so no release mistakes it for an address.
+/// three parts after `addresses`, so no release mistakes it for an address.
 pub fn services_ports_and_drains_prefix() -> Vec<u8> {
     let mut prefix = all_addresses_prefix();
     prefix.push(b':');

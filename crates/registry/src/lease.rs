@@ -230,13 +230,14 @@ mod tests {
 
     #[test]
     fn only_leases_of_servers_that_were_not_given_back_are_renewed() {
-        let leasing = |kind: &str, has_lease: bool, held: bool| -> DhcpConfigAndLeases {
+        let leasing = |kind: &str, has_lease: bool, keep_renewed: bool| -> DhcpConfigAndLeases {
             let lease = serde_json::json!({
                 "kind": kind, "address": "10.0.0.5/24", "client": "", "obtained": 1000,
                 "seconds": 60, "renew": 30, "rebind": 52,
             });
             let leases = Vec::from_iter(has_lease.then_some(lease));
-            let json = serde_json::json!({ "asks": [kind], "leases": leases, "held": held });
+            let json =
+                serde_json::json!({ "asks": [kind], "leases": leases, "held": keep_renewed });
             serde_json::from_value(json).unwrap()
         };
 

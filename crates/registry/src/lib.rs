@@ -101,9 +101,10 @@ pub struct AddressConflict {
 impl AddressConflict {
     /// Returns the conflicting address as a host's own address, if a host's link owns it.
     pub fn as_host_address(&self) -> Option<host_address::HostAddress> {
-        let holder = self.existing.host_link.clone()?;
-        let ip = self.ip;
-        Some(host_address::HostAddress { owner: holder, ip })
+        Some(host_address::HostAddress {
+            owner: self.existing.host_link.clone()?,
+            ip: self.ip,
+        })
     }
 }
 
@@ -174,9 +175,9 @@ impl From<AddressConflict> for Error {
     }
 }
 
-/// Returns whether writing these records must wait for a disk sync. A link that its engine has yet
-/// to move needs no sync: a power cut removes the link, and its record is written again once the
-/// engine has moved the link.
+/// Returns whether writing these records must wait for a disk sync. No sync is needed if the
+/// container engine has yet to move all of the links: a power cut removes such a link, and its
+/// record is written again after the move.
 fn disk_sync_mode_for_attachments(records: &[&AttachmentRecord]) -> DiskSyncMode {
     if records.iter().all(|record| record.awaits_engine_move()) {
         DiskSyncMode::Later
@@ -331,12 +332,14 @@ impl<'a> Registry<'a> {
         requests: impl IntoIterator<Item = RangeRequest>,
     ) -> Result<Vec<KeyValue>> {
         let requests: Vec<_> = requests.into_iter().collect();
-        let mut responses = Vec::new();
-        for batch in requests.chunks(if self.local_copy.is_some() {
+        let batch_size = if self.local_copy.is_some() {
             MAX_TXN_OPS
         } else {
             1
-        }) {
+        };
+
+        let mut responses = Vec::new();
+        for batch in requests.chunks(batch_size) {
             match batch {
                 [request] => responses.push(self.kv.range(request)?),
                 batched_requests => {
@@ -440,8 +443,8 @@ impl<'a> Registry<'a> {
         let mut reservation = ReservationTxn::default();
         self.append_reservation_ops(record, previous, new_ips, &mut reservation)?;
         if reservation.txn.success.len() > MAX_TXN_OPS {
-            // A request's own addresses are limited, so only `auto` in a network with very many
-            // subnets gets here.
+            // The number of explicit addresses is limited, so only `auto` in a network with very
+            // many subnets can exceed the transaction limit.
             let count = new_ips.len();
             let message = format!("{count} addresses are more than one attach can reserve");
             let hint = "pass --subnet to choose from fewer of the network's subnets";

@@ -23,8 +23,8 @@ pub enum LifecyclePhase {
     /// An attachment is replacing another attachment, which is restored unless the replacement
     /// completes.
     Replacing,
-    /// A repair is recreating the object. Crash recovery keeps the record, because it holds the
-    /// user's intent.
+    /// A repair is recreating the object. Crash recovery keeps the record, because the record holds
+    /// the user's configuration.
     Restoring,
     Active,
     /// The object is being removed. Any command that finds it in this phase finishes the removal.

@@ -97,7 +97,8 @@ pub struct OriginalNicState {
 }
 
 impl OriginalNicState {
-    /// Returns the link that the NIC will be once it is back on the host under `name`.
+    /// Builds a `Link` that describes the NIC as it will be once it is back on the host under
+    /// `name`.
     pub fn to_link(&self, name: &IfName) -> Link {
         Link {
             name: name.to_string(),

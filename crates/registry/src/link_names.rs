@@ -108,9 +108,12 @@ impl LinkAltnameCache {
         record: &AttachmentRecord,
         spec: &NetworkSpec,
     ) -> bool {
-        let Some(bridge) = spec.bridge.as_ref().filter(|_| spec.port_security) else {
+        let Some(bridge) = &spec.bridge else {
             return false;
         };
+        if !spec.port_security {
+            return false;
+        }
 
         let secured_segment = self.canonical_segment(&Segment::new(bridge, spec.vlan));
         let is_on_segment =

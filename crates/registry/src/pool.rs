@@ -16,8 +16,8 @@ use netpipe_store::{KeyValue, RangeRequest};
 /// has.
 const MAX_IPV6_CANDIDATES: u128 = 1 << 16;
 
-/// Each lost race doubles the number of free addresses that the random choice is made from, up to
-/// 2^10 = 1,024.
+/// The limit, as a power of two, on how many free addresses the random choice is made from. That
+/// number doubles with each lost race, up to 2^10 = 1,024.
 const MAX_RANDOM_SPREAD_BITS: u32 = 10;
 
 /// The limit of the first read of an address space. That read mainly serves to learn the total
@@ -216,10 +216,10 @@ impl<'a> AddressPool<'a> {
             .collect()
     }
 
-    /// Finds a free address by looking up single candidates, where N addresses are in use. It tries
-    /// the owner's current addresses, then the address after the first N, which is the lowest free
-    /// address unless there are gaps. Last come random addresses among the first 2N, of which at
-    /// least half are free.
+    /// Finds a free address by looking up single candidates. With N addresses in use, it first
+    /// tries the owner's current addresses, and the candidate after the first N, which is the
+    /// lowest free address unless there are gaps. Then it tries random candidates among the first
+    /// 2N, of which at least half are free.
     fn find_free_by_sampling(
         &self,
         registry: &Registry<'_>,
@@ -230,7 +230,7 @@ impl<'a> AddressPool<'a> {
         let used_count: i64 = known_used
             .unread_spaces
             .iter()
-            .map(|(_, used_count)| used_count)
+            .map(|(_, count)| count)
             .sum();
         let used_count = usize::try_from(used_count).unwrap_or(0);
         let candidates: Vec<_> = self
@@ -246,7 +246,9 @@ impl<'a> AddressPool<'a> {
             .flatten()
             .map_or_else(Vec::new, |record| record.addresses);
         first_batch.retain(|address| candidates.contains(address));
-        first_batch.extend(candidates.get(used_count).filter(|_| lost_races == 0));
+        if lost_races == 0 {
+            first_batch.extend(candidates.get(used_count));
+        }
 
         let random_batch = |_| {
             let lookups =

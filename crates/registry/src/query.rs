@@ -2,7 +2,7 @@
 //!
 //! A host may have thousands of records, and decoding a record costs far more than searching its
 //! text. A query therefore first searches the raw JSON for a substring, and then decodes and checks
-//! only the records that contain it. No other file searches the JSON of records.
+//! only the records that contain the substring.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -35,8 +35,8 @@ pub enum AttachmentFilter<'a> {
     DockerNetwork,
     /// The container has this [`AttachmentRecord::short_container_id`].
     ShortId(&'a str),
-    /// The container's ID starts with this text. Links in an engine's network have an `EngineId`
-    /// instead.
+    /// The container's ID starts with this text. An attachment in an engine's network is matched by
+    /// `EngineId` instead.
     ContainerId(&'a str),
     /// The engine's network knows the container by this ID. For Docker, this is the endpoint ID.
     EngineId(&'a str),
@@ -49,6 +49,7 @@ pub enum AttachmentFilter<'a> {
     Mac(Mac),
     /// The attachment's veth end on the host or in a router has this name.
     HostEnd(&'a str),
+    /// The attachment sits on this host link: see `AttachmentRecord::parent_link`.
     Uplink(&'a IfName),
 }
 
@@ -191,8 +192,8 @@ impl Registry<'_> {
         self.find_attachments(&[AttachmentFilter::PublishedPorts])
     }
 
-    /// Returns the attachments of all hosts that publish ports, and the unreadable records that
-    /// may. This reads every attachment record.
+    /// Returns the attachments of all hosts that publish ports, and the unreadable records that may
+    /// publish ports. This reads every attachment record.
     pub fn port_publishers_on_all_hosts(&self) -> Result<AttachmentList> {
         let filter = AttachmentFilter::PublishedPorts;
         let mut pairs = self.kv.get_prefix(&keys::all_attachments_prefix())?;
@@ -361,8 +362,14 @@ impl Registry<'_> {
         Ok(pairs.into_iter().filter_map(move |pair| {
             let (_, ip) = keys::parse_network_and_ip(&pair.key)?;
             let note = decode::<AddressRecord>(&pair.key, &pair.value).ok()?.note?;
-            let is_kept = matches!(ReservationNote::from(note.as_str()), ReservationNote::Docker(host, container)
-                if host != self.host && !container.in_use && (requested_ip.is_some() || container.name == name));
+            let is_kept = match ReservationNote::from(note.as_str()) {
+                ReservationNote::Docker(host, container) => {
+                    host != self.host
+                        && !container.in_use
+                        && (requested_ip.is_some() || container.name == name)
+                }
+                _ => false,
+            };
             is_kept.then_some((ip, note))
         }))
     }

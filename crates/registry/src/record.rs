@@ -30,7 +30,7 @@ pub enum NetnsSide {
 pub const RECORD_VERSION: u32 = 1;
 
 /// The record version of a network with access lists or an exit. Release 0.2.0 ignores unknown
-/// fields, and without this version would start the network's containers unprotected.
+/// fields, so without the higher version it would start the network's containers unprotected.
 const VERSION_WITH_ACCESS_LISTS: u32 = 2;
 
 /// The record version of a network with port security, which release 0.4.0 would otherwise ignore.
@@ -161,8 +161,8 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
         .with_hint("another program wrote it; delete it if nothing needs it")
     };
 
-    // Skip the separate parse of the version if the prefix shows version 1. That parse would take a
-    // third of the decoding time.
+    // Skip the separate parse of the `version` field if the JSON's prefix shows version 1. That
+    // parse would take a third of the decoding time.
     let VersionField { version } = if value.starts_with(VERSION_1_JSON_PREFIX) {
         VersionField {
             version: RECORD_VERSION,
@@ -200,8 +200,8 @@ pub struct IpExcludedForEngineNetwork {
 pub struct NetworkRecord {
     #[serde(flatten, serialize_with = "serialize_network_with_version")]
     pub spec: NetworkSpec,
-    /// The network's earlier settings, if it was changed while it had attachments that do not
-    /// record what they inherited.
+    /// The network's earlier settings, if the network was changed while it had attachments that do
+    /// not record their inherited settings.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub original: Option<Box<InheritedNetworkSettings>>,
     /// The tenant's number, which determines the name and addresses of the router's uplink. All
@@ -279,8 +279,8 @@ impl NetworkRecord {
     }
 
     /// Returns whether Docker and Podman get a network with the same name. A network that was added
-    /// for one engine is not mirrored: it is deleted with that engine's last container, which
-    /// another engine's network would prevent.
+    /// for one engine is not mirrored, because a mirror in another engine would prevent its
+    /// deletion when the first engine's last container leaves.
     pub fn is_mirrored_to_engines(&self) -> bool {
         self.spec.is_managed() && self.users.is_empty()
     }

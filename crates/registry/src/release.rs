@@ -27,7 +27,7 @@ pub(super) fn attachment_address_keys(record: &AttachmentRecord) -> BTreeSet<Vec
     let replaced_keys = record
         .replaces
         .iter()
-        .flat_map(|replaced_keys| attachment_address_keys(replaced_keys));
+        .flat_map(|replaced| attachment_address_keys(replaced));
 
     own_keys.chain(replaced_keys).collect()
 }
@@ -187,8 +187,8 @@ impl Registry<'_> {
 
         let mut owned =
             self.read_owned_addresses(&attachment_address_keys(record), &record.owner)?;
-        // An address counts as lost if the attachment is only a rival. A rival keeps its existing
-        // link, but gets no new link alongside the first owner.
+        // An address counts as lost if the attachment is only a rival, a later owner of a doubly
+        // allocated address. A rival keeps its existing link, but gets no new link.
         owned.retain(|entry| entry.record.owner.as_ref() == Some(&record.owner));
 
         let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
@@ -238,7 +238,7 @@ impl Registry<'_> {
         Ok(())
     }
 
-    /// Removes `owner` from an address's owners. Returns whether it was among them.
+    /// Removes `owner` from an address's owners. Returns whether `owner` was among them.
     pub(super) fn remove_address_owner(&self, key: &[u8], owner: &AttachmentId) -> Result<bool> {
         let is_owned = |record: &AddressRecord| record.has_owner(owner);
         if self.records_freed_addresses

@@ -115,7 +115,8 @@ impl VersionedAddressRecord {
         Ok(Op::put(self.key, encode(&after)?))
     }
 
-    /// Builds the operation that removes `owner`, who may be a rival, from the address.
+    /// Builds the operation that removes `owner` from the address, whether it is the first owner or
+    /// a later one (`rival`).
     pub fn into_remove_owner_op(self, owner: &AttachmentId) -> Result<Op> {
         let without_owner = |entry: AddressRecord| {
             if entry.owner.as_ref() == Some(owner) {
@@ -133,7 +134,7 @@ impl VersionedAddressRecord {
     }
 
     /// Builds the operation that ends the first owner's reservation. If that reservation was
-    /// unused, the address passes to the rival, if any.
+    /// unused, the address passes to the next owner (`rival`), if any.
     pub fn into_end_reservation_op(self) -> Result<Op> {
         let mut owners = self.record.into_owners().into_iter();
         let first = owners.next().and_then(AddressRecord::without_reservation);

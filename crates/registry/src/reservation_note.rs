@@ -10,7 +10,7 @@ pub enum ReservationNote<'a> {
     /// The address is reserved for a Compose service, named as `HOST/PROJECT/SERVICE`.
     Compose(&'a str),
     /// The address belongs to the named service of the network's tenant. The note has no slash, so
-    /// no release mistakes it for a note of a host.
+    /// no release mistakes it for a note that names a host.
     Service(&'a str),
     /// A user's own text, or the note of a CNI container.
     Other,

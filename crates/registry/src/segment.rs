@@ -24,8 +24,8 @@ use netpipe_spec::{IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Op, RangeRequest};
 
-/// Up to this many address entries are looked up individually. For more, a local store's address
-/// spaces are read whole.
+/// The maximum number of address entries that are looked up individually in a local store. For more
+/// entries, the address spaces are read whole.
 const MAX_SINGLE_LOOKUPS: usize = 64;
 
 /// A broadcast domain: a bridge or a network interface, or one VLAN on such a link.
@@ -243,8 +243,8 @@ impl<'a> Registry<'a> {
                 .read_ranges(ranges.map(|(first, end)| RangeRequest::for_range(first, end)));
         }
 
-        // Without a local copy, the store itself is a local file or in memory, so reading whole
-        // address spaces is cheap.
+        // A registry without a local copy has a store that is itself local or in memory, so reading
+        // whole address spaces is cheap.
         let spaces: BTreeSet<_> = lookups.iter().map(|(space, _)| *space).collect();
         let whole_space =
             |space: &NetworkName| RangeRequest::for_prefix(keys::network_addresses_prefix(space));
@@ -531,9 +531,9 @@ pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<N
     spaces
 }
 
-/// Returns how many more comparisons fit into a reservation's transaction. One comparison is kept
-/// spare for the shared store's client, which uses it to fence off a change whose response was
-/// lost.
+/// Returns how many more comparisons fit into a reservation's transaction. One comparison is left
+/// for the shared store's client, which uses it to prevent a change whose response was lost from
+/// being applied later.
 pub(super) fn remaining_txn_compares(reservation: &ReservationTxn) -> usize {
     (MAX_TXN_OPS - 1).saturating_sub(reservation.txn.compares.len() + reservation.guards.len())
 }

@@ -15,8 +15,8 @@ use netpipe_store::{Compare, Op, Txn};
 /// The highest valid tenant number.
 pub const MAX_TENANT_NUMBER: u16 = 8191;
 
-/// The time after which every host whose agent still has its lease has learned of a tenant's
-/// removal. This is far longer than a lease lasts, and than clocks may differ.
+/// The seconds after which every host whose agent still has its lease has learned of a tenant's
+/// removal. This is far longer than a lease, and than the expected difference between clocks.
 pub const REUSE_DELAY_SECS: u64 = 15 * 60;
 
 /// A set of tenant numbers, stored as a list of inclusive ranges.
@@ -99,9 +99,9 @@ impl UsedOrRetiredTenantNumbers {
         self.mark_used(free.iter().copied().take(count.min(free.len() / 2)));
     }
 
-    /// Frees the numbers of removed tenants, once more than half of all numbers are used. This
-    /// takes two calls at least [`REUSE_DELAY_SECS`] apart, and at the second call every host must
-    /// be following the store.
+    /// Frees the numbers of removed tenants, once more than half of all numbers are used. Freeing
+    /// takes two calls at least [`REUSE_DELAY_SECS`] apart, and `all_hosts_follow` must confirm at
+    /// the second call that every host receives the store's changes.
     pub fn free_removed_tenant_numbers(
         &mut self,
         used: &BTreeSet<u16>,

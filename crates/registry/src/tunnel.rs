@@ -20,8 +20,8 @@ use netpipe_spec::{
 };
 use netpipe_store::{KeyValue, Op, Txn};
 
-/// The text between the host and the name in a tunnel's owner mark. An attachment's mark cannot be
-/// confused with it, because that mark ends with a slash and an interface name.
+/// The text between the host and the name in a tunnel's owner mark. An attachment's mark never has
+/// this text there, because it ends with a slash and an interface name.
 const OWNER_MARK_INFIX: &str = "tunnel:";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +39,7 @@ pub struct TunnelRecord {
     #[serde(rename = "wire")]
     pub encap: TunnelEncapParams,
     /// The local address that netpipe chose initially, if the user gave no `--local`. Such a tunnel
-    /// follows changes of the host's address. Earlier releases did not record this, so their
+    /// follows changes of the host's address. Earlier releases did not record this field, so their
     /// tunnels keep their address.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub chosen_local: Option<IpAddr>,
@@ -79,8 +79,8 @@ pub struct TunnelRecord {
     /// Whether the tunnel is being removed. After a crash, the removal is finished.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub removing: bool,
-    /// The tunnel's previous settings during a change. After a crash, they show what remains to be
-    /// removed.
+    /// The tunnel's previous settings during a change. After a crash, these settings show what
+    /// remains to be removed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub replaces: Option<Box<Self>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]

@@ -49,7 +49,7 @@ impl Registry<'_> {
     }
 
     /// Returns the records of the attachments whose veth peer is in `target`. Unreadable records
-    /// are skipped, because commands on their own target report them.
+    /// are skipped, because a command on the attachment's own target reports them.
     pub fn attachments_with_peer_in(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let mut records = Vec::new();
         for (_, owner) in self.veth_peers_in_target(target)? {

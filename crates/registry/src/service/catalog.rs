@@ -72,14 +72,14 @@ impl BackendState {
 /// One service with its backends on all hosts.
 #[derive(Debug, Clone, Default)]
 pub struct ServiceWithBackends {
-    /// The service's record. `None` if the store has lost it, until a backend's host republishes
-    /// it.
+    /// The service's record. `None` if the store has lost the record and no backend's host has
+    /// republished it yet.
     pub record: Option<ServiceRecord>,
     pub backends: Vec<AttachmentRecord>,
 }
 
 /// Everything that a store holds about services. Building the catalog reads every attachment
-/// record, so starting a container never does that.
+/// record, so it is never built when a container starts.
 #[derive(Debug, Clone, Default)]
 pub struct ServiceCatalog {
     pub services: BTreeMap<ServiceId, ServiceWithBackends>,

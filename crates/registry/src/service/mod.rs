@@ -28,14 +28,14 @@ pub struct ServiceRecord {
     pub addresses: Vec<IpAddr>,
 }
 
-/// A service as stored in the record of each backend. It copies the addresses of the
+/// A service as stored in the record of each backend. The addresses are copied from the
 /// [`ServiceRecord`], so that changing one backend needs no other record, and a host can republish
 /// the service to a restored store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceNameAndVips {
     pub name: ServiceName,
-    /// The service's virtual addresses. Empty in a draft record, until the service has been
-    /// claimed.
+    /// The service's virtual addresses. Empty in a new attachment's record, until the service has
+    /// been looked up or created.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
 }
@@ -50,8 +50,8 @@ pub struct BackendRecord {
 }
 
 impl BackendRecord {
-    /// Creates a healthy backend of services that have yet to be claimed. Returns `None` if `names`
-    /// is empty.
+    /// Creates a healthy backend of the named services, whose addresses are not known yet. Returns
+    /// `None` if `names` is empty.
     pub fn from_service_names(names: &[ServiceName]) -> Option<Self> {
         let unclaimed_service = |name: &ServiceName| ServiceNameAndVips {
             name: name.clone(),

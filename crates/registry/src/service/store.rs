@@ -305,25 +305,24 @@ impl Registry<'_> {
                 );
                 let txn = Txn::when([unchanged, entry.unchanged_guard()])
                     .then([entry.into_end_reservation_op()?]);
-                freed.extend(
-                    self.commit_txn(&txn, DiskSyncMode::Now)?
-                        .then_some((network, ip)),
-                );
+                if self.commit_txn(&txn, DiskSyncMode::Now)? {
+                    freed.push((network, ip));
+                }
             }
         }
         Ok(freed)
     }
 
-    /// Republishes the services of this host's backends to a store that has lost changes, where
-    /// their addresses are free. Returns the number of changes.
+    /// Republishes the services of this host's backends to a store that has lost changes, provided
+    /// that the services' addresses are free. Returns the number of changes.
     ///
-    /// If the host knows the lost state, it also republishes the other services that it knows.
-    /// Their backends may be on a host that has not returned yet, and no container may get their
-    /// addresses meanwhile.
+    /// If the host's snapshot is newer than the store, the other services in the snapshot are
+    /// republished too. Their backends may be on a host that has not returned yet, and no container
+    /// may get their addresses meanwhile.
     pub fn republish_services(&self, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
         let knows_lost_state = snapshot
             .restored
-            .map_or(snapshot.is_complete, |record| record.is_outdated);
+            .map_or(snapshot.is_complete, |backup| backup.is_outdated);
         let mut own_services = BTreeMap::new();
         let mut other_services = BTreeMap::new();
         for (key, value) in snapshot.pairs {
@@ -396,9 +395,9 @@ impl Registry<'_> {
         Ok(ops.len())
     }
 
-    /// Removes restored services whose address or network has since gone to another owner, whose
-    /// packets they would otherwise intercept. Also removes services for which `is_superseded`
-    /// holds.
+    /// Removes restored services whose address or network has since gone to another owner, because
+    /// they would intercept that owner's packets. Also removes services for which `is_superseded`
+    /// holds. Returns the number of removed services.
     fn remove_displaced_services(
         &self,
         is_superseded: impl Fn(&StoredService) -> bool,
