@@ -118,7 +118,7 @@ impl AttachRequest {
     }
 
     /// Returns whether the request affects more than its target and link: a router, published host
-    /// ports, a second target, a host NIC, or a DHCP server.
+    /// ports, a second target, a host NIC, or a server or router that assigns addresses.
     pub fn touches_shared_resources(&self) -> bool {
         self.link.kind == Some(LinkKind::Routed)
             || !self.publish.is_empty()
@@ -414,7 +414,8 @@ impl AttachRequest {
             .collect()
     }
 
-    /// Adds an on-link host route to each gateway that is in none of the link's subnets.
+    /// Adds an on-link host route to each gateway of a /32 or /128 address, unless one of the
+    /// link's subnets or routes already covers the gateway.
     fn add_onlink_gateway_routes(&mut self) {
         for gateway in self.all_gateways() {
             let static_ips = || self.static_addresses().map(|address| address.ip);
@@ -481,8 +482,8 @@ impl AttachRequest {
         }))
     }
 
-    /// Checks that the link gets an address of the destination's family. A route in a custom table
-    /// applies only to packets from the link's own address.
+    /// Checks that the link gets a static address of the destination's family, or uses `auto`. A
+    /// route in a custom table applies only to packets from the link's own address.
     fn check_route_table_has_source(&self, destination: IpNetwork) -> Result<()> {
         let has_static_source = self
             .static_addresses()

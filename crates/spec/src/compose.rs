@@ -16,7 +16,7 @@ use crate::{
 use netpipe_base::{Error, Result};
 
 /// The maximum number of addresses that one service may reserve. An update may release and reserve
-/// this many in a single transaction, and etcd allows 128 operations.
+/// this many addresses in a single transaction, and etcd allows 128 operations.
 const MAX_RESERVED_ADDRESSES: usize = 60;
 
 validated_string_type! {

@@ -1,4 +1,4 @@
-//! A tenant's exit: the link or the source addresses by which all its outbound traffic leaves a host.
+//! A tenant's exit: the link or source addresses by which its outbound traffic leaves a host.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -111,8 +111,11 @@ impl TenantExitSelector {
 
     /// Returns the link's name, or the addresses, as a list of strings.
     pub fn to_strings(&self) -> Vec<String> {
-        let addresses = self.addresses().iter().map(ToString::to_string);
-        Vec::from_iter(addresses.chain(self.link().map(ToString::to_string)))
+        self.addresses()
+            .iter()
+            .map(ToString::to_string)
+            .chain(self.link().map(ToString::to_string))
+            .collect()
     }
 }
 

@@ -10,14 +10,14 @@ use crate::{TunnelKind, invalid_value_error, join_with_commas, keyword_enum, ser
 use netpipe_base::{Error, Result};
 
 keyword_enum! {
-    /// How the packets of tenants get from host to host.
+    /// How tenants' packets are carried between hosts.
     FabricTransport, "a transport", format!("the transports are: {}", join_with_commas(Self::ALL)),
     {
         /// VXLAN between the hosts' addresses.
         Vxlan = "vxlan",
-        /// The same inside GRE.
+        /// VXLAN inside a GRE tunnel.
         Gre = "gre",
-        /// The same inside the kernel's WireGuard.
+        /// VXLAN inside a tunnel of the kernel's WireGuard.
         Wireguard = "wireguard",
     }
 }

@@ -14,11 +14,15 @@ use netpipe_base::{Error, Result};
 /// A usage error that shows the expected syntax.
 pub fn parse_ip(text: &str) -> Result<IpAddr> {
     text.parse().map_err(|_| {
-        let bare_ip = text.split_once('/').and_then(|(ip, _)| ip.parse().ok());
-        let hint = match bare_ip.filter(|ip: &IpAddr| *ip != guess_subnet_of_bare_ip(*ip).network())
-        {
-            Some(ip) => format!("it takes no prefix length here: write {ip}"),
-            None => "write it as 10.0.0.1 or fd00::1".to_owned(),
+        // Suggest dropping the prefix length, unless the text looks like a subnet.
+        let bare_ip = text
+            .split_once('/')
+            .and_then(|(ip, _)| ip.parse::<IpAddr>().ok());
+        let hint = match bare_ip {
+            Some(ip) if ip != guess_subnet_of_bare_ip(ip).network() => {
+                format!("it takes no prefix length here: write {ip}")
+            }
+            _ => "write it as 10.0.0.1 or fd00::1".to_owned(),
         };
         invalid_value_error(text, "an IP address", hint)
     })

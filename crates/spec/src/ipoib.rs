@@ -54,12 +54,13 @@ impl fmt::Display for Pkey {
 serde_as_text!(Pkey);
 
 keyword_enum! {
-    /// How a child sends: `IPOIB_MODE_DATAGRAM` and `IPOIB_MODE_CONNECTED` in linux/if_link.h.
+    /// The transport mode of an IPoIB child interface: `IPOIB_MODE_DATAGRAM` or
+    /// `IPOIB_MODE_CONNECTED` in linux/if_link.h.
     IpoibMode, "a mode of IPoIB", "the modes are: datagram, connected",
     {
-        /// One packet, one datagram: MTUs up to 4092 (RFC 4391).
+        /// Sends each packet as one datagram, which allows MTUs up to 4092 (RFC 4391).
         Datagram = "datagram",
-        /// A connection to each neighbour: MTUs up to 65520 (RFC 4755).
+        /// Keeps a connection to each neighbour, which allows MTUs up to 65520 (RFC 4755).
         Connected = "connected",
     }
 }

@@ -10,8 +10,8 @@ use crate::{
 use netpipe_base::{Error, Result};
 
 keyword_enum! {
-    /// The kinds of link a target can be plugged into. The word is what stands in front of the
-    /// colon: `bridge` in `bridge:lan`.
+    /// The kinds of link that a target can be plugged into. In a LINK argument, the keyword comes
+    /// before the colon, as `bridge` does in `bridge:lan`.
     LinkKind, "a kind of link",
     format!(
         "the kinds are: {}, `net:` for a registered network, and `mac:` for the network interface \
@@ -23,19 +23,20 @@ keyword_enum! {
         Bridge = "bridge",
         /// An Open vSwitch bridge; the target gets one end of a veth pair.
         Ovs = "ovs",
-        /// A link with a MAC of its own on a NIC of the host.
+        /// A subinterface of a host NIC, with its own MAC address.
         Macvlan = "macvlan",
-        /// A link that shares the MAC of a NIC of the host.
+        /// A subinterface of a host NIC that shares the NIC's MAC address.
         Ipvlan = "ipvlan",
-        /// A NIC of the host itself, which moves into the target.
+        /// A physical NIC, which is moved from the host into the target.
         Phys = "phys",
         /// A veth pair whose other end is in another target.
         Veth = "veth",
-        /// A link that leads nowhere.
+        /// A dummy interface, which is connected to nothing.
         Dummy = "dummy",
         /// A child of an IP-over-InfiniBand NIC of the host.
         Ipoib = "ipoib",
-        /// A veth pair whose other end is in a tenant's router. Only `net:NAME` asks for one.
+        /// A veth pair whose other end is in a tenant's router. Only a `net:NAME` argument selects
+        /// this kind.
         Routed = "routed",
     }
 }
@@ -64,7 +65,7 @@ pub fn has_ovs_prefix(name: &IfName) -> bool {
 pub enum LinkArg {
     /// `br0` or `bridge:lan`.
     Link(LinkSpec),
-    /// `net:acme`: the bridge of a registered network, and its addresses.
+    /// `net:acme`: the link and the address pool of a registered network.
     Network(NetworkName),
     /// `mac:26:2e:71:98:60:8f` or `macvlan:mac:…`: the NIC of the host with that address.
     Nic(Option<LinkKind>, Mac),
@@ -155,14 +156,14 @@ impl fmt::Display for LinkSpec {
 serde_as_text!(LinkSpec);
 
 keyword_enum! {
-    /// A switch of a bridge's port, or of the bridge itself, in the words of iproute2.
+    /// A flag of a bridge port or of the bridge itself, named as in iproute2.
     BridgeOrPortFlag, "a flag of a bridge", format!("the flags are: {}", join_with_commas(Self::ALL)),
     {
-        /// The port sends frames back out that came in by it.
+        /// The bridge may send a frame back out of the port on which the frame arrived.
         Hairpin = "hairpin",
         /// The port exchanges no frames with other isolated ports.
         Isolated = "isolated",
-        /// The bridge hands all frames to the host too.
+        /// The bridge also delivers all frames to the host.
         Promiscuous = "promisc",
     }
 }

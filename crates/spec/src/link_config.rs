@@ -1,8 +1,8 @@
 //! The options of an attachment, and the comparison of requested options with an existing
 //! attachment.
 //!
-//! Each field of [`AttachLinkOptions`] is an option of `netpipe attach`, of a label and of an engine's
-//! network, a key of topology files, and a line of `export`.
+//! Each field of [`AttachLinkOptions`] is an option of `netpipe attach`, of a label and of an
+//! engine's network, a key of topology files, and a line of `export`.
 
 // The doc comments in this file are help texts, whose brackets mark optional parts and are not
 // links.
@@ -284,7 +284,7 @@ impl AttachmentDiff {
     #[rustfmt::skip] // One line for each comparison.
     pub fn add_option_differences(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         let vlan = request.port_vlan();
-let actual_vlan = actual.port_vlan();
+        let actual_vlan = actual.port_vlan();
         let gateways = request.all_gateways();
         // Compare the peer's settings only if both are veth pairs. Otherwise the differing link is
         // the only conflict worth reporting.
@@ -356,7 +356,8 @@ let actual_vlan = actual.port_vlan();
         }
     }
 
-    /// Adds a conflict if the requested value differs. `unset` is the text for a missing value.
+    /// Adds a conflict if a value is requested and differs from the actual value. `unset` is the
+    /// text to show if the attachment has no value.
     pub fn add_conflict_if_different<T>(
         &mut self,
         name: &str,

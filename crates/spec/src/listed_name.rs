@@ -75,9 +75,12 @@ impl FromStr for TargetOrSearchTerm {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        text.parse().map(Self::Target).or_else(|error| {
-            let name = text.parse().ok().filter(|_| text.contains([':', '/']));
-            name.map(Self::Name).ok_or(error)
-        })
+        match text.parse() {
+            Ok(target) => Ok(Self::Target(target)),
+            Err(error) if text.contains([':', '/']) => {
+                text.parse().map(Self::Name).map_err(|_| error)
+            }
+            Err(error) => Err(error),
+        }
     }
 }

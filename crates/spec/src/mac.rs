@@ -47,7 +47,7 @@ impl Mac {
 /// Parses a MAC in any common notation: bytes separated by colons or dashes, pairs of bytes
 /// separated by dots, or 12 digits without separators.
 fn parse_octets(text: &str) -> std::result::Result<[u8; 6], &'static str> {
-    let separator = text.chars().find(|separator| ":-.".contains(*separator));
+    let separator = text.chars().find(|c| ":-.".contains(*c));
     let (groups, digits_per_group): (Vec<&str>, usize) = match separator {
         Some('.') => (text.split('.').collect(), 4),
         Some(separator) => (text.split(separator).collect(), 2),
@@ -58,11 +58,8 @@ fn parse_octets(text: &str) -> std::result::Result<[u8; 6], &'static str> {
         group.len() == digits_per_group && group.bytes().all(|digit| digit.is_ascii_hexdigit())
     };
     let number = u64::from_str_radix(&groups.concat(), 16).ok();
-    match (
-        number.filter(|_| groups.iter().all(is_hex)),
-        groups.len() * digits_per_group,
-    ) {
-        (Some(number), 12) => {
+    match (number, groups.len() * digits_per_group) {
+        (Some(number), 12) if groups.iter().all(is_hex) => {
             let [_, _, bytes @ ..] = number.to_be_bytes();
             Ok(bytes)
         }

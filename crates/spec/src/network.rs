@@ -37,8 +37,9 @@ impl NetworkName {
     /// Converts a container engine's network name. A name over 63 bytes is truncated and given a
     /// hash suffix, so that all hosts derive the same name.
     pub fn parse_or_shorten(text: &str) -> Result<Self> {
-        let Some((prefix, _)) = text.split_at_checked(54).filter(|_| text.len() > 63) else {
-            return text.parse();
+        let prefix = match text.split_at_checked(54) {
+            Some((prefix, _)) if text.len() > 63 => prefix,
+            _ => return text.parse(),
         };
 
         let [a, b, c, d, ..]: [u8; 16] = Md5::digest(text).into();
@@ -54,8 +55,8 @@ impl NetworkName {
         }
     }
 
-    /// Returns the name of the address space for the addresses that the hosts themselves have on
-    /// links called `link`.
+    /// Returns the name of the address space for the IP addresses that hosts have on their own
+    /// interface named `link`.
     pub fn for_host_addresses(link: &IfName) -> Self {
         Self(format!("{link}@"))
     }
@@ -66,8 +67,7 @@ impl NetworkName {
     }
 
     /// Returns the name of a per-host address space, `<NETWORK>@<HOST>`. Links with the same name
-    /// on two hosts may be on different segments. The host name is truncated to fit into a network
-    /// name.
+    /// on two hosts may be on different segments. The host name is truncated to 40 characters.
     #[must_use]
     pub fn with_host_suffix(&self, host: &str) -> Self {
         let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
@@ -259,7 +259,11 @@ impl NetworkSpec {
     /// Checks a link-local gateway, which serves every IPv6 subnet that contains no gateway. At
     /// least one such subnet must exist, and only one link-local gateway is allowed.
     fn check_link_local_gateway(&self, gateway: IpAddr, earlier_gateways: &[IpAddr]) -> Result<()> {
-        let ipv6_subnets: Vec<_> = self.subnets.iter().filter(|ip| ip.is_ipv6()).collect();
+        let ipv6_subnets: Vec<_> = self
+            .subnets
+            .iter()
+            .filter(|subnet| subnet.is_ipv6())
+            .collect();
         let Some(first) = ipv6_subnets.first() else {
             return Err(Error::usage(format!(
                 "gateway `{gateway}` is an IPv6 address, and the network has no IPv6 subnet"
@@ -288,8 +292,9 @@ impl NetworkSpec {
         })
     }
 
-    /// Returns the network with its subnets and ranges replaced by a container engine's address
-    /// `pool`. The gateways and excluded ranges of the network and the pool are combined.
+    /// Returns the network with the subnets of a container engine's address `pool`, and with the
+    /// pool's ranges if it has any. The gateways and excluded ranges of the network and the pool
+    /// are combined.
     #[must_use]
     pub fn with_pool(mut self, pool: &Self) -> Self {
         self.subnets.clone_from(&pool.subnets);
@@ -381,6 +386,7 @@ mod tests {
             );
         }
     }
+
     #[test]
     fn a_link_local_gateway_serves_subnets_without_one() {
         let subnets = ["10.0.0.0/24", "fd00::/64", "fd01::/64"];

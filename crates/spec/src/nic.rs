@@ -11,7 +11,7 @@ use crate::{
 use netpipe_base::{Error, Result};
 
 keyword_enum! {
-    /// The mode of a macvlan or ipvlan, in the words of iproute2.
+    /// The mode of a macvlan or ipvlan, named as in iproute2.
     NicSubinterfaceMode, "a mode",
     format!(
         "those of macvlan are {}; those of ipvlan {}",
@@ -19,21 +19,23 @@ keyword_enum! {
         format_modes_for_link_kind(LinkKind::Ipvlan)
     ),
     {
-        /// macvlan: those of one NIC reach each other.
+        /// Macvlans on the same NIC can reach each other directly.
         Bridge = "bridge",
-        /// macvlan: they do not.
+        /// Macvlans on the same NIC cannot reach each other.
         Private = "private",
-        /// macvlan: they do if the switch sends back what came from it.
+        /// Macvlans on the same NIC reach each other only if the external switch reflects their
+        /// frames.
         Vepa = "vepa",
-        /// macvlan: it has the NIC for itself, with its MAC.
+        /// A single macvlan takes over the NIC, and uses the NIC's MAC address.
         Passthru = "passthru",
-        /// macvlan: it accepts frames of certain MACs alone.
+        /// The macvlan accepts frames only from the listed source MAC addresses.
         Source = "source",
-        /// ipvlan: frames are told apart by their IP address, and ARP is answered.
+        /// The ipvlan works at layer 2: it receives frames by destination IP address, and answers
+        /// ARP.
         L2 = "l2",
-        /// ipvlan: packets are routed by the NIC's side; there is no broadcast.
+        /// The ipvlan's packets are routed in the parent NIC's namespace, without broadcasts.
         L3 = "l3",
-        /// ipvlan: the same, and packets pass the host's firewall.
+        /// Like `L3`, but the ipvlan's packets also pass the host's firewall.
         L3s = "l3s",
     }
 }
@@ -129,10 +131,7 @@ impl AttachLinkOptions {
                 (self.svlan.is_some(), "--svlan"),
                 (self.host_shim, "--host-shim"),
             ];
-            return match nic_options
-                .into_iter()
-                .find(|(nic_options, _)| *nic_options)
-            {
+            return match nic_options.into_iter().find(|(is_set, _)| *is_set) {
                 None => Ok(None),
                 Some((_, option)) => Err(Error::usage(format!(
                     "{option} applies only to a macvlan or ipvlan on a network interface, and \

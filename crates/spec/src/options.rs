@@ -126,7 +126,7 @@ macro_rules! define_options {
 /// An options struct whose fields can be set one at a time, from a source other than the command
 /// line.
 pub trait SettableOptions: Args {
-    /// Sets the field of `arg` to the value that `source` has for it.
+    /// Sets the field that belongs to `arg`, reading the value from `source`.
     fn set_option<S: OptionValueReader>(
         &mut self,
         arg: &Arg,

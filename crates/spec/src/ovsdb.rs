@@ -96,13 +96,13 @@ impl fmt::Display for OvsdbRemote {
 serde_as_text!(OvsdbRemote);
 
 keyword_enum! {
-    /// The type of an Open vSwitch's datapath (ovs-vswitchd.conf.db(5), `datapath_type`).
+    /// The datapath type of an Open vSwitch bridge (`datapath_type` in ovs-vswitchd.conf.db(5)).
     OvsDatapath, "a type of datapath",
     "write `system` for the kernel's, or `netdev` for the daemon's own",
     {
-        /// The kernel's, of its module openvswitch.
+        /// The kernel datapath, provided by the `openvswitch` module.
         System = "system",
-        /// The daemon's own.
+        /// The userspace datapath, which runs in the ovs-vswitchd daemon.
         Netdev = "netdev",
     }
 }

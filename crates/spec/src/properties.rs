@@ -207,7 +207,7 @@ fn numbers_and_keywords_round_trip() {
         assert_json_round_trip::<TunnelKey>(text, |_| true);
         assert_json_round_trip::<UdpPort>(text, |port| port.0 != 0);
         assert_json_round_trip::<Mtu>(text, |mtu| (68..=65_535).contains(&mtu.0));
-        assert_json_round_trip::<DhcpTimeout>(text, |time| (1..=3600).contains(&time.0));
+        assert_json_round_trip::<DhcpTimeout>(text, |timeout| (1..=3600).contains(&timeout.0));
         assert_json_round_trip::<Pkey>(text, |key| key.number() > 0x8000);
 
         assert_json_round_trip::<VlanId>(text, |id| (1..=4094).contains(&id.get()));

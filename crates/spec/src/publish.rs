@@ -40,7 +40,7 @@ pub struct PortMapping {
     pub count: u16,
     pub protocol: PortProtocol,
     /// Whether every host of the fabric publishes the port, for all backends of the container's
-    /// service. If so, `address` is `None`.
+    /// service. If `true`, `address` is `None`.
     pub fabric: bool,
 }
 
@@ -228,19 +228,19 @@ impl FromStr for PortMapping {
             .rsplit_once(':')
             .ok_or_else(|| invalid("it needs the host's port and the container's"))?;
 
-        let (address, host) = match rest.rsplit_once(':') {
-            Some((address, host)) => {
+        let (address, host_text) = match rest.rsplit_once(':') {
+            Some((address, host_text)) => {
                 let unbracketed = address
                     .strip_prefix('[')
                     .and_then(|address| address.strip_suffix(']'));
                 let parsed = unbracketed.unwrap_or(address).parse();
-                (Some(parsed.map_err(|_| invalid("bad address"))?), host)
+                (Some(parsed.map_err(|_| invalid("bad address"))?), host_text)
             }
             None => (None, rest),
         };
 
-        let ports = parse_port_range(host).zip(parse_port_range(port));
-        let ((host, count), (port, container_count)) =
+        let ports = parse_port_range(host_text).zip(parse_port_range(port));
+        let ((host_port, count), (container_port, container_count)) =
             ports.ok_or_else(|| invalid("ports are numbers from 1 to 65535"))?;
         if count != container_count {
             return Err(invalid("its ranges differ in length"));
@@ -248,8 +248,8 @@ impl FromStr for PortMapping {
 
         let mapping = Self {
             address,
-            host_port: host,
-            container_port: port,
+            host_port,
+            container_port,
             count,
             protocol: protocol.parse()?,
             fabric,

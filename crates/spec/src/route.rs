@@ -61,9 +61,8 @@ impl RouteSpec {
             let hint = "write DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]";
             invalid_value_error(option, format_args!("{expected} of a route"), hint)
         };
-        let parse_size = |number: &str| {
-            parse_digits_only_number::<u16>(number).filter(|parse_size| *parse_size > 0)
-        };
+        let parse_size =
+            |number: &str| parse_digits_only_number::<u16>(number).filter(|size| *size > 0);
 
         match option.split_once('=') {
             Some(("via", ip)) if self.via.is_none() => {

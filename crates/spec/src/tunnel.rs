@@ -8,12 +8,12 @@ use crate::{join_with_commas, keyword_enum};
 use netpipe_base::{Error, Result};
 
 keyword_enum! {
-    /// How packets get from host to host.
+    /// The encapsulation with which a tunnel carries packets between hosts.
     TunnelKind, "a kind of tunnel", format!("the kinds are: {}", join_with_commas(Self::ALL)),
     {
-        /// IP packets in GRE (RFC 2784), over either family.
+        /// IP packets in GRE (RFC 2784), over IPv4 or IPv6.
         Gre = "gre",
-        /// Ethernet frames in GRE, over either family.
+        /// Ethernet frames in GRE, over IPv4 or IPv6.
         Gretap = "gretap",
         /// Ethernet frames in GRE over IPv6.
         Ip6gretap = "ip6gretap",

@@ -95,7 +95,10 @@ impl TunnelSpec {
     /// must include that VLAN. Without a trunk, the tunnel becomes an access port.
     pub fn with_network_vlan(self, vlan: Option<VlanId>, trunk: Option<Trunk>) -> Result<Self> {
         let vlans = VlanEdits::from_trunk(trunk);
-        if let Some(id) = vlan.filter(|id| !vlans.is_empty() && !vlans.added.contains(*id)) {
+        if let Some(id) = vlan
+            && !vlans.is_empty()
+            && !vlans.added.contains(id)
+        {
             let message = format!("the tunnel's trunk lacks the network's VLAN {id}");
             return Err(usage_error(message, "add that VLAN to the option `trunk`"));
         }
@@ -175,7 +178,7 @@ impl TunnelSpec {
         let endpoints = Vec::from_iter(self.remotes().chain(self.local).chain(self.group));
         let mut families = endpoints.iter().map(IpAddr::is_ipv6);
         let ipv6 = families.next().unwrap_or_default();
-        if families.any(|family| family != ipv6) {
+        if families.any(|is_ipv6| is_ipv6 != ipv6) {
             return Err(usage_error(
                 "the tunnel's endpoints have different address families",
                 "specify both as IPv4 or both as IPv6 addresses",

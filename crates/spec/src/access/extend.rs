@@ -18,8 +18,9 @@ pub const PING_PLACEHOLDER_PORT: u16 = 7;
 /// of to each address.
 const MAX_LISTED_PUBLIC_CLIENTS: usize = 3;
 
-/// The widening levels, in the order they are tried. Each has an index into a peer's names (0 is
-/// the narrowest, 3 the widest), and whether to merge the peer's ports into one range.
+/// The widening levels, in the order they are tried. Each level has an index into a peer's names (0
+/// is the narrowest, 3 the widest), and a flag that merges the peer's ports into one range per
+/// protocol.
 const WIDENING_LEVELS: [(usize, bool); 8] = [
     (0, false),
     (1, false),
@@ -75,8 +76,12 @@ impl InboundList {
             let should_widen = |clients: &BTreeSet<InboundSource>| {
                 clients.len() > MAX_LISTED_PUBLIC_CLIENTS || clients.contains(wider)
             };
-            let is_crowd = public_clients.get(&traffic).is_some_and(should_widen);
-            let narrowest = if is_crowd { wider } else { &preferred };
+            let has_many_public_clients = public_clients.get(&traffic).is_some_and(should_widen);
+            let narrowest = if has_many_public_clients {
+                wider
+            } else {
+                &preferred
+            };
             (
                 [narrowest.clone(), wider.clone(), widest, InboundSource::Any],
                 traffic,
@@ -122,8 +127,11 @@ impl OutboundList {
             for preferred in peer.preferred_destinations() {
                 let (wider, widest) = match &preferred {
                     OutboundDestination::Domain(domain) => {
-                        let parent_wildcard =
-                            parent_domain_wildcard(domain).filter(|_| !peer.is_lan);
+                        let parent_wildcard = if peer.is_lan {
+                            None
+                        } else {
+                            parent_domain_wildcard(domain)
+                        };
                         (
                             preferred.clone(),
                             parent_wildcard.unwrap_or_else(|| preferred.clone()),
@@ -187,7 +195,9 @@ fn build_narrowest_extended_list<W: Ord + Clone, E: AccessEntryGrammar>(
         let mut traffic_by_peer: BTreeMap<&W, BTreeSet<TrafficProtocolPort>> = BTreeMap::new();
         for (peer_names, traffic) in observed {
             let peer_traffic = traffic_by_peer.entry(&peer_names[width]).or_default();
-            peer_traffic.extend((*traffic != incidental).then_some(*traffic));
+            if *traffic != incidental {
+                peer_traffic.insert(*traffic);
+            }
         }
 
         let required_ports = traffic_by_peer

@@ -10,9 +10,9 @@ use super::{
 };
 
 impl<E: AccessEntryGrammar> AccessList<E> {
-    /// Returns the list that takes effect when `overriding` is set on top of `replaced`. Normally
-    /// that is `overriding`, but if `overriding` may only narrow, the result is the intersection of
-    /// both lists.
+    /// Returns the list that takes effect when `overriding` is set on top of `replaced`. The result
+    /// is normally `overriding`, but is the intersection of both lists if `overriding` may only
+    /// narrow.
     pub fn effective_list(overriding: Option<&Self>, replaced: Option<&Self>) -> Option<Self> {
         let Some((overriding, replaced)) =
             overriding.filter(|list| list.only_narrows).zip(replaced)
@@ -125,8 +125,8 @@ pub(super) fn intersect_outbound_entries(
     };
 
     let ports = match (a.ports, b.ports) {
-        (Some(a_ports), Some(b)) => Some(intersect_port_ranges(a_ports, b)?),
-        (a_ports, b) => a_ports.or(b),
+        (Some(a_ports), Some(b_ports)) => Some(intersect_port_ranges(a_ports, b_ports)?),
+        (a_ports, b_ports) => a_ports.or(b_ports),
     };
     let to = narrower_of(&a.to, &b.to, covers)?;
     Some(OutboundEntry { to, ports })

@@ -42,7 +42,7 @@ impl AccessLists {
     }
 
     /// Returns provisional lists for a link that belongs to one of several starting containers,
-    /// before netpipe knows which. The resulting lists only narrow.
+    /// before netpipe knows which container. The resulting lists only narrow.
     ///
     /// A client dropped by `in` retries, so the inbound list allows only clients that every
     /// candidate allows. `out` rejects connections immediately, so the outbound list allows
@@ -65,11 +65,11 @@ impl AccessLists {
             .map(|lists| lists.outbound.as_ref().filter(|list| !list.watch))
             .collect();
         let outbound = outbound_lists
-            .filter(|candidates| !candidates.is_empty())
-            .and_then(|candidates| {
+            .filter(|lists| !lists.is_empty())
+            .and_then(|lists| {
                 let mut entries = Vec::new();
                 for OutboundEntry { to, ports } in
-                    candidates.iter().flat_map(|list| list.entries.clone())
+                    lists.iter().flat_map(|list| list.entries.clone())
                 {
                     let dns_queries = (
                         OutboundDestination::Any,
@@ -211,8 +211,8 @@ impl AccessLists {
             .collect()
     }
 
-    /// Fails if lists are set, unless every packet of the link's network passes through its
-    /// tenant's router, where lists are enforced.
+    /// Fails if lists are set but the link's packets may bypass a tenant's router, where lists are
+    /// enforced. Lists that may come from an image are ignored.
     pub fn check_enforceable_on_link(
         &self,
         network: Option<(&NetworkName, &NetworkSpec)>,

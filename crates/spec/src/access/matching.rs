@@ -67,8 +67,8 @@ impl fmt::Display for TrafficProtocolPort {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InboundClient {
     pub address: IpAddr,
-    /// The sources that match this client, ordered from the best name for a new entry to the
-    /// widest.
+    /// The sources that match this client. The first is the best choice for a new entry, and the
+    /// last is the widest.
     pub matching_sources: Vec<InboundSource>,
 }
 
@@ -169,7 +169,9 @@ impl InboundSource {
             .ok()
             .filter(|list| list.lint_warnings().is_empty())?;
         let source = list.entries.first()?.from.first()?.clone();
-        matches!(&source, Self::Name(parsed_name) if parsed_name.as_str().eq_ignore_ascii_case(name)).then_some(source)
+        let is_same_name =
+            matches!(&source, Self::Name(parsed) if parsed.as_str().eq_ignore_ascii_case(name));
+        is_same_name.then_some(source)
     }
 }
 

@@ -1,4 +1,5 @@
-//! Access lists: who may connect to a container (`in`), and where it may connect outside its tenant (`out`).
+//! Access lists: who may connect to a container (`in`), and where the container may connect outside
+//! its tenant (`out`).
 //!
 //! A list has only allow entries, and their order does not matter. docs/access.md describes the
 //! grammar.

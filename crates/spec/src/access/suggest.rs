@@ -143,11 +143,10 @@ pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
         let ports = ports.or(scheme_port).map(correct_keyword_subnet_or_port);
 
         // In `api.example.com :443`, treat the word `:443` like the bare port `443`.
-        let destination = ports
-            .as_deref()
-            .filter(|_| destination.is_empty())
-            .unwrap_or(destination)
-            .to_owned();
+        let destination = match &ports {
+            Some(ports) if destination.is_empty() => ports.clone(),
+            _ => destination.to_owned(),
+        };
         let destination = destination.as_str();
 
         has_loose_port |= PortRange::looks_like_ports(destination);

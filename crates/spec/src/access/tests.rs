@@ -410,7 +410,9 @@ fn no_suggestion_for_in_allows_more_than_was_meant() {
                 template.replace('P', port).replace('C', typed)
             );
             let entry: InboundList = format!("{port} from {client}").parse().unwrap();
-            intended.extend(entry.entries.into_iter().filter(|_| allows));
+            if allows {
+                intended.extend(entry.entries);
+            }
         }
 
         if let Some(list) = suggested_correction::<InboundEntry>(&text) {
@@ -466,7 +468,9 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
                     .replace('E', "e.example"),
             );
             let entries: OutboundList = format!("{to}:{port}, e.example:{port}").parse().unwrap();
-            intended.extend(entries.entries.into_iter().filter(|_| allows));
+            if allows {
+                intended.extend(entries.entries);
+            }
         }
 
         let text = text.join(", ");

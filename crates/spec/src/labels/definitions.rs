@@ -31,7 +31,8 @@ pub enum AttachEntryPointKind {
     DockerNetwork,
     /// The OCI hook, which gets Docker's labels and Podman's annotations.
     Device,
-    /// Podman's networks, and Podman's labels at any other entry point.
+    /// netpipe's Podman networks. Also applies to a Podman container's labels at any other entry
+    /// point.
     Podman,
     Cni,
     /// `netpipe attach` and `apply`.
@@ -139,7 +140,7 @@ mod tests {
         let page = include_str!("../../../../docs/reference.md");
         let section = page
             .split("\n## ")
-            .find(|entry_point| entry_point.starts_with("Labels"))
+            .find(|section| section.starts_with("Labels"))
             .unwrap();
         let rows = Vec::from_iter(section.lines().filter(|line| line.starts_with("| `")));
         assert_eq!(rows.len(), LabelDefinition::all().count());

@@ -200,8 +200,8 @@ pub fn is_label_shown_in_discovery(name: &str) -> bool {
 }
 
 /// Removes the distrusted labels that the container's image has too, because an image's author must
-/// not control networking on this host. A valid access list is kept, under a prefixed name, as a
-/// list that may only narrow: the user may have set the same list.
+/// not control networking on this host. The user may have set the same access list as the image, so
+/// a valid list is kept under a prefixed name, as a list that may only narrow.
 pub fn strip_image_labels(
     labels: &mut BTreeMap<String, String>,
     is_from_image: impl Fn(&str, &str) -> bool,
@@ -215,7 +215,7 @@ pub fn strip_image_labels(
             .is_some_and(|definition| definition.image_policy == ImageLabelPolicy::Narrows);
         if narrows
             && parse_access_lists(&[(name.clone(), value.clone())].into())
-                .is_ok_and(|definition| !definition.is_empty())
+                .is_ok_and(|lists| !lists.is_empty())
         {
             labels.insert(format!("{IMAGE_LABEL_PREFIX}{name}"), value);
         }

@@ -11,8 +11,8 @@ use super::address::{PipeworkAddress, onlink_route_for_gateway};
 use super::{DEFAULT_IFNAME, InterfaceOptions};
 use netpipe_base::{Error, Result};
 
-/// The default name of a container's interface on an InfiniBand NIC. It differs from the usual
-/// default, because the kernel's driver is picky about names.
+/// The default name of a container's interface on an InfiniBand NIC. The name differs from the
+/// usual `eth1`, because the kernel's IPoIB driver is picky about names.
 const DEFAULT_IPOIB_IFNAME: &str = "ib0";
 
 /// pipework's first argument: the host link that the container is attached to.
@@ -107,8 +107,8 @@ impl PipeworkAttachArgs {
         })
     }
 
-    /// Returns `<NIC>.<VLAN>`, the name of the VLAN link that `--direct-phys` with a VLAN moves.
-    /// Returns `None` without both arguments.
+    /// Returns `<NIC>.<VLAN>`, the name of the VLAN link that `--direct-phys` moves. Returns `None`
+    /// unless both `--direct-phys` and a VLAN were given.
     fn direct_phys_vlan_ifname(&self, nic: &IfName) -> Option<IfName> {
         if !self.direct_phys {
             return None;

@@ -67,8 +67,8 @@ impl DhcpOptionEffect {
 impl DhcpClientProgram {
     /// Returns the client program for `name`, and whether the client keeps renewing its lease.
     ///
-    /// Only the `-f` variants keep renewing. Even the client of `dhcp` does not: it goes to the
-    /// background once it has a lease, which stops the container in which it is the first process
+    /// Only the `-f` variants keep renewing. For `dhcp`, pipework runs the client in a helper
+    /// container, which stops as soon as the client has a lease and goes to the background
     /// (pipework's README.md, *DHCP Options*).
     fn from_name(name: &str) -> Option<(Self, bool)> {
         Some(match name {

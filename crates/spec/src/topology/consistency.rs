@@ -94,7 +94,9 @@ impl<'t> NetworkIndex<'t> {
         let mut by_bridge_and_vlan = HashMap::new();
         for network in &topology.networks {
             let spec = &network.request.spec;
-            if let Some(bridge) = spec.bridge.as_ref().filter(|_| !network.request.auto_vlan) {
+            if let Some(bridge) = &spec.bridge
+                && !network.request.auto_vlan
+            {
                 let entry = by_bridge_and_vlan.entry((bridge, spec.vlan));
                 entry.or_insert((&network.name, 0)).1 += 1;
             }

@@ -24,8 +24,8 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
         }
     }
 
-    /// Returns the options' names as allowed keys. The struct field of a list option has the plural
-    /// name, which is accepted as a key too.
+    /// Returns the options' names as allowed keys. For a list option, the plural name of its struct
+    /// field is accepted as a key too.
     pub fn list_keys(&'static self) -> Vec<AllowedYamlKey> {
         self.args
             .iter()

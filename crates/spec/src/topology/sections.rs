@@ -39,14 +39,14 @@ static BRIDGE_PORT_KEYS: AllowedYamlKeys =
 
 /// The keys allowed in a tunnel.
 pub(super) static TUNNEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
-    let declared = [
+    let option_keys = [
         TUNNEL_ENCAP_OPTIONS.list_keys(),
         TUNNEL_LINK_OPTIONS.list_keys(),
     ]
     .concat();
     [
         allowed_keys_from_names("kind"),
-        declared,
+        option_keys,
         allowed_keys_from_names("peer/peers"),
     ]
     .concat()

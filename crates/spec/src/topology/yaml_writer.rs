@@ -160,13 +160,13 @@ impl YamlOutputNode {
 /// Formats a string as a YAML scalar: unquoted if that is unambiguous, and otherwise as a JSON
 /// string.
 fn quote_if_needed(text: &str) -> String {
-    let plain = text
+    let is_plain = text
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "._/:@=+-%".contains(c))
         && text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && !text.ends_with(':')
         && !["null", "Null", "NULL"].contains(&text);
-    if plain {
+    if is_plain {
         text.to_owned()
     } else {
         serde_json::Value::String(text.to_owned()).to_string()
