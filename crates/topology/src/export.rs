@@ -61,7 +61,9 @@ pub fn host_state_to_topology_yaml(
     let is_empty = [&networks, &bridges, &tunnels, &vlans, &attachments]
         .iter()
         .all(|section| section.is_empty());
-    if let (Some(name), true) = (topology_filter, is_empty) {
+    if let Some(name) = topology_filter
+        && is_empty
+    {
         return Err(
             Error::not_found(format!("no object belongs to the topology `{name}`"))
                 .with_hint("without --name, export writes all objects"),
@@ -175,7 +177,7 @@ impl Exporter<'_> {
         for record in records
             .into_iter()
             .flatten()
-            .filter(|linux_bridge| !linux_bridge.port_vlans.is_empty())
+            .filter(|record| !record.port_vlans.is_empty())
         {
             let linux_bridge = bridge::find(ctx, &record.name)?;
             let links = || {
@@ -242,8 +244,8 @@ impl Exporter<'_> {
         let networks = registry.networks()?;
         let links = links::list(&mut ctx.open_host_netlink()?)?;
 
-        // An automatic bridge got its MTU from its first attachment, so treat its MTU as the
-        // default. That attachment then exports its MTU explicitly.
+        // An automatic bridge got its MTU from its first attachment, so count the bridge as having
+        // the default MTU. An attachment with another MTU then exports it explicitly.
         let mtus = links.into_iter().map(|link| {
             let is_auto_bridge = link.alias.as_deref().is_some_and(is_auto_bridge_mark);
             (
@@ -310,7 +312,7 @@ fn linux_bridge_to_yaml(
     let registry = ctx.registry()?;
     let record: Option<BridgeRecord> = registry.get_record(&keys::bridge_key(&ctx.host, name))?;
     let recorded_addresses = record
-        .and_then(|config| config.config)
+        .and_then(|record| record.config)
         .map(|config| config.addresses)
         .unwrap_or_default();
     let networks = registry.networks()?;

@@ -297,11 +297,11 @@ fn roll_back_target(
 
     ctx.interrupt.clear_received_signal();
     let error = undos.into_iter().rev().fold(error, |error, undo| {
-        let what = format!("{undo:?}");
+        let description = format!("{undo:?}");
         match undo.run(ctx) {
             Ok(()) => error,
             Err(undo_error) => {
-                tracing::warn!(what, "cannot roll back a change");
+                tracing::warn!(what = description, "cannot roll back a change");
                 error.with_hint(format!("not rolled back: {undo_error}"))
             }
         }
@@ -373,8 +373,8 @@ fn apply_one_attachment_change(
 }
 
 /// Runs the attach again, which first recovers an interrupted replacement and then compares the
-/// record with the request. Services are changed this way too, because a new backend needs its
-/// container's health and routes for its replies.
+/// record with the request. Services are changed by attaching too, because a new backend needs its
+/// container's health, and routes for its replies.
 fn rerun_attach_and_update_services(
     ctx: &Context,
     task: &AttachmentTask,
@@ -471,8 +471,8 @@ fn apply_traffic_shaping(
     Ok(outcome)
 }
 
-/// Copies an error's message and hints. Kinds other than usage, conflict and not found become a
-/// plain failure.
+/// Copies an error's message, hints and kind. An error of a kind other than usage, conflict and not
+/// found becomes a plain failure.
 fn clone_error(error: &Error) -> Error {
     let text = error.to_string();
     let copy = match error.kind() {

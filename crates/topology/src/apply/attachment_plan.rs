@@ -33,7 +33,8 @@ pub(super) enum AttachmentAction {
     New,
     /// The record matches the file, but the kernel's state differs from the record.
     Repair,
-    /// The record lacks something that running the attach again adds or recovers.
+    /// The attach command must run again, to add something that the record lacks or to recover an
+    /// unfinished change.
     Reattach,
     /// The attachment gets exactly the request's settings, in place if possible.
     Replace,
@@ -49,9 +50,11 @@ pub(super) struct AttachmentTask {
     pub request: AttachRequest,
     pub action: AttachmentAction,
     pub record: Option<AttachmentRecord>,
-    /// The new access lists, if they differ. They are set before `action` runs.
+    /// The new access lists, or `None` if the lists stay the same. The lists are set before
+    /// `action` runs.
     pub lists: Option<AccessLists>,
-    /// The new services, if they differ. They are changed in place.
+    /// The new services, or `None` if the services stay the same. The services are changed in
+    /// place.
     pub services: Option<Vec<ServiceName>>,
     pub change: ResourceChange,
 }
@@ -86,7 +89,8 @@ pub(super) fn plan_attachments(
     let mut checker = DriftChecker::new(host_records.ctx);
 
     for (target, items) in group_by_target(host_records.topology) {
-        // Just stop on a signal. The caller that runs or shows the plans reports the interruption.
+        // On a signal, only stop planning. The caller that runs or shows the plans reports the
+        // interruption.
         if host_records.ctx.interrupt.fail_if_interrupted().is_err() {
             break;
         }
@@ -379,8 +383,8 @@ pub(super) fn match_requests_to_records(
     record_indexes
 }
 
-/// Returns whether an attachment that would be pruned can instead be changed in place into the
-/// request. It cannot if its addresses are needed by another attachment or its network changes,
+/// Returns whether an attachment that would be pruned can instead be changed in place to match the
+/// request. That is impossible if another attachment needs its addresses or if its network changes,
 /// because only pruning runs early enough for those cases.
 fn can_reuse_pruned_attachment(
     host_records: &HostRecordsSnapshot<'_>,
@@ -398,7 +402,7 @@ fn can_reuse_pruned_attachment(
     freed_addresses.retain(|freed_address| {
         request
             .static_addresses()
-            .all(|network| network.ip != *freed_address)
+            .all(|address| address.ip != *freed_address)
     });
     let blocks_other_attachment = host_records.topology.attachments.iter().any(|item| {
         let is_sibling =
@@ -464,7 +468,7 @@ fn describe_addresses_to_add(diff: &AttachRequestDiff) -> Vec<String> {
         diff.missing_leases
             .iter()
             .map(|kind| kind.as_str())
-            .map(|word| format!("it does not request {word}")),
+            .map(|kind| format!("it does not request {kind}")),
     );
     missing
 }
@@ -586,8 +590,8 @@ fn decide_attachment_action(
         &services,
     ));
 
-    // Prefer an in-place change to running the attach again: it also updates the routes of
-    // addresses and services, and is finished after a crash.
+    // Prefer an in-place change to running the attach again: an in-place change also updates the
+    // routes of addresses and services, and is finished after a crash.
     let changes_in_place = is_exact
         && (diff.adds_addresses() || !list_differences.is_empty())
         && omitted_options::can_change_in_place(request, record, &host_records.network_specs());
@@ -620,8 +624,8 @@ fn decide_attachment_action(
         &netpipe_reconcile::AttachmentObject(record.clone()),
     )?;
 
-    // A repair does not know if the file pins the interface name or turns probing off, so those
-    // cases need an attach. Only an attach also waits for the peer's target.
+    // A repair does not know whether the file pins the interface name or turns probing off, so
+    // those cases need an attach. Also, only an attach waits for the peer's target.
     let pins_ifname = drift.restarted && request.ifname.is_some() && record.named != Some(true);
     let needs_request = pins_ifname || request.no_probe && !record.leasing.no_probe;
     let action = match drift.remedy {

@@ -300,16 +300,15 @@ fn plan_nic_port_adds_and_repairs(
             }
         }
 
-        task.ports.extend(
-            port.take_address
-                .map(|take_address| port::NicPortAddRequest {
-                    bridge: item.name.clone(),
-                    nic: port.name.clone(),
-                    take_addresses: take_address,
-                    confirm_seconds: port.confirm,
-                    check_firewall: true,
-                }),
-        );
+        if let Some(take_address) = port.take_address {
+            task.ports.push(port::NicPortAddRequest {
+                bridge: item.name.clone(),
+                nic: port.name.clone(),
+                take_addresses: take_address,
+                confirm_seconds: port.confirm,
+                check_firewall: true,
+            });
+        }
     }
     Ok(())
 }
@@ -331,8 +330,8 @@ fn only_restates_current_settings(
         && (request.mtu == recorded.mtu || request.mtu == link.map(|link| link.mtu)))
 }
 
-/// Builds the full configuration for a bridge whose settings are pruned. A recorded plain port
-/// stays in the bridge if the file now gives it more options.
+/// Builds the full configuration for a bridge whose settings are pruned. A port that was recorded
+/// by name only stays in the bridge if the file now lists it with options.
 fn build_exact_request(item: &BridgeItem, record: Option<&BridgeRecord>) -> DesiredBridgeConfig {
     let mut request = DesiredBridgeConfig::from(item);
     if let Some(recorded) = record.and_then(|record| record.config.as_ref()) {

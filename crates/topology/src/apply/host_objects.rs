@@ -18,8 +18,8 @@ pub(super) enum HostObjectTask {
     Vlan(Box<PortVlanItem>),
 }
 
-/// The planners of the file's sections. Each section is planned only after the previous sections
-/// have been applied.
+/// The planners for unmanaged networks, bridges, VLANs, tunnels and managed networks. An apply
+/// calls each planner only after the sections before it have been applied.
 pub(super) const SECTION_PLANNERS: [fn(&HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask>;
     5] = [
     |host_records| plan_networks(host_records, false),
@@ -45,7 +45,8 @@ impl DeferredBridgeAddresses {
     }
 }
 
-/// Applies the file's networks, VLANs, bridges and tunnels in order, and reports each change.
+/// Applies the file's unmanaged networks, VLANs, bridges, tunnels and managed networks, in that
+/// order, and reports each change.
 pub(super) fn apply_network_and_link_sections(
     host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
@@ -84,9 +85,9 @@ pub(super) fn apply_network_and_link_sections(
 
 fn plan_networks(
     host_records: &HostRecordsSnapshot<'_>,
-    late: bool,
+    after_bridges: bool,
 ) -> SectionPlan<HostObjectTask> {
-    let (changes, unchanged_count) = networks::plan_changes(host_records, late);
+    let (changes, unchanged_count) = networks::plan_changes(host_records, after_bridges);
     let to_task =
         |(change, task): (_, Result<_>)| (change, task.map(Box::new).map(HostObjectTask::Network));
     (changes.into_iter().map(to_task).collect(), unchanged_count)

@@ -49,7 +49,9 @@ fn bridge_or_router_of_declared_network(
         }
     }
 
-    if let Some(tenant) = spec.tenant.as_ref().filter(|_| spec.is_routed()) {
+    if let Some(tenant) = &spec.tenant
+        && spec.is_routed()
+    {
         return Ok(LinkSpec {
             kind: Some(LinkKind::Routed),
             name: names::host_uplink_ifname(allocation::choose_tenant_number(

@@ -1,7 +1,7 @@
-//! Applies a topology file, in the order networks, bridges, VLANs, tunnels, attachments. Each
-//! change runs the same operation as the matching command. This module compares the file with the
-//! records and orders the changes. Comparing the host with a record, and repairing it, is left to
-//! the reconciler.
+//! Applies a topology file, in this order: unmanaged networks, VLANs, bridges, tunnels, managed
+//! networks, attachments. Each change runs the same operation as the matching command. This module
+//! compares the file with the records and orders the changes. Comparing the host with a record, and
+//! repairing the host, is left to the reconciler.
 //!
 //! Objects whose names or addresses a new object may need are pruned first: attachments, tunnels,
 //! and managed networks without members. Objects that an old object may still use are pruned last:
@@ -40,13 +40,13 @@ use snapshot::HostRecordsSnapshot;
 pub enum PruneMode {
     #[default]
     No,
-    /// Keep unlisted objects, but remove from the listed objects any settings that the file omits,
-    /// whoever owns those objects.
+    /// Keep the objects that the file does not list, but remove from the listed objects any
+    /// settings that the file omits, whoever owns those objects.
     Settings,
     /// Remove the unlisted objects that belong to the file's topology.
     Own,
-    /// Remove all unlisted objects that netpipe created on this host, including through single
-    /// commands.
+    /// Remove all unlisted objects that netpipe created on this host, including those created by
+    /// individual commands.
     All,
 }
 
@@ -137,7 +137,7 @@ impl ResourceChange {
     }
 }
 
-/// The plan for one section of the file: each change with its work or its error, and the number of
+/// The plan for one section of the file: each change with its task or its error, and the number of
 /// unchanged objects.
 type SectionPlan<T> = (Vec<(ResourceChange, Result<T>)>, usize);
 

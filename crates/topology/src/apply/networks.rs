@@ -35,7 +35,8 @@ pub(super) enum NetworkTask {
 pub(super) struct NetworkEdit {
     before: NetworkRecord,
     after: NetworkRecord,
-    /// The attachments that the file itself moves, and that therefore do not follow this change.
+    /// The attachments that the file gives another link or route, and that this network change
+    /// therefore does not update.
     moved_by_file: Vec<AttachmentId>,
 }
 
@@ -136,7 +137,7 @@ fn plan_existing_network_edit(
     Ok(NetworkTask::Change(name.clone(), Box::new(edit)))
 }
 
-/// Returns the attachments that need not follow a network's change, because the file itself gives
+/// Returns the attachments that a network's change need not update, because the file itself gives
 /// them another link or removes their default route.
 pub(super) fn list_members_given_new_link_or_route(
     host_records: &HostRecordsSnapshot<'_>,
@@ -152,7 +153,7 @@ pub(super) fn list_members_given_new_link_or_route(
     for (target, items) in group_by_target(host_records.topology) {
         let resolved_target = host_records.ctx.resolve_target(&target, None).ok();
         let Some(records) =
-            resolved_target.and_then(|index| host_records.attachments.get(&index.target))
+            resolved_target.and_then(|resolved| host_records.attachments.get(&resolved.target))
         else {
             continue;
         };
@@ -207,8 +208,10 @@ pub(super) fn with_kept_access_lists_and_excludes(
     {
         let is_excluded =
             spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip));
-        let subnet = spec.subnets.iter().find(|subnet| subnet.contains(ip));
-        let Some(subnet) = subnet.filter(|_| !is_excluded) else {
+        if is_excluded {
+            continue;
+        }
+        let Some(subnet) = spec.subnets.iter().find(|subnet| subnet.contains(ip)) else {
             continue;
         };
         if record.spec.gateways.contains(&ip) && spec.gateway_for(*subnet).is_none() {

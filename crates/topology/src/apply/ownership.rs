@@ -91,9 +91,9 @@ fn build_report_entry_for_object(
     }
 }
 
-/// Claims the file's objects that somebody else created, so that their creators no longer remove
-/// them. Objects whose change failed are skipped. A file without a name claims objects as a command
-/// would.
+/// Claims the file's objects that another topology or command created, so that their creators no
+/// longer remove them. Objects whose change failed are skipped. A file without a name claims
+/// objects as a command would.
 pub(super) fn claim_shared_objects_in_file(
     host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,

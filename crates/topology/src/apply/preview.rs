@@ -365,9 +365,9 @@ fn describe_prune_only_changes(
     (change, commands): &ChangeWithCommands,
     planned: &[ChangeWithCommands],
 ) -> Vec<String> {
-    let word = change.kind.section_name().trim_end_matches('s');
+    let kind_name = change.kind.section_name().trim_end_matches('s');
     if change.action == ChangeAction::Remove {
-        let text = format!("{word} {} {}", change.name, change.what);
+        let text = format!("{kind_name} {} {}", change.name, change.what);
         return vec![text.trim_end().to_owned()];
     }
 
@@ -381,17 +381,16 @@ fn describe_prune_only_changes(
 
     if change.kind == ResourceKind::Bridge || change.reasons.is_empty() {
         // A bridge's reasons describe only its drift, so compare its commands instead.
-        let planned_change = planned_change.and_then(|(_, commands)| commands.as_ref().ok());
-        let commands = commands.iter().flatten();
+        let planned_commands = planned_change.and_then(|(_, commands)| commands.as_ref().ok());
         details = commands
-            .filter(|command| {
-                planned_change.is_none_or(|planned_change| !planned_change.contains(command))
-            })
+            .iter()
+            .flatten()
+            .filter(|command| planned_commands.is_none_or(|planned| !planned.contains(command)))
             .collect();
     }
 
     details
         .into_iter()
-        .map(|what| format!("{word} {}: {what}", change.name))
+        .map(|detail| format!("{kind_name} {}: {detail}", change.name))
         .collect()
 }

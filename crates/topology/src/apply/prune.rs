@@ -29,9 +29,9 @@ pub(super) struct PruneSet {
     vlans: Vec<(IfName, IfName)>,
     bridges: Vec<IfName>,
     pub networks: Vec<NetworkName>,
-    /// The managed networks among `networks`, each with whether it will have no attachments.
-    /// Managed networks occupy subnets and VLANs, and have links in their bridges, so unused
-    /// networks are removed early.
+    /// The managed networks among `networks`, each with whether it will have no attachments. A
+    /// managed network occupies subnets and VLANs, and has links in its bridge, so it is removed
+    /// early if it will be unused.
     managed: Vec<(NetworkName, bool)>,
     /// The objects that stay because they have other users.
     shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
@@ -89,14 +89,11 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
     };
 
     let is_in_file = |name: &IfName| {
-        topology
-            .bridges
-            .iter()
-            .any(|port_vlans| port_vlans.name == *name)
+        topology.bridges.iter().any(|bridge| bridge.name == *name)
             || topology
                 .tunnels
                 .iter()
-                .any(|port_vlans| port_vlans.spec.name == *name)
+                .any(|tunnel| tunnel.spec.name == *name)
     };
 
     for object in dropped.unused {
@@ -143,7 +140,7 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
     let is_managed = |name: &&NetworkName| {
         host_records
             .find_network(name)
-            .is_some_and(|item| item.spec.is_managed())
+            .is_some_and(|record| record.spec.is_managed())
     };
     let managed = to_prune.networks.iter().filter(is_managed);
     to_prune.managed = managed

@@ -28,8 +28,8 @@ pub(super) struct HostRecordsSnapshot<'a> {
     pub bridges: Vec<BridgeRecord>,
     /// The networks that pruning removes.
     pub pruned_networks: Vec<NetworkName>,
-    /// Whether the file's networks have been applied, so that a network without a record has
-    /// failed.
+    /// Whether the file's networks have been applied. If so, a network of the file without a record
+    /// could not be created.
     pub are_networks_applied: bool,
     /// In a dry run, the attachments that pruning would have removed.
     detached: Vec<AttachmentId>,

@@ -37,8 +37,8 @@ pub(super) fn plan_change(
     let topology = record.and_then(|record| record.vlans_of_port(&item.port)?.topology.as_ref());
     let mut desired = item.clone();
     if !host_records.should_prune_settings(host_records.is_owned_by_topology(topology)) {
-        // If the file sets a PVID, drop the old PVID's VLAN. Otherwise frames of that VLAN's tenant
-        // would still leave the port.
+        // If the file sets a PVID, drop the old PVID's VLAN. Otherwise frames of the tenant in the
+        // old VLAN would still leave the port.
         let mut kept = recorded.clone();
         let replaced_pvid = item.edits.added.pvid.and(recorded.added.pvid);
         kept.added.remove(&replaced_pvid.into_iter().collect());

@@ -40,7 +40,8 @@ pub(super) fn parse_hook_args(hook: &AttachHook) -> Result<AttachLinkArgs> {
         .map_err(|error| Error::usage(format_clap_error(&error)))
 }
 
-/// Detaches an attachment, and updates the MTU of the neighbours that inherited its MTU.
+/// Detaches an attachment, and updates the MTU of the other attachments on its link that inherited
+/// its MTU.
 pub(super) fn detach_and_update_neighbour_mtus(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let Some(record) = ctx.registry()?.attachment(owner)? else {
         return Ok(());
@@ -261,8 +262,8 @@ impl LockedProjectHooks {
             .map(|(record, _)| record);
         let hook = &self.record.hooks[position];
 
-        // A repeated hook only adds settings, because later hooks may have given its link access
-        // lists or more addresses.
+        // A repeated hook only adds settings, because later hooks may have given the hook's link
+        // access lists or more addresses.
         let mut owned = records.iter().filter(|record| self.owns_attachment(record));
         if let Some((record, claim)) =
             owned.find_map(|record| Some((record, hook.find_requested_link(&record.owner)?)))
@@ -290,8 +291,8 @@ impl LockedProjectHooks {
                 && (self.is_attachment_outdated(position, record)
                     || self.may_adopt_attachment(record))
         });
-        // Do not reuse a link with an automatic address: its own hook may still be coming, and
-        // could get back a static address but not always an automatic address.
+        // Do not reuse a link with an automatic address. That link's own hook may still run, and
+        // could get a static address back, but not always an automatic one.
         let on_segment = records.iter().filter(|record| {
             !record.auto
                 && request_with_network.shares_segment(record)

@@ -118,7 +118,7 @@ impl AttachRequestWithNetwork {
             record
                 .routes
                 .iter()
-                .any(|address| route_key(address) == route_key(requested_route))
+                .any(|route| route_key(route) == route_key(requested_route))
         });
         let has_port = self.list_nonconflicting_ports(record) != record.publish;
 

@@ -25,7 +25,8 @@ pub(super) struct HookTargets {
 }
 
 /// Chooses the container for a hook that only one container can have: the container that has the
-/// hook now, or else the first replica.
+/// hook now, or else the first replica. A one-off container is chosen only if it is running and the
+/// service has no regular container.
 fn choose_replica_for_exclusive_hook<'c>(
     replicas: &[&'c ProjectContainer],
     owners: &[Target],
@@ -98,9 +99,10 @@ impl LockedProjectHooks {
         Ok(targets)
     }
 
-    /// Returns the hook's setting that only one container can have, and the containers that have it
-    /// now. A hook that adds to an earlier hook's link inherits that limit. Otherwise it would give
-    /// the other replicas a link without the first hook's access lists and port security.
+    /// Returns the hook's setting that only one container can have, and the containers that have
+    /// that setting now. A hook that adds to an earlier hook's link is limited to the same
+    /// container, or the other replicas would get a link without the first hook's access lists and
+    /// port security.
     fn find_exclusive_resource(&self, position: usize) -> Result<Option<(String, Vec<Target>)>> {
         let current_hook = &self.record.hooks[position];
         let Some(current_args) = current_hook.as_attach().map(parse_hook_args).transpose()? else {
@@ -128,9 +130,9 @@ impl LockedProjectHooks {
         Ok(None)
     }
 
-    /// Returns whether a hook has yet to be applied to a target. Once it has been applied, repairs
-    /// restore the link at each start, and a change made by a command stays until the hook runs
-    /// again.
+    /// Returns whether a hook has yet to be applied to a target. Once the hook has been applied,
+    /// repairs restore the link at each start, and a change made by a command stays until the hook
+    /// runs again.
     pub fn is_hook_pending_for(&self, position: usize, target: &Target) -> bool {
         let mut links = self.record.hooks[position].links.iter();
         links.any(|link| link.target == *target && link.stale)
@@ -263,9 +265,7 @@ impl LockedProjectHooks {
         match (&hook.ifname, interfaces.as_slice()) {
             (_, []) if has_attach_hook => Ok(None),
             (Some(name), [first, ..])
-                if interfaces
-                    .iter()
-                    .all(|other_hook| other_hook.owner.ifname != *name) =>
+                if interfaces.iter().all(|record| record.owner.ifname != *name) =>
             {
                 Err(Error::not_found(format!(
                     "`{target}` has the interface `{}`, but no hook requests `{name}`",

@@ -85,8 +85,8 @@ fn list_tunnel_peers_bridge_and_vlans(spec: &TunnelSpec) -> Vec<HookHostObjectId
     objects
 }
 
-/// Converts a network, bridge or tunnel ID. Returns `None` for other objects, whose records do not
-/// list their users.
+/// Converts the ID of a network, bridge or tunnel into the name type that object claims use.
+/// Returns `None` for other objects, whose records do not list their users.
 pub(super) fn to_network_bridge_or_tunnel(
     object: &HookHostObjectId,
 ) -> Option<NetworkBridgeOrTunnelName> {

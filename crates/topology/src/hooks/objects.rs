@@ -229,7 +229,7 @@ impl LockedProjectHooks {
 }
 
 /// Returns whether a Compose provider or a Docker network uses the tunnel. Their records do not say
-/// which peers and VLANs they need, so none may be removed.
+/// which peers and VLANs they need, so no peer or VLAN of such a tunnel may be removed.
 fn is_tunnel_used_by_engine(ctx: &Context, tunnel: &IfName) -> Result<bool> {
     let users = ObjectUsageReader::new(ctx)
         .read_usage(&NetworkBridgeOrTunnelName::Tunnel(tunnel.clone()))?

@@ -32,8 +32,8 @@ pub(super) fn current_or_next_sidecar_run(
 }
 
 /// Returns whether a hook of `run` wins a conflict with a hook of `earlier`. An earlier run of
-/// another service loses only if that service has no containers, because it may then be the
-/// sidecar's former name.
+/// another service loses only if that service has no containers, because the sidecar may then have
+/// been renamed.
 pub(super) fn does_run_supersede(
     run: &SidecarRun,
     earlier: &SidecarRun,
@@ -81,9 +81,9 @@ pub(super) fn upsert_hook_in_list(
     (position, is_repeat)
 }
 
-/// Returns the service names under which the sidecar ran before it was renamed. Like a second
-/// sidecar after a prune, such a service has no container, but unlike it has hooks for the same
-/// targets or objects as this run.
+/// Returns the service names under which the sidecar ran before it was renamed. Such a service has
+/// no container, which is also true of a second sidecar after a prune. Only a former name also has
+/// hooks for the same targets or objects as this run.
 fn old_service_names_of_renamed_sidecar(
     hooks: &[RecordedHook],
     run: &SidecarRun,

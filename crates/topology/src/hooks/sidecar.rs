@@ -71,7 +71,7 @@ fn count_hooks_in_compose_files(files: &[PathBuf]) -> Option<PostStartHookCountB
 
 impl OwnComposeSidecarContext {
     /// Looks up the container that this process runs in. Returns `None` if Compose did not create
-    /// it.
+    /// the container.
     pub fn find_for_own_container(ctx: &Context) -> Result<Option<Self>> {
         Ok(ctx
             .connect_engine()?
@@ -127,8 +127,9 @@ impl OwnComposeSidecarContext {
             .any(|hook| hook.request == *request && !hook.expired))
     }
 
-    /// Rejects a target that matches only as a short prefix of a container's ID, because it is far
-    /// more likely to be a service that has no container.
+    /// Rejects a target name that is shorter than a short container ID and is no container's name.
+    /// Such a name could match a prefix of a container's ID, but is far more likely a service that
+    /// has no container.
     pub fn reject_container_id_prefix(&self, ctx: &Context, target: &Target) -> Result<()> {
         let Target::Container(name) = target else {
             return Ok(());
@@ -411,7 +412,7 @@ impl LockedProjectHooks {
     }
 
     /// Rolls back the hook at `position`, by applying the earlier hooks again to the interfaces
-    /// that it changed.
+    /// that the failed hook changed.
     fn roll_back(&mut self, before: ProjectHooksRecord, position: usize) -> Result<()> {
         self.ctx.interrupt.clear_received_signal();
         let failed_hook = std::mem::replace(&mut self.record, before)

@@ -288,9 +288,9 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Returns whether `docker compose down` has ended the recorded run. If not, an updater may
-    /// just be replacing the last container of a project whose sidecar was pruned, and the agent's
-    /// grace period applies instead.
+    /// Returns whether `docker compose down` has ended the recorded run. A project can also lose
+    /// its containers while an updater replaces the last one and the sidecar has been pruned. That
+    /// case returns `false`, and the agent's grace period applies.
     fn was_taken_down(&self) -> bool {
         let hooks = &self.record.hooks;
         let Some(run) = hooks
@@ -300,8 +300,8 @@ impl LockedProjectHooks {
         else {
             return false;
         };
-        // If a sidecar container exists, its own run decides, because an updater may have replaced
-        // all other containers.
+        // If a sidecar container still exists, leave the decision to that sidecar's run, because an
+        // updater may have replaced all other containers.
         let continues_run = |container: &ProjectContainer| {
             let mut links = hooks.iter().flat_map(|hook| &hook.links);
             container.service == run.service
@@ -349,9 +349,9 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Deletes the hooks that have lost all their containers. The project's tunnels are kept
-    /// because they may carry other traffic, and so are their hooks, which the next run is compared
-    /// with.
+    /// Deletes the hooks that have lost all their containers. The project's tunnels are kept,
+    /// because they may carry other traffic. The tunnels' hooks are kept too, so that the next run
+    /// can be compared with them.
     fn remove_unused_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         // Do nothing if the engine looks empty: it may have started before its disk was mounted.
         if self

@@ -56,8 +56,8 @@ pub(super) fn check_networks_and_ports(
 }
 
 /// Returns the file's attachments in file order, and adds their usage errors to `problems`. An
-/// attachment whose link is missing is skipped here, because it fails later together with its
-/// target.
+/// attachment with any other error, such as a missing link, is skipped here, and fails later
+/// together with its target.
 fn list_requested_attachments<'s>(
     host_records: &'s HostRecordsSnapshot<'_>,
     problems: &mut FileProblems,
@@ -148,7 +148,7 @@ fn list_remaining_port_owners(
         let loses_ports = to_prune.will_detach(&record.owner)
             || replaced
                 .iter()
-                .any(|attachment| attachment.owner == record.owner);
+                .any(|replaced_record| replaced_record.owner == record.owner);
         // Also skip ports left by a crash or by a removed container, because an attach frees those
         // ports.
         if !loses_ports

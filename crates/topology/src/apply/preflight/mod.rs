@@ -1,6 +1,6 @@
 //! Resolves and validates a file for this host before anything changes. Makes the choices that the
-//! file leaves to netpipe, and finds conflicts over subnets, VLANs and ports. The checks are the
-//! same as the commands', run against the records as they will be after the file is applied.
+//! file leaves to netpipe, and finds conflicts over subnets, VLANs and ports. The checks are those
+//! of the individual commands, run against the records as they will be after the file is applied.
 
 mod attachments;
 mod networks;
@@ -47,8 +47,8 @@ pub fn resolve_and_validate(
         item.request.target = ctx.resolve_compose_service(&item.request.target)?;
     }
 
-    // Resolve the bare word `host`. An attachment with `wait` keeps it as a container's name,
-    // because only a container can be waited for.
+    // Resolve the bare word `host`. In an attachment with `wait`, the word stays a container's
+    // name, because only a container can be waited for.
     let items = topology.attachments.iter_mut();
     for item in items.filter(|item| item.is_host_word && item.wait.is_none()) {
         item.request.target = ctx.resolve_target_arg(&TargetArg::HostWord)?;

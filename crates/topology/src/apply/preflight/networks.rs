@@ -115,7 +115,7 @@ fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExitSelector) ->
     let is_exit = |(_, NetworkRecord { spec, .. }): &NamedNetworkRecord| {
         let mut subnets = spec.subnets.iter();
         spec.bridge.as_ref() == exit.link()
-            || subnets.any(|tunnel| exit.addresses().contains(&tunnel.ip()))
+            || subnets.any(|subnet| exit.addresses().contains(&subnet.ip()))
     };
     tunnels.any(|tunnel| Some(&tunnel.spec.name) == exit.link())
         || link_ips_and_vlans_as_fake_networks(topology, false)
@@ -235,8 +235,8 @@ fn complete_and_check_spec(
             check_ownership_allows_change(host_records, name, record, &desired)?;
             check_members_can_follow_edit(host_records, to_prune, name, record, &desired)?;
         }
-        // Check the attachments now. Otherwise the file's own attachments would leave the network,
-        // and the network's change could then fail.
+        // Check now that the network's attachments can follow the change. Otherwise the file's own
+        // attachments would leave the network first, and the network's change could then fail.
         Some(record)
             if !is_applied_after_bridges(host_records, item)
                 && check_ownership_allows_change(host_records, name, record, &desired).is_ok() =>
@@ -268,8 +268,8 @@ fn check_members_can_follow_edit(
     moved.extend(owners.filter(|owner| to_prune.will_detach(owner)).cloned());
     let released = network_update::validate_network_change(ctx, name, record, desired, &moved)?;
 
-    // With `--exact`, a user easily omits a tenant that was only implied, so protect networks that
-    // Docker uses.
+    // With `--exact`, a user easily omits a tenant that was only implied, so refuse to make a
+    // network unmanaged while Docker uses it.
     if host_records.options.prune == PruneMode::Settings {
         network_update::reject_unmanaging_if_docker_uses(ctx, name, &record.spec, desired)?;
     }
@@ -284,9 +284,9 @@ fn check_members_can_follow_edit(
     Ok(())
 }
 
-/// Treats the addresses of the file's bridges and tunnels as `network add` will once the host has
-/// them: a NAT network adopts its bridge's address as its gateway, and any other overlap is a
-/// conflict.
+/// Checks a network's subnets against the addresses of the file's bridges and tunnels, as
+/// `network add` will once the host has those addresses. A NAT network adopts its bridge's address
+/// as its gateway, and any other overlap is a conflict.
 fn use_bridge_ip_as_gateway_or_reject(
     topology: &Topology,
     request: &mut NetworkRequest,
