@@ -39,8 +39,8 @@ pub struct DnsAttachment {
     pub(super) is_internal: bool,
     /// The endpoint's `gw_priority` in Docker.
     pub(super) priority: i64,
-    /// Whether the attachment is an endpoint of a Docker network, so that Docker's DNS server knows
-    /// its neighbours on this host.
+    /// Whether the attachment is an endpoint of a Docker network. Docker's DNS server then knows
+    /// the network's other containers on this host.
     pub(super) is_docker_endpoint: bool,
     /// Whether the attachment belongs to a container, as opposed to a named namespace or the host.
     is_container: bool,
@@ -54,12 +54,12 @@ pub struct DnsAttachment {
     replaces_docker: bool,
 }
 
-/// How long a container's [foreign subnets](ContainerDnsAttachments::read_foreign_docker_subnets)
-/// are cached. Reading them takes longer than answering a query.
+/// How long the subnets of a container's non-netpipe networks are cached. Reading them with
+/// [`ContainerDnsAttachments::read_foreign_docker_subnets`] takes longer than answering a query.
 const FOREIGN_SUBNET_CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// A container's cached foreign subnets, and when they were read. Always compares as equal, so that
-/// it does not affect the comparison of attachments.
+/// The cached subnets of a container's non-netpipe networks, and when they were read. Always
+/// compares as equal, so that it does not affect the comparison of attachments.
 #[derive(Debug, Clone, Default)]
 struct ForeignSubnetCache(Arc<Mutex<Option<TimestampedSubnets>>>);
 
@@ -140,8 +140,8 @@ impl DnsAttachment {
         }
     }
 
-    /// Returns whether the attachment's router or DHCP server is a machine other than this host.
-    /// `servers` has the host's addresses.
+    /// Returns whether the attachment has no tenant, and either uses DHCP or has only gateways that
+    /// are not this host. `servers` has the host's addresses.
     pub(super) fn has_external_router_or_dhcp(&self, servers: &[(IfName, IpNetwork)]) -> bool {
         let is_host_address =
             |gateway: &IpAddr| servers.iter().any(|(_, address)| address.ip() == *gateway);
@@ -197,8 +197,8 @@ impl AttachmentsByNetns {
     }
 }
 
-/// A container's attachments. Those with a record come first, because they have the most reliable
-/// DNS settings.
+/// A container's attachments. The attachments that have a record come first, because they have the
+/// most reliable DNS settings.
 #[derive(Debug, Default)]
 pub struct ContainerDnsAttachments {
     pub(super) links: Vec<Arc<DnsAttachment>>,
@@ -208,7 +208,8 @@ pub struct ContainerDnsAttachments {
 }
 
 impl ContainerDnsAttachments {
-    /// Adds the endpoints that Docker has `joined`, except those that have a record by now.
+    /// Adds the attachments in `joined`, which are endpoints that Docker has just connected. Skips
+    /// those that have a record by now.
     pub(super) fn merge_attachments(&mut self, joined: Self) {
         for link in joined.links {
             let is_same = |other: &Arc<DnsAttachment>| {
@@ -349,8 +350,9 @@ impl ContainerDnsAttachments {
         })
     }
 
-    /// Returns the container's upstream if netpipe should replace Docker's DNS server in its
-    /// namespace. `is_needed`, which an outbound access list sets, overrides `netpipe.dns=false`.
+    /// Returns Docker's embedded DNS server as the container's upstream, if netpipe should replace
+    /// that server in the container's namespace. `is_needed` overrides the setting
+    /// `netpipe.dns=false`; it is true for a container with an outbound access list.
     pub fn docker_upstream_to_replace(&self, is_needed: bool) -> Option<ServersQueriedInsideNetns> {
         self.links
             .iter()

@@ -47,9 +47,10 @@ impl NameTablesByTenant {
     /// Returns the names of `tenant`, or those of the networks without a tenant if it is `None`.
     /// Returns `None` for an unknown tenant.
     pub fn names_for_tenant(&self, tenant: Option<&TenantName>) -> Option<&NameTable> {
-        tenant.map_or(Some(&self.without_tenant), |tenant| {
-            self.tenants.get(tenant)
-        })
+        match tenant {
+            Some(tenant) => self.tenants.get(tenant),
+            None => Some(&self.without_tenant),
+        }
     }
 
     pub fn all_name_tables(&self) -> impl Iterator<Item = &NameTable> {
@@ -58,8 +59,9 @@ impl NameTablesByTenant {
             .chain(self.tenants.values())
     }
 
-    /// Returns whether `client` is in a routed network but has no local attachment. Only a local
-    /// container can send from such an address, so its record has yet to arrive.
+    /// Returns whether the tenant is unknown, or `client` is in a routed network but has no local
+    /// attachment. Only a local container can send from such an address, so its record has yet to
+    /// arrive.
     pub fn is_client_record_missing(&self, tenant: Option<&TenantName>, client: IpAddr) -> bool {
         self.names_for_tenant(tenant).is_none_or(|names| {
             let network = names.network_containing(client);

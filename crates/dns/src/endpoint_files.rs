@@ -22,8 +22,8 @@ pub(crate) struct EndpointStateFile {
     pub link: Option<(AttachmentRecord, Option<ContainerDnsNamesAndServers>)>,
 }
 
-/// The sandbox that Docker has named for each endpoint. Kept in files, so that the state survives a
-/// restart of the driver or the DNS server.
+/// The directory of state files that record the sandbox (network namespace) of each Docker
+/// endpoint. Files are used so that the state survives a restart of the driver or the DNS server.
 pub struct DockerEndpointFiles {
     directory: PathBuf,
     state_dir: PathBuf,
@@ -62,8 +62,8 @@ impl DockerEndpointFiles {
         fs::write(self.file_path(endpoint)?, serde_json::to_vec(state).ok()?).ok()
     }
 
-    /// Records an endpoint's sandbox, if it exists. Before Docker 28, the sandbox of a starting
-    /// container does not exist yet.
+    /// Records the path of an endpoint's sandbox, if the sandbox exists. Before Docker 28, the
+    /// sandbox of a starting container does not exist yet.
     pub fn write_netns_path(&self, endpoint: &str, path: &str) {
         self.remove(endpoint);
         if let Ok(cookie) = Netns::open(path.as_ref()).and_then(|netns| netns.cookie()) {
@@ -81,11 +81,8 @@ impl DockerEndpointFiles {
     /// Returns the path of an endpoint's network namespace, but only between
     /// [`Self::write_netns_path`] and [`Self::write_attachment`].
     pub fn netns_path_if_unconnected(&self, endpoint: &str) -> Option<PathBuf> {
-        Some(
-            self.read(endpoint)
-                .filter(|state| state.link.is_none())?
-                .path,
-        )
+        let state = self.read(endpoint)?;
+        state.link.is_none().then_some(state.path)
     }
 
     /// Records an endpoint's attachment, so that its sandbox can resolve the names in the

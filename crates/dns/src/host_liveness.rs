@@ -11,7 +11,8 @@ const AGENT_ABSENCE_GRACE_PERIOD: Duration = Duration::from_secs(4);
 pub struct HostLiveness {
     host: String,
     agents: BTreeSet<String>,
-    /// The hosts whose agent's key has recently disappeared, and when it did.
+    /// The hosts whose agent's key has recently disappeared, each with the time of the
+    /// disappearance.
     absent_since: BTreeMap<String, Instant>,
     /// When this host's own agent key appeared. `None` means that the store is not shared or has
     /// let all leases expire, so a missing key says nothing about its host.
@@ -48,8 +49,8 @@ impl HostLiveness {
         }
     }
 
-    /// Returns the time until a host may count as dead without any key changing, or `None` if no
-    /// grace period is running.
+    /// Returns the time until the next grace period ends, when a host may become dead without any
+    /// change in the store. Returns `None` if no grace period is running.
     pub fn time_until_next_grace_expiry(&self, now: Instant) -> Option<Duration> {
         self.absent_since
             .values()

@@ -28,8 +28,8 @@ pub struct ContainerChangeNotice {
 
 #[derive(Default)]
 struct JoinedEndpointsState {
-    /// The netns cookie of the container and the attachment of each joined endpoint, by endpoint
-    /// ID.
+    /// For each joined endpoint, by endpoint ID: the netns cookie of its container, and its
+    /// attachment.
     endpoints: BTreeMap<String, (u64, Arc<DnsAttachment>)>,
     /// The netns cookies of the endpoints that have most recently left their containers, by
     /// endpoint ID.
@@ -89,8 +89,9 @@ impl JoinedDockerEndpoints {
         Some(lock_ignoring_poison(&self.0).endpoints.get(endpoint)?.0)
     }
 
-    /// Returns the netns cookie of a stopped container. Its record lacks the cookie if Docker had
-    /// not yet reported the container's start.
+    /// Returns the netns cookie of the stopped container that `record` belongs to. Prefers the
+    /// cookie that Docker's driver reported, because the record lacks it if Docker had not yet
+    /// reported the container's start.
     pub(super) fn last_known_netns_cookie(&self, record: &AttachmentRecord) -> u64 {
         let engine_network = record.engine_network.as_ref();
         let remembered = engine_network.and_then(|network| {

@@ -160,8 +160,10 @@ fn wire_name_to_text(mut rest: &[u8]) -> Option<String> {
 pub(super) fn encode_name(name: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     for label in name.split('.') {
-        let length = u8::try_from(label.len()).ok();
-        bytes.push(length.filter(|_| (1..=MAX_LABEL_BYTES).contains(&label.len()))?);
+        if !(1..=MAX_LABEL_BYTES).contains(&label.len()) {
+            return None;
+        }
+        bytes.push(u8::try_from(label.len()).ok()?);
         bytes.extend(label.as_bytes());
     }
     bytes.push(0);
@@ -188,12 +190,15 @@ pub(super) fn build_header_only_response(query: &[u8], code: u16) -> Option<Vec<
 
 impl<'m> DnsMessage<'m> {
     pub fn parse(bytes: &'m [u8]) -> Option<Self> {
-        read_u16(bytes, 4).filter(|questions| *questions == 1)?;
+        let question_count = read_u16(bytes, 4)?;
         let question_end = find_name_end(bytes, HEADER_BYTES, false)? + 4;
+        if question_count != 1 || question_end > bytes.len() {
+            return None;
+        }
 
         let mut message = Self {
             bytes,
-            question_end: (question_end <= bytes.len()).then_some(question_end)?,
+            question_end,
             records: Vec::new(),
             is_complete: false,
         };
@@ -207,10 +212,13 @@ impl<'m> DnsMessage<'m> {
                 let start = self.end_offset();
                 let fixed_fields = find_name_end(self.bytes, start, true)?;
                 let end = fixed_fields + 10 + usize::from(read_u16(self.bytes, fixed_fields + 8)?);
+                if end > self.bytes.len() {
+                    return None;
+                }
                 self.records.push(ResourceRecordSpan {
                     section,
                     kind: read_u16(self.bytes, fixed_fields)?,
-                    span: start..(end <= self.bytes.len()).then_some(end)?,
+                    span: start..end,
                 });
             }
         }
@@ -262,10 +270,12 @@ impl<'m> DnsMessage<'m> {
         self.u16_at(self.question_end - 2)
     }
 
-    /// Returns the names to which the answer leads, through a chain of CNAMEs and through the
-    /// targets of the records at its end. Also returns the data of those names' records of type
-    /// `kind`. Records of other names are ignored: a server may send them too, and they must not
-    /// unblock any address.
+    /// Returns the names to which the answer leads: the CNAME chain from the question's name, and
+    /// the targets of the MX, SRV, SVCB or HTTPS records at its end. Also returns the data of the
+    /// records of type `kind` for the chain's last name and for those targets.
+    ///
+    /// Records of other names are ignored: a server may send them too, and they must not unblock
+    /// any address.
     pub(super) fn answer_targets_and_rdata(&self, kind: u16) -> (Vec<String>, Vec<&'m [u8]>) {
         let parse_record = |record: &ResourceRecordSpan| {
             let fixed_fields = find_name_end(self.bytes, record.span.start, true)?;
@@ -273,11 +283,11 @@ impl<'m> DnsMessage<'m> {
                 .filter(|_| self.u16_at(fixed_fields + 2) == self.qclass())?;
             Some((owner, record.kind, fixed_fields + 10..record.span.end))
         };
-        let records_in = |records_in| {
+        let records_in = |section| {
             Vec::from_iter(
                 self.records
                     .iter()
-                    .filter(|record| record.section == records_in)
+                    .filter(|record| record.section == section)
                     .filter_map(parse_record),
             )
         };
@@ -420,8 +430,11 @@ impl<'m> DnsMessage<'m> {
     /// Checks that `received` is a response to this query (RFC 5452 section 9.1), and returns it
     /// with its quality.
     pub fn validate_response(&self, received: &[u8]) -> Option<(UpstreamResponseQuality, Vec<u8>)> {
-        let flags = read_header_flags(received).filter(|flags| flags & flag::RESPONSE != 0)?;
-        read_u16(received, 0).filter(|id| *id == self.id() && flags & flag::OPCODE_MASK == 0)?;
+        let flags = read_header_flags(received)?;
+        let is_query_response = flags & flag::RESPONSE != 0 && flags & flag::OPCODE_MASK == 0;
+        if !is_query_response || read_u16(received, 0)? != self.id() {
+            return None;
+        }
 
         let code = flags & flag::RCODE_MASK;
         let truncated = flags & flag::TRUNCATED;
@@ -451,8 +464,8 @@ impl<'m> DnsMessage<'m> {
                 UpstreamResponseQuality::Truncated
             }
             rcode::NOERROR if has_records_in(Section::Answer) => UpstreamResponseQuality::Found,
-            // Without either flag, an empty response is a referral from a server that does not
-            // resolve names for this host.
+            // Without the authoritative flag or the recursion-available flag, an empty response is
+            // a referral from a server that does not resolve names for this host.
             rcode::NOERROR if self.has_flag(flag::AUTHORITATIVE | flag::RECURSION_AVAILABLE) => {
                 UpstreamResponseQuality::Absent
             }
@@ -485,13 +498,15 @@ impl<'m> DnsMessage<'m> {
         Some(bytes)
     }
 
-    /// Returns a copy with as many records as fit in `max_size`, for clients that use a truncated
-    /// response instead of retrying over TCP, such as musl before 1.2.4. Dropping additional
-    /// records does not count as truncation (RFC 2181 section 9).
+    /// Returns a copy with as many answer and authority records as fit in `max_size`. Some clients
+    /// use a truncated response instead of retrying over TCP, such as musl before 1.2.4. Additional
+    /// records other than OPT are dropped, which does not count as truncation (RFC 2181 section 9).
     fn truncated_copy(&self, max_size: usize) -> Vec<u8> {
         let opt = self.opt_record_without_options();
         let max_size = max_size - opt.map_or(0, |opt| opt.len());
-        let needed = (self.records).partition_point(|record| record.section != Section::Additional);
+        let needed = self
+            .records
+            .partition_point(|record| record.section != Section::Additional);
         let fitting = self.records[..needed].partition_point(|record| record.span.end <= max_size);
         let kept = &self.records[..fitting];
         let answers = kept.partition_point(|record| record.section == Section::Answer);

@@ -21,18 +21,18 @@ const ANY_TENANT_OR_NETWORK: &str = "*";
 #[derive(Default, Clone)]
 pub struct NameOwnerHistory(Arc<Mutex<NameOwnerState>>);
 
-/// How long after a claim a Compose project still counts as having a container. The agent repeats
-/// its claims every 5 minutes.
+/// How long a Compose project counts as having a container after the agent has last reported one.
+/// The agent repeats its reports every 5 minutes.
 const PROJECT_CLAIM_TTL: Duration = Duration::from_mins(15);
 
-/// The owner history, and what is needed to never evict the lines of an owner that still has
-/// containers.
+/// The history of name owners, and the sets of owners that still have containers. The lines of
+/// those owners are never evicted.
 #[derive(Default)]
 struct NameOwnerState {
     lines: PersistentLineSet,
     /// The current attachments of each owner.
     attached: MultiMap<String, AttachmentId>,
-    /// When the agent last claimed a container of each Compose project.
+    /// When the agent last reported a container of each Compose project.
     claimed: BTreeMap<String, Instant>,
 }
 
@@ -68,13 +68,16 @@ impl NameOwnerHistory {
         lock_ignoring_poison(&self.0).attached = MultiMap::default();
     }
 
-    /// Records the owner of an attachment's names. A container's own name is only recorded on
-    /// removal, because there are many such names, and they are only needed after the container
-    /// stops.
+    /// Records the owner of an attachment's names. A container's own name is only recorded when the
+    /// attachment is removed, because there are many such names, and they are only needed after the
+    /// container stops.
     pub fn record_attachment_names(&self, edit: MapEditKind, record: &AttachmentRecord) {
-        let Some(network) = record.network.as_ref().filter(|_| !record.is_compose_job()) else {
+        let Some(network) = &record.network else {
             return;
         };
+        if record.is_compose_job() {
+            return;
+        }
 
         let tenant = record.tenant.as_ref().map_or("", TenantName::as_str);
         let owner = project_or_container_name(record);

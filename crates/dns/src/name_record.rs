@@ -64,7 +64,8 @@ impl NameRecord {
 pub(super) struct InterfaceHashesAndMetric {
     /// The hash of the container's host and target.
     pub container: u64,
-    /// The hash of the container's [owner](crate::name_owners).
+    /// The hash of the container's Compose project or, outside a project, of its host and name. See
+    /// [`crate::name_owners`].
     pub owner: u64,
     /// The hash of the interface's name.
     pub name: u64,

@@ -17,7 +17,8 @@ use crate::services::ServiceNameTable;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName};
 
-/// The names under which Docker and Podman, respectively, let containers reach their host.
+/// The name under which Docker lets containers reach their host. The next constant is Podman's
+/// name.
 const DOCKER_HOST_DNS_NAME: &str = "host.docker.internal";
 const PODMAN_HOST_DNS_NAME: &str = "host.containers.internal";
 
@@ -51,8 +52,8 @@ pub struct NameTable {
     pub servers: Vec<(IfName, IpNetwork)>,
 }
 
-/// The key for query and connection quotas. It is not the address, so extra addresses gain no extra
-/// quota.
+/// The key under which a DNS client's queries and connections count towards a quota. The key is not
+/// the client's address, so extra addresses gain no extra quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ClientQuotaKey {
     Host,
@@ -294,8 +295,9 @@ impl NameTable {
                 .is_different_segment(segment, self.local_segments.0.contains_key(segment))
     }
 
-    /// Returns the record for a reverse lookup of `address`. If separate segments have the same
-    /// address, the client's segment wins, and otherwise the first record by host and name.
+    /// Returns the record for a reverse lookup of `address`. Skips records that are in the client's
+    /// subnet but on another segment. Among the rest, prefers a container's own name to an alias,
+    /// and then the first by host and name.
     pub fn reverse_lookup(
         &self,
         address: IpAddr,
@@ -315,12 +317,17 @@ impl NameTable {
     /// reaches a DNS server on its own bridge counts: on a bridge without an address, or in a VLAN,
     /// another container may have the same address.
     fn local_client_by_address(&self, address: IpAddr) -> Option<&LocalClient> {
-        let candidates = self.clients.0.get(&address)?.iter().filter(|client| {
-            let mut servers = self.servers.iter();
-            self.tenant.is_some()
-                || servers
-                    .any(|(bridge, server)| *bridge == client.link && server.contains(address))
-        });
+        let reaches_server = |client: &LocalClient| {
+            self.servers
+                .iter()
+                .any(|(bridge, server)| *bridge == client.link && server.contains(address))
+        };
+        let candidates = self
+            .clients
+            .0
+            .get(&address)?
+            .iter()
+            .filter(|client| self.tenant.is_some() || reaches_server(client));
         candidates.max_by_key(|client| (!client.is_tagged, client.endpoint.is_some()))
     }
 
@@ -430,8 +437,9 @@ impl NameTable {
             return Some(in_network);
         }
 
-        let Some(client_subnet) = client_subnet.filter(|_| self.tenant.is_some()) else {
-            return Some(records.iter().map(Arc::as_ref).collect());
+        let client_subnet = match client_subnet {
+            Some(subnet) if self.tenant.is_some() => subnet,
+            _ => return Some(records.iter().map(Arc::as_ref).collect()),
         };
         let containers: BTreeSet<_> = records
             .iter()

@@ -25,12 +25,12 @@ const MAX_PROC_NET_UDP_BYTES: u64 = 1 << 20;
 
 /// Returns the address of Podman's DNS server if the resolv.conf lists it.
 pub fn find_podman_dns_server(conf: &ResolvConf) -> Option<IpAddr> {
-    let first = resolv_conf::parse_nameservers(&conf.engine_lines)
+    if !resolv_conf::parse_search_domains(&conf.engine_lines).contains(&PODMAN_SEARCH_DOMAIN) {
+        return None;
+    }
+    resolv_conf::parse_nameservers(&conf.engine_lines)
         .first()
-        .copied();
-    first.filter(|_| {
-        resolv_conf::parse_search_domains(&conf.engine_lines).contains(&PODMAN_SEARCH_DOMAIN)
-    })
+        .copied()
 }
 
 /// Returns whether Docker's DNS server listens in the namespace of process `pid`. Only a socket on
@@ -44,15 +44,15 @@ fn is_docker_dns_listening(pid: u32) -> bool {
     sockets.is_ok_and(|sockets| sockets.contains(&docker_address))
 }
 
-/// Finds the engine's DNS server for a container that netpipe has connected itself, and that may
-/// also be on a network with that server, now or later.
+/// Finds the container engine's DNS server for a container that netpipe has connected itself. Such
+/// a container may also be on one of the engine's own networks, now or later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineDnsServerLocator {
     file: ResolvConfLocation,
     id: String,
     cookie: u64,
-    /// Caches the result, because the container controls the size of its resolv.conf and of its
-    /// socket list, and so the cost of reading them.
+    /// Caches the engine's server once it has been looked up. The lookup may be slow, because the
+    /// container controls the size of its resolv.conf and of its socket list.
     upstream_cache: Arc<CpuCostBasedTtlCache<Option<ServersQueriedInsideNetns>>>,
 }
 

@@ -171,8 +171,9 @@ impl OutboundDnsPolicy {
         }
     }
 
-    /// Returns the verdict for the lower-case `name`. The lists of internal attachments only count
-    /// if no other attachment has a list, so they never allow a name that another list blocks.
+    /// Returns the verdict for the lower-case `name`. Every name is allowed if an attachment
+    /// without a list reaches the outside. The lists of internal attachments only count if no other
+    /// attachment has a list, so they never allow a name that another list blocks.
     pub fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
         let best = |is_internal: bool| {
             self.attachments
@@ -222,8 +223,11 @@ impl OutboundDnsPolicy {
     /// the container's address.
     pub fn may_filter_docker_dns_traffic(&self) -> bool {
         let allows_all = |attachment: &AttachmentWithOutboundList| {
-            let mut entries = attachment.list.entries.iter();
-            entries.any(|entry| entry.to == OutboundDestination::Any && entry.ports.is_none())
+            attachment
+                .list
+                .entries
+                .iter()
+                .any(|entry| entry.to == OutboundDestination::Any && entry.ports.is_none())
         };
         !self.attachments.iter().all(allows_all)
     }

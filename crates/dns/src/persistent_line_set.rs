@@ -26,7 +26,8 @@ pub struct PersistentLineSet {
     file: PathBuf,
     /// The number of lines in the file, including evicted lines that have not been compacted away.
     lines_in_file: usize,
-    /// Whether the file could not be read. It is never replaced then, because its lines would be lost.
+    /// Whether the file could not be read. Such a file is never replaced, because its lines would
+    /// be lost.
     is_unreadable: bool,
     /// Whether the file may end in the middle of a line, as after a power cut or on a full disk.
     is_torn: bool,
@@ -70,11 +71,10 @@ impl PersistentLineSet {
     /// newest instead.
     pub fn evict_oldest_unused(&mut self, is_in_use: impl Fn(&str) -> bool) {
         for _ in 0..MAX_LINES_PER_TRIM {
-            let oldest = self
-                .lines
-                .oldest_key()
-                .filter(|_| self.lines.len() > SOFT_MAX_LINES);
-            let Some(line) = oldest.cloned() else {
+            if self.lines.len() <= SOFT_MAX_LINES {
+                return;
+            }
+            let Some(line) = self.lines.oldest_key().cloned() else {
                 return;
             };
             self.lines.remove(&line);

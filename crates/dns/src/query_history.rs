@@ -43,8 +43,8 @@ fn parse_as_access_list_domain(name: &str) -> Option<DnsAlias> {
 }
 
 /// Returns whether `long` is `short` with a search domain appended. The container's own search list
-/// is unknown, so any suffix counts, unless `short` has no dot: a name such as `api` may be the
-/// start of an unrelated name, so only the host's search domains count for it.
+/// is unknown, so any suffix counts. If `short` has no dot, only the host's search domains count,
+/// because a name such as `api` may be the start of an unrelated name.
 fn is_search_domain_expansion(
     long: &str,
     short: &str,
@@ -80,15 +80,14 @@ impl DnsQueryHistory {
         let is_bare = is_refused && !name.contains('.');
         let mut is_original = true;
         for (_, earlier, was_bare) in &self.recent {
-            let (long, short_is_bare) = match () {
-                () if is_search_domain_expansion(name, earlier, host_search_domains) => {
+            let (long, short_is_bare) =
+                if is_search_domain_expansion(name, earlier, host_search_domains) {
                     (name, *was_bare)
-                }
-                () if is_search_domain_expansion(earlier, name, host_search_domains) => {
+                } else if is_search_domain_expansion(earlier, name, host_search_domains) {
                     (earlier.as_str(), is_bare)
-                }
-                () => continue,
-            };
+                } else {
+                    continue;
+                };
             let Ok(alias) = long.parse() else { continue };
             if short_is_bare {
                 self.searched.insert(alias, (), MAX_REFUSED_NAMES);
