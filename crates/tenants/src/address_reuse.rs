@@ -79,8 +79,8 @@ fn find_previous_owner_of_ip(
     }))
 }
 
-/// Returns the other hosts that have not yet applied `revision`, as a map from host number to host
-/// name.
+/// Returns the other hosts that have not yet applied the changes to containers' names up to the
+/// store revision `revision`, as a map from host number to host name.
 fn hosts_behind_revision(
     ctx: &Context,
     progress: &AppliedRevisionsByHost,
@@ -134,13 +134,12 @@ pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
             let addresses = record.tenant_addresses();
             for (ip, blocked_hosts) in addresses.filter_map(|(_, ip)| blocked.get_key_value(&ip)) {
                 for (name, (node, _)) in &hosts {
-                    let describe = || {
-                        format!(
+                    if blocked_hosts.contains_key(&node.number) {
+                        lines.push(format!(
                             "in tenant `{tenant}`, {}",
                             format_ip_cut_off_from_host(*ip, name)
-                        )
-                    };
-                    lines.extend(blocked_hosts.contains_key(&node.number).then(describe));
+                        ));
+                    }
                 }
             }
         }
@@ -155,8 +154,12 @@ pub(crate) fn block_for_lagging_hosts(
     ctx: &Context,
     records: &[&AttachmentRecord],
 ) -> Result<bool> {
+    if ctx.fabric_overlay().is_none() {
+        return Ok(false);
+    }
+
     let mut new_blocks = Vec::new();
-    for record in records.iter().filter(|_| ctx.fabric_overlay().is_some()) {
+    for record in records {
         let kept_addresses = Vec::from_iter(
             record
                 .replaces
@@ -222,8 +225,8 @@ fn hosts_cut_off_from_ip_mut<'b>(
     addresses.entry(ip).or_default()
 }
 
-/// Unblocks each address of `record` whose new owner turns out to be its previous owner, which is
-/// only known once the engine has reported the container's names.
+/// Unblocks each address of `record` that has returned to its previous owner. A container can only
+/// be recognised as the previous owner once the engine has reported the container's names.
 pub(crate) fn unblock_ip_traffic_if_same_owner(
     ctx: &Context,
     record: &AttachmentRecord,

@@ -31,17 +31,21 @@ pub(crate) struct PlannedChange {
 }
 
 impl PlannedChange {
-    pub(crate) fn new(line: String, steps: Vec<Step>) -> Self {
+    pub(crate) fn new(description: String, steps: Vec<Step>) -> Self {
         Self {
-            description: Some(line),
+            description: Some(description),
             network: None,
             steps: Ok(steps),
         }
     }
 
     /// Creates a change that consists of one step in a router's namespace or the host's namespace.
-    pub(crate) fn from_step(line: String, netns: &HostOrRouterNetns, step: RouterStep) -> Self {
-        Self::new(line, vec![netns.wrap_step(step)])
+    pub(crate) fn from_step(
+        description: String,
+        netns: &HostOrRouterNetns,
+        step: RouterStep,
+    ) -> Self {
+        Self::new(description, vec![netns.wrap_step(step)])
     }
 
     pub(crate) fn for_missing_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
@@ -53,24 +57,24 @@ impl PlannedChange {
     }
 
     pub(crate) fn for_extra_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
-        let line = format!("no record requires {item}");
-        Self::from_step(line, netns, RouterStep::Del(item.clone()))
+        let description = format!("no record requires {item}");
+        Self::from_step(description, netns, RouterStep::Del(item.clone()))
     }
 
     /// Creates a change to a network's bridge, from its steps or from the error that planning
     /// returned. Returns `None` if there are no steps.
     pub(crate) fn for_network(
         name: &NetworkName,
-        line: String,
+        description: String,
         steps: Result<Vec<Step>>,
     ) -> Option<Self> {
-        let line = match &steps {
+        let description = match &steps {
             Ok(steps) if steps.is_empty() => return None,
-            Ok(_) => line,
+            Ok(_) => description,
             Err(error) => format!("network `{name}`: {error}"),
         };
         Some(Self {
-            description: Some(line),
+            description: Some(description),
             network: Some(name.clone()),
             steps,
         })
@@ -88,8 +92,10 @@ impl PlannedChange {
     }
 
     fn has_step(&self, predicate: fn(&RouterStep) -> bool) -> bool {
-        let mut steps = self.steps.iter().flatten();
-        steps.any(|step| matches!(step, Step::Router(_, step) if predicate(step)))
+        self.steps
+            .iter()
+            .flatten()
+            .any(|step| matches!(step, Step::Router(_, step) if predicate(step)))
     }
 
     pub(crate) fn without_description(self) -> Self {
@@ -119,8 +125,9 @@ pub(crate) fn find_sysctls_already_set(
 #[derive(Debug, Default)]
 pub struct ConvergePlan {
     pub(crate) changes: Vec<PlannedChange>,
-    /// The record of what NAT has changed on the host's other links: `[before, after]` this plan is
-    /// applied. `None` means that there is no state file.
+    /// The contents of NAT's undo state file, which records what NAT has changed on the host's
+    /// other links, before and after this plan is applied. `None` means that there is no state
+    /// file.
     pub(crate) nat_undo_states: [Option<NatUndoState>; 2],
 }
 
@@ -191,8 +198,9 @@ impl ConvergePlan {
     }
 }
 
-/// Runs the changes in order, after journalling the connections that they make stale. If a change
-/// could not be planned, its error is returned after the other changes have run.
+/// Writes the connections that `changes` make stale to the journal, and then runs the changes in
+/// order. If a change could not be planned, its error is returned after the other changes have run,
+/// or is only a warning if its network is not in `fatal_networks`.
 fn apply_with_flow_cleanup_journal(
     ctx: &Context,
     changes: Vec<PlannedChange>,
@@ -225,7 +233,10 @@ fn run_steps_of_changes(
 
     let mut outcome = Ok(());
     for PlannedChange { network, steps, .. } in changes {
-        let only_warns = matches!((fatal_networks, network), (Some(fatal), Some(network)) if !fatal.contains(&network));
+        let only_warns = match (fatal_networks, network) {
+            (Some(fatal), Some(network)) => !fatal.contains(&network),
+            _ => false,
+        };
         match steps {
             Ok(steps) => match executor.run_steps(&steps) {
                 Err(_) if is_for_vanished_container_port(&steps) => {}

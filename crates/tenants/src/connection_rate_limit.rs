@@ -63,14 +63,14 @@ impl ConntrackSizeAndTenantShares {
         let default_rate_set = NftSet::new_with_timeouts("rates", &[NftDataType::Link], None);
         let burst = Self::default_tenant_burst(self.size);
         let uplink = || vec![SetKeyField::Link(Source)];
-        let too_often = NftExpr::OverKeyRateLimit {
+        let over_default_rate = NftExpr::OverKeyRateLimit {
             set: default_rate_set.name.clone(),
             key: uplink(),
             seconds: CONNTRACK_TIME_WAIT_SECS,
             per_minute: burst.div_ceil(2),
             burst,
         };
-        rate_rules.push(rule!("above the tenant's rate" => too_often, goto_shared_quota()));
+        rate_rules.push(rule!("above the tenant's rate" => over_default_rate, goto_shared_quota()));
 
         let mut sets = vec![default_rate_set, drops_by_tenant_uplink_set()];
         let mut shared_rules = Vec::new();
@@ -131,12 +131,13 @@ pub(crate) fn add_uplink_to_dropped_set(uplink: &IfName) -> KernelResult<()> {
         &[],
     );
 
-    OpenNftTable::open(NAT_TABLE)?.map_or(Ok(()), |table| {
-        netpipe_exec::access_lists::update_timed_set_elements(
-            table,
-            &[element],
-            &[],
-            DROP_HISTORY_TIMEOUT,
-        )
-    })
+    let Some(table) = OpenNftTable::open(NAT_TABLE)? else {
+        return Ok(());
+    };
+    netpipe_exec::access_lists::update_timed_set_elements(
+        table,
+        &[element],
+        &[],
+        DROP_HISTORY_TIMEOUT,
+    )
 }

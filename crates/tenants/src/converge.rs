@@ -74,8 +74,8 @@ pub enum ConvergeScope<'a> {
     /// A container engine's published ports, or the address by which its containers reach the host,
     /// may have changed.
     HostGateway,
-    /// Network records have changed from the first list to the second. Within each list, all
-    /// networks have the same tenant, or none.
+    /// Network records have changed: the fields hold the records before and after the change.
+    /// Within each list, all networks have the same tenant, or no tenant.
     Networks(&'a [NamedNetworkSpec], &'a [NamedNetworkSpec]),
     /// The records of these attachments have been written, and their links are about to be created.
     NewAttachments(&'a [&'a AttachmentRecord]),
@@ -84,8 +84,8 @@ pub enum ConvergeScope<'a> {
     /// The records of these attachments have been changed, renamed or deleted. An attachment that
     /// is marked as detaching no longer has a link.
     Attachments(&'a [&'a AttachmentRecord]),
-    /// An attachment's record has changed from the first value to the second, and only its owner or
-    /// its names differ.
+    /// Only the owner or the names of an attachment have changed. The fields hold the attachment's
+    /// record before and after the change.
     Renamed(&'a AttachmentRecord, &'a AttachmentRecord),
     /// Only the services or the health of these attachments have changed. This scope does not wait
     /// for the routes lock.
@@ -103,8 +103,8 @@ pub enum ConvergeScope<'a> {
 /// How much of a router's access lists and services a comparison reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ComparisonDepth {
-    /// Compares only the chains and sets that belong to no attachment, and the rest only if those
-    /// differ.
+    /// Compares only the nftables chains and sets that all attachments share. The attachments' own
+    /// entries are compared only if the shared part differs.
     Skeleton,
     Full,
 }
@@ -136,9 +136,10 @@ pub fn plan_convergence_to_depth(
         ConvergeComponentId::Nat => {
             let mut plan = nat::compare::plan_nat_changes(ctx, &read_networks()?, true)?;
             if flow_cleanup_journal::has_entries_of_dead_processes(ctx) {
-                let line = "an interrupted command has left connections with their old translation";
+                let description =
+                    "an interrupted command has left connections with their old translation";
                 plan.changes
-                    .push(PlannedChange::new(line.into(), Vec::new()));
+                    .push(PlannedChange::new(description.into(), Vec::new()));
             }
             plan
         }
@@ -167,9 +168,10 @@ pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
 fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     match scope {
         ConvergeScope::Host => converge_whole_host(ctx),
-        ConvergeScope::Component(ConvergeComponentId::Hub) => ctx
-            .lock_routes()
-            .and_then(|_lock| hub::compare::converge_fabric_hub_netns(ctx)),
+        ConvergeScope::Component(ConvergeComponentId::Hub) => {
+            let _lock = ctx.lock_routes()?;
+            hub::compare::converge_fabric_hub_netns(ctx)
+        }
         ConvergeScope::Component(ConvergeComponentId::Nat) => converge_host_nat(ctx, None),
         ConvergeScope::Component(ConvergeComponentId::Member) => {
             host_member::compare::converge_host_member(ctx)
@@ -177,10 +179,11 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
         ConvergeScope::Component(ConvergeComponentId::Router(name)) => {
             converge_nat_and_router(ctx, Some(name), None, &[], RouterCreateOrRemovePolicy::None)
         }
-        ConvergeScope::Leftovers => Ok(converge_tenant_routers_or_warn(
-            ctx,
-            lookup::list_tenants_with_router(ctx)?,
-        )? | converge(ctx, ConvergeScope::HostRouting)?),
+        ConvergeScope::Leftovers => {
+            let changed =
+                converge_tenant_routers_or_warn(ctx, lookup::list_tenants_with_router(ctx)?)?;
+            Ok(changed | converge(ctx, ConvergeScope::HostRouting)?)
+        }
         ConvergeScope::UnusedRouter { tenant, force } => {
             remove_router_if_unused(ctx, tenant, force)
         }
@@ -237,8 +240,8 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
 }
 
 /// Updates NAT after a change to the host's links, addresses or routes. NAT enables forwarding on
-/// links that have an address, and shares those sysctls with direct routes. A failure is only a
-/// warning, because the caller's change works without NAT.
+/// links that have an address, and netpipe's direct routes between hosts use the same sysctls. A
+/// failure is only a warning, because the caller's change works without NAT.
 pub fn sync_nat_with_host_routing(ctx: &Context) {
     if let Err(error) = converge(ctx, ConvergeScope::HostRouting) {
         ctx.warn(format!(
@@ -298,8 +301,8 @@ fn converge_whole_host(ctx: &Context) -> Result<bool> {
         | host_member::compare::converge_host_member(ctx)?)
 }
 
-/// Converges the host's membership in tenants' networks, if one of `records` attaches the host
-/// itself.
+/// Updates the host's own filter rules and routes for tenants' networks, if one of `records`
+/// attaches the host itself to such a network.
 fn converge_host_member_if_affected(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     let attaches_host = records.iter().any(|record| record.is_host_target());
     Ok(attaches_host
@@ -428,28 +431,30 @@ fn converge_router_and_nat_for_attachment(
     record: &AttachmentRecord,
 ) -> Result<bool> {
     let tenant = record.tenant.as_ref();
-    let network = record.network.as_ref();
-    let Some(name) = network.filter(|_| tenant.is_some() || nat_undo::state_file_exists(ctx))
-    else {
+    let Some(name) = record.network.as_ref() else {
         return Ok(false);
     };
+    if tenant.is_none() && !nat_undo::state_file_exists(ctx) {
+        return Ok(false);
+    }
 
     let spec = ctx.registry()?.network(name)?;
     if !spec.is_some_and(|spec| spec.is_managed()) {
         return Ok(false);
     }
 
-    // In the agent (the only process with a record cache), a router that looks complete is not
-    // compared for each container: the agent compares routers on separate events.
-    let agent_tenant = tenant.filter(|_| ctx.records.config().cache.is_some());
-    let looks_complete = |name| {
-        router::compare::router_has_links_and_nft_table(
+    // Only the agent has a record cache. The agent compares routers in response to other events, so
+    // here it skips a router that has its links and its nftables table.
+    let is_agent = ctx.records.config().cache.is_some();
+    let skips_router = match tenant {
+        Some(tenant) if is_agent => router::compare::router_has_links_and_nft_table(
             ctx,
             &lookup::read_managed_networks(ctx)?,
-            name,
-        )
+            tenant,
+        )?,
+        _ => false,
     };
-    let changed = !agent_tenant.map_or(Ok(false), looks_complete)?
+    let changed = !skips_router
         && converge_nat_and_router(
             ctx,
             tenant,
@@ -708,10 +713,18 @@ fn apply_tenant_router_changes(
     fatal_networks: NetworksWithFatalErrors<'_>,
 ) -> Result<bool> {
     let creates_access_table = changes.iter().any(PlannedChange::creates_access_table);
-    let changed = converge_hub_then_apply_changes(ctx, changes, fatal_networks);
-    let reconverge_result =
-        creates_access_table.then(|| access::reconverge_new_access_table(ctx, tenant));
-    changed.and_then(|changed| reconverge_result.transpose().map(|_| changed))
+    let apply_result = converge_hub_then_apply_changes(ctx, changes, fatal_networks);
+
+    // Check a new access list table again even if one of the changes has failed.
+    let reconverge_result = if creates_access_table {
+        access::reconverge_new_access_table(ctx, tenant)
+    } else {
+        Ok(false)
+    };
+
+    let changed = apply_result?;
+    reconverge_result?;
+    Ok(changed)
 }
 
 fn converge_hub_then_apply_changes(

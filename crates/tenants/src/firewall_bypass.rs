@@ -14,7 +14,7 @@ use netpipe_sys::firewall::{FirewallSimulator, FlowProtocol, L4Protocol, Simulat
 /// The address of the first container on Docker's default bridge.
 const SAMPLE_DOCKER_CONTAINER_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 0, 2));
 
-/// A link name that no firewall rule matches by name.
+/// A dummy link name that no firewall rule mentions.
 const PLACEHOLDER_LINK_NAME: &str = "?";
 
 /// Returns the protocol and destination port that a forwarded connection has after DNAT.
@@ -54,13 +54,12 @@ pub(crate) fn find_chain_with_bypassed_rule(
             ..flow.clone()
         };
 
-        // A rule that matches both flows, such as a final REJECT, does not count as bypassed merely
-        // because an earlier rule accepts the published port.
-        if find_chain_not_in_others(
-            simulator.find_chains_that_may_drop(&direct, false)?,
-            &reached_chains,
-        )
-        .is_some()
+        // Count a rule as bypassed only if it cannot match the published port at all. A final
+        // REJECT matches both flows, even though an earlier rule accepts the published port.
+        let reached_by_direct = simulator.find_chains_that_may_drop(&direct, false)?;
+        let drops_only_direct =
+            find_chain_not_in_others(reached_by_direct, &reached_chains).is_some();
+        if drops_only_direct
             && let Some(chain) = find_chain_not_in_others(
                 simulator.find_chains_that_may_drop(&direct, true)?,
                 &matching_chains,

@@ -147,10 +147,10 @@ pub fn check_outbound_access(
 /// flow.
 fn build_published_port_test_flow(outbound: &SimulatedFlow, name: &NetworkName) -> SimulatedFlow {
     let family = IpFamily::from_ip(outbound.source);
-    let what = format!("{family} to the published ports of network `{name}`");
+    let description = format!("{family} to the published ports of network `{name}`");
     SimulatedFlow {
         is_translated: true,
-        ..build_reverse_flow(outbound.clone(), what, FilterHook::Forward)
+        ..build_reverse_flow(outbound.clone(), description, FilterHook::Forward)
     }
 }
 
@@ -165,8 +165,8 @@ pub fn check_published_ports(
         return Ok(());
     };
 
-    // A fabric-wide port passes the same firewall rules on this host as an ordinary published port,
-    // so check it as one.
+    // On this host, a port that is published on all hosts passes the same firewall rules as an
+    // ordinary published port, so check it as an ordinary port.
     let mut record = record.clone();
     for port in &mut record.publish {
         port.fabric = false;
@@ -257,7 +257,9 @@ fn collect_port_forward_blockers(
             .flatten()
             .chain(fabric_forwards)
             .find(is_router_forward);
-        if let Some(router_forward) = router_forward.filter(|_| findings.is_empty()) {
+        if findings.is_empty()
+            && let Some(router_forward) = router_forward
+        {
             let chain = firewall_bypass::find_chain_with_bypassed_rule(
                 &mut collector.simulator,
                 &flow,

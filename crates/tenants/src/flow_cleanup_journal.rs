@@ -82,8 +82,8 @@ impl FlowJournalEntry {
         })
     }
 
-    /// Deletes the journalled flows after a change has failed, because the failure may have
-    /// happened between a step and that step's cleanup.
+    /// Deletes the connections that this journal entry lists. Call this after a change has failed,
+    /// because a step may have run without deleting its stale connections.
     pub(crate) fn delete_stale_flows(&self, ctx: &Context) -> Result<()> {
         // The entry is removed on drop even if this cleanup fails: a leftover entry would make
         // every later change fail.

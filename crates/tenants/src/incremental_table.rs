@@ -127,16 +127,17 @@ impl PatchableNftTableDefinition {
     }
 }
 
-/// Groups `records`, and the attachments that they replace, by tenant. Attachments without a tenant
-/// are skipped.
+/// Groups `records`, and the attachments that they replace, by tenant. Skips attachments that have
+/// no tenant.
 pub(crate) fn group_attachments_by_tenant<'r>(
     records: &[&'r AttachmentRecord],
 ) -> BTreeMap<&'r TenantName, Vec<&'r AttachmentRecord>> {
     let mut by_tenant: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    let records = records
+    for record in records
         .iter()
-        .flat_map(|record| [Some(*record), record.replaces.as_deref()]);
-    for record in records.flatten() {
+        .flat_map(|record| [Some(*record), record.replaces.as_deref()])
+        .flatten()
+    {
         if let Some(tenant) = &record.tenant {
             by_tenant.entry(tenant).or_default().push(record);
         }

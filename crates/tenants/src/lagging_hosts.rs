@@ -33,23 +33,22 @@ pub fn routers_have_names_and_backends(ctx: &Context) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns whether this host has applied the networks of `tenants`. A change that cannot be planned
-/// is a separate fault, and is ignored here.
+/// Returns whether this host's existing routers for `tenants`, and its NAT, match the network
+/// records. Ignores changes that cannot be planned, because they indicate a fault and not a delay.
 pub fn has_this_host_applied_networks(
     ctx: &Context,
     tenants: &BTreeSet<TenantName>,
 ) -> Result<bool> {
     let tenants_with_router = tenants & &lookup::list_tenants_with_router(ctx)?;
-    let routers = Vec::from_iter(
-        tenants_with_router
-            .into_iter()
-            .map(ConvergeComponentId::Router),
-    );
+    let mut components: Vec<_> = tenants_with_router
+        .into_iter()
+        .map(ConvergeComponentId::Router)
+        .collect();
+    if !components.is_empty() {
+        components.push(ConvergeComponentId::Nat);
+    }
 
-    for component in routers
-        .iter()
-        .chain(routers.first().map(|_| &ConvergeComponentId::Nat))
-    {
+    for component in &components {
         if plan_component_convergence(ctx, component)?
             .changes
             .iter()
@@ -74,13 +73,15 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
     }
 
     match wait_for_hosts_to_apply(ctx, tenant) {
-        Ok(hosts) => hosts.iter().for_each(|host| {
-            ctx.warn_once(format!(
-                "host `{}` has not applied this change, so its containers of tenant `{tenant}` \
+        Ok(hosts) => {
+            for host in &hosts {
+                ctx.warn_once(format!(
+                    "host `{}` has not applied this change, so its containers of tenant `{tenant}` \
                  keep their earlier access until its agent does; see `netpipe fabric status`",
-                escape_and_truncate(host)
-            ));
-        }),
+                    escape_and_truncate(host)
+                ));
+            }
+        }
         Err(error) => ctx.warn(format!(
             "cannot determine whether the other hosts have applied this change: {error}"
         )),

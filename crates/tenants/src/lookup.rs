@@ -174,8 +174,8 @@ pub fn is_in_fabric_or_has_leftover_hub(ctx: &Context) -> Result<bool> {
         || may_have_hub && netns_names.contains(&names::fabric_hub_netns_name(ctx.store_id()?)))
 }
 
-/// Returns the attach point of a routed network's router, and the uplink name by which the
-/// network's attachments are locked and looked up.
+/// Returns the name of the host's uplink to a routed network's router, and the router's attach
+/// point. The network's attachments are locked and looked up by the uplink's name.
 pub fn require_router_attach_point(
     ctx: &Context,
     network: Option<&NetworkName>,
@@ -203,8 +203,9 @@ pub fn require_router_attach_point(
     )
 }
 
-/// Returns the MTU of the host's default route if it is below 1500. Many clouds drop larger packets
-/// without an ICMP error, so a container must announce a TCP segment size that fits.
+/// Returns the MTU of the host's default route if it is below 1500, but no less than IPv6's
+/// minimum. Many clouds drop larger packets without an ICMP error, so a container must announce a
+/// TCP segment size that fits.
 fn host_route_mtu_if_below_1500(ctx: &Context) -> Option<u32> {
     let mut host = ctx.open_host_netlink().ok()?;
     let route = [false, true]

@@ -28,8 +28,8 @@ const REPLY_ROUTING_TABLE: u32 = 0x6e70;
 /// networks, so the default routes of a network with outbound access take precedence.
 pub const INTERNAL_DEFAULT_ROUTE_METRIC: u32 = 2048;
 
-/// Returns a metric that ranks behind all of a container's outbound default routes, or `None` if
-/// the container has no such route.
+/// Returns a metric that is higher than that of each of a container's default routes, ignoring the
+/// routes of internal networks. Returns `None` if no default route remains.
 pub fn metric_after_default_routes(netns_state: &NetnsSnapshot) -> Option<u32> {
     netns_state
         .routes
@@ -108,9 +108,10 @@ pub fn is_host_route_to_service_ip(route: &RouteSpec) -> bool {
         })
 }
 
-/// Adds routes so that a backend reaches its own service `addresses` through the link in `record`.
-/// Through another link, a connection that the router balances back to the same backend would
-/// arrive from one of the backend's own addresses, and the kernel would drop it.
+/// Adds routes so that a service backend reaches the `addresses` of its own services through the
+/// link in `record`. The router may balance such a connection back to the same backend. If the
+/// connection had left through another link, it would then arrive from one of the backend's own
+/// addresses, and the kernel would drop it.
 pub fn add_service_routes_to_record(
     record: &mut AttachmentRecord,
     network: &NetworkSpec,
@@ -249,8 +250,8 @@ pub fn port_publishers_without_reply_table(
         .filter(move |record| !record.publish.is_empty() && !has_table(record))
 }
 
-/// Returns whether the default routes that `request` inherits from its network must rank behind the
-/// default routes of `records`.
+/// Returns whether the default routes that `request` inherits from its network need a higher
+/// metric, because published ports in `records` depend on the current default route.
 pub fn needs_backup_route_metric(request: &AttachRequest, records: &[AttachmentRecord]) -> bool {
     let requests_default_route = request.default_route
         || !request.gateways.is_empty()

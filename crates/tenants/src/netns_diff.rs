@@ -91,14 +91,22 @@ fn netlink_dump_to_config_objects(router_state: &RouterNetlinkDump) -> BTreeSet<
         ))
     }));
 
-    let fdb = router_state.fdb.iter();
-    let neighbours = router_state.neighbours.iter();
-    objects.extend(fdb.filter_map(|(link, mac, destination)| {
-        Some(NetnsConfigObject::Fdb(name_of(*link)?, *mac, *destination))
-    }));
-    objects.extend(neighbours.filter_map(|(link, ip, mac)| {
-        Some(NetnsConfigObject::Neighbour(name_of(*link)?, *ip, *mac))
-    }));
+    objects.extend(
+        router_state
+            .fdb
+            .iter()
+            .filter_map(|(link, mac, destination)| {
+                Some(NetnsConfigObject::Fdb(name_of(*link)?, *mac, *destination))
+            }),
+    );
+    objects.extend(
+        router_state
+            .neighbours
+            .iter()
+            .filter_map(|(link, ip, mac)| {
+                Some(NetnsConfigObject::Neighbour(name_of(*link)?, *ip, *mac))
+            }),
+    );
     objects
 }
 
@@ -116,8 +124,8 @@ fn blocks_adding_desired_address(
             new_link == link
                 && (old.is_ipv6() && new.ip() == old.ip() || old.is_ipv4() && is_same_subnet)
         }
-        // The new route to the subnet would replace the old route, and leave the kernel's own
-        // subnet route in place as well.
+        // The route to the new address's subnet would replace the old route, and the kernel's own
+        // subnet route would remain as well.
         (NetnsConfigObject::Route(old), NetnsConfigObject::Address(_, new)) => {
             old.link.is_none() && old.to == names::build_ip_network(new.network(), new.prefix())
         }
@@ -178,12 +186,12 @@ impl NetnsDiff {
         for tunnel in desired {
             let name = &tunnel.name;
             let existing = router_state.link_by_name(name);
-            let is_same = existing.is_some_and(|link| {
+            let is_up_to_date = existing.is_some_and(|link| {
                 router_state.encaps.get(&link.index) == tunnel.encap.as_ref()
                     && link.mtu == tunnel.mtu
                     && tunnel.mac.is_none_or(|mac| link.mac == Some(mac))
             });
-            if is_same {
+            if is_up_to_date {
                 continue;
             }
 
@@ -234,9 +242,9 @@ impl NetnsDiff {
             .collect()
     }
 
-    /// Plans all differences except namespace-wide sysctls and tunnels. Unless `is_current` says
-    /// that the records of the other hosts are up to date, existing routes and entries on tunnels
-    /// are kept.
+    /// Plans the changes for all differences except namespace-wide sysctls and tunnels.
+    /// `is_current` says whether the records of the other hosts are up to date; if not, the
+    /// existing routes, neighbours and FDB entries on tunnels are kept.
     pub fn plan_remaining_changes(mut self, is_current: bool) -> Vec<PlannedChange> {
         let recreated_links = std::mem::take(&mut self.recreated_links);
         let is_on_recreated_link = |object: &NetnsConfigObject| {

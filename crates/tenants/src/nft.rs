@@ -20,7 +20,7 @@ pub const NAT_TABLE: &str = "netpipe-nat";
 pub const ROUTER_TABLE: &str = "netpipe-router";
 pub const UNDERLAY_FIREWALL_TABLE: &str = "netpipe-fabric";
 
-/// The priorities that nft calls `raw`, `filter` and `srcnat`.
+/// The next three constants are the chain priorities that nft calls `raw`, `filter` and `srcnat`.
 pub(crate) const RAW_PRIORITY: i32 = -300;
 pub(crate) const FILTER_PRIORITY: i32 = 0;
 pub(crate) const SRCNAT_PRIORITY: i32 = 100;
@@ -32,13 +32,14 @@ pub(crate) const EARLY_SRCNAT_PRIORITY: i32 = 90;
 /// The first translation of a connection wins.
 pub(crate) const LATE_SRCNAT_PRIORITY: i32 = 120;
 
-/// A priority that runs after all source NAT. In `postrouting`, only routed packets have an input
-/// link, so a rule on the input link does not match the bridged frames that br_netfilter passes to
-/// `forward`.
+/// The priority of a chain that runs after all source NAT. In `postrouting`, only routed packets
+/// have an input link. So a rule there, unlike a rule in `forward`, does not match the bridged
+/// frames that br_netfilter passes to the IP hooks.
 pub(crate) const AFTER_SRCNAT_PRIORITY: i32 = 200;
 
-/// The DNAT priority. It runs after the agent's redirect of port 53, and before the engines' DNAT
-/// at -100, because an engine does not know netpipe's ports and may publish the same port again.
+/// The priority of netpipe's DNAT chains. They run after the agent's redirect of port 53. They run
+/// before the container engines' DNAT at -100, because an engine does not know netpipe's ports and
+/// may publish the same port again.
 pub(crate) const DSTNAT_PRIORITY: i32 = -105;
 
 /// ICMPv6's neighbour solicitation and advertisement, which connection tracking ignores.

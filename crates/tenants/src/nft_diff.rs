@@ -84,8 +84,8 @@ pub(crate) fn plan_table_change(
     Some(PlannedChange::from_step(description, netns, step))
 }
 
-/// Plans the deletion of an unneeded table on the host. `subject` starts the description,
-/// "`<subject>` needs the nftables table".
+/// Plans the deletion of an unneeded nftables table on the host. `subject` is the start of the
+/// change's description, which continues with "needs the nftables table".
 pub(crate) fn plan_host_table_deletion(
     name: &'static str,
     existing: NftTableSnapshot,

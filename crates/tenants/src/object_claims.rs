@@ -26,8 +26,8 @@ pub fn lock_all_claims_on_host(ctx: &Context) -> Result<FileLock> {
     lock::acquire_exclusive(&ctx.state_dir, "compose", "all", &ctx.interrupt)
 }
 
-/// Records that the context's topology, or a command if there is no topology, uses `objects`, no
-/// matter who created them.
+/// Records that the topology being applied uses `objects`, no matter who created them. Without a
+/// topology, records a command as the user.
 pub fn claim_for_topology_or_command(
     ctx: &Context,
     objects: &[NetworkBridgeOrTunnelName],
@@ -93,10 +93,11 @@ fn update_object_users_with_retry(
     Err(concurrent_change_error(object))
 }
 
-/// Releases one user's claim on an object, and removes the object if [the release ends its
-/// life](ObjectUsage::is_removed_when_released_by). Returns whether the object was removed. The
-/// caller must hold [`lock_all_claims_on_host`], unless the object is a network, and must have
-/// marked a releasing service or Docker network as leaving.
+/// Releases one user's claim on an object, and removes the object if
+/// [`ObjectUsage::is_removed_when_released_by`] says so. Returns whether the object was removed.
+///
+/// The caller must hold [`lock_all_claims_on_host`], unless the object is a network. If `user` is a
+/// Compose service or a Docker network, it must already be marked as leaving.
 ///
 /// # Errors
 /// Returns a conflict if attachments, ports or addresses prevent the removal.
@@ -195,8 +196,8 @@ fn write_object_users_if_unchanged(
                 && after.sharing.topologies.is_empty()
                 && after.topology.is_none();
 
-            // netpipe copies a network into Docker only if the network is not marked as declared by
-            // Docker.
+            // netpipe creates a Docker network for one of its own networks only if the record is
+            // not marked as declared by Docker, so remove that mark.
             let needs_copy = after.is_declared_by_docker()
                 && (after.sharing.permanent || after.topology.is_some());
             if needs_copy {

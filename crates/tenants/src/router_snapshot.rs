@@ -28,11 +28,12 @@ pub(crate) fn with_freshly_read_snapshot<T: Default>(
     compare: impl FnOnce(&RouterSnapshot<'_>) -> Result<T>,
 ) -> Result<T> {
     let router = RouterNetnsHandle::open(&names::router_netns_name(tenant.name, ctx.store_id()?))?;
-    let Some(mut router) =
-        router.filter(|_| tenant.managed_networks.tenants.contains_key(tenant.name))
-    else {
+    let Some(mut router) = router else {
         return Ok(T::default());
     };
+    if !tenant.managed_networks.tenants.contains_key(tenant.name) {
+        return Ok(T::default());
+    }
 
     // Read the kernel before the records, so that every link that a command has created already has
     // its record.

@@ -151,8 +151,8 @@ pub(super) fn converge_tenant_access_table(ctx: &Context, tenant: &TenantName) -
 }
 
 /// Converges a newly created access list table a second time. Commands and the agent skip a router
-/// that has no table, without taking a lock, so a name that they recorded during the first
-/// comparison is only found by the second.
+/// that has no table, without taking a lock. So the first comparison may have missed container
+/// names that were recorded while it ran.
 pub fn reconverge_new_access_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     let change =
         plan_tenant_access_table_sync(ctx, tenant)?.filter(|change| !change.creates_access_table());
@@ -185,7 +185,7 @@ pub fn converge_host_address_sets(ctx: &Context) -> Result<bool> {
 }
 
 /// Makes all routers check their open connections against the access lists again. An agent of
-/// release 0.3.0 removes names without triggering this check.
+/// release 0.3.0 removed containers' names from the table without triggering this check.
 pub fn recheck_open_connections(ctx: &Context) -> Result<()> {
     for tenant in lookup::list_tenants_with_router(ctx)? {
         let store = ctx.store_id()?;

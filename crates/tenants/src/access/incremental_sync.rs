@@ -122,8 +122,8 @@ pub(crate) fn converge_renamed_attachment(
     converge_attachment_access_lists(ctx, &[before, after], false)
 }
 
-/// Returns whether any of `records` has access lists. New attachments also count their network's
-/// lists, which the agent may not have written yet.
+/// Returns whether any of `records` has access lists and is not being detached. If `are_new`, the
+/// default lists of their networks count too, because the agent may not have written those yet.
 fn needs_access_table(ctx: &Context, records: &[&AttachmentRecord], are_new: bool) -> Result<bool> {
     let has_own_lists =
         |record: &&AttachmentRecord| record.inbound.is_some() || record.outbound.is_some();
@@ -135,8 +135,12 @@ fn needs_access_table(ctx: &Context, records: &[&AttachmentRecord], are_new: boo
         return Ok(true);
     }
 
+    if !are_new {
+        return Ok(false);
+    }
+
     let networks = records.iter().filter_map(|record| record.network.as_ref());
-    for name in BTreeSet::from_iter(networks.filter(|_| are_new)) {
+    for name in BTreeSet::from_iter(networks) {
         let spec = ctx.registry()?.network(name)?;
         if spec.is_some_and(|spec| spec.inbound.is_some() || spec.outbound.is_some()) {
             return Ok(true);
@@ -145,8 +149,8 @@ fn needs_access_table(ctx: &Context, records: &[&AttachmentRecord], are_new: boo
     Ok(false)
 }
 
-/// Rereads `records` from the store, leaving out attachments whose link a detach has removed and
-/// those of other tenants.
+/// Rereads `records` from the store. Leaves out attachments that are being detached, and
+/// attachments of other tenants.
 fn read_current_attachment_records(
     ctx: &Context,
     tenant: &TenantName,
@@ -211,8 +215,8 @@ fn patch_table_for_attachments(
                 .any(|record| owner_hash.matches_attachment(&record.owner, true))
         };
         let other_owner = ownership
-            .map(|entry| entry.owner)
-            .filter(|entry| !is_among_records(entry));
+            .map(|ownership| ownership.owner)
+            .filter(|owner_hash| !is_among_records(owner_hash));
 
         match (other_owner, record) {
             // The address has passed to another attachment.
@@ -341,9 +345,9 @@ fn tenant_has_no_access_lists(ctx: &Context, tenant: &TenantName) -> Result<bool
     ))
 }
 
-/// Applies other hosts' changes of container names to a tenant's router, in order. Fails if a local
-/// attachment has one of the addresses, because only a full comparison can decide which owner is
-/// right.
+/// Applies other hosts' changes of container names to a tenant's router, in order. Fails afterwards
+/// if a change gives names to the address of a local attachment, because only a full comparison can
+/// decide which owner is right.
 pub(crate) fn apply_remote_container_name_changes(
     ctx: &Context,
     tenant: &TenantName,
@@ -375,7 +379,9 @@ pub(crate) fn apply_remote_container_name_changes(
             if !entries.chains.is_empty()
                 || current.as_ref().is_some_and(|entry| entry.owner.is_local())
             {
-                disputed_ip = disputed_ip.or(matches!(change, MeshChange::Named(..)).then_some(ip));
+                if disputed_ip.is_none() && matches!(change, MeshChange::Named(..)) {
+                    disputed_ip = Some(ip);
+                }
                 continue;
             }
             actual.elements.extend(entries.elements);
@@ -408,7 +414,8 @@ pub(crate) fn apply_remote_container_name_changes(
 
     let change = ACCESS_TABLE.plan_patch(ctx.store_id()?, tenant, &actual, desired);
     let changed = ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)?;
-    disputed_ip.map_or(Ok(changed), |ip| {
-        Err(Error::conflict(format!("this host has {ip} too")))
-    })
+    match disputed_ip {
+        Some(ip) => Err(Error::conflict(format!("this host has {ip} too"))),
+        None => Ok(changed),
+    }
 }

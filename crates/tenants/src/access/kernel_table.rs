@@ -34,8 +34,8 @@ pub fn router_has_access_table(ctx: &Context, tenant: &TenantName) -> Result<boo
     Ok(ACCESS_TABLE.open_for_tenant(ctx, tenant)?.is_some())
 }
 
-/// Reads the addresses that define `lan` and `host` from this thread's network namespace, which
-/// must be the host's.
+/// Reads the addresses that the keywords `lan` and `host` in access lists refer to. The calling
+/// thread must be in the host's network namespace.
 pub fn read_host_lan_addresses_by_netlink() -> Result<HostLanAddresses> {
     let netlink = NetlinkSocket::open().or_fail_with(|| "cannot read the host's addresses".into());
     let addresses = links::list_non_tenant_addresses(&mut netlink?)?;

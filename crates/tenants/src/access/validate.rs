@@ -23,8 +23,8 @@ pub fn validate_access_lists(
     }
     reject_outdated_agent(ctx, "access lists")?;
 
-    // Ignore a failed read: this host enforces the lists whichever release the other hosts run, so
-    // the container may start.
+    // Ignore a failure to read the other hosts' releases: this host enforces the lists in any case,
+    // so the container may start.
     for host in find_hosts_on_older_release(ctx).unwrap_or_default() {
         ctx.warn_once(format!(
             "host `{}` runs an earlier release of netpipe, which ignores the access lists of its \

@@ -278,8 +278,8 @@ fn release_network_and_delete_if_unused(
         return Ok(true);
     }
 
-    // A differing spec means that the network was replaced, unless a Docker pool has added its
-    // gateway and exclusions to the network.
+    // If the recorded spec differs from the claimed spec, someone has replaced the network. The
+    // exception is a network to which a Docker address pool has added its gateway and exclusions.
     let network = ctx.registry()?.network_record(name)?;
     let is_replaced = record.edit.is_none()
         && network.is_some_and(|network| {
@@ -324,8 +324,8 @@ fn release_bridge_and_delete_if_unused(
     if !users.is_empty() {
         // Remove addresses only if all other users are services: only services record which
         // addresses they need.
-        if let Some(existing) =
-            existing.filter(|_| usage.users_besides(&record.into()).len() == users.len())
+        if let Some(existing) = existing
+            && usage.users_besides(&record.into()).len() == users.len()
         {
             remove_unshared_bridge_addresses(ctx, record, claim, &users, &existing)?;
         }

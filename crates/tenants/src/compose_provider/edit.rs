@@ -26,7 +26,7 @@ const COMPOSE_DOWN_FIRST_HINT: &str = "take the project down first: docker compo
 /// The operations that editing a service needs from higher-level crates.
 pub trait OptionParserAndNetworkUpdater {
     /// Parses the options that are stored in a service's record.
-    fn parse_options(&self, asked: &[String]) -> Result<DeclaredNetworkResources>;
+    fn parse_options(&self, raw_options: &[String]) -> Result<DeclaredNetworkResources>;
 
     /// Changes a network, and updates its attachments to match.
     fn change_network(
@@ -136,9 +136,15 @@ fn read_recorded_service_options(
     }
 
     if record.leaving {
-        options.bridge.take_if(|_| record.bridge.is_none());
-        options.network.take_if(|_| record.network.is_none());
-        options.tunnel.take_if(|_| record.tunnel.is_none());
+        if record.bridge.is_none() {
+            options.bridge = None;
+        }
+        if record.network.is_none() {
+            options.network = None;
+        }
+        if record.tunnel.is_none() {
+            options.tunnel = None;
+        }
         options.addresses.clear();
     }
 
@@ -160,8 +166,8 @@ fn read_recorded_service_options(
     Ok(options)
 }
 
-/// Returns the bridge that a service declares, in a form that can be compared. Returns `None` for
-/// invalid options too, which `up` reports later.
+/// Returns the configuration of the bridge that a service declares. Returns `None` if the service
+/// declares no bridge, or if the options are invalid, which `up` reports later.
 fn declared_bridge_config(declared: &DeclaredNetworkResources) -> Option<DesiredBridgeConfig> {
     let bridge = declared.bridge.as_ref()?;
     build_bridge_request(bridge, bridge.is_ovs()).ok()
@@ -231,7 +237,7 @@ impl ServiceEdit<'_> {
         }
     }
 
-    /// Returns the other users of `object`, for whose sake the edit must not change it.
+    /// Returns the other users of `object`. The edit must not change an object that has such users.
     fn find_other_users(
         &self,
         record: &ComposeServiceRecord,
@@ -245,8 +251,9 @@ impl ServiceEdit<'_> {
         let mut others = usage.users();
         others.retain(|user| !matches!(user, ObjectUser::Provider { project, .. } if *project == record.project));
 
-        // A service of the same project counts only if its options for the object differ: each
-        // service may declare its own addresses on a bridge, or VLANs on a tunnel.
+        // Count a service of the same project only if its options for the object match neither the
+        // old nor the new options. Each service may declare its own addresses on a bridge, or VLANs
+        // on a tunnel.
         for sibling in super::list_other_active_services_on_host(self.ctx, record)? {
             let user = ObjectUser::from(&sibling);
             if sibling.project != record.project || !usage.users().contains(&user) {
@@ -415,8 +422,8 @@ impl ServiceEdit<'_> {
                 && self.find_other_users(&record, &object)?.is_empty()
             {
                 if !is_creator {
-                    // The service that created the object would not recognise it after the change,
-                    // so let the last user remove it.
+                    // The service that created the object would not recognise the object after the
+                    // change, so allow the last user to remove it.
                     mark_removable_by_last_user(self.ctx, &object)?;
                 }
                 self.change_object(&record, &object)?;

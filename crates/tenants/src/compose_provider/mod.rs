@@ -69,8 +69,8 @@ pub fn ensure_service_network_objects(
     })
 }
 
-/// Cleans up after a `down`, or a killed `up` with other options, before a service comes up.
-/// Returns the service's record if it still exists.
+/// Cleans up after an unfinished `down`, or after a killed `up` that had other options, before a
+/// service comes up. Returns the service's record if it still exists.
 fn undo_unfinished_operation(
     ctx: &Context,
     updater: &dyn OptionParserAndNetworkUpdater,
@@ -89,9 +89,10 @@ fn undo_unfinished_operation(
         )?;
         remaining = find_service_record(ctx, &record.project, &record.service)?;
     }
-    remaining
-        .map(|record| edit::restore_options_after_killed_edit(ctx, updater, record))
-        .transpose()
+    match remaining {
+        Some(record) => edit::restore_options_after_killed_edit(ctx, updater, record).map(Some),
+        None => Ok(None),
+    }
 }
 
 /// Restores the options that a service had before a killed command began to change them. Returns
@@ -215,8 +216,8 @@ pub fn list_services_of_all_projects(ctx: &Context) -> Result<Vec<ComposeService
     Ok(records)
 }
 
-/// Removes the objects that stopped services left behind because the objects were in use. Called
-/// after a detach.
+/// Removes the objects that stopped Compose services left behind because the objects were in use.
+/// Runs after a detach.
 pub fn delete_all_stopped_service_leftovers(ctx: &Context) -> Result<()> {
     for record in ctx
         .registry()?
@@ -232,7 +233,8 @@ pub fn delete_all_stopped_service_leftovers(ctx: &Context) -> Result<()> {
 }
 
 /// Removes the unused objects that a stopped service or a killed command has left behind. Returns
-/// whether no leftovers remain.
+/// true only if this call has removed the service's record, because none of its objects is still in
+/// use.
 pub fn delete_stopped_service_leftovers(
     ctx: &Context,
     listed_record: &ComposeServiceRecord,

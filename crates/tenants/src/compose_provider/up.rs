@@ -44,7 +44,7 @@ pub(super) fn create_missing_network_objects(
 ) -> Result<ComposeUpOutcome> {
     let was_up = existing.is_some_and(|old| old.state == RecordState::Active && !old.leaving);
     let mut record = restore_bridge_and_build_record(ctx, existing, project, service, declared)?;
-    if let Some(existing) = existing.filter(|_| was_up) {
+    if was_up && let Some(existing) = existing {
         // The record keeps the old options until all new objects exist.
         record.raw_options.clone_from(&existing.raw_options);
     }
@@ -89,17 +89,17 @@ pub(super) fn create_objects_and_commit_edit(
             declared,
         )?
     };
-    // Keep the old network spec in the claim until the commit: an undo takes the order of the
-    // network's lists from the claim, because the recorded options are sorted.
+    // Keep the old network spec in the claim until the edit is committed. Undoing the edit needs
+    // the claim for the original order of the network's lists, because the recorded options are
+    // sorted.
     if let Some((claim, former)) = record.network.as_mut().zip(existing.network.as_ref()) {
         claim.spec.clone_from(&former.spec);
     }
     ctx.registry()?.update_record(existing, &record)?;
 
     let mut operation = UpOperation::new(ctx, record);
-    operation
-        .create_and_commit(declared, true)
-        .map(|()| operation.outcome)
+    operation.create_and_commit(declared, true)?;
+    Ok(operation.outcome)
 }
 
 pub(super) fn build_bridge_request(
@@ -155,14 +155,12 @@ fn restore_bridge_and_build_record(
     }
     if let Some((name, spec)) = &declared.network {
         let claim = existing.and_then(|existing| existing.network.as_ref());
-        let name = name.clone();
-        let spec = spec.clone();
-        let is_creator =
-            network::find(ctx, &name)?.is_none() || claim.is_some_and(|claim| claim.created);
+        let created =
+            network::find(ctx, name)?.is_none() || claim.is_some_and(|claim| claim.created);
         record.network = Some(NetworkClaim {
-            name,
-            spec,
-            created: is_creator,
+            name: name.clone(),
+            spec: spec.clone(),
+            created,
         });
     }
     if let Some(spec) = &declared.tunnel {
@@ -311,13 +309,15 @@ impl<'a> UpOperation<'a> {
                 .iter()
                 .filter_map(|other| other.bridge.as_ref())
                 .any(|other_claim| other_claim.created && other_claim.name == claim.name);
-        if let Some(observed) = observed.as_ref().filter(|_| !is_created_by_compose) {
+        if !is_created_by_compose && let Some(observed) = &observed {
             return require_bridge_has_ips_and_ports(observed, declared_bridge);
         }
 
         let mut config = build_bridge_request(declared_bridge, claim.ovs)?;
         // Keep an existing bridge's MTU, because a tunnel may have lowered it.
-        config.mtu.take_if(|_| observed.is_some());
+        if observed.is_some() {
+            config.mtu = None;
+        }
         if bridge::add(self.ctx, &config)?.created {
             self.outcome.created.push(format!("bridge {}", claim.name));
         }
@@ -331,11 +331,9 @@ impl<'a> UpOperation<'a> {
     }
 
     fn ensure_tunnel(&mut self, spec: &TunnelSpec) -> Result<()> {
-        let tunnels::TunnelAddOutcome {
-            record,
-            changed: made,
-        } = crate::guarded_host_tunnel::add_with_container_drop_rules(self.ctx, spec)?;
-        if made {
+        let tunnels::TunnelAddOutcome { record, changed } =
+            crate::guarded_host_tunnel::add_with_container_drop_rules(self.ctx, spec)?;
+        if changed {
             self.outcome.created.push(format!("tunnel {}", spec.name));
         }
 
@@ -380,10 +378,12 @@ impl<'a> UpOperation<'a> {
                 &chosen.to_reserve,
                 &chosen.to_free,
             )? {
-                let new_addresses = chosen.to_reserve.iter();
-                self.outcome
-                    .created
-                    .extend(new_addresses.map(|(ip, _)| format!("address {ip}")));
+                self.outcome.created.extend(
+                    chosen
+                        .to_reserve
+                        .iter()
+                        .map(|(ip, _)| format!("address {ip}")),
+                );
                 self.outcome.addresses = chosen.addresses;
                 self.outcome.record = active_record;
                 return Ok(());
@@ -419,9 +419,9 @@ impl<'a> UpOperation<'a> {
         };
 
         match undo() {
-            Ok(reasons) => reasons.iter().fold(error, |error, reasons| {
+            Ok(reasons) => reasons.iter().fold(error, |error, reason| {
                 error.with_hint(format!(
-                    "the rollback was incomplete: {reasons}; `netpipe gc` removes it once it is \
+                    "the rollback was incomplete: {reason}; `netpipe gc` removes it once it is \
                      unused"
                 ))
             }),
@@ -505,10 +505,10 @@ impl AddressSelection {
 
         // An address whose label changed is overwritten, not freed.
         reservations.retain(|(ip, _)| !chosen.to_reserve.iter().any(|(key, _)| key.ip == *ip));
-        let free = reservations
+        chosen.to_free = reservations
             .into_iter()
-            .map(|(ip, _)| NetworkAndIp::new(name, ip));
-        chosen.to_free = free.collect();
+            .map(|(ip, _)| NetworkAndIp::new(name, ip))
+            .collect();
         Ok(chosen)
     }
 }
@@ -539,9 +539,9 @@ fn reclaim_and_require_ip_free(
     spec: &NetworkSpec,
     ip: IpAddr,
 ) -> Result<IpAddr> {
-    // Skip the check only for the service's own reservation in this network. Its reservation in
-    // another address space of the segment counts as taken: that address is in use, or another
-    // change frees it.
+    // Skip the check only if the service itself has reserved `ip` in this network. A reservation by
+    // the service in another address space of the same segment counts as taken: that address is in
+    // use, or a separate change frees it.
     let address_record = ctx.registry()?.address_record(name, ip)?;
     if address_record
         .is_none_or(|address_record| record.reservation_label(&address_record).is_none())

@@ -16,12 +16,13 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::tcp_connections::{self, AcceptedConnection};
 
-/// A connection counts as idle after this time without data, unless its client is waiting for a
+/// How long a connection must carry no data to count as idle, if its client is not waiting for a
 /// response.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// A connection counts as idle after this time without data if it is unknown whether its client is
-/// waiting for a response. Proxies keep idle connections for longer than a drain's default timeout.
+/// How long a connection must carry no data to count as idle, if it is unknown whether its client
+/// is waiting for a response. Proxies keep idle connections for longer than a drain's default
+/// timeout.
 const UNCERTAIN_IDLE_THRESHOLD: Duration = Duration::from_secs(50);
 
 /// The maximum number of clients that a report lists for one container.
@@ -49,12 +50,11 @@ pub struct OpenAndIdleCounts {
 }
 
 fn is_connection_idle(connection: &AcceptedConnection) -> bool {
-    let is_idle_given =
-        |awaits_response: bool| !awaits_response && connection.idle_time >= IDLE_THRESHOLD;
-    connection.awaits_answer.map_or(
-        connection.idle_time >= UNCERTAIN_IDLE_THRESHOLD,
-        is_idle_given,
-    )
+    match connection.awaits_answer {
+        Some(true) => false,
+        Some(false) => connection.idle_time >= IDLE_THRESHOLD,
+        None => connection.idle_time >= UNCERTAIN_IDLE_THRESHOLD,
+    }
 }
 
 /// Calls `visit` for each health-tracked container on this host, with the connections that matter
@@ -89,11 +89,12 @@ fn visit_drain_relevant_tcp_sockets(
             .and_then(|path| Netns::open(&path).ok())
             .filter(is_container_netns);
 
-        let connections = (netns.as_ref()).map_or(Ok(Ok(Vec::new())), |netns| {
-            netns.run_inside(tcp_connections::list_accepted)
-        })?;
-        let mut connections =
-            connections.or_fail_with(|| "cannot list a container's connections".into())?;
+        let mut connections = match &netns {
+            Some(netns) => netns
+                .run_inside(tcp_connections::list_accepted)?
+                .or_fail_with(|| "cannot list a container's connections".into())?,
+            None => Vec::new(),
+        };
 
         let has_address =
             |attachment: &AttachmentRecord, ip| attachment.has_address(record.network.as_ref(), ip);
@@ -149,13 +150,13 @@ pub(super) fn count_connections_blocking_host_drain(
         let open = tracked.map_or(connections.len(), |backend| {
             backend.open.max(proxy_connections)
         });
-        counts.extend(
-            (open > idle_proxy_connections).then(|| BackendConnectionCounts {
+        if open > idle_proxy_connections {
+            counts.push(BackendConnectionCounts {
                 owner: record.owner.clone(),
                 open: open - idle_proxy_connections,
                 clients,
-            }),
-        );
+            });
+        }
         Ok(())
     })?;
     Ok(counts)
@@ -169,9 +170,9 @@ pub(super) fn close_connections_blocking_host_drain(ctx: &Context) -> Result<usi
             !(*uses_discovery && is_connection_idle(connection))
         });
         let to_reset = Vec::from_iter(connections.into_iter().map(|(_, connection)| connection));
-        count += netns.map_or(Ok(0), |netns| {
-            netpipe_exec::connections::reset_tcp_connections(netns, &to_reset)
-        })?;
+        if let Some(netns) = netns {
+            count += netpipe_exec::connections::reset_tcp_connections(netns, &to_reset)?;
+        }
         Ok(())
     })?;
     Ok(count)

@@ -23,8 +23,8 @@ pub fn list_drained_hosts(ctx: &Context) -> Result<BTreeMap<String, HostDrainRec
     ctx.registry()?.drained_hosts()
 }
 
-/// Drains a host until the drain is explicitly ended or, if `boot` is given, until the host has
-/// left that boot. Returns whether anything changed.
+/// Marks a host as drained. The drain lasts until it is explicitly ended or, if the boot ID `boot`
+/// is given, until the host reboots. Returns whether anything changed.
 pub fn begin_host_drain(ctx: &Context, host: &str, boot: Option<&str>) -> Result<bool> {
     write_host_drain_and_converge(ctx, host, |before| {
         Some(build_drain_record(before, boot, unix_now_secs()))

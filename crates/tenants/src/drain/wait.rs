@@ -34,8 +34,8 @@ pub struct HostDrainImpactOnServices {
     /// The containers whose connections the drain waits for: the backends, and the containers that
     /// discovery lists.
     pub awaited: BTreeSet<AttachmentId>,
-    /// The awaited containers that have a ready replica on another host. Only the records decide
-    /// this, because clients elsewhere may reach a host that this host cannot.
+    /// The containers in `awaited` that have a ready replica on another host. The replica counts
+    /// even if this host cannot reach its host, because clients elsewhere may reach it.
     pub replaced: BTreeSet<AttachmentId>,
     /// The services whose only healthy backends are on the drained host.
     pub services_without_backend: Vec<ServiceId>,
@@ -155,7 +155,8 @@ fn format_truncated_list(items: impl ExactSizeIterator<Item = String>) -> String
     join_with_commas(items.take(MAX_NAMES_IN_MESSAGE).chain(more))
 }
 
-/// The backends of a drained host that still have connections. `None` if the host does not answer.
+/// The connection counts of a drained host's backends that still have connections. The inner value
+/// is `None` if the host does not respond.
 #[derive(Debug)]
 pub struct ConnectionsLeftOnDrainedHost(pub Option<Vec<BackendConnectionCounts>>);
 
@@ -311,8 +312,8 @@ pub fn close_connections_on_drained_host(
     Ok((closed, query_remaining_connections(ctx, host, backends)?))
 }
 
-/// Returns the hosts that do not confirm the drain. An agent receives store changes in order, so
-/// any response to a later query confirms the drain.
+/// Returns the other hosts that do not confirm the drain. An agent receives store changes in order,
+/// so its response to any later query shows that it has seen the drain.
 fn find_hosts_unaware_of_drain(ctx: &Context, drained: &str) -> Result<BTreeSet<String>> {
     if ctx.membership.is_none() {
         return Ok(BTreeSet::new());

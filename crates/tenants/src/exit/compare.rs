@@ -164,9 +164,9 @@ fn routing_step_to_planned_change(
     )
 }
 
-/// Plans to delete the outbound connections of each tenant whose set elements have `changed`. Those
-/// connections would keep their old source address, so the table would drop a UDP flow for as long
-/// as its client keeps sending.
+/// Plans to delete the outbound connections of each tenant whose uplink appears in the `changed`
+/// set elements. Those connections would keep their old source address, so the exit table would
+/// drop a UDP flow for as long as its client keeps sending.
 fn plan_stale_flow_deletion(
     managed_networks: &ManagedNetworks,
     exits: &[ResolvedExit],
@@ -196,13 +196,11 @@ fn plan_stale_flow_deletion(
         }
     }
 
-    (!sources.is_empty()).then(|| {
-        routing_step_to_planned_change(
-            String::new(),
-            TenantExitRoutingStep::DeleteConnections(sources),
-        )
-        .without_description()
-    })
+    if sources.is_empty() {
+        return None;
+    }
+    let step = TenantExitRoutingStep::DeleteConnections(sources);
+    Some(routing_step_to_planned_change(String::new(), step).without_description())
 }
 
 fn plan_exit_route_changes(

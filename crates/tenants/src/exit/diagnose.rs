@@ -80,8 +80,8 @@ pub struct ExitStatusReport {
     /// A description of the source address and link, for each IP family in which the exit works.
     pub egress_paths: Vec<String>,
     pub faults: Vec<ExitFault>,
-    /// A fault if the exit reaches none of the host's DNS servers, so that only containers with
-    /// their own DNS servers can resolve external names.
+    /// The fault to report if the exit reaches none of the host's DNS servers. Only containers with
+    /// their own DNS servers can then resolve external names.
     pub dns: Option<ExitFault>,
 }
 

@@ -152,7 +152,7 @@ pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector
 }
 
 /// Copies the tenant's exit into `spec` if the network is joining the tenant and has no exit.
-/// Returns the current records of the tenant's other networks whose exit then differs.
+/// Returns the records of the tenant's other networks whose exit differs from the resulting `spec`.
 pub(crate) fn inherit_exit_find_stale_networks(
     name: &NetworkName,
     spec: &mut NetworkSpec,
@@ -181,10 +181,11 @@ pub(crate) fn clone_network_record_with_exit(
 
 /// Warns about every fault that stops a network's exit from working on this host.
 pub(crate) fn warn_of_exit_faults(ctx: &Context, spec: &NetworkSpec) {
-    let tenant = spec.tenant.as_ref().filter(|_| spec.exit.is_some());
-    let reports =
-        tenant.and_then(|tenant| diagnose::diagnose_exits_on_this_host(ctx, Some(tenant)).ok());
-    for report in reports.unwrap_or_default() {
+    let (Some(tenant), Some(_)) = (&spec.tenant, &spec.exit) else {
+        return;
+    };
+
+    for report in diagnose::diagnose_exits_on_this_host(ctx, Some(tenant)).unwrap_or_default() {
         for fault in report.faults.iter().chain(&report.dns) {
             ctx.warn_once(fault.format_warning());
         }

@@ -27,8 +27,8 @@ use netpipe_sys::route::{policy_routing, route_get, static_route};
 /// or one half of a VPN's split default route.
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 
-/// A subnet that the host reaches without using its link into a tenant's network, with a
-/// description for error messages.
+/// A subnet that the host already reaches by a route outside the tenant's network, and a
+/// description of that use for error messages.
 pub type SubnetHostRoutesElsewhere = (IpNetwork, String);
 
 /// Returns the attachments that connect the host itself to a network.
@@ -101,7 +101,7 @@ fn is_routed_via_link(host: &mut NetlinkSocket, ip: IpAddr, link: Option<u32>) -
 }
 
 /// Plans the host's nftables table, and then its routes into tenants' networks. The table is kept
-/// while any host link into a tenant exists, even one without a record.
+/// as long as the host has any link into a tenant's network, even a link without a record.
 pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
     let mut members = list_host_attachments(ctx)?;
     members.retain(|member| !member.detaching);
@@ -124,12 +124,14 @@ pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<Pl
         let addresses = links::list_addresses(&mut host)?;
         let must_keep =
             is_foreign || !links::find_host_ifindexes_in_tenants(&mut host, &addresses)?.is_empty();
-        let plan_deletion = |table| {
-            nft_diff::plan_host_table_deletion(TABLE_NAME, table, "no attachment of the host")
-        };
-        return Ok(Vec::from_iter(
-            existing.filter(|_| !must_keep).map(plan_deletion),
-        ));
+        return Ok(match existing {
+            Some(table) if !must_keep => vec![nft_diff::plan_host_table_deletion(
+                TABLE_NAME,
+                table,
+                "no attachment of the host",
+            )],
+            _ => Vec::new(),
+        });
     }
 
     if is_foreign {
@@ -158,8 +160,9 @@ pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<Pl
     Ok(changes)
 }
 
-/// Plans the `host-gateway` DNAT tables in the existing routers of the host's tenants, and of the
-/// tenants in `changed_records`, which the host may have left.
+/// Plans the `host-gateway` DNAT table in the router of each tenant to which the host is attached,
+/// and of each tenant in `changed_records`, which the host may have left. Skips routers that do not
+/// exist.
 pub fn plan_host_gateway_dnat_changes(
     ctx: &Context,
     changed_records: &[&AttachmentRecord],

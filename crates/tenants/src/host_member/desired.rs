@@ -23,8 +23,8 @@ pub const TABLE_NAME: &str = "netpipe-host";
 
 /// Builds the host's filter table for `members`, the attachments of the host itself.
 pub fn build_host_filter_table(store: StoreId, members: &[AttachmentRecord]) -> NftTable {
-    // Never forward through a member link: NAT would give the packet the host's member address, and
-    // with it the host's rights in the access lists.
+    // Never forward through the host's link into a tenant's network. NAT would give the packet the
+    // host's address in that network, and thereby the host's rights in the access lists.
     let forward = [Source, Destination].map(
         |side| rule!("the host is no router" => match_ifname(side, HOST_MEMBER_IFNAME_PATTERN), Drop),
     );
@@ -73,7 +73,11 @@ impl ManagedNetworks {
                 .find(|address| address.is_ipv4() == subnet.is_ipv4())?;
             let is_connected =
                 allocation::first_overlapping_subnets(&[*subnet], &member.addresses).is_some();
-            let gateway = network.gateway_for(*source).filter(|_| !is_connected)?;
+            if is_connected {
+                return None;
+            }
+
+            let gateway = network.gateway_for(*source)?;
             Some(StaticRoute {
                 via: Some(gateway),
                 to: *subnet,

@@ -1,6 +1,7 @@
-//! Builds the router's DNAT table that redirects the addresses at which containers expect the host
-//! to the host's address in the tenant, where the host's inbound list applies. Docker writes its
-//! `host-gateway` address into /etc/hosts, and some programs connect to their default gateway.
+//! Builds a router's DNAT table for connections from containers to the host. Containers expect the
+//! host at Docker's `host-gateway` address from /etc/hosts, or at their default gateway. The table
+//! redirects both to the host's address in the tenant's network, where the host's inbound list
+//! applies.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -32,7 +33,7 @@ const PUBLISHED_PORTS_SET: &str = "published";
 /// the host's attachment, if there is one.
 ///
 /// If `is_check` is set and an agent is running, the published ports are not compared: Docker
-/// changes them in normal operation, and the agent keeps up with it.
+/// changes them in normal operation, and the agent applies those changes.
 pub(crate) fn plan_router_dnat_table_change(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,
@@ -49,7 +50,7 @@ pub(crate) fn plan_router_dnat_table_change(
     if let Some(member) = member.filter(|record| !allowed_inbound_port_ranges(record).is_empty()) {
         let mut desired = build_host_gateway_dnat_table(ctx, tenant, member)?;
         let agent_syncs_ports = is_check && agent::running_pid(&ctx.state_dir).is_some();
-        if let Some(existing) = existing.as_ref().filter(|_| agent_syncs_ports) {
+        if agent_syncs_ports && let Some(existing) = &existing {
             let ports = existing
                 .elements
                 .iter()
@@ -89,11 +90,10 @@ pub fn find_dnat_destination(
     let port = destination.port();
     let has_port = |&(protocol, first, last): &_| protocol == tcp && (first..=last).contains(&port);
     let is_open = allowed_inbound_port_ranges(member).iter().any(has_port);
-    let Some(tenant) = member
-        .tenant
-        .as_ref()
-        .filter(|_| is_open && port != DNS_PORT)
-    else {
+    if !is_open || port == DNS_PORT {
+        return Ok(None);
+    }
+    let Some(tenant) = &member.tenant else {
         return Ok(None);
     };
 
@@ -103,21 +103,25 @@ pub fn find_dnat_destination(
     let has_key = |key: &[NftValue]| elements.iter().any(|element| element.key == key);
     let is_redirected = has_key(&[NftValue::Address(destination.ip())])
         && !has_key(&[NftValue::Protocol(tcp), NftValue::Port(port)]);
+    if !is_redirected {
+        return Ok(None);
+    }
+
     Ok(member
         .addresses
         .iter()
         .map(|address| address.ip())
-        .find(|ip| is_redirected && ip.is_ipv4() == destination.is_ipv4()))
+        .find(|ip| ip.is_ipv4() == destination.is_ipv4()))
 }
 
 fn read_dnat_table_in_router(
     ctx: &Context,
     tenant: &TenantName,
 ) -> Result<Option<NftTableSnapshot>> {
-    let router = lookup::open_router_netns(ctx, tenant)?;
-    router.map_or(Ok(None), |netns| {
-        netns.run_inside(|| nft_diff::read_table(TABLE_NAME, true))?
-    })
+    match lookup::open_router_netns(ctx, tenant)? {
+        Some(netns) => netns.run_inside(|| nft_diff::read_table(TABLE_NAME, true))?,
+        None => Ok(None),
+    }
 }
 
 /// Returns the port ranges that the host's inbound list opens to at least one client, each as its

@@ -53,17 +53,21 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
 
     // Check readiness only for a new or not-ready hub. A ready host stays ready until its next
     // boot, so most plans read no attachments.
-    if (handle.as_ref()).map_or(Ok(true), |handle| is_advertising_not_ready(&handle.netns))? {
+    let is_new_or_not_ready = match &handle {
+        Some(handle) => is_advertising_not_ready(&handle.netns)?,
+        None => true,
+    };
+    if is_new_or_not_ready {
         hub.set_readiness_ttl(readiness::has_no_stale_pre_reboot_health(ctx)?);
     }
 
-    // Create the namespace first, because its existence signals that there may be a table to clean
-    // up. The table comes next, because it protects the ports that the tunnels open.
-    let mut changes = Vec::from_iter(
-        handle
-            .is_none()
-            .then(|| netns_diff::plan_empty_netns_creation(&name)),
-    );
+    // Create the namespace before the host's nftables table, because cleanup looks for the table
+    // only if the namespace exists. Create the table before the tunnels, because it protects their
+    // ports.
+    let mut changes = Vec::new();
+    if handle.is_none() {
+        changes.push(netns_diff::plan_empty_netns_creation(&name));
+    }
     changes.extend(underlay_firewall::compare::plan_host_table_change(
         ctx,
         &mesh_snapshot.mesh.hosts,
@@ -99,10 +103,10 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
 
 fn plan_extra_tunnel_deletion(
     netns: &str,
-    router_state: &RouterNetlinkDump,
+    netns_state: &RouterNetlinkDump,
     desired: &[DesiredOverlayLink],
 ) -> Vec<PlannedChange> {
-    let mut surplus = netns_diff::link_names_matching(router_state, names::is_tunnel_ifname);
+    let mut surplus = netns_diff::link_names_matching(netns_state, names::is_tunnel_ifname);
     for tunnel in desired {
         surplus.remove(&tunnel.name);
     }
@@ -115,19 +119,19 @@ fn plan_extra_tunnel_deletion(
     surplus.into_iter().map(plan_deletion).collect()
 }
 
-/// Plans the removal of the hub. The tunnels are deleted first, because only the host's table
-/// protects them, and deleting a namespace takes a while. That includes the tunnels of routers that
-/// must stay for their containers.
+/// Plans the removal of the hub. The tunnels of the hub and of all routers are deleted first,
+/// because only the host's nftables table protects them, and deleting a namespace takes a while.
+/// The routers themselves stay, because containers may still use them.
 fn plan_hub_netns_and_tunnel_removal(
     ctx: &Context,
     name: String,
-    router_state: &RouterNetlinkDump,
+    hub_state: &RouterNetlinkDump,
 ) -> Result<Vec<PlannedChange>> {
     if !named_netns::exists(&name) {
         return Ok(Vec::new());
     }
 
-    let mut changes = plan_extra_tunnel_deletion(&name, router_state, &[]);
+    let mut changes = plan_extra_tunnel_deletion(&name, hub_state, &[]);
     for tenant in lookup::list_tenants_with_router(ctx)? {
         let router = names::router_netns_name(&tenant, ctx.store_id()?);
         if let Some(mut handle) = RouterNetnsHandle::open(&router)? {

@@ -53,8 +53,8 @@ fn may_need_relay(a: &VtepRecord, b: &VtepRecord) -> bool {
         .all(|vtep| vtep.behind_nat && vtep.port.is_some())
 }
 
-/// Returns the relay between two hosts, or `None` if they communicate directly. Until both hosts
-/// reach a common relay, the first relay is the best guess.
+/// Returns the relay between two hosts, or `None` if they communicate directly or no relay exists.
+/// Until both hosts reach a common relay, the first relay is the best guess.
 pub fn choose_relay_between_hosts<'h>(
     a: &NodeAndVtepRecords,
     b: &NodeAndVtepRecords,
@@ -98,12 +98,17 @@ pub fn build_desired_peers(
             continue;
         };
 
-        let lan_address =
-            local_host.and_then(|(_, local_vtep)| guess_peer_lan_address(local_vtep, vtep));
-        let lan_address = lan_address.filter(|_| vtep.behind_nat);
-        let address = lan_address.or((!vtep.behind_nat).then_some(vtep.address));
-        // A host on a non-default port must initiate too: no firewall has opened a port that the
-        // host chose itself, and older releases do not know the port.
+        let lan_address = match local_host {
+            Some((_, local_vtep)) if vtep.behind_nat => guess_peer_lan_address(local_vtep, vtep),
+            _ => None,
+        };
+        let address = if vtep.behind_nat {
+            lan_address
+        } else {
+            Some(vtep.address)
+        };
+        // A host on a non-default port must send keepalives too: no firewall has opened a port that
+        // the host chose itself, and older releases do not know the port.
         let sends_keepalives =
             overlay.behind_nat || lan_address.is_some() || overlay.port != overlay.fabric_port;
         let may_be_unreachable =

@@ -108,7 +108,9 @@ pub(crate) fn plan_wireguard_change(
         let mut desired = peer.settings.clone();
         if let Some(actual) = device.peers.remove(&desired.key) {
             let keeps_endpoint = actual.endpoint == desired.endpoint || roaming.contains(number);
-            desired.endpoint.take_if(|_| keeps_endpoint);
+            if keeps_endpoint {
+                desired.endpoint = None;
+            }
             let is_same =
                 (&actual.allowed, actual.keepalive) == (&desired.allowed, desired.keepalive);
             if !mesh_snapshot.is_current || is_same && desired.endpoint.is_none() {
@@ -117,12 +119,11 @@ pub(crate) fn plan_wireguard_change(
         }
         changed_peers.push(desired);
     }
-    let removed_peers = Vec::from_iter(
-        device
-            .peers
-            .into_keys()
-            .filter(|_| mesh_snapshot.is_current),
-    );
+    let removed_peers = if mesh_snapshot.is_current {
+        Vec::from_iter(device.peers.into_keys())
+    } else {
+        Vec::new()
+    };
 
     let port = overlay.port.unwrap_or_default();
     let saved_key = read_saved_private_key(ctx);
@@ -208,9 +209,9 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
 
 pub fn generate_private_key() -> Result<HexBytes32> {
     let mut key = [0; 32];
-    let read_result =
-        std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut key));
-    read_result.or_fail_with(|| "cannot create a key for WireGuard".into())?;
+    std::fs::File::open("/dev/urandom")
+        .and_then(|mut file| file.read_exact(&mut key))
+        .or_fail_with(|| "cannot create a key for WireGuard".into())?;
     Ok(HexBytes32(key))
 }
 

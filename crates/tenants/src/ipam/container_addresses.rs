@@ -24,6 +24,7 @@ pub struct ContainerAddressRequest<'a> {
     name: &'a NetworkName,
     /// The network's spec, limited to the ranges from which addresses may be chosen.
     spec: &'a NetworkSpec,
+    /// The text that identifies the container in its reservations.
     note: &'a str,
     networks: Vec<(NetworkName, NetworkSpec)>,
     spaces: Vec<NetworkName>,
@@ -132,7 +133,8 @@ impl<'a> ContainerAddressRequest<'a> {
         let mut host = self.ctx.open_host_netlink()?;
         let ips = [ip];
 
-        // Check no address spaces: the store has already reserved the address for this container.
+        // Skip the search for conflicts in the store, which has already reserved the address for
+        // this container.
         let query = AddressConflictQuery {
             address_spaces: &[],
             ..self.to_address_request(&ips)

@@ -159,8 +159,8 @@ fn reject_mismatched_exit(
     )))
 }
 
-/// Returns whether a network's user still exists. Users other than Docker networks always count,
-/// because they remove themselves from the list.
+/// Returns whether a network's user still exists. A user that is not a Docker network always counts
+/// as existing, because such users remove themselves from the list.
 fn network_user_exists(ctx: &Context, user: &str) -> Result<bool> {
     match DockerNetworkRecord::user_id_to_key(user) {
         Some(key) => Ok(ctx.records.kv()?.get(&key)?.is_some()),
@@ -204,9 +204,9 @@ pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRe
     Ok(unused)
 }
 
-/// Removes the networks that [`find_unused_networks`] returns. If two hosts remove their Docker
-/// networks at once, at least one host sees that both are removed, because each host deletes its
-/// record first.
+/// Removes the networks that [`find_unused_networks`] returns. Each host deletes its Docker
+/// network's record before this call. So if two hosts remove their Docker networks at once, at
+/// least one host finds the network unused.
 pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
     // Remove nothing while offline or just after a restore: neither the local copy nor a restored
     // store has the records of all hosts.

@@ -42,9 +42,9 @@ pub(super) fn with_reservation_rollback<T>(
 }
 
 impl ReleasedReservationsUndoLog<'_> {
-    /// Frees the addresses in the networks `names` for which `is_lost` is true, provided that all
-    /// of them belong to stopped containers or services. If any other address would be lost, frees
-    /// nothing: the registry then rejects the change.
+    /// Frees the addresses for which `is_lost` is true in the networks `names`, provided that all
+    /// of them belong to stopped containers or to services. If any of them has another owner, frees
+    /// nothing, and the registry later rejects the change.
     ///
     /// # Errors
     /// Returns a conflict if a running Docker container, or a service with backends, has one of the
@@ -166,8 +166,9 @@ fn container_running_error(
     container: &DockerContainerReservation,
     host: Option<&str>,
 ) -> Error {
-    let on_host = host.map(|host| format!(" on host `{}`", escape_and_truncate(host)));
-    let on_host = on_host.unwrap_or_default();
+    let on_host = host
+        .map(|host| format!(" on host `{}`", escape_and_truncate(host)))
+        .unwrap_or_default();
     let subject = match container.name.as_str() {
         "" => "a Docker container".into(),
         name => format!("Docker's container `{}`", escape_and_truncate(name)),

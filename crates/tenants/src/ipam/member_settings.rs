@@ -10,9 +10,11 @@ use netpipe_registry::inherited_settings::{InheritedAndOwnSettings, InheritedNet
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::{IPV6_MIN_MTU, NetworkSpec};
 
-/// Returns the settings that an attachment has inherited from its network. Releases up to 0.5.0 did
-/// not record them, so whatever equals the network's `original` settings counts as inherited.
-/// Returns `None` for such an old attachment if its network has never changed.
+/// Returns the settings that an attachment has inherited from its network.
+///
+/// Releases up to 0.5.0 did not record these settings. For their attachments, whatever equals the
+/// network's `original` settings counts as inherited, and the result is `None` if `original` is
+/// `None`.
 pub fn find_inherited_settings(
     record: &AttachmentRecord,
     original: Option<&InheritedNetworkSettings>,
@@ -37,8 +39,9 @@ pub fn find_inherited_settings(
     })
 }
 
-/// Returns the network settings that attachments from releases up to 0.5.0 have inherited, before
-/// the network changes. Returns `None` if `members` has no such attachment.
+/// Returns the network settings that attachments from releases up to 0.5.0 must be assumed to have
+/// inherited. Call this before the network changes. Returns `None` if `members` has no such
+/// attachment.
 pub(super) fn settings_inherited_by_old_attachments(
     network: &NetworkRecord,
     members: &[AttachmentRecord],
@@ -63,8 +66,8 @@ pub(super) fn settings_inherited_by_old_attachments(
         return Some(original.clone());
     }
 
-    // Port security that an attachment had before its network enabled it counts as the attachment's
-    // own setting.
+    // If an attachment had port security before its network enabled the feature, treat port
+    // security as the attachment's own setting.
     current.port_security &= original.port_security;
     Some(current)
 }
@@ -89,16 +92,18 @@ pub fn includes_ip_family_of(subnets: &[IpNetwork], ip: IpAddr) -> bool {
         .any(|subnet| subnet.is_ipv4() == ip.is_ipv4())
 }
 
-/// Returns whether an attachment's IP families follow its network's. They never do for an engine's
-/// attachment, because the engine would not learn of a change.
+/// Returns whether an attachment gains and loses IP families together with its network. An
+/// attachment of a container engine never does, because the engine would not learn of the change.
 fn inherits_ip_families(record: &AttachmentRecord, inherited: &InheritedAndOwnSettings) -> bool {
     record.auto && !inherited.own_subnets && record.engine_network.is_none()
 }
 
 fn member_supports_ipv6(record: &AttachmentRecord) -> bool {
-    let mut sysctls = record.sysctls.iter();
-    record.mtu >= IPV6_MIN_MTU
-        && !sysctls.any(|sysctl| sysctl.key.ends_with("/disable_ipv6") && sysctl.value != "0")
+    let disables_ipv6 = record
+        .sysctls
+        .iter()
+        .any(|sysctl| sysctl.key.ends_with("/disable_ipv6") && sysctl.value != "0");
+    record.mtu >= IPV6_MIN_MTU && !disables_ipv6
 }
 
 /// Returns the subnets of a newly added IP family in which the attachment still needs an automatic
@@ -133,8 +138,8 @@ pub fn find_obsolete_gateway(
     })
 }
 
-/// Like [`build_updated_attachment_record`], but uses each subnet that still needs an address as a
-/// placeholder for that address.
+/// Returns the same record as [`build_updated_attachment_record`], except that each address that is
+/// still to be allocated is represented by its subnet.
 pub(super) fn preview_updated_attachment_record(
     record: &AttachmentRecord,
     inherited: &InheritedAndOwnSettings,

@@ -1,5 +1,5 @@
-//! IP address management. The functions in this file serve engines that create the links
-//! themselves: their addresses are reservations, each with a note that names its owner.
+//! IP address management. The functions in this file are for container engines that create the
+//! links themselves. Such addresses are stored as reservations, whose `note` field names the owner.
 
 pub mod container_addresses;
 pub mod docker_declared;
@@ -27,7 +27,8 @@ use netpipe_registry::segment::Segment;
 use netpipe_spec::{NetworkName, NetworkSpec, OWNER_MARK_PREFIX};
 pub use network::address_with_subnet_prefix;
 
-/// Returns the note for an address that an engine on this host has reserved for `owner`.
+/// Returns the value of a reservation's `note` field for an address that an engine on this host has
+/// reserved for `owner`.
 fn format_reservation_owner_tag(ctx: &Context, owner: &str) -> String {
     format!("{OWNER_MARK_PREFIX}{}/{owner}", ctx.host)
 }
@@ -66,20 +67,21 @@ pub fn get_or_reserve_addresses(
     };
     let request = ContainerAddressRequest::new(ctx, name, spec, &note)?;
     if requested.is_empty() {
-        request.reserve_free_addresses(&[], &[]).inspect(|_| {
-            if let Some(segment) =
-                Segment::from_network(name, Some(spec)).filter(|segment| segment.vlan.is_some())
-            {
-                ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
-            }
-        })
+        let addresses = request.reserve_free_addresses(&[], &[])?;
+        if let Some(segment) = Segment::from_network(name, Some(spec))
+            && segment.vlan.is_some()
+        {
+            ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
+        }
+        Ok(addresses)
     } else {
         request.reserve_addresses(requested)
     }
 }
 
-/// Returns the addresses that had this `note` before the shared store became unreachable. The
-/// shared store still assigns them to the same owner, even if they were released during the outage.
+/// Returns the addresses that were reserved with this `note` before the shared store became
+/// unreachable. The shared store still assigns them to that owner, even if they were released
+/// during the outage.
 fn addresses_owned_before_outage(
     ctx: &Context,
     name: &NetworkName,

@@ -27,8 +27,8 @@ pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>
     add_on_behalf_of_engine(ctx, name, request, &[])
 }
 
-/// Like [`add`], but on behalf of the engine networks in `users`. The network is removed with its
-/// last user.
+/// Registers a network as [`add`] does, but on behalf of the engine networks in `users`. The
+/// network is removed with its last user.
 pub fn add_on_behalf_of_engine(
     ctx: &Context,
     name: &NetworkName,
@@ -132,8 +132,8 @@ pub fn owned_by_other_tenant_error(name: &NetworkName, existing: &NetworkSpec) -
         .with_hint("network names are shared by all tenants, so choose another name")
 }
 
-/// Runs the checks that [`add`] makes after [`super::resolve_request::complete_network_spec`].
-/// Changes nothing.
+/// Runs the checks that [`add`] makes after [`super::resolve_request::complete_network_spec`],
+/// without registering the network.
 pub fn validate_new_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     if let Some(bridge) = &spec.bridge {
         reject_non_bridge_link(ctx, name, bridge)?;
@@ -177,14 +177,15 @@ fn sync_cdi_and_warn_of_network_problems(
     }
 }
 
-/// If `changes` is set, fails if the network has attachments, because they would not get `feature`.
+/// Fails if `gains_feature` is true and an attachment has an address in the network, because
+/// existing attachments would not get `feature`.
 fn require_no_members(
     ctx: &Context,
     name: &NetworkName,
-    changes: bool,
+    gains_feature: bool,
     feature: &str,
 ) -> Result<()> {
-    if !changes {
+    if !gains_feature {
         return Ok(());
     }
 
@@ -211,7 +212,10 @@ pub(super) fn require_port_security_on_segment(
     spec: &NetworkSpec,
     changing: Option<&NetworkName>,
 ) -> Result<()> {
-    let Some(bridge) = spec.bridge.as_ref().filter(|_| spec.port_security) else {
+    if !spec.port_security {
+        return Ok(());
+    }
+    let Some(bridge) = &spec.bridge else {
         return Ok(());
     };
 
@@ -418,8 +422,8 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedA
     })
 }
 
-/// Chooses the network of an attachment that names none: the network named after its link and VLAN,
-/// or else the network registered for that link and VLAN.
+/// Chooses the network for an attach request that names no network: the network named after the
+/// request's link and VLAN, or else the network registered for that link and VLAN.
 pub fn choose_network_name_by_link_and_vlan(
     networks: &[(NetworkName, NetworkSpec)],
     request: &AttachRequest,
@@ -472,8 +476,8 @@ pub fn choose_network_name_by_link_and_vlan(
     }
 }
 
-/// Looks up the alternative names of a network's link, since its addresses may be recorded under
-/// any of them.
+/// Loads the alternative names of a network's link into the context's cache, because the network's
+/// addresses may be recorded under any of those names.
 pub fn cache_link_altnames(
     ctx: &Context,
     name: &NetworkName,
@@ -483,7 +487,10 @@ pub fn cache_link_altnames(
         Some(bridge) => Some(bridge),
         None => name.as_str().parse().ok(),
     };
-    link.map_or(Ok(()), |link| ctx.canonical_link_name(&link).map(drop))
+    if let Some(link) = link {
+        ctx.canonical_link_name(&link)?;
+    }
+    Ok(())
 }
 
 /// Returns `ip` with the prefix length of the network's subnet that contains it.
@@ -539,13 +546,13 @@ pub(super) fn write_address_reservation(
 
     // If the address is free again by now, report it as a reservation, which it was a moment ago.
     let assume_reservation = || (name.clone(), AddressRecord::new_reservation(None));
-    let (network, held) = registry
+    let (network, existing) = registry
         .find_owner_on_segment(name, ip)?
         .unwrap_or_else(assume_reservation);
     Err(AddressConflict {
         network,
         ip,
-        existing: held,
+        existing,
         host: ctx.host.clone(),
     }
     .into())
@@ -593,11 +600,9 @@ pub fn list_allocated_addresses(
     for (space, ip, address_record) in per_owner {
         let Some(host_link) = &address_record.host_link else {
             // An address that belongs to another network is listed under that network.
-            allocated.extend(address_record.actual_network.is_none().then_some((
-                space,
-                ip,
-                address_record,
-            )));
+            if address_record.actual_network.is_none() {
+                allocated.push((space, ip, address_record));
+            }
             continue;
         };
 

@@ -26,10 +26,11 @@ pub(super) enum NetworkWriteOutcome {
     AlreadyExists(Box<(NetworkSpec, NetworkSpec)>),
 }
 
-/// Resolves `request` to a spec, and writes it in `record` in place of `before`. The transaction
-/// requires that no network has changed since the checks, so their results still hold. The tenant's
-/// other networks get the same exit. `update_members` runs after the host has converged, and again
-/// if the change is rolled back.
+/// Resolves `request` to a spec, stores `record` with that spec in place of `before`, and converges
+/// the host. The tenant's other networks get the same exit.
+///
+/// The transaction requires that no network has changed since `validate` ran. `update_members` runs
+/// after the host has converged, and again if the change is rolled back.
 pub(super) fn store_network_and_converge_host(
     ctx: &Context,
     name: &NetworkName,
@@ -107,7 +108,8 @@ pub(super) fn store_network_and_converge_host(
 
         let restricts_traffic =
             !record.spec.default_access_lists().is_empty() || record.spec.exit.is_some();
-        if let Some(tenant) = record.spec.tenant.as_ref().filter(|_| restricts_traffic)
+        if restricts_traffic
+            && let Some(tenant) = &record.spec.tenant
             && (before.is_some() || !siblings.is_empty())
         {
             crate::lagging_hosts::wait_and_warn_of_lagging_hosts(ctx, tenant);
@@ -216,8 +218,8 @@ pub(super) fn mark_network_permanent(ctx: &Context, name: &NetworkName) -> Resul
     Ok(())
 }
 
-/// Records the tenant numbers of `networks` as used in the fabric. They may be missing if the
-/// tenants came with a joining host or from an earlier release.
+/// Records the tenant numbers of `networks` as used in the fabric. The numbers may not be recorded
+/// yet if the tenants were created by an earlier release, or on a host before it joined the fabric.
 fn write_used_tenant_numbers_to_store(
     ctx: &Context,
     networks: &[NamedNetworkRecord],
@@ -291,9 +293,10 @@ fn converge_or_roll_back(
     let apply = |ctx: &Context, from: &[NamedNetworkRecord], to: &[NamedNetworkRecord]| {
         converge_network_change(ctx, from, to)?;
         update_members(ctx)?;
-        tenant_with_new_exit.map_or(Ok(()), |tenant| {
-            bypass_guard::sync_dns_block_after_exit_change(ctx, tenant)
-        })
+        match tenant_with_new_exit {
+            Some(tenant) => bypass_guard::sync_dns_block_after_exit_change(ctx, tenant),
+            None => Ok(()),
+        }
     };
 
     let Err(error) =

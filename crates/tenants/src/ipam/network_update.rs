@@ -131,8 +131,9 @@ pub fn reclaim_and_check_new_gateway_ips(
     network::reclaim_and_check_gateway_ips(ctx, name, new, &gateways)
 }
 
-/// Returns whether changing a network from `old` to `new` may require changing its members.
-/// Changing ranges or access lists, or adding another subnet of an existing IP family, does not.
+/// Returns whether changing a network from `old` to `new` may require changing its attachments.
+/// Returns false if only the ranges or access lists change, or if a subnet of an existing IP family
+/// is added.
 pub fn change_affects_attachments(old: &NetworkSpec, new: &NetworkSpec) -> bool {
     disruptive_setting_change_name(old, new).is_some()
         || changes_bridge_or_vlan(old, new)
@@ -164,7 +165,9 @@ pub fn validate_network_change(
         return Ok(Vec::new());
     }
 
-    if let Some(bridge) = new.bridge.as_ref().filter(|_| old.bridge != new.bridge) {
+    if let Some(bridge) = &new.bridge
+        && old.bridge != new.bridge
+    {
         network::reject_non_bridge_link(ctx, name, bridge)?;
     }
     if !old.port_security || changes_bridge_or_vlan(old, new) {
@@ -187,7 +190,7 @@ pub fn validate_network_change(
         let freed = find_freed_addresses(&member, &updated);
         released.extend(freed.iter().map(IpNetwork::ip));
 
-        // The agent of an older release would update the router, but not the members.
+        // The agent of an older release would update the router, but not the network's attachments.
         let may_have_old_agent = member.inherited.is_none() && member.owner.host != ctx.host;
         let needs_update =
             !freed.is_empty() || find_obsolete_gateway(&member, &old.into(), new).is_some();

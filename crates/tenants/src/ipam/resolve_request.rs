@@ -49,7 +49,7 @@ pub fn complete_network_spec(
     let others = || specs().filter(|(other, _)| *other != name);
 
     let mut host = ctx.open_host_netlink()?;
-    if let Some(bridge) = spec.bridge.as_ref().filter(|_| auto_vlan) {
+    if auto_vlan && let Some(bridge) = &spec.bridge {
         let is_on_bridge = |other: &&NetworkSpec| other.bridge.as_ref() == Some(bridge);
         let used_vlans = others()
             .map(|(_, spec)| spec)
@@ -220,9 +220,9 @@ impl HostAddressUsage {
         Ok(usage)
     }
 
-    /// Finds a subnet that overlaps nothing that the host reaches, so that containers can still
-    /// reach those destinations. Reads all routing tables, because VPNs keep their routes outside
-    /// the main table.
+    /// Finds a subnet that overlaps neither `taken` nor any destination that the host reaches, so
+    /// that containers can still reach those destinations. Reads all routing tables, because VPNs
+    /// keep their routes outside the main table.
     fn find_free_subnet(
         &self,
         host: &mut NetlinkSocket,
@@ -268,8 +268,8 @@ impl HostAddressUsage {
             .map(|address| address.ip.ip())
     }
 
-    /// Rejects a subnet that overlaps an address or default gateway of the host: containers could
-    /// not distinguish the host's neighbours from each other.
+    /// Rejects a subnet that overlaps an address or a default gateway of the host. Containers would
+    /// take the machines in that subnet for members of their own network, and could not reach them.
     fn reject_overlapping_subnet(&self, host: &mut NetlinkSocket, subnet: IpNetwork) -> Result<()> {
         let addresses = self
             .addresses
@@ -334,7 +334,7 @@ fn read_bridge_port_vlans(
     let ovs_bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?.into_iter();
     let ports = ovs_bridges
         .filter(|ovs_bridge| ovs_bridge.name == bridge.as_str())
-        .flat_map(|membership| membership.ports);
+        .flat_map(|ovs_bridge| ovs_bridge.ports);
     let port_vlans = |port: ovsdb::OvsPortRow| {
         let trunks = port.trunks.iter().copied();
         let vlans = PortVlans {
@@ -347,8 +347,8 @@ fn read_bridge_port_vlans(
     Ok(ports.map(port_vlans).collect())
 }
 
-/// Returns the lowest VLAN that nothing on the bridge uses. If trunk ports carry every VLAN,
-/// returns the lowest that is used only as a tagged VLAN of a trunk.
+/// Returns the lowest VLAN ID from 2 on that is not in `used` and that nothing on the bridge uses.
+/// If there is none, returns the lowest ID that is used only as a tagged VLAN of a trunk port.
 fn find_free_vlan(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -358,7 +358,11 @@ fn find_free_vlan(
     let mut tagged = used.clone();
     for (is_host_port, vlans) in read_bridge_port_vlans(ctx, host, bridge)? {
         used.insert_all(&vlans.untagged);
-        if is_host_port { &mut used } else { &mut tagged }.insert_all(&vlans.tagged);
+        if is_host_port {
+            used.insert_all(&vlans.tagged);
+        } else {
+            tagged.insert_all(&vlans.tagged);
+        }
     }
 
     // Read the records too, because a stopped container has no port on the bridge.

@@ -25,8 +25,8 @@ pub struct LocalTenantOverview {
     pub router: String,
     /// Whether the router exists on this host.
     pub is_up: bool,
-    /// Whether this host needs the router. In a fabric, that is usually only the case with the
-    /// tenant's containers on this host.
+    /// Whether this host needs the router. In a fabric, a host usually needs it only while it runs
+    /// the tenant's containers.
     pub is_needed: bool,
     /// The host's link to the router. `None` if the tenant has no outbound access.
     pub uplink: Option<IfName>,
@@ -91,14 +91,14 @@ pub fn require_local_overview(ctx: &Context, name: &TenantName) -> Result<LocalT
     )
 }
 
-/// Sets or removes a tenant's exit, by changing one of its networks, which updates the tenant's
-/// other networks too.
+/// Sets or removes a tenant's exit. Changes one of the tenant's networks, which also updates the
+/// others.
 pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelector>) -> Result<()> {
     let (_, networks) = ctx.registry()?.networks_with_revision()?;
     let tenant_networks = networks
         .iter()
         .filter(|(_, record)| record.spec.tenant.as_ref() == Some(name));
-    // The change makes its network permanent, so prefer a network that is already permanent.
+    // Changing a network makes it permanent, so prefer a network that is already permanent.
     match tenant_networks.min_by_key(|(_, record)| record.is_declared_by_docker()) {
         Some((network, record)) => network_defaults::store_network_access_lists_exit_ipv6(
             ctx,

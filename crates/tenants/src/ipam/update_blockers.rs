@@ -31,8 +31,10 @@ pub(super) fn why_member_blocks_update(
     let is_in_new = new.bridge.as_ref() == Some(&member.link) && new.vlan == member.access_vlan();
     let gains_bridge = old.bridge.is_none() && new.bridge.is_some();
     if is_on_old_bridge_or_vlan(member, &old.into(), new) || gains_bridge && !is_in_new {
-        let vlan = member.access_vlan().map(|id| format!("VLAN {id} of "));
-        let vlan = vlan.unwrap_or_default();
+        let vlan = member
+            .access_vlan()
+            .map(|id| format!("VLAN {id} of "))
+            .unwrap_or_default();
         return Some(format!("would stay behind in {vlan}`{}`", member.link));
     }
 
@@ -85,8 +87,9 @@ pub(super) fn why_member_blocks_update(
     port_security_check.err().map(|error| error.to_string())
 }
 
-/// Returns an obstacle if the updated addresses would overlap the subnet of another interface of
-/// the same container. The container could then not be attached again at its next start.
+/// Returns the reason to reject an update whose addresses would newly overlap the subnet of another
+/// interface of the same container. The container could then not be attached again at its next
+/// start.
 pub(super) fn find_overlap_with_other_interface(
     ctx: &Context,
     member: &AttachmentRecord,
@@ -122,8 +125,11 @@ fn why_address_blocks_update(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
-    find_containing_subnet(&old.subnets, ip)
-        .filter(|subnet| changes_subnet_or_gateway(old, new, *subnet))?;
+    let old_subnet = find_containing_subnet(&old.subnets, ip)?;
+    if !changes_subnet_or_gateway(old, new, old_subnet) {
+        return None;
+    }
+
     let Some(subnet) = find_containing_subnet(&new.subnets, ip) else {
         return Some(format!("its address {ip} would be outside all subnets"));
     };
@@ -171,8 +177,8 @@ pub(super) fn changes_subnet_or_gateway(
     !new.subnets.contains(&subnet) || old.gateway_for(subnet) != new.gateway_for(subnet)
 }
 
-/// Returns the name of a changed gateway setting to which no member can adapt without being
-/// reattached, or `None` if there is none.
+/// Returns the name of a changed network setting to which no attachment can adapt without being
+/// reattached, or `None` if no such setting has changed.
 pub(super) fn disruptive_setting_change_name(
     old: &NetworkSpec,
     new: &NetworkSpec,

@@ -12,14 +12,14 @@ use netpipe_spec::{IfName, NetworkName};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::{LinkAndSubnetMatch, MatchDirection};
 
-/// The host's NAT configuration. Only the first tenant with routed networks adds to it, so it is as
-/// quick to apply for the 200th tenant as for the first.
+/// The host's NAT configuration. All tenants' routed networks share the same entries, so its size
+/// does not grow with the number of such tenants.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HostNatConfig {
     /// The gateway addresses of the NAT networks, each with its network and bridge.
     pub gateways: Vec<(NetworkName, IfName, IpNetwork)>,
-    /// The subnets that the host masquerades, each with the name or name pattern of the links
-    /// behind which it lies.
+    /// The subnets that the host masquerades, each with the name or name pattern of the links that
+    /// lead to it.
     pub sources: BTreeSet<(String, IpNetwork)>,
     /// The masqueraded subnets that accept connections routed from other machines, not only those
     /// to published ports.
@@ -41,11 +41,9 @@ impl ManagedNetworks {
                     let gateways =
                         gateway_addresses(spec).map(|ip| (name.clone(), bridge.clone(), ip));
                     nat.gateways.extend(gateways);
-                    nat.routable_from_outside.extend(
-                        subnets
-                            .clone()
-                            .filter(|_| self.routable_from_outside.contains(name)),
-                    );
+                    if self.routable_from_outside.contains(name) {
+                        nat.routable_from_outside.extend(subnets.clone());
+                    }
                     nat.sources
                         .extend(subnets.map(|subnet| (bridge.to_string(), subnet)));
                     continue;

@@ -19,7 +19,8 @@ use netpipe_sys::firewall::{
 };
 
 /// The contents of [`FabricFileName::Blocked`]: for each tenant and reused address, the numbers of
-/// the blocked hosts. The file keeps the blocks across a boot without the store.
+/// the blocked hosts. The file preserves the blocks if the host boots while the store is
+/// unreachable.
 pub(crate) type BlockedHostsByReusedIp =
     BTreeMap<TenantName, BTreeMap<IpAddr, BTreeMap<u16, AddressReuseCause>>>;
 
@@ -41,8 +42,8 @@ pub(crate) fn read_reused_ip_blocklist_file(ctx: &Context) -> Result<BlockedHost
     Ok(unsaved.or(saved).unwrap_or_default())
 }
 
-/// Writes the blocklist if it has changed or has not reached the disk yet. While the disk is full,
-/// the blocklist is kept in /run instead of failing, because an engine does not retry a failed
+/// Writes the blocklist if it has changed or has not reached the disk yet. If the write fails, as
+/// on a full disk, the blocklist is kept in /run instead, because an engine does not retry a failed
 /// container start.
 pub(crate) fn write_reused_ip_blocklist_file(
     ctx: &Context,
@@ -52,11 +53,15 @@ pub(crate) fn write_reused_ip_blocklist_file(
     let bytes = encode(blocklist)?;
     let fallback_dir = per_boot_state_dir_path(&ctx.state_dir, "blocked");
     let needs_write = has_changed || fallback_dir.exists();
-    match needs_write.then(|| FabricFileName::Blocked.write(&ctx.state_dir, &bytes)) {
-        Some(Err(_)) => ensure_state_dir(&fallback_dir)
-            .map(|()| FabricFileName::Blocked.write(&fallback_dir, &bytes))?,
-        _ => remove_dir_with_retries(&fallback_dir),
+    if needs_write
+        && FabricFileName::Blocked
+            .write(&ctx.state_dir, &bytes)
+            .is_err()
+    {
+        ensure_state_dir(&fallback_dir)?;
+        return FabricFileName::Blocked.write(&fallback_dir, &bytes);
     }
+    remove_dir_with_retries(&fallback_dir)
 }
 
 /// Returns the two nftables sets of blocked pairs of host and address: for arriving packets, and

@@ -29,8 +29,9 @@ impl AttachmentIdAndAccessListNames {
         }
     }
 
-    /// Maps each address of another host's attachment to the attachment's names. Empty once the
-    /// attachment begins to detach, so that its names are removed before its addresses are free.
+    /// Maps each address of another host's attachment to the attachment's names. Returns an empty
+    /// map once the attachment begins to detach, so that its names are removed before its addresses
+    /// are free.
     pub fn address_map_from_record(record: &AttachmentRecord) -> BTreeMap<IpAddr, Self> {
         if record.detaching {
             return BTreeMap::new();

@@ -35,7 +35,8 @@ pub struct MeshSnapshot {
     pub is_current: bool,
 }
 
-/// Decodes address records into the host that has each address, including this host.
+/// Decodes address records into a map from each address to the name of the host that has it. This
+/// host's addresses are included.
 fn decode_address_locations<'k>(
     own_host: &str,
     pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>,
@@ -68,8 +69,9 @@ fn decode_remote_attachment_names_by_ip<'k>(
 
         let members: &mut BTreeMap<_, _> = by_tenant.entry(tenant.clone()).or_default();
         for (ip, member) in AttachmentIdAndAccessListNames::address_map_from_record(&record) {
-            // If two records list the address, ask the address record: a removed container's record
-            // may still list an address that another container has since received.
+            // If two attachments list the address, the address record decides: a removed
+            // container's record may still list an address that another container has since
+            // received.
             let is_owned_by_record = |address_record: AddressRecord| {
                 address_record.owner.as_ref() == Some(&record.owner)
             };
@@ -84,9 +86,9 @@ fn decode_remote_attachment_names_by_ip<'k>(
     by_tenant
 }
 
-/// Adds the hosts that have yet to republish their records after a restore, and drops this host's
-/// own entries. Also drops removed hosts, which a store from a backup, or from a voter that was
-/// offline, may still list.
+/// Adds to `mesh` the hosts that have yet to republish their records after a store restore, and
+/// drops this host's own containers. Also drops hosts that were removed from the fabric: a store
+/// from a backup, or from a voter that was offline, may still list them.
 fn merge_awaited_hosts_drop_own_entries(
     mut mesh: Mesh,
     awaited: Option<&HostsPendingRepublish>,
@@ -361,7 +363,9 @@ impl UndecodedMesh {
         );
         // Drop the drain that this host's shutdown began: it ends at the next boot, even if the
         // store is unreachable then.
-        (catalog.drained).retain(|host, drain| host != own_host || drain.boot.is_none());
+        catalog
+            .drained
+            .retain(|host, drain| host != own_host || drain.boot.is_none());
         mesh.services = MeshServices::from_catalog(catalog);
 
         let mesh =
@@ -375,8 +379,8 @@ pub fn read_saved_mesh(state_dir: &Path) -> Option<Mesh> {
     MeshStateFileContents::read(state_dir).map(|saved| saved.mesh)
 }
 
-/// The store keys and values of the other hosts' attachments. DNS answers from this copy if the
-/// host starts without the store.
+/// The store keys and values of the other hosts' attachments. The DNS server answers from this copy
+/// if the host starts while the store is unreachable.
 pub type SavedRemoteAttachments = BTreeMap<String, String>;
 
 pub fn read_cached_remote_attachments(state_dir: &Path) -> SavedRemoteAttachments {
@@ -399,8 +403,8 @@ pub fn read_cached_attachments_if_discovery_used(state_dir: &Path) -> SavedRemot
         .unwrap_or_default()
 }
 
-/// Saves the mesh and the other hosts' attachments in the state directory, for a boot without the
-/// store and for a store restore.
+/// Saves the mesh and the other hosts' attachments in the state directory. They are needed after a
+/// store restore, and if the host boots while the store is unreachable.
 pub fn write_mesh_and_attachment_caches(
     state_dir: &Path,
     mesh: &MeshStateFileContents,
@@ -413,7 +417,9 @@ pub fn write_mesh_and_attachment_caches(
 
     // Save the awaited hosts first: until they are saved, they are derived from the earlier mesh,
     // which is overwritten below.
-    awaited.map_or(Ok(()), |awaited| awaited.write(state_dir))?;
+    if let Some(awaited) = awaited {
+        awaited.write(state_dir)?;
+    }
     FabricFileName::Attachments.write(state_dir, encode(attachments)?)?;
     FabricFileName::Mesh.write(state_dir, encode(mesh)?)
 }

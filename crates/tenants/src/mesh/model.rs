@@ -35,7 +35,8 @@ pub struct Mesh {
 pub enum MeshChange {
     /// The new route to an address. `None` if no other host has the address any longer.
     Route(IpAddr, Option<StaticRoute<IfName>>),
-    /// The address now belongs to this container on another host.
+    /// An address now belongs to a container on another host, which has the given identity and
+    /// names.
     Named(IpAddr, AttachmentIdAndAccessListNames),
     /// This attachment on another host no longer has the address.
     Unnamed(IpAddr, AttachmentId),
@@ -49,9 +50,11 @@ pub enum MeshChange {
 /// Returns the other host that has an address. Returns `None` if `own_host` has the address too,
 /// because the local owner wins.
 pub fn remote_host_of_address<'h>(record: &'h AddressRecord, own_host: &str) -> Option<&'h str> {
-    record
-        .owner_host()
-        .filter(|_| !record.has_owner_on_host(own_host))
+    if record.has_owner_on_host(own_host) {
+        None
+    } else {
+        record.owner_host()
+    }
 }
 
 impl Mesh {

@@ -55,8 +55,8 @@ fn read_saved_claims(ctx: &Context) -> FabricPortClaims {
         .unwrap_or_default()
 }
 
-/// Saves the port claims in the state directory, for a boot without the store and for a store
-/// restore.
+/// Saves the port claims in the state directory. They are needed after a store restore, and if the
+/// host boots while the store is unreachable.
 pub fn write_port_claims_file(ctx: &Context, claims: &FabricPortClaims) -> Result<()> {
     if *claims == read_saved_claims(ctx)
         || !FabricFileName::Membership.path(&ctx.state_dir).exists()

@@ -42,8 +42,8 @@ pub struct HostsPendingRepublish {
     /// The time of the restore, in seconds since the Unix epoch.
     restored: u64,
     mesh: Mesh,
-    /// The hosts that the restored store has never contained. Any other host that the store lacks
-    /// was removed.
+    /// The hosts that have not appeared in the store since the restore. If any other host is
+    /// missing from the store, it has been removed from the fabric.
     unknown: BTreeSet<String>,
 }
 
@@ -102,7 +102,7 @@ impl HostsPendingRepublish {
 
         let Mesh {
             hosts,
-            locations: places,
+            locations,
             members,
             services,
         } = &mut self.mesh;
@@ -116,7 +116,7 @@ impl HostsPendingRepublish {
             });
 
         self.unknown.retain(|name| hosts.0.contains_key(name));
-        places.retain(|_, entries| {
+        locations.retain(|_, entries| {
             entries.retain(|_, host| hosts.0.contains_key(host));
             !entries.is_empty()
         });
@@ -133,8 +133,8 @@ impl HostsPendingRepublish {
         };
     }
 
-    /// Adds the awaited hosts and their containers to `mesh`, the mesh from the store, which must
-    /// still include this host's own addresses.
+    /// Adds the hosts that have not republished their records, and their containers, to `mesh`.
+    /// `mesh` comes from the store, and must still include this host's own addresses.
     pub fn merge_into_mesh(&self, mesh: &mut Mesh) {
         let awaited = &self.mesh.hosts.0;
         for (name, records) in awaited {

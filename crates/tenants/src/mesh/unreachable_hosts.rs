@@ -17,8 +17,8 @@ pub fn read_from_state_file(state_dir: &Path) -> BTreeSet<String> {
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
-/// Writes the unreachable hosts without syncing the file: requests fail until it is written, and
-/// after a power cut the probes find the hosts again.
+/// Writes the unreachable hosts to their state file. Skips `fsync`, because clients' requests keep
+/// failing until the write has finished. After a power cut, the probes find the hosts again.
 pub fn write_to_state_file(state_dir: &Path, hosts: &BTreeSet<String>) -> Result<()> {
     let path = FabricFileName::Unreachable.path(state_dir);
     let text = encode(hosts)?;

@@ -34,9 +34,9 @@ fn is_route_localnet_sysctl(key: &str) -> bool {
     key.ends_with("/route_localnet")
 }
 
-/// Returns the `route_localnet` sysctls of the bridges with a port that is published on 127.0.0.1,
-/// which need it to accept replies. With this sysctl, only an nftables rule protects the host's
-/// loopback from the bridge, so it is set only while such a port exists.
+/// Returns the `route_localnet` sysctl of each bridge that leads to a port published on 127.0.0.1.
+/// The bridge needs the sysctl to accept replies. While it is set, only an nftables rule protects
+/// the host's loopback from the bridge, so it is set only as long as such a port exists.
 fn required_route_localnet_sysctls(
     nat: &HostNatConfig,
     forwards: &BTreeSet<PortForward>,
@@ -57,8 +57,8 @@ fn required_route_localnet_sysctls(
 }
 
 /// Plans the changes to the host's NAT. Without `full_comparison`, reads no attachments or tunnels,
-/// and the plan only shows whether any change is needed. NAT is kept while a router exists, even
-/// one without records.
+/// and the plan only shows whether any change is needed. Unneeded NAT is kept as long as a router
+/// exists whose tenant has no network records.
 pub(crate) fn plan_nat_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -165,9 +165,9 @@ pub(crate) fn plan_nat_changes(
     // through.
     let mut changes = exits.table_changes;
     if is_needed {
-        let bridges = match existing.as_ref().filter(|_| !full_comparison) {
-            Some(existing) => EngineBridgeFilter::from_nft_table(existing),
-            None => EngineBridgeFilter::from_host_bridges(ctx, &nat, before.as_ref())?,
+        let bridges = match &existing {
+            Some(existing) if !full_comparison => EngineBridgeFilter::from_nft_table(existing),
+            _ => EngineBridgeFilter::from_host_bridges(ctx, &nat, before.as_ref())?,
         };
         let mut table = build_desired_nat_table(
             ctx,
@@ -197,8 +197,8 @@ pub(crate) fn plan_nat_changes(
     })
 }
 
-/// Plans to delete, if they are unused, the bridges that had a gateway in `undo_state` but need
-/// none any more.
+/// Plans to delete each unused bridge that had a gateway according to `undo_state`, but no longer
+/// needs one.
 fn plan_former_bridge_deletions(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -238,7 +238,10 @@ pub(crate) fn plan_published_port_changes(
 ) -> Result<ConvergePlan> {
     let nat = managed_networks.nat_config();
     let before = NatUndoState::read(ctx)?;
-    let Some(mut undo_state) = before.clone().filter(|_| nat.is_needed()) else {
+    if !nat.is_needed() {
+        return Ok(ConvergePlan::default());
+    }
+    let Some(mut undo_state) = before.clone() else {
         return Ok(ConvergePlan::default());
     };
 
@@ -281,8 +284,8 @@ pub(crate) fn plan_published_port_changes(
     })
 }
 
-/// Plans only the change to the NAT table that the recorded tunnels need. Touches no bridge, so it
-/// needs no bridge lock.
+/// Plans only the change to the NAT table that keeps containers' packets out of the host's tunnels.
+/// Touches no bridge, so it needs no bridge lock.
 pub(crate) fn plan_container_to_tunnel_drop_rules(ctx: &Context) -> Result<ConvergePlan> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let nat = managed_networks.nat_config();
@@ -442,7 +445,9 @@ fn plan_bridge_gateway_addresses(
             undo_state.addresses.insert((link.clone(), *ip));
         }
 
-        failed.extend(steps.is_err().then(|| link.clone()));
+        if steps.is_err() {
+            failed.insert(link.clone());
+        }
         let description = format!("the gateway {ip} of network `{network}` is not up on `{link}`");
         changes.extend(PlannedChange::for_network(network, description, steps));
     }

@@ -73,8 +73,8 @@ impl EngineBridgeFilter {
                     .filter(|route| route.is_default())
                     .map(|route| route.link),
             );
-            // CNI's `firewall` plugin has rules for individual containers, so use those containers'
-            // addresses as samples too.
+            // CNI's `firewall` plugin has rules for individual containers, so also simulate the
+            // firewall with those containers' addresses.
             if let Some(sample_ip) = addresses.first().map(|address| address.ip.ip())
                 && let jumps = simulator.certain_verdicts_in_chain(
                     &SimulatedFlow::new_routed("", sample_ip, "", sample_ip),
@@ -143,8 +143,8 @@ impl EngineBridgeFilter {
             }
         }
 
-        // Docker writes its rules only after it has created a bridge, so one protected bridge shows
-        // that this Docker protects its new bridges too.
+        // Docker writes its rules only after it has created a bridge, so a new bridge may look
+        // unprotected. One protected bridge shows that this Docker protects all of its bridges.
         let has_unguarded_docker = owners.contains(&BridgeOwner::UnguardedDocker)
             && !owners.contains(&BridgeOwner::GuardedDocker);
         let listed = if has_unguarded_docker {

@@ -25,8 +25,9 @@ pub(crate) fn plan_missing_iptables_accept_rules(
     )))
 }
 
-/// Plans to add the missing accept rules, and to delete those that are no longer needed. The rules
-/// for the link-local range are kept, because connections from before an upgrade still need them.
+/// Plans to add the missing accept rules, and to delete those that are no longer needed. While
+/// tenants have IPv4 uplinks, the rules for the uplinks' link-local range are kept, because
+/// connections from before an upgrade still need them.
 pub(crate) fn plan_iptables_accept_rule_changes(nat: &HostNatConfig) -> Result<Vec<PlannedChange>> {
     let flows = nat.flows_to_accept();
     let mut changes = Vec::from_iter(plan_missing_iptables_accept_rules(nat)?);

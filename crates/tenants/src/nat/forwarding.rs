@@ -1,8 +1,8 @@
 //! Enables IP forwarding on the host while NAT needs it, and disables it afterwards.
 //!
-//! As for direct routes, the global sysctl is left to the engines: Docker sets the FORWARD policy
-//! to DROP only if it finds that sysctl off. So forwarding is enabled on individual links, and the
-//! host's NAT table stops those links from routing other traffic.
+//! netpipe leaves the global forwarding sysctl to the container engines, because Docker sets the
+//! FORWARD policy to DROP only if it finds that sysctl off. So forwarding is enabled on individual
+//! links, and the host's NAT table stops those links from routing other traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,8 +84,8 @@ pub(crate) fn required_forwarding_sysctls(
 
         let gateways = nat.gateways.iter().filter(|(.., ip)| ip.is_ipv6() == ipv6);
         let mut link_names: BTreeSet<_> = gateways.map(|(_, bridge, _)| bridge.clone()).collect();
-        // If the global sysctl is on, someone else has enabled forwarding, and the other links are
-        // left as they configured them.
+        // If the global sysctl is on, another program has enabled forwarding, so leave the other
+        // links as that program configured them.
         if !is_globally_on {
             link_names.extend(list_links_needing_forwarding(host, ipv6, undo_state)?);
         }
@@ -154,9 +154,9 @@ pub(crate) fn plan_sysctl_changes(
     Ok(changes)
 }
 
-/// Plans to turn forwarding back on for the tenants' uplinks. Turning the global sysctl off also
-/// turns theirs off. NAT repairs them because comparing all routers at each change of the host's
-/// routing would be too expensive.
+/// Plans to turn forwarding back on for the tenants' uplinks, which lose it when the global sysctl
+/// is turned off. This is part of the NAT plan because comparing all routers at each change of the
+/// host's routing would be too expensive.
 pub(crate) fn plan_forwarding_on_tenant_uplinks(
     managed_networks: &ManagedNetworks,
 ) -> Vec<PlannedChange> {
@@ -199,25 +199,26 @@ pub(crate) fn find_links_forwarding_only_for_nat(
     }
 
     if is_ipv6_forwarding_set_by_netpipe(undo_state) {
-        let link = |key: &String| {
+        let parse_link_name = |key: &String| {
             let rest = key.strip_prefix("net/ipv6/conf/")?;
             rest.split('/').next()?.parse().ok()
         };
-        nat_only.all_ipv6_but = Some(route_sysctls.keys().filter_map(link).collect());
+        nat_only.all_ipv6_but = Some(route_sysctls.keys().filter_map(parse_link_name).collect());
     }
     Ok(nat_only)
 }
 
-/// Returns whether the global IPv6 forwarding sysctl is on only because netpipe set it. Anyone else
-/// who writes it also turns on the default for new links, which netpipe leaves unchanged.
+/// Returns whether the global IPv6 forwarding sysctl is on only because netpipe set it. Another
+/// program that sets the sysctl also turns on the default for new links, which netpipe leaves
+/// unchanged.
 fn is_ipv6_forwarding_set_by_netpipe(undo_state: &NatUndoState) -> bool {
     let default = format!("net/ipv6/conf/{DEFAULT_CONF_INTERFACE}/forwarding");
     let has_saved = |key: &str| undo_state.ipv6.iter().any(|saved| saved.key == key);
     has_saved(global_sysctl_key(true)) && (has_saved(&default) || is_sysctl_off(&default))
 }
 
-/// Plans to turn global IPv6 forwarding on or off. Only needed on kernels before 6.17, which have
-/// no per-link sysctl for it.
+/// Plans to turn global IPv6 forwarding on or off. Does nothing on Linux 6.17 and later, which can
+/// enable IPv6 forwarding for individual links.
 pub(crate) fn plan_global_ipv6_forwarding(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -239,7 +240,9 @@ pub(crate) fn plan_global_ipv6_forwarding(
     if !turns_on && (nat.needs_forwarding(true) || route.is_some()) {
         // A direct route may have turned forwarding on, so take over the sysctl values that it
         // saved.
-        if let Some(route) = route.filter(|_| undo_state.ipv6.is_empty()) {
+        if undo_state.ipv6.is_empty()
+            && let Some(route) = route
+        {
             undo_state.ipv6 = route.saved;
         }
         return Ok(None);

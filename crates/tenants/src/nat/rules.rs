@@ -286,8 +286,9 @@ impl HostNatConfig {
     }
 
     /// Builds the rules that stop other programs from masquerading a tenant's clients, whose real
-    /// addresses the access lists need. Clients with private addresses may still be masqueraded: a
-    /// client whose address is in one of the tenant's own subnets only gets replies that way.
+    /// addresses the access lists need. Clients with private addresses may still be masqueraded.
+    /// Without masquerading, a client whose address falls in one of the tenant's own subnets would
+    /// get no replies.
     fn build_keep_source_ip_rules(&self) -> Vec<NftRule> {
         let mut exempt = vec![
             match_not_ifname(Destination, UPLINK_IFNAME_PATTERN),
@@ -333,8 +334,8 @@ impl HostNatConfig {
             );
         }
 
-        // Containers that connect to a published port have the uplink's address, so the host gets a
-        // different source address by which access lists can recognise it.
+        // Give the host's loopback clients a separate source address, so that access lists can
+        // distinguish them from containers, which reach a published port with the uplink's address.
         let to = match_ifname(Destination, UPLINK_IFNAME_PATTERN);
         let from_loopback = Within(Source, ipv4_loopback_subnet());
         rules.push(rule!("ports at 127.0.0.1" => to, from_loopback, NftExpr::Snat(access::desired::HOST_LOOPBACK_SNAT_ADDRESS)));

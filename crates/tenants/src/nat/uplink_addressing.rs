@@ -92,9 +92,9 @@ pub fn list_host_route_destinations(ctx: &Context) -> Result<Vec<IpNetwork>> {
         .collect())
 }
 
-/// Chooses an unused private range, or keeps the link-local range if the administrator's rules
-/// depend on it. With other addresses, tenants would then lose their outbound access, or escape a
-/// rule that is meant to block them.
+/// Chooses an unused private range for the tenants' source addresses. Keeps the link-local range
+/// instead if the administrator's rules depend on it, because with other addresses, tenants would
+/// lose their outbound access or escape a rule that is meant to block them.
 fn choose_tenant_snat_range(
     ctx: &Context,
     managed_networks: &mut ManagedNetworks,
@@ -171,7 +171,8 @@ fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
         return Ok(true);
     }
 
-    // If the firewall cannot be read, assume that it mentions the range if the range was in use.
+    // If the firewall cannot be read, assume that it mentions the link-local range only on a host
+    // that already had NAT.
     Ok(
         firewall::addresses_in_foreign_rules(firewall::IpFamily::V4)
             .map_or(was_used, |addresses| {

@@ -104,8 +104,8 @@ impl ObjectUsage {
         others
     }
 
-    /// Returns whether the object is removed with its last user. An object that a command created,
-    /// or that netpipe did not create, is not.
+    /// Returns whether the object is removed with its last user. Returns false for an object that a
+    /// command created, or that netpipe did not create.
     pub fn is_removed_with_last_user(&self) -> bool {
         let RecordedObjectUsers { owner, sharing } = &self.recorded;
         !sharing.permanent && (owner.is_some() || sharing.inherited || self.is_created_by_engine)
@@ -116,8 +116,8 @@ impl ObjectUsage {
         (is_creator || self.recorded.sharing.inherited) && self.users_besides(user).is_empty()
     }
 
-    /// Returns the recorded users after `topology`, or a command if that is `None`, has claimed the
-    /// object.
+    /// Returns the recorded users after `topology` has claimed the object. `None` means that a
+    /// command claims it.
     pub(crate) fn users_after_claim(&self, topology: Option<&TopologyName>) -> RecordedObjectUsers {
         let mut users = self.recorded.clone();
         match topology {

@@ -68,8 +68,8 @@ impl From<&ComposeServiceRecord> for ObjectUser {
     }
 }
 
-/// Finds out who uses an object. Reads the Compose and Docker records at most once, and reads those
-/// of other hosts only for a network.
+/// Finds out who uses an object. Caches the Compose and Docker records that it reads, and reads the
+/// records of other hosts only for a network.
 pub struct ObjectUsageReader<'a> {
     ctx: &'a Context,
     local_records: Option<ComposeAndDockerRecords>,
@@ -259,8 +259,8 @@ fn docker_network_uses_netpipe_network(
     network: &NetworkRecord,
 ) -> bool {
     if network.spec.is_managed() {
-        // netpipe mirrors every managed network into Docker, and a mirror must not keep the
-        // original alive. Only Docker networks that declared the network count.
+        // netpipe creates a Docker network for every managed network, and that copy must not
+        // prevent the original's removal. So count only Docker networks that declared the network.
         return docker.tenant_network_name().as_ref() == Some(name)
             || network.users.contains(&docker.network_user_id());
     }

@@ -40,11 +40,11 @@ pub fn attachment_publishes_ports(record: &AttachmentRecord) -> bool {
             .is_some_and(attachment_publishes_ports)
 }
 
-/// Returns whether an attachment, or the attachment that it replaces, publishes a port or is in a
-/// tenant, whose access lists may name it.
+/// Returns whether an attachment, or the attachment that it replaces, publishes a port or belongs
+/// to a tenant. The access lists of a tenant may refer to any of its attachments.
 pub fn has_tenant_or_published_ports(record: &AttachmentRecord) -> bool {
-    let applies = record.tenant.is_some() || !record.publish.is_empty();
-    applies
+    let is_relevant = record.tenant.is_some() || !record.publish.is_empty();
+    is_relevant
         || record
             .replaces
             .as_deref()

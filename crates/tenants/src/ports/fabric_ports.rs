@@ -28,7 +28,8 @@ use netpipe_sys::netns::Netns;
 
 const UNNAMED_SOCKET_OWNER_TEXT: &str = "a socket of this host";
 
-/// A fabric-wide port that something else on this host also uses.
+/// A port that is published on all hosts of the fabric, but that a local container or program also
+/// uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricPortConflict {
     pub protocol: PortProtocol,
@@ -37,8 +38,8 @@ pub struct FabricPortConflict {
     pub service: ServiceName,
     /// A description of the local attachment or socket that uses the port.
     pub holder: String,
-    /// Whether the service had the port first and keeps it, so that the local user gets no
-    /// connections.
+    /// Whether the service had the port first and keeps it. The local container or program then
+    /// gets no connections.
     #[serde(default)]
     pub is_open: bool,
 }
@@ -63,7 +64,7 @@ impl fmt::Display for FabricPortConflict {
     }
 }
 
-/// The state of the fabric-wide ports on this host.
+/// The state, on this host, of the ports that are published on all hosts of the fabric.
 #[derive(Debug, Default)]
 pub struct LocalFabricPorts {
     /// The port forwards that the host's NAT table needs for the fabric-wide ports.
@@ -115,8 +116,8 @@ impl LocalFabricPorts {
             };
             let (local_user, is_open) = match published.iter().find(publishes_port) {
                 Some(record) => (Some(port_claims::describe_attachment(record)), false),
-                // Keep a port that is already forwarded: otherwise any user of the host could close
-                // it by binding a socket.
+                // Keep a port that is already forwarded to the service: otherwise any user of the
+                // host could take the port away from the service by binding a socket.
                 None if sockets.contains(&(protocol, port)) => (
                     Some(UNNAMED_SOCKET_OWNER_TEXT.to_owned()),
                     forwards.iter().any(is_in_nat_table),
@@ -128,16 +129,16 @@ impl LocalFabricPorts {
                 local_ports.needs_nat_update |= !forwards.iter().all(is_in_nat_table);
                 local_ports.forwards.extend(forwards);
             }
-            local_ports
-                .conflicts
-                .extend(local_user.map(|local_user| FabricPortConflict {
+            if let Some(holder) = local_user {
+                local_ports.conflicts.push(FabricPortConflict {
                     protocol,
                     port,
                     tenant,
                     service,
-                    holder: local_user,
+                    holder,
                     is_open,
-                }));
+                });
+            }
         }
         Ok(local_ports)
     }
@@ -206,8 +207,8 @@ pub(crate) fn plan_ingress_table_change(
         hosts.and_then(|hosts| managed_networks.build_ingress_table(tenant, hosts, store));
 
     Ok(match (desired, existing.transpose()?.flatten()) {
-        // Leave an existing table alone while the host list may be stale: the table may know more
-        // hosts.
+        // Leave an existing table alone while the host list may be stale: the table may have rules
+        // for hosts that the list lacks.
         (_, Some(_)) if !is_current => None,
         (Some(desired), existing) => {
             nft_diff::plan_table_change(&step_netns, existing, desired, Vec::new())

@@ -42,9 +42,9 @@ fn match_overlay_link(side: PacketSide) -> NftExpr {
     match_ifname(side, names::routed_vxlan_ifname().as_str())
 }
 
-/// Builds the rule that exempts packets marked by [`TABLE_NAME`] from the router's source address
-/// check. The mark cannot be forged, because the kernel clears marks when a packet enters a
-/// namespace.
+/// Builds the rule that exempts packets marked by the nftables table [`TABLE_NAME`] from the
+/// router's source address check. The mark cannot be forged, because the kernel clears marks when a
+/// packet enters a namespace.
 pub(crate) fn source_check_exemption_rule() -> NftRule {
     rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK)), Accept)
 }
@@ -138,8 +138,8 @@ impl ManagedNetworks {
         let mark = FwmarkExpr::Set(PUBLISHED_PORT_CONNMARK);
         let source = rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(outside), NftExpr::Mark(mark));
 
-        // Forward only the tenant's subnets to other hosts, which would mistake any other address
-        // of a container for an external client.
+        // Let containers send to other hosts only from the tenant's subnets. The receiving host
+        // would mistake any other source address for an external client.
         let accept_subnets = self
             .networks_of_tenant(tenant)
             .flat_map(|(_, spec)| &spec.subnets)
@@ -257,14 +257,14 @@ fn build_local_client_snat_rules(overlay: &LocalOverlayConfig) -> Vec<NftRule> {
         NftExpr::Masquerade,
         NftExpr::Snat6(local_client_snat_address(overlay.number)),
     ];
-    let rule = |(ipv6, translation)| {
+    let snat_rule = |(ipv6, translation)| {
         let from = Within(Source, names::uplink_supernet(IpFamily::from_is_ipv6(ipv6)));
         rule!("the host's own clients" => match_overlay_link(Destination), match_ifname(Source, ROUTER_UPLINK_IFNAME), from, translation)
     };
     [false, true]
         .into_iter()
         .zip(translations)
-        .map(rule)
+        .map(snat_rule)
         .collect()
 }
 

@@ -19,20 +19,22 @@ use netpipe_sys::{fd_store, listeners, procfile};
 /// ephemeral ports of the host's clients, and fill systemd's file descriptor store.
 const MAX_SOCKETS: u64 = 2048;
 
-/// The maximum number of ports whose sockets survive an agent restart. It is low because systemd
-/// compares each socket that it receives with all that it already has.
+/// The maximum number of ports whose sockets survive an agent restart. The limit is low because
+/// systemd compares each socket that it receives with every socket that it already stores.
 const MAX_FD_STORE_PORTS: usize = 128;
 
-/// The reservation socket of each protocol and address. `None` means that another socket had the
-/// port at the last attempt to bind it.
+/// The reservation socket of each protocol and address. `None` means that another socket was using
+/// the port at the last attempt to bind it.
 type PortSockets = BTreeMap<(L4Protocol, SocketAddr), Option<OwnedFd>>;
 
 /// The agent's reservation sockets. Never initialised in any other process.
 static BOUND_SOCKETS: OnceLock<Mutex<PortSockets>> = OnceLock::new();
 
-/// Enables port reservation in this process. When the guard is dropped, the sockets are passed to
-/// the next agent through systemd. systemd does not hold them permanently, because it would close a
-/// freed socket too late for Docker, which may bind the port at once.
+/// A guard that enables port reservation in this process. Dropping the guard passes the sockets to
+/// the next agent through systemd's file descriptor store.
+///
+/// The sockets are not kept in that store permanently, because systemd would close a freed socket
+/// too late for Docker, which may bind the port at once.
 pub struct PortReservationGuard(&'static Mutex<PortSockets>);
 
 impl PortReservationGuard {
@@ -86,8 +88,8 @@ fn fd_store_name(protocol: L4Protocol, address: SocketAddr) -> String {
 }
 
 /// Returns the ports that the agent should bind, preferring small ranges if there are too many.
-/// Leaves out the host-local ports of Podman and CNI runtimes, which bind their ports themselves,
-/// some only after calling netpipe.
+/// Leaves out the single-host ports of Podman and CNI runtimes. Those runtimes bind their ports
+/// themselves, some only after calling netpipe.
 fn list_ports_to_bind(ctx: &Context, published: &[AttachmentRecord]) -> Result<PortSockets> {
     let mut claims = port_claims::read_fabric_port_claims(ctx)?.0;
     // Skip a fabric-wide port that a local server already uses, so that the server can also bind it
@@ -101,8 +103,10 @@ fn list_ports_to_bind(ctx: &Context, published: &[AttachmentRecord]) -> Result<P
         }
     }
 
-    let claims = claims.into_keys();
-    let mut ranges = Vec::from_iter(claims.map(|(protocol, port)| (protocol, None, port..=port)));
+    let mut ranges: Vec<_> = claims
+        .into_keys()
+        .map(|(protocol, port)| (protocol, None, port..=port))
+        .collect();
     for record in published.iter().filter(|record| !record.detaching) {
         let netpipe_binds = record.engine_network.is_none() || record.is_docker_endpoint();
         let ports = record

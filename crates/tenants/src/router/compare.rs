@@ -117,13 +117,13 @@ pub(crate) enum RouterCreateOrRemovePolicy {
     /// Compares the whole router. A router without networks is kept while it has containers,
     /// because the wrong store may be in use.
     None,
-    /// Like `None`, but the access list and service tables count as correct if their base rules are
-    /// intact.
+    /// Keeps a router without networks as `None` does, but treats the access list table and the
+    /// service table as correct if their base rules are intact.
     SkeletonOnly,
     /// Compares the whole router, and removes a router without networks even if it has containers.
     Force,
-    /// Removes a router like `Force`, but compares only the base rules of the large tables. Used to
-    /// repair one attachment.
+    /// Removes a router without networks as `Force` does, but compares only the base rules of the
+    /// access list table and the service table. Used to repair one attachment.
     Repair,
     /// Creates a missing router even if nothing needs it yet.
     Create,
@@ -187,8 +187,8 @@ pub(crate) fn plan_router_changes(
         )?,
     };
 
-    // Install the access lists before anything that forwards packets. A caller that handles one
-    // attachment converges that attachment's lists itself.
+    // Install the access lists before anything that forwards packets. A caller that handles a
+    // single attachment converges that attachment's lists separately, and needs no full comparison.
     let full_comparison = matches!(
         policy,
         RouterCreateOrRemovePolicy::None | RouterCreateOrRemovePolicy::Force
@@ -304,14 +304,12 @@ fn desired_container_veth_config(
     let mut objects = BTreeSet::new();
     for record in routed.iter().filter(|record| !record.detaching) {
         if let (Some(port), Some(name)) = (&record.router_port, &record.network)
-            && let Some(spec) = managed_networks
-                .networks
-                .get(name)
-                .filter(|_| present.contains(port))
+            && present.contains(port)
+            && let Some(spec) = managed_networks.networks.get(name)
         {
-            // Use the network's current prefix length: a member that has not yet adopted a larger
-            // subnet needs its gateway too, because a port without an IPv4 address loses its
-            // routes.
+            // Use the network's current prefix length. An attachment that has not yet adopted an
+            // enlarged subnet still needs the gateway address on its port, because a port without
+            // an IPv4 address loses its routes.
             let mut addresses = record.routed_addresses();
             for address in &mut addresses {
                 if let Some(subnet) = spec
@@ -421,7 +419,9 @@ fn plan_links_routes_and_tables(
             &mut planned_bridges,
         );
         let link = &vlan.pair.inside;
-        diff.recreated_links.extend(is_new.then(|| link.clone()));
+        if is_new {
+            diff.recreated_links.insert(link.clone());
+        }
         if change.as_ref().is_some_and(|change| change.steps.is_err()) {
             diff.desired
                 .retain(|object| object.link_name() != Some(link));
@@ -439,11 +439,11 @@ fn plan_links_routes_and_tables(
     )?);
     let step_netns = HostOrRouterNetns::Router(router.netns.clone());
     adapt_rules_to_outdated_agent(ctx, &mut router);
-    for guard in std::mem::take(&mut router.rules_only_tables) {
+    for table in std::mem::take(&mut router.rules_only_tables) {
         changes.extend(nft_diff::plan_rules_only_table_change(
             &step_netns,
             netns,
-            guard,
+            table,
         )?);
     }
 
@@ -476,8 +476,9 @@ fn plan_links_routes_and_tables(
     Ok(changes)
 }
 
-/// Leaves out the router's VXLAN sender checks while an outdated agent runs. That agent restores a
-/// host table that marks no packets, so the checks would drop everything.
+/// Leaves out the router's VXLAN sender checks while an agent of release 0.2 or earlier runs. That
+/// agent restores a host table that marks no packets as verified, so the checks would drop
+/// everything.
 fn adapt_rules_to_outdated_agent(ctx: &Context, router: &mut DesiredRouter) {
     if !router.tunnels.is_empty() && agent::is_agent_0_2_or_older_running(&ctx.state_dir) {
         router.omit_vxlan_sender_checks();
@@ -498,11 +499,12 @@ fn plan_uplink_changes(
     }
 
     let Some(link) = host_end.link else {
-        let objects = router.outside.iter();
-        changes.extend(objects.map(|object| {
-            PlannedChange::for_missing_object(&HostOrRouterNetns::Host, object)
-                .without_description()
-        }));
+        for object in &router.outside {
+            changes.push(
+                PlannedChange::for_missing_object(&HostOrRouterNetns::Host, object)
+                    .without_description(),
+            );
+        }
         return Ok(changes);
     };
 
@@ -510,7 +512,9 @@ fn plan_uplink_changes(
     let addresses = addr::list_on_link(host, link.index)
         .or_fail_with(|| format!("cannot read the addresses of `{name}`"))?;
     let mut actual = change_plan::find_sysctls_already_set(&router.outside);
-    actual.extend(link.up.then(|| NetnsConfigObject::Up(name.clone())));
+    if link.up {
+        actual.insert(NetnsConfigObject::Up(name.clone()));
+    }
     let to_object =
         |address: &addr::InterfaceAddress| NetnsConfigObject::Address(name.clone(), address.ip);
     actual.extend(addresses.iter().map(to_object));
@@ -518,8 +522,8 @@ fn plan_uplink_changes(
 
     let mut routes = static_route::list_proto_static(host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
-    // Compare only the routes to tenants' addresses, because the administrator may route more to
-    // the uplink.
+    // Compare only the routes to tenants' addresses, because the administrator may have added other
+    // routes through the uplink.
     routes.retain(|route| {
         route.link == Some(link.index)
             && tenant_snat_range::private_to_link_local(route.to.ip()).is_some()
@@ -574,8 +578,8 @@ fn plan_uplink_changes(
     Ok(changes)
 }
 
-/// Returns the host's attachments with published ports. Skips the read for a tenant that has no
-/// attachments, so that a new tenant does not pay for reading those of other tenants.
+/// Returns all of the host's attachments that publish ports. Returns an empty list without reading
+/// them if the tenant has no attachments, which keeps creating a tenant fast.
 fn read_port_publishing_attachments(
     ctx: &Context,
     number: Option<&u16>,
@@ -597,7 +601,7 @@ fn read_port_publishing_attachments(
 }
 
 /// Plans the change to a router's main nftables table only. Plans nothing for a missing router,
-/// which gets its elements when it is created.
+/// whose table is filled when the router is created.
 pub(crate) fn plan_table_if_router_exists(
     ctx: &Context,
     managed_networks: &ManagedNetworks,

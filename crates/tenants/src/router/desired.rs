@@ -164,12 +164,13 @@ impl ManagedNetworks {
             if !spec.is_routed() || spec.layer2 {
                 continue;
             }
-            let gateways = spec.gateways.iter();
             inside.extend(
-                gateways.map(|ip| NetnsConfigObject::Address(names::lo_ifname(), (*ip).into())),
+                spec.gateways
+                    .iter()
+                    .map(|ip| NetnsConfigObject::Address(names::lo_ifname(), (*ip).into())),
             );
-            // Add a blackhole route for each subnet: packets for free addresses end here, and the
-            // router does not answer ARP for them.
+            // Add a blackhole route for each subnet, so that the router drops packets for
+            // unassigned addresses and does not answer ARP for them.
             inside.extend(
                 spec.subnets
                     .iter()
@@ -370,8 +371,8 @@ fn desired_sysctls(has_ipv6: bool) -> Vec<NetnsConfigObject> {
         ),
     ];
 
-    for links in ["all", "default"] {
-        let off = [
+    for scope in ["all", "default"] {
+        let disabled_sysctls = [
             "arp_filter",
             "arp_ignore",
             "proxy_arp",
@@ -379,13 +380,13 @@ fn desired_sysctls(has_ipv6: bool) -> Vec<NetnsConfigObject> {
             "rp_filter",
             "send_redirects",
         ];
-        sysctls.extend(off.map(|name| {
-            NetnsConfigObject::new_global_sysctl(&format!("ipv4/conf/{links}/{name}"), "0")
+        sysctls.extend(disabled_sysctls.map(|name| {
+            NetnsConfigObject::new_global_sysctl(&format!("ipv4/conf/{scope}/{name}"), "0")
         }));
         // Duplicate address detection would delay neighbour discovery by a second, until the
         // link-local address is usable.
         sysctls.push(NetnsConfigObject::new_global_sysctl(
-            &format!("ipv6/conf/{links}/accept_dad"),
+            &format!("ipv6/conf/{scope}/accept_dad"),
             "0",
         ));
     }
@@ -409,15 +410,15 @@ fn add_desired_uplink_ip_config(
     outside.extend([
         NetnsConfigObject::Up(pair.outside.clone()),
         on_host("ipv4/conf", "forwarding", "1"),
-        // Needed for ports that are published on 127.0.0.1. It is safe because a router forwards
-        // nothing to loopback addresses.
+        // Ports that are published on 127.0.0.1 need `route_localnet`. It is safe because a router
+        // forwards nothing to loopback addresses.
         on_host("ipv4/conf", "route_localnet", "1"),
         on_host("ipv6/conf", "accept_ra", "0"),
         on_host("ipv6/conf", "disable_ipv6", disable_ipv6),
     ]);
     if has_family(true) {
-        // The host sends neighbour solicitations from a link-local address, and this static address
-        // is usable at once.
+        // The host sends neighbour solicitations from a link-local address. Give it a static one,
+        // which is usable at once.
         let link_local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
         let link_local = names::build_ip_network(link_local.into(), 64);
         outside.insert(NetnsConfigObject::Address(pair.outside.clone(), link_local));

@@ -1,9 +1,9 @@
 //! Lets a router distinguish frames addressed to a container's neighbours from frames addressed to
 //! the gateway.
 //!
-//! Proxy ARP replies with the port's MAC, which is also the gateway's MAC. So a route via a
-//! neighbour, such as a VPN container, would lead to the router, which would send the packets out
-//! through the host. These nftables tables give neighbours a different MAC in ARP replies, and
+//! Proxy ARP replies with the port's MAC, which is also the gateway's MAC. So a container's route
+//! via a neighbour, such as a VPN container, would lead to the router, which would send the packets
+//! out through the host. These nftables tables give neighbours a different MAC in ARP replies, and
 //! accept frames for that MAC only within the sender's network.
 
 use ipnetwork::IpNetwork;

@@ -32,8 +32,8 @@ const CLOUD_METADATA_ADDRESSES: [IpAddr; 5] = [
 ];
 
 /// Builds the chain that drops packets to cloud metadata services. DNS is exempt, because Azure
-/// serves it at the same address. DNS queries return instead of being accepted, so that an internal
-/// network still blocks them.
+/// serves it at the same address. The verdict for DNS is `return` instead of `accept`, so that an
+/// internal network still blocks the queries.
 fn build_cloud_metadata_drop_chain() -> NftChain {
     let dns = |protocol| rule!("DNS" => NftExpr::Port(protocol, Destination, 53), NftExpr::Verdict(NftVerdict::Return));
     let mut rules = vec![dns(L4Protocol::Udp), dns(L4Protocol::Tcp)];
@@ -162,7 +162,9 @@ pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'
         limit,
         metadata,
     ];
-    chains.extend(reused_ip_chains.into_iter().filter(|_| overlay.is_some()));
+    if overlay.is_some() {
+        chains.extend(reused_ip_chains);
+    }
     NftTable {
         sets,
         ..build_table(ROUTER_TABLE, store, chains)

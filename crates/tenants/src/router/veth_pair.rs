@@ -37,17 +37,18 @@ pub(crate) fn plan_veth_pair(
     if let Some(link) = existing {
         if inside.is_some_and(|inside| inside.peer == Some(link.index)) && link.peer_in_other_netns
         {
-            steps.extend((link.alias.as_ref() != Some(&router.mark)).then_some(set_mark));
+            if link.alias.as_ref() != Some(&router.mark) {
+                steps.push(set_mark);
+            }
             return Ok(HostVethEndPlan {
                 link: Some(link),
                 steps,
             });
         }
 
-        // The link is not connected to this router. It may be left from a router whose namespace
-        // has lost its name, or from the last tenant with this number.
-        let store_of =
-            |alias: &str| names::parse_router_owner_mark(alias).map(|(store_of, _)| store_of);
+        // The host's link is not connected to this router. It may be a leftover of a router whose
+        // namespace has lost its name, or of the previous tenant with this number.
+        let store_of = |alias: &str| names::parse_router_owner_mark(alias).map(|(store, _)| store);
         let is_netpipe_link = match link.alias.as_deref() {
             Some(alias) => store_of(alias).is_some() && store_of(alias) == store_of(&router.mark),
             None => link.mac == Some(pair.outside_mac),

@@ -154,7 +154,9 @@ fn linux_bridge_port_steps(
         name.as_str(),
         link.map(|link| link.nf_call).unwrap_or_default(),
     )?;
-    before.extend((!rules.is_empty()).then_some(Step::AddRules(rules)));
+    if !rules.is_empty() {
+        before.push(Step::AddRules(rules));
+    }
 
     let attached_end = host_end.filter(|host_end| {
         host_end.master.is_some() && host_end.master == link.map(|link| link.index)
@@ -249,7 +251,11 @@ fn delete_ovs_port_step(ctx: &Context, name: &IfName, mark: &str) -> Step {
 /// Returns the step that removes a router's VLAN link from Open vSwitch, if it is a port there. The
 /// port's database row outlives the link.
 pub(crate) fn plan_ovs_port_removal(ctx: &Context, name: &IfName, mark: &str) -> Option<Step> {
-    let mut client = ctx.has_ovs().then(|| ctx.connect_ovsdb().ok())??;
+    if !ctx.has_ovs() {
+        return None;
+    }
+
+    let mut client = ctx.connect_ovsdb().ok()?;
     let (_, port) = ovsdb::find_port_and_bridge(&mut client, name.as_str()).ok()??;
     (port.owner_mark() == Some(mark)).then(|| delete_ovs_port_step(ctx, name, mark))
 }
@@ -258,10 +264,10 @@ pub(crate) fn plan_ovs_port_removal(ctx: &Context, name: &IfName, mark: &str) ->
 pub(crate) fn vlan_veth_names_of_networks(
     removed_networks: &[NamedNetworkSpec],
 ) -> impl Iterator<Item = IfName> {
-    let bridged = removed_networks
+    removed_networks
         .iter()
-        .filter(|(_, spec)| spec.vlan.is_some());
-    bridged.map(|(name, _)| names::vlan_link_ifname(name))
+        .filter(|(_, spec)| spec.vlan.is_some())
+        .map(|(name, _)| names::vlan_link_ifname(name))
 }
 
 /// Deletes the automatic bridges that only `removed_networks` were using.
@@ -281,8 +287,9 @@ pub(crate) fn delete_unused_bridges(
     Ok(())
 }
 
-/// Returns the steps that delete a bridge's firewall rules if nothing needs them, and the bridge
-/// itself if it was created automatically and is unused by then.
+/// Returns the steps that delete a bridge's firewall rules, and the bridge itself if it was created
+/// automatically and is unused when the steps run. Returns no steps while attachments use the
+/// bridge.
 pub(crate) fn plan_unused_bridge_deletion(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -300,17 +307,17 @@ pub(crate) fn plan_unused_bridge_deletion(
     let mark = auto_bridge_owner_mark(Some(ctx.store_id()?));
     if link.is_bridge() {
         let rules = firewall::list_own_bridge_accept_rules(Some(name.as_str()))?;
-        steps.extend((!rules.is_empty()).then_some(Step::DelRules(rules)));
+        if !rules.is_empty() {
+            steps.push(Step::DelRules(rules));
+        }
         let mac = Some(bridge::derive_bridge_mac(&ctx.host, &name));
         steps.push(Step::DelUnusedBridge { name, mac, mark });
     } else if ovs_bridge::name_refers_to_ovs(ctx, &name)? {
-        let db = ctx.ovsdb_address();
-        let only_unused = true;
         steps.push(Step::Ovs(OvsStep::DelBridge {
-            db,
+            db: ctx.ovsdb_address(),
             name,
             mark,
-            only_unused,
+            only_unused: true,
         }));
     }
     Ok(steps)

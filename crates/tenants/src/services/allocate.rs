@@ -48,17 +48,20 @@ impl CreatedServiceIds {
     }
 }
 
-/// Returns the services among `names` that a backend in `network` would create. A change with
-/// several steps calls this before its first step.
+/// Returns the services among `names` that do not exist yet, and that a backend in `network` would
+/// therefore create. A change with several steps calls this before its first step.
 pub fn find_missing_services(
     ctx: &Context,
     network: Option<&NetworkName>,
     names: &[ServiceName],
 ) -> Result<CreatedServiceIds> {
     let mut missing = CreatedServiceIds::default();
-    let Some(network) = network.filter(|_| !names.is_empty()) else {
+    let Some(network) = network else {
         return Ok(missing);
     };
+    if names.is_empty() {
+        return Ok(missing);
+    }
 
     let registry = ctx.registry()?;
     if let Some(tenant) = registry.network(network)?.and_then(|spec| spec.tenant) {
@@ -71,7 +74,7 @@ pub fn find_missing_services(
     Ok(missing)
 }
 
-/// Rejects backends of the services `names` in a network where they cannot work. Changes nothing.
+/// Fails if `network` cannot have backends of the services `names`. Changes nothing.
 pub fn check_network_allows_backends(
     ctx: &Context,
     names: &[ServiceName],
@@ -106,9 +109,9 @@ pub fn check_named_network_allows_backends(
     names: &[ServiceName],
     network: Option<&NetworkName>,
 ) -> Result<()> {
-    let spec = match network.filter(|_| !names.is_empty()) {
-        Some(name) => ctx.registry()?.network(name)?,
-        None => None,
+    let spec = match network {
+        Some(name) if !names.is_empty() => ctx.registry()?.network(name)?,
+        _ => None,
     };
     check_network_allows_backends(ctx, names, network.zip(spec.as_ref()))
 }
@@ -163,9 +166,9 @@ fn find_attachment_network<'n>(
         .find(|(name, _)| record.network.as_ref() == Some(*name))
 }
 
-/// Finds or creates each service of a backend, and fills in the services' addresses in `record`. A
-/// service that the store has lost gets back the addresses in the record, if they are free. On
-/// failure, no new service remains.
+/// Finds or creates each service of a backend, and fills in the services' addresses in `record`. If
+/// the store has lost a service, it is recreated with the addresses in `record`, provided that they
+/// are free. On failure, no new service remains.
 ///
 /// The caller writes the record, and then calls [`recreate_services_if_removed`].
 pub fn ensure_backend_services(
@@ -209,8 +212,8 @@ pub fn ensure_backend_services(
     Ok(created)
 }
 
-/// Recreates a service that `gc` has removed between its creation and the write of the backend's
-/// record. Once the record is written, it keeps the service alive.
+/// Recreates a backend's services if `netpipe gc` has removed them before the backend's record was
+/// written. Once that record exists, `gc` keeps the services.
 pub fn recreate_services_if_removed(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     if record.backend.is_none() {
         return Ok(());
@@ -324,8 +327,8 @@ fn choose_service_addresses(
     })
 }
 
-/// Runs `choose`, and if the network is full, runs it again after
-/// [`reclaim_unused_service_addresses`].
+/// Runs `choose`. If it fails because the network is full, removes the network's unused services,
+/// except those in `kept`, and runs `choose` again if that has freed any address.
 pub fn retry_after_reclaiming_addresses<T>(
     ctx: &Context,
     network: &NetworkName,
@@ -364,8 +367,8 @@ pub fn has_unused_services(ctx: &Context, network: &NetworkName) -> Result<bool>
 }
 
 fn list_unused_services(ctx: &Context, network: &NetworkName) -> Result<Vec<ServiceId>> {
-    // Report none while offline or just after a restore: neither the local copy nor a restored
-    // store has all backends of other hosts.
+    // Report no unused services during a store outage or just after a restore: neither the local
+    // copy nor a restored store has all backends of other hosts.
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(Vec::new());
     };

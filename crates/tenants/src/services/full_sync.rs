@@ -21,8 +21,8 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::firewall::{NftTableSnapshot, OpenNftTable};
 use netpipe_sys::netns::Netns;
 
-/// Plans the changes that a router's services need. Unless `full_comparison` is set, the records of
-/// other hosts are read only if the router's links or routes contradict the service table.
+/// Plans the changes that a router's services need. Unless `full_comparison` is set, an existing
+/// router is assumed to need none if its links and routes agree with its service table.
 pub(crate) fn plan_service_changes(
     ctx: &Context,
     router: &RouterSnapshot<'_>,
@@ -212,7 +212,7 @@ pub(crate) fn converge_all_routers(ctx: &Context) -> Result<bool> {
     let mesh_cache = OnceCell::new();
 
     // Converge every router before returning an error, so that one faulty router does not leave a
-    // dead host's backends in the others.
+    // dead host's backends in the other routers.
     let routers = lookup::list_tenants_with_router(ctx)?;
     let results = Vec::from_iter(routers.iter().map(|tenant| {
         converge_tenant_nft_table(ctx, managed_networks.for_tenant(tenant), &mesh_cache)

@@ -66,9 +66,9 @@ impl PartialTableReader {
         let frontends = read_desired(&mut reader)?;
         let before = BackendsByFrontend::from_set_elements(&reader.snapshot.elements);
         let base_chains = services::desired::build_dnat_and_hairpin_chains().chains;
-        let read_result =
-            reader.read_related_chains_and_elements(&before, &frontends, base_chains.keys());
-        read_result.or_fail_with(SERVICES_TABLE.read_error_message())?;
+        reader
+            .read_related_chains_and_elements(&before, &frontends, base_chains.keys())
+            .or_fail_with(SERVICES_TABLE.read_error_message())?;
 
         let mut desired = frontends.build_chains_and_elements(&reader.snapshot);
         desired.chains.extend(base_chains);
@@ -167,17 +167,21 @@ impl PartialTableReader {
         records: impl Iterator<Item = &'r AttachmentRecord>,
         is_drained: bool,
     ) -> Result<Vec<(&'r AttachmentRecord, bool)>> {
-        let check = |record: &'r AttachmentRecord| {
-            let port = local_backends::router_port_if_healthy(record).filter(|_| !is_drained);
-            let link = port.map(|port| links::find(&mut self.router.netlink, port));
-            Ok((record, link.transpose()?.flatten().is_some()))
-        };
-        records.map(check).collect()
+        let mut eligibility = Vec::new();
+        for record in records {
+            let is_eligible = match local_backends::router_port_if_healthy(record) {
+                Some(port) if !is_drained => links::find(&mut self.router.netlink, port)?.is_some(),
+                _ => false,
+            };
+            eligibility.push((record, is_eligible));
+        }
+        Ok(eligibility)
     }
 }
 
-/// Applies an incremental plan. If that fails, someone has changed the table, and a full comparison
-/// repairs it. The caller must hold the services lock.
+/// Applies an incremental plan to a service table. If the plan fails, because another program has
+/// changed the table, or if it asks for a full comparison, converges the whole table instead. The
+/// caller must hold the services lock.
 fn apply_or_resync_table(
     ctx: &Context,
     tenant: &TenantName,
@@ -375,8 +379,8 @@ pub(crate) fn apply_mesh_changes_to_frontends(
         return Ok(false);
     }
 
-    // The lock waits for any full comparison, or router creation, that read the store before these
-    // changes.
+    // Taking the lock waits for any full comparison, or router creation, that read the store before
+    // these changes.
     let _lock = ctx.lock_services()?;
     let read_desired = |reader: &mut PartialTableReader| {
         let mut frontends = reader

@@ -43,8 +43,9 @@ pub(super) fn add_to_frontends(
     }
 }
 
-/// Adds the local backends to the frontends of the host ports that they share. Needs all of the
-/// host's `published` attachments, because the uplink port depends on them.
+/// Adds the local backends to the frontends of the host ports that they share. `published` must
+/// list all of the host's attachments with published ports, because they determine each port's
+/// number on the uplink.
 pub(super) fn add_to_shared_port_frontends(
     frontends: &mut BackendsByFrontend,
     tenant: TenantNameAndManagedNetworks<'_>,

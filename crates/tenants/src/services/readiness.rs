@@ -1,9 +1,10 @@
 //! Decides whether other hosts may trust the records of this host's backends and of its containers
 //! listed for discovery.
 //!
-//! After a power cut, the store still lists them as healthy. Until the records are corrected, the
-//! hub signals "not ready" in each reply to a probe. That signal is kernel state, so it needs
-//! neither a running agent nor the store, and even a very quick reboot cannot go unnoticed.
+//! After a power cut, the store still lists those containers as healthy. Until the records are
+//! corrected, the hub signals "not ready" in each reply to a probe. That signal is kernel state, so
+//! it needs neither a running agent nor the store, and even a very quick reboot cannot go
+//! unnoticed.
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -17,9 +18,10 @@ pub fn is_healthy_record_of_old_boot(record: &AttachmentRecord, boot: &str) -> b
 }
 
 /// Returns whether every backend that the store lists as healthy really is healthy in this boot.
-/// During an outage the store cannot be corrected, so a backend that has restarted with the same
-/// addresses and services is good enough. Other listed containers need not have restarted, because
-/// many never do.
+///
+/// During an outage the store cannot be corrected, so it is enough that a backend has restarted
+/// with the same addresses and services. Containers that are only listed for discovery need not
+/// have restarted, because many never do.
 pub fn has_no_stale_pre_reboot_health(ctx: &Context) -> Result<bool> {
     let current = ctx.registry()?.health_tracked_attachments()?;
     let boot = ctx.boot_id()?;

@@ -46,9 +46,9 @@ pub(crate) fn existing_service_routes(
         .collect()
 }
 
-/// Orders a change to the service table with the route changes from `before` to `after`. Routes are
-/// deleted before the table changes and added after it, because a route without its table entry
-/// leads nowhere.
+/// Returns the service table's `change` together with the route changes from `before` to `after`,
+/// in order. Routes are deleted before the table changes and added afterwards, because a route
+/// without its table entry leads nowhere.
 pub(super) fn plan_table_and_route_changes(
     change: Option<PlannedChange>,
     router: String,
@@ -83,8 +83,8 @@ pub fn read_active_backends(
         return Ok(BTreeMap::new());
     };
 
-    let snapshot = table.read_snapshot(&build_nft_maps_and_empty_chains(ctx.store_id()?));
-    let snapshot = snapshot
+    let snapshot = table
+        .read_snapshot(&build_nft_maps_and_empty_chains(ctx.store_id()?))
         .or_fail_with(SERVICES_TABLE.read_error_message())?
         .unwrap_or_default();
     let frontends = BackendsByFrontend::from_set_elements(&snapshot.elements)

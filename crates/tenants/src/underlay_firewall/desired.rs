@@ -31,8 +31,8 @@ use netpipe_sys::firewall::{
 const VERIFIED_SENDER_SKB_PRIORITY: u32 = 0x6e70_6661;
 
 /// The TTL with which a tenant's packets leave for other hosts, and the lowest TTL with which they
-/// can arrive. Operating systems start at 64, 128 or 255, so this range identifies them. Unlike a
-/// port or a DSCP value, the TTL survives NAT and providers' routers.
+/// can arrive. Operating systems start at 64, 128 or 255, so a TTL in this range identifies a
+/// tenant's packet. Unlike a port or a DSCP value, the TTL survives NAT and providers' routers.
 const TENANT_MARKER_TTL_RANGE: (u8, u8) = (191, 160);
 
 /// The maximum number of connections from one address to the store: `[client port, peer port]`.
@@ -70,8 +70,8 @@ fn build_anti_spoof_chain() -> NftChain {
     let rules = vec![
         build_lan_accept_rule(),
         rule!(comment => NftExpr::ToLocal, NftExpr::FailsReversePath, Drop),
-        // With br_netfilter, these may be frames that are only bridged. The `routed` chain drops
-        // them if they are routed.
+        // With br_netfilter, packets from a bridge may be frames that are only bridged, so accept
+        // them here. The `routed` chain drops them if they are routed.
         rule!("bridged frames" => NftExpr::LinkKind(Source, "bridge"), Accept),
         rule!(comment => NftExpr::FailsReversePath, Drop),
     ];
@@ -233,8 +233,9 @@ pub fn build_host_nft_table(
     for (node, vtep) in hosts.0.values() {
         let element = |set: &str, ip: IpAddr| SetElement::new(set, &[NftValue::Address(ip)], &[]);
         let is_peer = node.number != overlay.number && IpFamily::from_ip(vtep.address) == family;
-        let sends = is_peer && untracked.is_some();
-        elements.extend(sends.then(|| element(&senders.name, vtep.address)));
+        if is_peer && untracked.is_some() {
+            elements.insert(element(&senders.name, vtep.address));
+        }
         for ip in vtep.addresses.iter().chain([&vtep.address]) {
             elements.insert(element(
                 &NftSet::name_with_family_suffix("addresses", IpFamily::from_ip(*ip)),
@@ -251,8 +252,8 @@ pub fn build_host_nft_table(
         NftSet::new(LAN_LINKS_SET, &[NftDataType::Link], &[]),
     ]);
 
-    // Drop tunnel packets on any other link: while a VPN has lost its routes, they would follow the
-    // default route.
+    // Drop tunnel packets that leave through a link other than the fabric's private link: while a
+    // VPN has lost its routes, they would follow the default route.
     let drop_on_other_links = control_plane.private_link.as_ref().and_then(|name| {
         let terms = [match_not_ifname(Destination, name.as_str()), Drop];
         rule_for_tunnel_packets(overlay, "only by the fabric's own link", &terms)
@@ -281,9 +282,9 @@ pub fn build_host_nft_table(
     }
 }
 
-/// Builds the chain for a tenant's packets to another fabric host. Only that host knows which of
-/// its ports are published, so these rules mark the packets with a TTL, and its `input` chain drops
-/// marked packets. Hosts of earlier releases ignore the mark.
+/// Builds the chain for a tenant's packets to another fabric host. Only the receiving host knows
+/// which of its ports are published. So these rules mark the packets with a special TTL, and the
+/// receiver's `input` chain drops marked packets. Hosts of earlier releases ignore the mark.
 fn build_tenant_to_peer_host_chain(
     overlay: &LocalOverlayConfig,
     control_plane: &ControlPlanePortsAndLanLinks,

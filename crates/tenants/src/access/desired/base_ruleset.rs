@@ -29,8 +29,8 @@ const FORWARD_CHAIN: &str = "forward";
 const DISPATCH_CHAIN: &str = "judge";
 const OUTBOUND_CHAIN: &str = "leaving";
 
-/// Runs after the `forward` chain of the router's main table, so that a packet dropped by network
-/// isolation is not logged as denied.
+/// The priority of the access list table's base chain. It runs after the `forward` chain of the
+/// router's main table, so that a packet dropped by network isolation is not logged as denied.
 const FORWARD_CHAIN_PRIORITY: i32 = FILTER_PRIORITY + 10;
 
 pub fn build_nft_table_skeleton(store: StoreId) -> NftTable {
@@ -47,10 +47,11 @@ pub fn build_nft_table_skeleton(store: StoreId) -> NftTable {
     }
 }
 
-/// Builds the base chain, which skips the lists for connections that are already allowed. Only a
-/// server's inbound list allows a whole connection. That verdict depends only on the addresses and
-/// the table, unless a new route sends the connection to the uplink, where the client's outbound
-/// list decides.
+/// Builds the rules of the base chain, which skip the access lists for a connection that a server's
+/// inbound list has already allowed.
+///
+/// That verdict depends only on the addresses and the table, so it can be reused. The exception is
+/// a connection that a new route sends to the uplink, where the client's outbound list decides.
 fn build_forward_chain_nft_rules() -> Vec<NftRule> {
     build_skip_if_allowed_nft_rules(
         DISPATCH_CHAIN,
@@ -90,13 +91,14 @@ pub fn base_chain_and_set_count() -> usize {
         + all_set_definitions().len()
 }
 
-/// Builds the chains and elements that every attachment's lists depend on to drop a packet. The
-/// chains of the `kept` subnets already exist, so only the jumps to them are built.
+/// Builds the chains and set elements that the access lists of all attachments share.
+/// `kept_defaults` names networks' default lists whose chains already exist, so only the jumps to
+/// those chains are built.
 pub fn build_base_ruleset(
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
     lan: &HostLanAddresses,
-    kept: &[(AccessDirection, IpNetwork)],
+    kept_defaults: &[(AccessDirection, IpNetwork)],
 ) -> DesiredChainsAndElements {
     let mut ruleset = DesiredChainsAndElements {
         chains: build_unmatched_packet_chains(),
@@ -123,7 +125,7 @@ pub fn build_base_ruleset(
             }
         }
     }
-    defaults.extend(kept);
+    defaults.extend(kept_defaults);
 
     let guarded_subnets = defaults
         .iter()
@@ -159,9 +161,9 @@ pub fn build_base_ruleset(
     ruleset
 }
 
-/// Builds the rules that let only connections to a server behind this router reach the inbound
-/// lists. All other packets get their verdict here or in the `leaving` chain, so their connections
-/// are checked at every packet.
+/// Builds the rules that run before the inbound lists, and let only connections to a server behind
+/// this router through to those lists. All other packets get their verdict from these rules or in
+/// the outbound chain, and are checked one by one.
 fn build_rules_before_inbound_lists() -> Vec<NftRule> {
     let related = || NftExpr::Connection(ConntrackExpr::Related);
     let accept_icmp_errors = |family| rule!("errors" => related(), NftExpr::Protocol(icmp_protocol_number(family)), NftExpr::Accept);

@@ -143,7 +143,7 @@ impl UnmatchedPacketAction {
                 0
             }
             | if self.is_watched { WATCH_MODE_FLAG } else { 0 };
-        let too_often = NftExpr::OverKeyRateLimit {
+        let over_rate_limit = NftExpr::OverKeyRateLimit {
             per_minute: 1,
             set: log_rate_limit_set(family).name,
             key: vec![
@@ -168,13 +168,13 @@ impl UnmatchedPacketAction {
             let key = deny_log_key_fields(family, flags, protocol.is_some());
             let is_new = NftExpr::NotIn(set.clone(), key.clone());
 
-            let skip = vec![
+            let skip_terms = vec![
                 is_new,
-                too_often.clone(),
+                over_rate_limit.clone(),
                 NftExpr::Verdict(NftVerdict::Return),
             ];
             for (comment, terms) in [
-                ("too many pairs", skip),
+                ("too many pairs", skip_terms),
                 (
                     "note",
                     vec![NftExpr::TrackAndCount(set, key, DENY_LOG_TIMEOUT_SECS)],

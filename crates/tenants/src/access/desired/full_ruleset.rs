@@ -30,7 +30,9 @@ pub fn has_access_lists<'r>(
 ) -> bool {
     let mut networks = managed_networks.networks_of_tenant(tenant);
     networks.any(|(_, spec)| spec.inbound.is_some() || spec.outbound.is_some())
-        || (records.into_iter()).any(|record| record.inbound.is_some() || record.outbound.is_some())
+        || records
+            .into_iter()
+            .any(|record| record.inbound.is_some() || record.outbound.is_some())
 }
 
 /// Everything from which a router's access list table is computed.
@@ -75,7 +77,8 @@ impl AccessTableInputs<'_> {
             }
         }
 
-        // If several attachments claim an address, the highest rank comes last and wins in the map.
+        // Sort by rank: if several attachments claim an address, the highest-ranked claim is
+        // inserted into the map last, and wins.
         claims.sort_by_key(|(rank, ..)| *rank);
         claims
             .into_iter()
@@ -217,17 +220,17 @@ pub fn describe_access_list_drift(patch: &NftTablePatch) -> String {
         .element_changes
         .added
         .iter()
-        .chain(&patch.element_changes.removed);
-    let elements = elements.map(|element| {
-        match (
-            address_in_element(element),
-            member_address_in_element(element),
-        ) {
-            (Some(ip), _) => format!("the names of {ip}"),
-            (None, Some(ip)) => format!("the lists of {ip}"),
-            (None, None) => "the addresses of `lan` and `host`".to_owned(),
-        }
-    });
+        .chain(&patch.element_changes.removed)
+        .map(|element| {
+            match (
+                address_in_element(element),
+                member_address_in_element(element),
+            ) {
+                (Some(ip), _) => format!("the names of {ip}"),
+                (None, Some(ip)) => format!("the lists of {ip}"),
+                (None, None) => "the addresses of `lan` and `host`".to_owned(),
+            }
+        });
 
     let differences = BTreeSet::from_iter(chains.chain(elements));
     let first = differences.first().map_or("", String::as_str);

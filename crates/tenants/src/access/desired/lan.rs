@@ -42,8 +42,8 @@ pub(super) fn host_address_set(family: IpFamily) -> NftSet {
     )
 }
 
-/// Returns the subnet of all tenants' uplinks. This host's containers have a source address in it
-/// when they connect to a published port.
+/// Returns the subnet of all tenants' uplinks. A connection from one of this host's containers to a
+/// published port has its source address in this subnet.
 pub(super) fn all_tenant_router_uplinks_subnet(family: IpFamily) -> IpNetwork {
     names::uplink_supernet(family)
 }
@@ -144,7 +144,10 @@ impl HostLanAddresses {
         let range_end = |bits: u128| bound(bits, &[NftValue::RangeEnd]);
 
         let has_gap = merged.first().is_some_and(|(first, _)| *first > 0);
-        let mut elements = Vec::from_iter(range_end(0).filter(|_| has_gap));
+        let mut elements = Vec::new();
+        if has_gap {
+            elements.extend(range_end(0));
+        }
         for (first, last) in merged {
             elements.extend(bound(first, &[]));
             // A range that ends with the last address has no upper bound.

@@ -111,9 +111,9 @@ pub fn add_desired_chains_for_attachment_ip(
     }
 }
 
-/// If the record of an attachment's network is lost or unreadable, removes the address's copies of
-/// the network's lists from `snapshot`, so that they are not deleted. Returns whether there were
-/// any copies.
+/// Keeps an address's copies of its network's default lists if the network's record is lost or
+/// unreadable. Removes those chains from `snapshot`, so that the patch does not delete them.
+/// Returns whether there were any such chains.
 pub fn preserve_lost_network_chains(
     snapshot: &mut NftTableSnapshot,
     managed_networks: &ManagedNetworks,
@@ -126,9 +126,9 @@ pub fn preserve_lost_network_chains(
     }
 
     let has_own_lists = [record.inbound.is_some(), record.outbound.is_some()];
-    let mut has_any = false;
-    for (direction, has_own) in AccessDirection::BOTH.into_iter().zip(has_own_lists) {
-        if !has_own
+    let mut has_copies = false;
+    for (direction, has_own_list) in AccessDirection::BOTH.into_iter().zip(has_own_lists) {
+        if !has_own_list
             && snapshot
                 .chains
                 .remove(&chain_name_for_ip_or_subnet(direction, ip))
@@ -138,10 +138,10 @@ pub fn preserve_lost_network_chains(
             snapshot
                 .elements
                 .retain(|element| element.set != map || element.key != [NftValue::Address(ip)]);
-            has_any = true;
+            has_copies = true;
         }
     }
-    has_any
+    has_copies
 }
 
 /// Returns the rules of each access list that is `Some`, with the list's direction.
@@ -191,9 +191,9 @@ fn build_packet_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> NftR
     }
 }
 
-/// Builds a rule that allows the whole connection: the base chain
-/// [remembers](netpipe_sys::firewall::build_skip_if_allowed_nft_rules) each connection for which a
-/// list returns.
+/// Builds a rule that allows the whole connection. The rule's verdict is `return`, after which the
+/// base chain remembers the connection as allowed: see
+/// [`netpipe_sys::firewall::build_skip_if_allowed_nft_rules`].
 fn build_connection_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> NftRule {
     let mut terms = parts.concat();
     terms.push(NftExpr::Verdict(NftVerdict::Return));
@@ -291,7 +291,8 @@ fn inbound_source_to_nft_matches(
     }
 }
 
-/// Builds the rules for a UDP connection whose two ends may [both be clients](simultaneous_open).
+/// Builds the rules that check a UDP connection in reverse, because both of its ends may have sent
+/// first. See [`simultaneous_open`].
 fn build_udp_simultaneous_open_rules(
     tenant: TenantNameAndManagedNetworks<'_>,
     list: &InboundList,
@@ -315,12 +316,14 @@ fn build_udp_simultaneous_open_rules(
 
     let mut rules = Vec::new();
     for entry in &list.entries {
-        let udp = entry
+        let udp_ranges = entry
             .ports
             .iter()
             .filter(|range| range.protocol == PortProtocol::Udp);
-        let mut ports = Vec::from_iter(udp.map(|range| match_server_ports(*range, Source)));
-        ports.extend(entry.ports.is_empty().then(Vec::new));
+        let mut ports = Vec::from_iter(udp_ranges.map(|range| match_server_ports(*range, Source)));
+        if entry.ports.is_empty() {
+            ports.push(Vec::new());
+        }
         for client in entry
             .from
             .iter()
@@ -392,9 +395,12 @@ fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftR
                 continue;
             }
         };
-        rules.extend(destination_match.map(|destination_match| {
-            build_packet_accept_rule("entry", &[&ports, &destination_match])
-        }));
+        if let Some(destination_match) = destination_match {
+            rules.push(build_packet_accept_rule(
+                "entry",
+                &[&ports, &destination_match],
+            ));
+        }
     }
     rules
 }

@@ -120,15 +120,9 @@ impl AddressOwnerAndNames {
 
             let digest = NameHash([high, low]);
             if position == 0 {
-                let holder = AddressOwnerHash(digest);
+                let owner = AddressOwnerHash(digest);
                 let names = Vec::new();
-                ownerships.insert(
-                    ip,
-                    Self {
-                        owner: holder,
-                        names,
-                    },
-                );
+                ownerships.insert(ip, Self { owner, names });
             } else if let Some(ownership) = ownerships.get_mut(&ip) {
                 ownership.names.push(digest);
             }
@@ -136,7 +130,8 @@ impl AddressOwnerAndNames {
         ownerships
     }
 
-    /// Returns the names set and the key in it for each name of `ip`.
+    /// Returns, for each name of `ip`, the nftables set of names and the key of that name's
+    /// element.
     pub fn name_set_keys(&self, ip: IpAddr) -> impl Iterator<Item = (NftSet, Vec<NftValue>)> {
         self.names.iter().map(move |name| {
             let key = [&name.to_nft_values()[..], &[NftValue::Address(ip)]].concat();
@@ -146,14 +141,14 @@ impl AddressOwnerAndNames {
 
     pub fn build_set_elements(&self, ip: IpAddr) -> Vec<SetElement> {
         let digests = std::iter::once(&self.owner.0).chain(&self.names);
-        let index = (0..).zip(digests).map(|(position, digest)| {
+        let index_elements = (0..).zip(digests).map(|(position, digest)| {
             let (set, key) = owner_map_key_at_position(ip, position);
             SetElement::new(set.name, &key, &digest.to_nft_values())
         });
-        let names = self
+        let name_elements = self
             .name_set_keys(ip)
             .map(|(set, key)| SetElement::new(set.name, &key, &[]));
-        index.chain(names).collect()
+        index_elements.chain(name_elements).collect()
     }
 }
 
@@ -172,7 +167,7 @@ pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> VacatedAndTake
     let vacated = BTreeSet::from_iter(removed.difference(&added).map(|entry| entry.0));
     let removed_local = AddressOwnerAndNames::parse_map_elements(&patch.element_changes.removed)
         .into_iter()
-        .filter(|(_, entry)| entry.owner.is_local());
+        .filter(|(_, ownership)| ownership.owner.is_local());
     VacatedAndTakenAddresses {
         ended: removed_local
             .map(|(ip, _)| ip)

@@ -32,9 +32,9 @@ const ALLOWED_BY_DNS_CONNMARK_BIT: u32 = 1 << 31;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ResolvedIpOrCnameTarget {
     Address(IpAddr),
-    /// The target of a CNAME, SRV or MX record, which the client may resolve next. No rule matches
-    /// on it: it is stored in the set so that it survives an agent restart and is deleted with the
-    /// client.
+    /// The target name of a CNAME, SRV or MX record, which the client may resolve next. No rule
+    /// matches on the name. It is stored in the nftables set only so that it survives an agent
+    /// restart and is deleted with the client.
     Name(String),
 }
 
@@ -90,8 +90,8 @@ pub(super) fn build_domain_accept_rules(
     let set = resolved_ips_set(family).name;
     let mark = digest.0[0] | ALLOWED_BY_DNS_CONNMARK_BIT;
 
-    // A wildcard never allows LAN addresses: whoever controls one name below the domain could point
-    // that name at the LAN.
+    // A wildcard domain never allows LAN addresses: whoever controls one name below the domain
+    // could point that name at the LAN.
     let public_only = Vec::from_iter(
         domain
             .is_wildcard

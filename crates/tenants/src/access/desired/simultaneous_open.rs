@@ -28,8 +28,8 @@ pub(super) const CHAIN_COUNT: usize = 2;
 /// The fwmark that a packet carries while an inbound list checks it in reverse.
 const REVERSE_CHECK_FWMARK: u32 = 1;
 
-/// The TTL that flags a packet as not being a reply. Any other forwarded packet has a lower TTL at
-/// this point.
+/// The TTL that flags a packet as not being a reply. Forwarding has already decremented the TTL of
+/// every other packet, so no other packet has this value.
 const NOT_A_REPLY_TTL: u8 = 255;
 
 /// Clears the fwmark after the reverse check. Otherwise the mark would influence the host's route
@@ -42,8 +42,8 @@ pub(super) fn match_reverse_check_fwmark() -> NftExpr {
     NftExpr::Mark(FwmarkExpr::Is(REVERSE_CHECK_FWMARK))
 }
 
-/// Builds the rule that ends an inbound list's reverse check, for packets that no entry has
-/// allowed.
+/// Builds the rule that ends the reverse check of a possible simultaneous open, for packets that no
+/// entry of the inbound list has allowed.
 pub(super) fn goto_reverse_denied_chain_rule() -> NftRule {
     rule!("both send first" => match_reverse_check_fwmark(), clear_fwmark_expr(), goto_verdict(REVERSE_DENIED_CHAIN.into()))
 }

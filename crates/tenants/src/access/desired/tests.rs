@@ -60,12 +60,12 @@ fn subnets_that_touch_or_overlap_are_one_range() {
     let bounds = lan
         .build_set_elements()
         .into_iter()
-        .filter(|element| element.set == "lan4");
-    let bounds = bounds.map(|element| match element.key[..] {
-        [NftValue::Address(ip)] if element.value.is_empty() => format!("{ip}-"),
-        [NftValue::Address(ip)] => format!("{ip} "),
-        _ => String::new(),
-    });
+        .filter(|element| element.set == "lan4")
+        .map(|element| match element.key[..] {
+            [NftValue::Address(ip)] if element.value.is_empty() => format!("{ip}-"),
+            [NftValue::Address(ip)] => format!("{ip} "),
+            _ => String::new(),
+        });
 
     assert_eq!(
         String::from_iter(bounds),

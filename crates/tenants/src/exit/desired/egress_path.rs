@@ -133,8 +133,9 @@ impl HostRoutingState {
         })
     }
 
-    /// Resolves an exit that lists source addresses. An address on a secondary uplink must leave
-    /// through that link, because the primary uplink's provider would drop its packets.
+    /// Resolves an exit that lists source addresses. If the address is on a secondary internet
+    /// link, packets must leave through that link, because the primary link's provider would drop
+    /// them.
     fn resolve_address_exit(
         &self,
         addresses: &[IpAddr],
@@ -177,8 +178,9 @@ impl HostRoutingState {
             .filter(move |route| route.link == index && route.destination.is_ipv6() == ipv6)
     }
 
-    /// Copies a link's routes, and turns the widest route with a gateway into the default route.
-    /// Returns `None` if the link's name cannot be used in a rule.
+    /// Builds the exit's routes through `link`: copies of the link's own routes, and a default
+    /// route through the gateway of the link's widest route. Returns `None` if the link's name is
+    /// not a valid `IfName`.
     fn compute_egress_link_routes(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
         let copy_route = |destination, original: Option<&Route>| Route {
             onlink: original.is_some_and(|route| route.onlink),
@@ -194,8 +196,8 @@ impl HostRoutingState {
             |route: &&Route| route.is_default() || route.gateway.is_some();
         let widest = self
             .routes_on_link(link, ipv6)
-            .filter(is_default_or_via_gateway);
-        let widest = widest.min_by_key(|route| route.destination.prefix());
+            .filter(is_default_or_via_gateway)
+            .min_by_key(|route| route.destination.prefix());
         let is_ethernet = link.hardware == libc::ARPHRD_ETHER;
 
         let mut routes: Vec<Route> = Vec::new();

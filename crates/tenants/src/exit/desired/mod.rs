@@ -22,9 +22,9 @@ use netpipe_sys::route::tenant_exit_rule::TenantExitRule;
 /// The ID of a tenant's exit routing table is this number plus the tenant's number.
 const ROUTING_TABLE_BASE: u32 = 7_110_000;
 
-/// The priority of the exits' routing rules, unless a competing rule would come first. Tailscale's
-/// rules start at 5210. `ip rule add` without a priority counts down from the first rule, and needs
-/// free priorities to keep wg-quick's rules in order.
+/// The priority of the exits' routing rules, unless a competing rule would come first. It is below
+/// 5210, where Tailscale's rules start. It leaves lower priorities free, because wg-quick adds
+/// rules without a priority, and the kernel then counts down from the first rule.
 const ROUTING_RULE_PRIORITY: u32 = 5000;
 
 /// The ID of the `local` routing table, which has the host's own addresses (linux/rtnetlink.h).
@@ -75,9 +75,9 @@ impl ManagedNetworks {
     }
 }
 
-/// Returns the neighbour entry that makes a router send to the host with a multicast MAC. The host
-/// forwards these frames only after [`TABLE_NAME`] has marked them as addressed to the host, so no
-/// packet leaves while that table is missing.
+/// Returns the neighbour entry that makes a router address its frames for the host to a multicast
+/// MAC. The host forwards such frames only after the nftables table [`TABLE_NAME`] has marked them
+/// as addressed to the host, so no packet leaves while that table is missing.
 pub(crate) fn kill_switch_multicast_mac_neighbour(
     uplink: &IfName,
     number: u16,
@@ -114,7 +114,7 @@ impl ResolvedExit {
 
     /// Returns the exit's two routing rules, with a priority ahead of all `others` that could route
     /// the tenant's packets. The second rule stops a VPN's default route from capturing the
-    /// replies.
+    /// replies. Returns no rules if the exit requires no particular link.
     pub fn desired_routing_rules(&self, others: &[RoutingRule]) -> Vec<TenantExitRule> {
         if self.required_egress_link().is_none() {
             return Vec::new();

@@ -29,7 +29,8 @@ const SOURCE_ADDRESSES_SET: &str = "sources";
 
 const LOCAL_CONTAINERS_CHAIN: &str = "on_host";
 
-/// Runs after DNAT and after wg-quick sets its marks, but before firewalld's reverse path check.
+/// The priority of the chain that sets the exits' fwmark. It runs after DNAT and after wg-quick
+/// sets its marks, but before firewalld's reverse path check.
 const FWMARK_CHAIN_PRIORITY: i32 = -90;
 
 /// The byte offset of the TCP flags, and the SYN bit (RFC 9293 section 3.1).
@@ -109,8 +110,10 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
                 .map(|egress| match_ifname(Destination, egress.link.as_str())),
         );
         terms.push(Accept);
-        let why = "the exit";
-        rules.push(NftRule { why, terms });
+        rules.push(NftRule {
+            why: "the exit",
+            terms,
+        });
     }
 
     rules.extend([

@@ -13,7 +13,8 @@ use netpipe_sys::firewall::{
     SetElementChanges,
 };
 
-/// Some or all frontends of a router, each with the backends that get its new connections.
+/// Some or all frontends of a router, each with the backends that get its new connections. A
+/// frontend is a service address or a published port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackendsByFrontend(pub BTreeMap<Frontend, BTreeMap<SocketAddr, BackendOwnerHash>>);
 
@@ -121,11 +122,9 @@ impl BackendsByFrontend {
             let mut entries = vec![(frontend.backend_count_key(), vec![count])];
             for (position, (target, owner)) in (0..).zip(backends) {
                 let mut value = vec![NftValue::Address(target.ip())];
-                value.extend(
-                    frontend
-                        .is_published_port()
-                        .then_some(NftValue::Port(target.port())),
-                );
+                if frontend.is_published_port() {
+                    value.push(NftValue::Port(target.port()));
+                }
                 let values = [value, owner.0.map(NftValue::Number).into()];
                 entries.extend(frontend.backend_slot_keys(position).into_iter().zip(values));
                 if owner.is_local() && !frontend.is_published_port() {

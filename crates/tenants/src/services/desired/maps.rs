@@ -15,7 +15,8 @@ use netpipe_sys::route::static_route::StaticRoute;
 /// A destination whose connections are balanced over backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Frontend {
-    /// A service's virtual address, with all its ports. Its backends' socket addresses have port 0.
+    /// A service's virtual address, with all its ports. The socket addresses of its backends have
+    /// port 0.
     Address(IpAddr),
     /// A port on the router's uplink that this host's backends share.
     Port(IpFamily, L4Protocol, u16),
@@ -239,8 +240,8 @@ pub(super) fn hairpin_set(family: IpFamily) -> NftSet {
 }
 
 /// Identifies the attachment behind a backend address: a hash of its host, which is 0 for this
-/// host, and a hash of the attachment. Needed because an address may pass to another attachment
-/// before the first attachment's record is deleted.
+/// host, and a hash of the attachment. The address alone is not enough, because it may pass to
+/// another attachment before the first attachment's record is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackendOwnerHash(pub(super) [u32; 2]);
 

@@ -43,8 +43,9 @@ impl MeshBackend {
 }
 
 impl MeshServices {
-    /// Returns a tenant's frontends with the backends of the other hosts. `kept` are the router's
-    /// current frontends, which are kept while the store cannot say which backends were removed.
+    /// Returns a tenant's frontends with the backends of the other hosts. `kept` holds frontends to
+    /// keep in addition: the router's current frontends, if the store cannot say which backends
+    /// were removed.
     pub fn frontends_with_remote_backends(
         &self,
         tenant: &TenantName,

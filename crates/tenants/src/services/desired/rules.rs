@@ -15,11 +15,13 @@ use netpipe_sys::firewall::{
 const BACKEND_SELECTION_CHAIN: &str = "choose";
 const HAIRPIN_SNAT_CHAIN: &str = "itself";
 
-/// Runs after the `publish` chain of the router's main table, so that a container's published port
-/// wins over a fabric-wide port of the same number.
+/// The priority of the chain that selects a backend. It runs after the `publish` chain of the
+/// router's main table, so that a container's published port wins over a fabric-wide port of the
+/// same number.
 const DSTNAT_PRIORITY: i32 = -104;
 
-/// Runs before the `translate` chain of the router's main table.
+/// The priority of the hairpin SNAT chain. It runs before the `translate` chain of the router's
+/// main table.
 const SRCNAT_PRIORITY: i32 = 90;
 
 /// The name prefix of the balancer chains. There is one chain for each number of backends.
@@ -99,10 +101,9 @@ fn build_random_dnat_rules(comment: &'static str, count: u32) -> impl Iterator<I
 pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
     let count_rule = |maps: FrontendNftMaps| {
         let mut terms = vec![match_iifname_for_frontend_kind(maps)];
-        terms.extend(
-            maps.is_keyed_by_port()
-                .then_some(NftExpr::IsFamily(maps.family)),
-        );
+        if maps.is_keyed_by_port() {
+            terms.push(NftExpr::IsFamily(maps.family));
+        }
         terms.push(NftExpr::MarkMap(
             maps.backend_count_map().name,
             maps.key_fields(),
@@ -111,9 +112,8 @@ pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
             backend_count_verdict_map().name,
             vec![SetKeyField::Mark],
         ));
-        let comment = "the number of backends";
         NftRule {
-            why: comment,
+            why: "the number of backends",
             terms,
         }
     };
