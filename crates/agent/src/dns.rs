@@ -50,8 +50,6 @@ impl DnsLaunchConfig {
             Some(format!("--{key}={}", values.collect::<Vec<_>>().join(",")))
         };
 
-        let engine = None;
-        let ovs_db = None;
         let args = Vec::from_iter(options.name_value_pairs().into_iter().filter_map(to_arg));
         let has_unit = SetupPaths::under_root("/".as_ref())
             .effective_unit_file(units::DNS_UNIT)
@@ -65,8 +63,8 @@ impl DnsLaunchConfig {
             settings: SettingsFingerprint::new(
                 options,
                 &ResolvedHostOptions {
-                    engine,
-                    ovs_db,
+                    engine: None,
+                    ovs_db: None,
                     ..settings.clone()
                 },
             )
@@ -75,7 +73,8 @@ impl DnsLaunchConfig {
     }
 }
 
-/// Writes one JSON log line to stdout. `None` if the log format is text, which goes to stderr.
+/// A function that writes one JSON log line to stdout. `None` if the log format is text, which goes
+/// to stderr.
 type JsonLogWriter = Option<fn(&serde_json::Value)>;
 
 /// Whether this host runs the DNS server.
@@ -186,8 +185,9 @@ fn ensure_server_running(
     });
 }
 
-/// Returns the server's handle for the agent's output `fd`. A pipe is forwarded through a thread
-/// instead of inherited, because its reader may wait for it to close when the agent exits.
+/// Returns the `Stdio` that connects the DNS server to the agent's output `fd`. If `fd` is a pipe,
+/// a thread forwards the server's lines instead: the pipe's reader may wait for it to close when
+/// the agent exits.
 fn forward_server_output(fd: u8, write: impl Fn(String) + Send + 'static) -> io::Result<Stdio> {
     if !std::fs::metadata(format!("/proc/self/fd/{fd}"))?
         .file_type()

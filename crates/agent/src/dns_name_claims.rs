@@ -8,9 +8,9 @@ use netpipe_context::agent::{self, DnsControlRequest};
 use netpipe_spec::labels::{COMPOSE_SERVICE_LABEL, compose_dns_alias, compose_project_and_service};
 use netpipe_sys::signal::Interrupt;
 
-/// Tells the DNS server the names of Compose containers before they start. Compose creates all of a
-/// project's containers first, so an application that starts before its database does not resolve
-/// another project's database instead.
+/// Sends the DNS server the names of Compose containers before they start. Compose creates all of a
+/// project's containers before starting any. With the names claimed, an application that starts
+/// before its database cannot resolve another project's database by mistake.
 pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent) {
     match event {
         EngineEvent::Created {

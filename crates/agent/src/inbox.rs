@@ -18,7 +18,8 @@ use netpipe_reconcile::{ObjectId, ObjectKind, WatchKey};
 use netpipe_registry::record::AttachmentId;
 use netpipe_spec::{ComposeName, NetworkName, TenantName};
 
-/// How long a removed container keeps its addresses, so that its replacement gets the same ones.
+/// How long a removed container's addresses are kept, so that its replacement gets the same
+/// addresses.
 pub const REMOVED_CONTAINER_GRACE: Duration = Duration::from_secs(10);
 
 /// How long a router is kept after its last container leaves, in case that container is restarting.
@@ -27,7 +28,7 @@ pub const IDLE_ROUTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Identifies something for the agent to check. A key never says what changed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WorkKey {
-    /// The full pass, which enqueues the keys of everything.
+    /// Runs the full pass, which enqueues the keys for everything that the agent checks.
     All,
     /// Enqueues the keys of all objects of one kind.
     Kind(ObjectKind),
@@ -40,14 +41,14 @@ pub enum WorkKey {
     Lists(AttachmentId),
     /// Checks one link of a router, given as the tenant, the namespace cookie and the link's index.
     RouterPort(TenantName, u64, u32),
-    /// Checks whether the store responds, and has the changes made during an outage. Then syncs the
-    /// local copy and the container devices with it.
+    /// Checks that the store responds, and that it has received the changes made during an outage.
+    /// Then syncs the local copy and the container devices with the store.
     Store,
     /// Checks whether the engine at this socket responds, and which netpipe links and addresses its
     /// networks use.
     Engine(PathBuf),
-    /// Like `Engine`, right after connecting to the engine: containers that it removed meanwhile
-    /// get no grace period.
+    /// Runs the same check as `Engine`, right after connecting to the engine. Containers that were
+    /// removed while the agent was disconnected get no grace period.
     Connected(PathBuf),
     /// Syncs the links and addresses that a container has in Docker networks.
     Endpoints(PathBuf, String),
@@ -72,8 +73,8 @@ pub enum WorkKey {
     UnusedNetworks,
     /// Checks whether a tenant's router is no longer needed on this fabric host.
     Idle(TenantName),
-    /// Checks that published ports are bound, and that fabric-wide ports are saved or have lost
-    /// their local owner.
+    /// Checks that published ports are bound on the host. Also saves fabric-wide ports, and checks
+    /// whether they have lost their local owner.
     Ports,
     /// Checks whether a fabric-wide port has lost its last backend on any host.
     UnusedPorts,
@@ -83,7 +84,8 @@ pub enum WorkKey {
     Askers(PathBuf),
     /// Refreshes the discovery data for store outages and for hosts without an agent.
     Discovery,
-    /// Checks whether the records still have backends or a drain from the host's previous boot.
+    /// Checks whether the records still list service backends, or this host as drained, from before
+    /// the host's last reboot.
     Reboot,
     /// Rechecks the connections that access lists allowed before the agent started.
     Connections,
@@ -137,7 +139,8 @@ impl WorkInbox {
         }
     }
 
-    // Send errors are ignored throughout: a send fails only after the event loop has ended.
+    // Ignore send errors here and in the methods below: a send fails only after the event loop has
+    // ended.
     pub fn add(&self, key: WorkKey, delay: Duration) {
         self.request_full_router_check(&key);
         let _ = self
@@ -169,7 +172,8 @@ impl WorkInbox {
         lock_ignoring_poison(&self.routers_to_check_fully).remove(id)
     }
 
-    /// Stores a hint for a container. If it already has a hint, the one that assumes less wins.
+    /// Stores a hint about a container's state. If the container already has a hint, keeps the hint
+    /// that assumes less.
     pub fn set_container_hint(&self, container: &str, hint: ContainerStateHint) {
         let mut hints = lock_ignoring_poison(&self.hints);
         let stored = hints.entry(container.to_owned()).or_insert(hint);

@@ -2,9 +2,9 @@
 //! plugin calls. It must not know how an object is compared or repaired: `netpipe_reconcile` does
 //! that. Start reading at `run_agent`.
 //!
-//! The agent is level-triggered: `event_sources` only add keys to a single `queue`, and the `work`
-//! for a key compares the current record with the current host. The rest of netpipe works without
-//! the agent.
+//! The agent is level-triggered. The `event_sources` only add keys to a single `queue`; the `work`
+//! for a key then compares the current record with the host's current state. The rest of netpipe
+//! works without the agent.
 
 mod container_health;
 mod discovery;
@@ -136,7 +136,7 @@ pub fn run_agent(
         memory: work::CrossRunWorkMemory::default(),
     });
 
-    // Ignore a failure: the full pass retries, and reports it.
+    // Ignore a failure: the agent's first full check retries the sync, and reports the error.
     let _ = shared.resync_with_store(STORE_TIMEOUT_AT_BOOT);
     let _ = dns_ready.recv_timeout(Duration::from_secs(3));
     start_engine_watchers(&shared)?;
@@ -196,8 +196,8 @@ fn spawn_stop_on_signal(interrupt: Interrupt, inbox: Arc<WorkInbox>) {
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// Returns once the agent was asked to stop and its work is blocked on an unreachable store.
-/// Waiting longer would delay a shutdown or a switch to another store, and the next start completes
-/// any interrupted work.
+/// Waiting for that work would delay a shutdown or a switch to another store. The agent's next
+/// start completes any interrupted work.
 async fn wait_until_stop_blocks_on_store(shared: &AgentSharedResources) {
     shared.inbox.stopped.notified().await;
     loop {

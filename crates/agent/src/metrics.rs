@@ -30,7 +30,7 @@ const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The time and the rendered metrics of the latest health check. The check runs on its own thread,
-/// because it can take longer than a scrape's timeout.
+/// because it can take longer than a Prometheus scrape may.
 static CACHED_FINDING_METRICS: Mutex<Option<(Instant, String)>> = Mutex::new(None);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 

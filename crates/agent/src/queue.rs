@@ -15,13 +15,15 @@ pub const EVENT_COALESCE_DELAY: Duration = Duration::from_millis(50);
 /// A run that takes longer than this is assumed to be blocked, and frees its slot for the next key.
 const SLOW_RUN_THRESHOLD: Duration = Duration::from_millis(100);
 
-/// The number of slots for active runs, and the limit on all runs including blocked ones.
-/// Background keys get half of each.
+/// The maximum number of concurrent runs, not counting slow runs that are assumed to be blocked.
+/// Background keys start only below half of this limit.
 const MAX_BUSY_RUNS: usize = 4;
+/// The default maximum number of concurrent runs, including blocked runs. Background keys start
+/// only below half of this limit.
 const DEFAULT_MAX_CONCURRENT_RUNS: usize = 128;
 
-/// A lower limit on concurrent runs, and how long it applies after a slow run has ended. Slow runs
-/// that do finish are not hung, so more of them would only compete for the same resource.
+/// A reduced limit on concurrent runs, and how long it applies after a slow run has ended. A slow
+/// run that finishes was not hung, so more parallel runs would only compete for the same resource.
 const RUN_LIMIT_AFTER_SLOW_RUN: (usize, Duration) = (16, Duration::from_secs(3));
 
 /// The maximum time that a key waits for keys of a lower rank.
@@ -35,8 +37,8 @@ const FAILURE_BACKOFF_RANGE: (Duration, Duration) =
 /// probably caused them.
 const SELF_CAUSED_EVENT_WINDOW: Duration = Duration::from_millis(250);
 
-/// A key counts as contested after this many identical repairs in a row, or this many repairs of
-/// any kind.
+/// A key counts as contested, meaning that another program keeps undoing its repair, after this
+/// many identical repairs in a row (first value), or repairs of any kind (second value).
 const CONTESTED_REPAIR_THRESHOLDS: (u32, u32) = (10, 50);
 
 /// A key's repair history is forgotten after this long without a repair.
@@ -47,9 +49,9 @@ const REPAIR_HISTORY_EXPIRY: Duration = Duration::from_mins(2);
 const CONTESTED_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_mins(10));
 
-/// After this many consecutive runs with nothing to do, a key runs at most once per this interval,
-/// because routes may change constantly, even inside a container. An engine event lifts the
-/// throttle, because a container is waiting.
+/// After this many consecutive runs with nothing to do, a key runs at most once per this interval.
+/// Without the throttle, constant route changes would keep the agent busy. An engine event lifts
+/// the throttle, because a container is waiting.
 const IDLE_RUN_THROTTLE: (u32, Duration) = (5, Duration::from_secs(1));
 
 pub trait RankedWorkKey: Ord + Clone {
@@ -111,7 +113,7 @@ struct QueueEntry {
     /// run earlier.
     not_before: Option<Instant>,
     ignore_events_until: Option<Instant>,
-    /// The number of failures since the last event.
+    /// The number of consecutive failures, which determines the backoff. An event resets it.
     failures: u32,
     /// The number of recent runs that found nothing to do, and when the last of them ended.
     idle: Option<(u32, Instant)>,
@@ -137,8 +139,8 @@ impl QueueEntry {
 
     fn back_off_after_failure(&mut self, now: Instant, may_cause_events: bool) {
         self.failures += 1;
-        // Forget the repairs unless the key is contested: a flapping NIC is not another program
-        // undoing them, and there each repair follows a failure.
+        // Forget earlier repairs unless the key is contested. With a flapping NIC, failures and
+        // repairs alternate, which must not look like another program undoing the repairs.
         self.repairs.take_if(|history| history.contested == 0);
         self.not_before = Some(now + FAILURE_BACKOFF_RANGE.0);
 
@@ -239,15 +241,17 @@ pub struct WorkQueue<K> {
 #[derive(Debug, PartialEq, Eq)]
 pub enum NextWork<K> {
     Run(K),
-    /// Nothing is ready until this time, or with `None`, until a key is added or a run finishes.
+    /// No key is ready until the given time. With `None`, no key is ready until one is added or a
+    /// run finishes.
     Wait(Option<Instant>),
 }
 
 impl<K: RankedWorkKey> WorkQueue<K> {
     pub fn new() -> Self {
-        let entries = BTreeMap::new();
-        let slow_end = None;
-        Self { entries, slow_end }
+        Self {
+            entries: BTreeMap::new(),
+            slow_end: None,
+        }
     }
 
     /// Schedules `key` to run after `delay`, unless it is already due earlier. A key that is
@@ -338,7 +342,9 @@ impl<K: RankedWorkKey> WorkQueue<K> {
             .started
             .take()
             .is_some_and(|at| now >= at + SLOW_RUN_THRESHOLD);
-        self.slow_end = was_slow.then_some(now).or(self.slow_end);
+        if was_slow {
+            self.slow_end = Some(now);
+        }
 
         let mut failure = None;
         match outcome {

@@ -23,8 +23,9 @@ use netpipe_registry::record::AttachmentId;
 /// The delay after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The hints for a failure to update the records, and for a failure to write a file.
+/// The hint for a failure to update the records.
 pub const REPAIR_HINT: &str = "netpipe check --repair";
+/// The hint for a failure to write a file.
 pub const DISK_WRITE_HINT: &str = "make sure that the file system is writable and not full";
 
 /// The object that a piece of work concerns, as shown in events and problem reports.

@@ -1,5 +1,5 @@
-//! An index from container IDs to attachments, so that a review need not search all records for
-//! each container.
+//! An index from container IDs to attachments, so that the health tracker need not search all
+//! records for each container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -97,7 +97,8 @@ impl AttachmentsByContainerId {
             .flatten()
         {
             Some(records) => Ok(records),
-            // Fall back to a search: the store is unreachable, or a record was just renamed.
+            // Search all records if the cache cannot be used, as while the store is unreachable, or
+            // if an indexed record was just renamed.
             None => registry.find_attachments(&[AttachmentFilter::ShortId(id)]),
         }
     }

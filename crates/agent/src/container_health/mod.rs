@@ -1,9 +1,9 @@
-//! Keeps the health of this host's backends, and their discovery listings, in sync with what the
-//! container engines report.
+//! Keeps the health of this host's service backends, and their discovery listings, in sync with
+//! what the container engines report.
 //!
-//! A stopping container gets new connections until its record changes. So record writes have their
-//! own queue, and never wait for an engine, which may have the container locked. Engine queries use
-//! a second queue.
+//! A stopping container gets new connections until its record changes. Record writes therefore have
+//! their own queue, and never wait for an engine, which may have the container locked. Engine
+//! queries use a second queue.
 
 mod attachment_index;
 mod sidecars;
@@ -68,8 +68,8 @@ enum HealthJob {
 }
 
 impl RankedWorkKey for HealthJob {
-    /// A lower limit, because when hundreds of containers stop, all runs wait for the same store or
-    /// engine.
+    /// Lower than the default, because when hundreds of containers stop, all runs wait for the same
+    /// store or engine.
     const MAX_CONCURRENT_RUNS: usize = 16;
 
     fn rank(&self) -> Option<u8> {
@@ -81,14 +81,15 @@ pub struct HealthTracker {
     shared: Arc<AgentSharedResources>,
     containers: Mutex<BTreeMap<String, ContainerHealthState>>,
     attachments: attachment_index::AttachmentsByContainerId,
-    /// Maps each sidecar's short ID to that of its main container.
+    /// Maps each sidecar's short ID to the short ID of the main container, whose network namespace
+    /// the sidecar shares.
     main_by_sidecar: Mutex<BTreeMap<String, String>>,
     /// The sockets of the engines whose event streams are connected.
     connected: Mutex<BTreeSet<PathBuf>>,
-    /// The tracked containers of each Podman socket, which are polled.
+    /// For each Podman socket, the short IDs of the tracked containers that are polled there.
     polled: Mutex<BTreeMap<PathBuf, BTreeSet<String>>>,
-    /// Written records that are not yet applied to the routers. They are applied together, because
-    /// one update per record would make the last of many stopping replicas wait for all others.
+    /// Written records that are not yet applied to the routers. They are applied in one batch: with
+    /// one update per record, the last of many stopping replicas would wait for all the others.
     unrouted: Mutex<Vec<AttachmentRecord>>,
     writes: UnboundedSender<WorkQueueMessage<HealthJob>>,
     queries: UnboundedSender<WorkQueueMessage<HealthJob>>,
@@ -299,8 +300,9 @@ impl HealthTracker {
         }
     }
 
-    /// Queues an engine query if another process has written a health that differs from the tracked
-    /// one. That process may know of a start whose event has not arrived yet.
+    /// Queues an engine query if another process has written a health into `record` that differs
+    /// from the tracked health. That process may know of a container start whose event has not
+    /// arrived yet.
     fn queue_query_if_record_differs(&self, record: &AttachmentRecord) {
         if let Some(id) = record.short_container_id()
             && self
@@ -328,8 +330,8 @@ impl HealthTracker {
             return Some(updated);
         }
 
-        // A link that awaits Docker's move counts as moved: Docker has moved it by the time it
-        // answers a query.
+        // Treat a link that is recorded as awaiting Docker's move as already in the namespace:
+        // Docker has moved it by the time it answers a query.
         let is_in_netns = |cookie| {
             record.boot_id == boot_id
                 && (record.awaits_engine_move() || record.netns_cookie == cookie)
@@ -470,8 +472,8 @@ impl HealthTracker {
         let mut outcome = WorkOutcome::Done;
         for record in self.find_attachments_or_untrack(&reader, id)? {
             let updated = self.record_with_current_health(&record, reader.boot_id()?);
-            // Skip an unchanged record. If the cache only lacks an earlier write, that write's
-            // later arrival triggers an engine query.
+            // Skip an unchanged record. If it looks unchanged only because the cache lacks an
+            // earlier write, that write triggers an engine query when it arrives.
             if updated.is_none_or(|updated| updated == record) {
                 continue;
             }
@@ -623,8 +625,8 @@ impl HealthTracker {
             let query = HealthJob::Ask(id.into());
             let discovery = &self.shared.discovery;
             let priority = match (discovery.needs_listing(record), record.listing.is_some()) {
-                // Prioritize these: a discovery client waits for missing listings, and for its
-                // port.
+                // Query sooner if the listing is missing or the container is a discovery client:
+                // clients wait for missing listings, and for their API port.
                 (true, has_listing) if !has_listing || discovery.is_client_attachment(record) => {
                     WorkPriority::Event
                 }
@@ -643,9 +645,10 @@ impl HealthTracker {
         Ok(WorkOutcome::Again(next_resync))
     }
 
-    /// Returns whether this review should query a container. A host may have a thousand listed
-    /// containers, so each review takes a sixteenth of them, by the first digit of the ID, plus any
-    /// whose record differs from the tracked state.
+    /// Returns whether the current periodic resync should query the engine about a container. A
+    /// host may have a thousand listed containers, so each resync takes a sixteenth of them, by the
+    /// first digit of the ID. A container whose record differs from the tracked state is always
+    /// queried.
     fn is_resync_due(&self, id: &str, record: &AttachmentRecord) -> bool {
         let id_prefix = format!("{:x}", unix_now_secs() / RESYNC_INTERVAL.as_secs() % 16);
         id.starts_with(&id_prefix)
@@ -655,8 +658,8 @@ impl HealthTracker {
                 != Some(record)
     }
 
-    /// Adds a container to, or removes it from, the set polled at a Podman socket. Podman is polled
-    /// only while it runs a tracked container.
+    /// Starts or stops polling a container at a Podman socket, according to `is_running`. Podman is
+    /// polled only while it runs a tracked container.
     fn set_podman_polling(&self, socket: PathBuf, id: &str, is_running: bool) {
         let mut polled = lock_ignoring_poison(&self.polled);
         let ids = polled.entry(socket.clone()).or_default();

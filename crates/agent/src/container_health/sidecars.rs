@@ -11,8 +11,8 @@ use netpipe_spec::BackendHealth;
 /// The maximum number of sidecars in a listing, which must fit into one store value.
 const MAX_SIDECARS_PER_LISTING: usize = 12;
 
-/// Returns the description and health of each running sidecar in `ids`, as its engine reports it,
-/// or else as `recorded`.
+/// Returns the description and health of each sidecar in `ids` that is not stopped. Uses what the
+/// engine has reported, or else the entry in the `recorded` listing.
 pub(super) fn current_descriptions_and_health(
     ids: &BTreeSet<String>,
     states: &BTreeMap<String, ContainerHealthState>,

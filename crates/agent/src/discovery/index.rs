@@ -16,8 +16,8 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{BackendHealth, escape_and_truncate};
 
-/// How long a new client waits for the next missing listing. A host without an agent, or with an
-/// earlier release, never writes listings.
+/// How long a new discovery client waits for the next missing listing. The wait is limited because
+/// a host without an agent, or with an earlier release, never writes listings.
 pub const MISSING_LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An attachment that has a listing.
@@ -33,9 +33,9 @@ struct ListingEntry {
 }
 
 impl ListingEntry {
-    /// Returns whether container `id` is shown to clients. With `ready` unset, an unready container
-    /// is shown too, but only if it has a health check that reveals this, because Traefik lists all
-    /// containers.
+    /// Returns whether container `id` is shown to clients. If `ready` is false, a container that is
+    /// not ready is shown too, but only if it has a health check that reveals its state, because
+    /// Traefik lists all containers.
     fn is_container_visible(&self, id: &str, ready: bool) -> bool {
         let mut matching = self
             .listing
@@ -65,7 +65,8 @@ pub struct ContainerDiscoveryIndex {
     sidecars: BTreeMap<HostContainerKey, BTreeSet<String>>,
     /// The hosts that are drained or dead.
     excluded_hosts: BTreeSet<String>,
-    /// The networks that have a client (`None`), or that lost their last client at the given time.
+    /// The networks that have a discovery client, or recently had one. The value is `None` while
+    /// the network has a client, and otherwise the time when its last client left.
     client_networks: BTreeMap<TenantNetworkKey, Option<Instant>>,
     /// Whether `client_networks` has changed, so that this host's listings must be rechecked.
     pub needs_review: bool,
@@ -108,7 +109,8 @@ impl ContainerDiscoveryIndex {
         })
     }
 
-    /// Returns the time until the next network without clients stops counting as having one.
+    /// Returns the time until the next grace period ends for a network that has lost its last
+    /// client.
     pub fn time_until_network_expiry(&self, now: Instant) -> Option<Duration> {
         self.client_networks
             .values()
@@ -347,12 +349,13 @@ impl ContainerDiscoveryIndex {
         let current_sidecars =
             BTreeSet::from_iter(sidecars.map(|(description, _)| description.id.clone()));
         let sidecars = &self.sidecars.remove(id).unwrap_or_default() | &current_sidecars;
-        self.sidecars
-            .extend((!current_sidecars.is_empty()).then(|| (id.clone(), current_sidecars)));
+        if !current_sidecars.is_empty() {
+            self.sidecars.insert(id.clone(), current_sidecars);
+        }
 
         for (client_id, view) in &mut self.views {
-            // Always show a client to itself: a drained proxy still serves, and its own labels
-            // often define what the routes of other hosts need.
+            // Always show a client to itself. A proxy on a drained host still serves requests, and
+            // its own labels often define settings that the routes to other hosts need.
             let is_itself = id.0 == self.host && id.1.starts_with(client_id);
             let is_excluded = self.excluded_hosts.contains(&id.0) && !is_itself;
             for container_id in sidecars.iter().chain([&id.1]) {
@@ -371,8 +374,8 @@ impl ContainerDiscoveryIndex {
     }
 }
 
-/// Builds the container whose ID starts with `id`, from those of `entries` that are in the view's
-/// networks.
+/// Builds the container whose ID starts with `id`, as the client of `view` sees it. Uses only the
+/// `entries` that are in the client's networks.
 fn build_visible_container<'e>(
     view: &DiscoveryClientView,
     id: &str,

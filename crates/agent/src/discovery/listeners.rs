@@ -20,8 +20,8 @@ use netpipe_sys::watch;
 /// How long a port stays open in a starting container whose process is not known yet.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The open ports, keyed by namespace cookie. Each sender takes the pidfd of the process whose exit
-/// closes the port.
+/// The open ports, keyed by network namespace cookie. Each value is a channel for the pidfd of the
+/// process whose exit closes the port.
 #[derive(Default)]
 pub struct DiscoveryListeners(Mutex<BTreeMap<u64, Sender<OwnedFd>>>);
 
@@ -45,8 +45,9 @@ impl DiscoveryListeners {
         );
     }
 
-    /// Serves a client in the namespace at `path`, unless that namespace has a different `cookie`
-    /// or is already served. Each client gets its own thread, so that no client can block another.
+    /// Opens the discovery API's port in the network namespace at `path`, unless the port is open
+    /// already or the namespace's cookie differs from `cookie`. Each client gets its own thread, so
+    /// that no client can block another.
     pub(super) fn listen_in_netns(
         &self,
         path: &Path,
@@ -115,9 +116,9 @@ fn spawn_api_thread_for_container(
     Ok(sender)
 }
 
-/// Waits until the first process received from `pidfds` exits, or until none has arrived in time.
-/// The pidfd is stored under `name` for the next agent, which then needs no engine to find the
-/// process.
+/// Waits until the container's process exits. Its pidfd is the first one received from `pidfds`;
+/// returns `None` if none arrives in time. The pidfd is stored under `name`, so that the next agent
+/// finds the process without an engine.
 async fn wait_for_container_exit(name: &str, pidfds: &mut Receiver<OwnedFd>) -> Option<()> {
     let mut first = fd_store::claim_inherited_fd(name);
     if first.is_none() {

@@ -1,5 +1,5 @@
-//! Discovery: serves the read-only part of Docker's API, covering all hosts, inside each container
-//! that requests it (a client).
+//! Discovery: serves the read-only part of Docker's API, with the containers of all hosts, inside
+//! each container that requests it. Such a container is called a client.
 //!
 //! The [health](crate::container_health) tracker writes this host's listings into the records. This
 //! module reads the listings of all hosts into the [`ContainerDiscoveryIndex`], from which [`api`]
@@ -84,7 +84,9 @@ impl DiscoveryState {
         let mut kept_hosts =
             BTreeSet::from_iter(hosts.filter(|host| self.store_may_lack_host(host, contents)));
         self.is_ahead_of_store = !kept_hosts.is_empty();
-        kept_hosts.extend(self.uses_local_copy.then(|| self.index.host.clone()));
+        if self.uses_local_copy {
+            kept_hosts.insert(self.index.host.clone());
+        }
 
         let index = &mut self.index;
         let attachments = keys::all_attachments_prefix();
@@ -256,9 +258,9 @@ impl DiscoveryServer {
         }
     }
 
-    /// Refreshes the state that no cache event covers: the local copy during a store outage, and
-    /// hosts whose lease has stayed absent. Returns the time until the next such host's grace
-    /// period ends.
+    /// Refreshes the state that no cache event covers: the local copy of the records during a store
+    /// outage, and hosts whose agent lease has stayed absent. Returns the time until the next
+    /// absent host counts as dead.
     pub fn refresh_outage_state(
         &self,
         open_context: impl FnOnce() -> Result<Context>,
@@ -292,8 +294,8 @@ impl DiscoveryServer {
         Ok(next_expiry.filter(|_| !state.index.in_fabric && !state.index.is_empty()))
     }
 
-    /// Loads this host's records from `own_records`. Until the store has responded once, the other
-    /// hosts' records are loaded from disk.
+    /// Loads this host's records into the index from `own_records`. If the index was never loaded,
+    /// also loads the other hosts' records from disk.
     fn load_from_local_copy(&self, host: &str, own_records: &[KeyValue]) {
         let is_loaded = lock_ignoring_poison(&self.state).index.is_loaded;
         let saved = (!is_loaded)
@@ -351,7 +353,8 @@ impl DiscoveryServer {
     }
 
     /// Returns whether an attachment on this host belongs to a discovery client. The record may
-    /// show that before the engine does, and stays valid because labels never change.
+    /// show this before the engine reports it. The record cannot be outdated, because labels never
+    /// change.
     pub fn is_client_attachment(&self, record: &AttachmentRecord) -> bool {
         let is_known = |id| lock_ignoring_poison(&self.clients).contains(id);
         record
@@ -363,10 +366,8 @@ impl DiscoveryServer {
 
     /// Returns whether an attachment on this host should have a discovery listing.
     pub fn needs_listing(&self, record: &AttachmentRecord) -> bool {
-        let (is_client, index) = (
-            self.is_client_attachment(record),
-            &lock_ignoring_poison(&self.state).index,
-        );
+        let is_client = self.is_client_attachment(record);
+        let index = &lock_ignoring_poison(&self.state).index;
         let keeps_listing = !index.is_loaded && record.listing.is_some();
         record.is_discovery_candidate()
             && (is_client || keeps_listing || index.network_has_client(record, Instant::now()))
@@ -394,8 +395,8 @@ impl DiscoveryServer {
             .serve_discovery_client
             .set(Box::new(move |container, path| {
                 discovery.add_client(&container.id);
-                // Ignore a failure: the health tracker opens the port again once the container runs,
-                // and reports errors.
+                // Ignore a failure: the health tracker opens the port again once the container
+                // runs, and reports errors.
                 let _ = discovery.listen_in_client_netns(&container.id, path, container.pid, None);
             }));
     }

@@ -13,8 +13,9 @@ use netpipe_spec::{BackendHealth, Mac, NetworkName, PortMapping, TenantName};
 /// How many changes are kept, for requests with `since` and for clients that read events slowly.
 const MAX_CHANGE_HISTORY: usize = 2048;
 
-/// Clients list first and subscribe afterwards. A subscription within this time after a list
-/// replays the changes in between.
+/// An event subscription that starts within this time after a container list replays the changes
+/// since that list. Clients list first and subscribe afterwards, and would otherwise miss those
+/// changes.
 const REPLAY_WINDOW_AFTER_LIST: Duration = Duration::from_secs(5);
 
 /// Identifies a network by tenant and name. The tenant is included because a dead host may still
@@ -76,7 +77,8 @@ pub struct DiscoveryClientView {
     /// The containers whose health check has not passed yet, or is failing. They are shown only on
     /// request.
     pub unready: BTreeMap<HostContainerKey, Arc<DiscoveredContainer>>,
-    /// Whether all containers in the client's networks have had a listing at some point.
+    /// Whether the view has been marked complete, so that requests no longer wait for missing
+    /// listings.
     pub is_settled: bool,
     /// The attachments whose listing is still missing: the host of each, keyed by the record's
     /// store key.
@@ -128,8 +130,8 @@ impl DiscoveryClientView {
             _ => return,
         };
 
-        // Record no history before the client's first complete list: those containers are not
-        // changes.
+        // Record no history until the view is complete: the containers of the client's first list
+        // are not changes.
         let Some(container) = current.or(previous).filter(|_| self.is_settled) else {
             return;
         };

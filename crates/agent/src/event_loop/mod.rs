@@ -61,8 +61,8 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
         tokio::select! {
             biased;
             Some(((subject, outcome), key)) = running.next() => {
-                if let Some(notice) = queue.finish_run(&key, outcome, Instant::now()) {
-                    runner.report_health_change(key, subject, notice);
+                if let Some(change) = queue.finish_run(&key, outcome, Instant::now()) {
+                    runner.report_health_change(key, subject, change);
                 }
             }
             count = messages.recv_many(&mut inbox, usize::MAX) => if count == 0 {

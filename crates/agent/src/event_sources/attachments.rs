@@ -9,18 +9,18 @@ use netpipe_spec::Mac;
 
 #[derive(Default)]
 pub struct AttachEventTracker {
-    /// For each record that a command is changing, the boot ID and namespace cookie in which it was
-    /// connected before.
+    /// For each record that a command is changing, keyed by store key: the boot ID and namespace
+    /// cookie that its link had before the change.
     connected: HashMap<Vec<u8>, (String, u64)>,
-    /// The key and MAC of the previous change, if that change created an active record. A rename
-    /// creates the new record before it deletes the old one. Recovering a lost record also creates
-    /// one, but its later removal has the same key.
+    /// The store key and MAC of the record that the previous change created, if that record was
+    /// active. Used to recognise a rename, which creates the new record and then deletes a record
+    /// with the same MAC under another key.
     last_created: Option<(Vec<u8>, Mac)>,
 }
 
 impl AttachEventTracker {
     /// Returns the event for a record change, if a link was attached or detached. Links of Docker
-    /// networks get no attach event here, because the agent emits that when it finishes them.
+    /// networks get no attach event here; the agent emits it when it completes their records.
     pub fn track_record_change(
         &mut self,
         key: &[u8],

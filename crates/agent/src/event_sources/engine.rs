@@ -19,8 +19,8 @@ use netpipe_spec::Target;
 /// The delay before listing an engine's services, because containers often start several at a time.
 pub const SERVICE_LIST_DELAY: Duration = Duration::from_millis(300);
 
-/// How long Compose or a script has to create its own network in place of a mirrored network that
-/// it removed.
+/// How long the agent waits before recreating a mirrored Docker network that was removed. Compose
+/// or a script may be about to create its own network with that name.
 const NETWORK_REPLACEMENT_GRACE: Duration = Duration::from_secs(3);
 
 /// The delay before checking a container's labels, during which the agent records the container's

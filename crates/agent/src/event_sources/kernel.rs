@@ -54,8 +54,8 @@ impl WatchedNamespacesAndFiles {
         Ok(())
     }
 
-    /// Watches a file, and returns its topic. If the file's directory is missing, the topic is the
-    /// topmost missing ancestor.
+    /// Watches a file, and returns the topic that reports its changes. If the file's directory is
+    /// missing, watches the topmost missing ancestor instead.
     pub fn add_file(&self, path: &Path) -> Option<WatchKey> {
         path.ancestors().find_map(|path| {
             let directory = path.parent()?.canonicalize().ok()?;

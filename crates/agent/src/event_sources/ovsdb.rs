@@ -16,8 +16,9 @@ use netpipe_sys::signal::Interrupt;
 pub struct OvsdbWatchers(Arc<Mutex<BTreeSet<OvsdbRemote>>>);
 
 impl OvsdbWatchers {
-    /// Watches a database until its server exits. The checks of its objects then fail, and each
-    /// retry calls this again.
+    /// Starts a thread that watches an Open vSwitch database, unless one is running. The thread
+    /// ends when the database server exits. The agent's checks then fail, and each retry calls this
+    /// function again.
     pub fn ensure_watching(&self, database: OvsdbRemote, inbox: &Arc<WorkInbox>) {
         if !lock_ignoring_poison(&self.0).insert(database.clone()) {
             return;

@@ -11,7 +11,7 @@ use netpipe_spec::ServiceName;
 /// The state reported for a backend that has left its service.
 const REMOVED_BACKEND_STATE: &str = "removed";
 
-/// Returns the event for a drain that begins or ends.
+/// Returns the event for a host whose drain begins or ends.
 pub fn host_drain_change_to_event(
     host: &str,
     drain: &RecordBeforeAndAfter<'_, ()>,
@@ -65,8 +65,8 @@ pub fn backend_change_to_events(
     names.into_iter().filter_map(event).collect()
 }
 
-/// Returns a container's own state in a service. A drain is ignored, because it gets one event for
-/// the whole host.
+/// Returns a container's state as a backend of service `name`. Ignores whether the host is drained,
+/// because a drain gets one event for the whole host.
 fn backend_state_in_service(record: Option<&AttachmentRecord>, name: &ServiceName) -> &'static str {
     let record = record.filter(|record| record.services().any(|service| service.name == *name));
     let state = record.and_then(|record| BackendState::from_attachment(record, false, false));

@@ -22,8 +22,8 @@ use netpipe_spec::{NetworkName, Target};
 use netpipe_store::CacheContents;
 use netpipe_tenants::ipam::network_update::change_affects_attachments;
 
-/// The delay after a record change. A command writes its record before and after its work, and has
-/// usually finished by then.
+/// The delay between a record change and the agent's check. A command writes its record before and
+/// after its work, and has usually finished by then.
 const COMMAND_SETTLE_DELAY: Duration = Duration::from_millis(100);
 
 /// The delay for a check that many consecutive changes may request, so that one run covers them
@@ -35,7 +35,7 @@ struct StoreEventSource {
     engines: Vec<PathBuf>,
     inbox: Arc<WorkInbox>,
     reporter: Arc<AgentReporter>,
-    /// The other hosts that have an agent; `None` until the first list.
+    /// The other hosts that have an agent. `None` until the cache has first listed the store.
     agents: Option<BTreeSet<String>>,
     attachments: AttachEventTracker,
 }
@@ -81,7 +81,8 @@ impl StoreEventSource {
                     && (!now.exists() || now.get().is_some_and(|agent| agent.is_probed))
                 {
                     self.inbox.add(WorkKey::Presence, Duration::ZERO);
-                    // A wipe of the store deletes this key together with all records.
+                    // Check the store too: this host's agent key also disappears when the store is
+                    // wiped.
                     self.inbox.add(WorkKey::Store, Duration::ZERO);
                 }
             }
@@ -174,9 +175,12 @@ impl StoreEventSource {
                 (&network.spec.outbound, &network.spec.exit)
             })
         });
-        let affects_members = matches!(record.before_and_after(), [Some(old), Some(new)] if change_affects_attachments(&old.spec, &new.spec));
-        // The outbound list and the exit determine whether Docker's DNS server is blocked in the
-        // network's containers.
+        let affects_members = matches!(
+            record.before_and_after(),
+            [Some(old), Some(new)] if change_affects_attachments(&old.spec, &new.spec)
+        );
+        // A network's outbound access list and exit determine whether Docker's DNS server is
+        // blocked in its containers, so recheck them.
         if affects_members || before != now {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Attachment), COMMAND_SETTLE_DELAY);
@@ -238,8 +242,8 @@ impl StoreEventSource {
             None => {}
         }
 
-        // A Compose project that is down keeps its record only while such an object exists, so
-        // recheck the projects.
+        // Recheck the Compose projects: a project that is down keeps its record only while one of
+        // its tunnels, bridges, ports or routes exists.
         if is_deleted
             && matches!(
                 kind,
@@ -281,8 +285,8 @@ impl StoreEventSource {
                 .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
         }
 
-        // Refresh the local copy if another host freed one of this host's reservations; otherwise
-        // the copy would still hand it out.
+        // Refresh the local copy of the store if another host freed one of this host's address
+        // reservations. Otherwise the copy would still offer that address.
         let is_reserved_here = |address: Option<&AddressRecord>| {
             address.is_some_and(|address| host_records::is_reserved_by_host(&self.host, address))
         };
@@ -292,8 +296,8 @@ impl StoreEventSource {
     }
 
     fn handle_backend_change(&self, record: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
-        // Keep a fabric port for a grace period after its last backend, which may be about to be
-        // replaced.
+        // Keep a fabric-wide port for a grace period after its last backend has left, because that
+        // backend may be about to be replaced.
         let [before, now] = record
             .backend_before_and_after()
             .map(FabricPortClaims::from_backends);
@@ -338,8 +342,8 @@ impl StoreEventSource {
                     COMMAND_SETTLE_DELAY,
                 );
             }
-            // The record was deleted by something other than a detach or a rename. Only then search
-            // all namespaces for its link.
+            // Search all namespaces for the record's link only if something other than a detach or
+            // a rename deleted the record.
             if !before.is_unfinished() && event.is_some() {
                 self.inbox
                     .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);

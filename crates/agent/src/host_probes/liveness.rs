@@ -1,7 +1,7 @@
 //! Decides from a host's probe replies whether its backends get new connections.
 //!
-//! It counts probe rounds instead of time, so an agent that was suspended or starved of CPU marks
-//! no host as down.
+//! The decision counts probe rounds instead of time, so an agent that was suspended or starved of
+//! CPU marks no host as down.
 
 /// The number of consecutive rounds without a reply after which a host is down.
 const MISSED_ROUNDS_UNTIL_DOWN: u8 = 5;

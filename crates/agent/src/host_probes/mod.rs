@@ -1,5 +1,5 @@
-//! Pings the hubs of the other hosts that have backends, and takes the backends of an unresponsive
-//! host out of rotation.
+//! Pings the other fabric hosts that have service backends, and takes the backends of an
+//! unresponsive host out of rotation. The pings run between the hosts' hub namespaces.
 //!
 //! The remote kernel answers the pings, so they depend on neither the store nor that host's agent.
 
@@ -35,7 +35,8 @@ use netpipe_tenants::mesh::unreachable_hosts;
 /// The length of a round of probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The store keys of the backends and discovery-listed containers on each other host that has any.
+/// For each other host, the store keys of its attachments that are service backends or have a
+/// discovery listing. Hosts with none have no entry.
 #[derive(Default)]
 struct RemoteBackendsByHost(BTreeMap<String, BTreeSet<Vec<u8>>>);
 
@@ -126,8 +127,8 @@ pub fn spawn_prober_thread(
     Ok(())
 }
 
-/// Loads the hosts that had backends when the mesh was last saved, so that probing works after a
-/// start without the store.
+/// Loads the hosts to probe from the saved mesh, the copy on disk of the other hosts' records.
+/// Probing thus works after a start without the store.
 fn load_saved_probe_targets(
     ctx: &Context,
     unreachable: &BTreeSet<String>,
@@ -182,8 +183,8 @@ impl HostProber {
 
     /// Updates the set of probed hosts from the cached records.
     fn update_probe_targets(&mut self) {
-        // Read this flag before `backends`: the subscriber that fills `backends` gets the first
-        // list after the cache's contents do.
+        // Read this flag before `backends`: the subscriber that fills `backends` receives the
+        // store's first listing only after the cache's contents have it.
         let is_listed = self.cache.has_initial_list();
         let with_backends =
             BTreeSet::from_iter(lock_ignoring_poison(&self.backends).0.keys().cloned());

@@ -23,10 +23,10 @@ pub(super) enum MeshSyncAction {
     Route(RouterWorkerMessage),
     Name(RouterWorkerMessage),
     Backend(RouterWorkerMessage),
-    /// Save the mesh, because the saved copy is outdated.
+    /// Save the mesh (the other hosts' records) to disk, because the saved copy is outdated.
     Save,
-    /// Wake the publisher of this host's applied revision: another host may be waiting for this
-    /// host, or the reverse.
+    /// Wake the thread that publishes which store revision this host has applied. Another host may
+    /// be waiting for this host's progress, or this host for another's.
     Confirm,
     /// Run a full comparison of the hub and the routers, because the change cannot be applied on
     /// its own.
@@ -54,9 +54,9 @@ pub(super) struct PendingSaveAndResyncFlags {
     pub needs_verification: AtomicBool,
 }
 
-/// Returns whether the store has all records of `host`. It does not if it lacks `local_host`, as
-/// after a wipe, or if it was restored and `host` has not republished its records yet. A record
-/// missing from an incomplete store may still be valid.
+/// Returns whether the store has all records of `host`. It does not after a wipe, recognised by
+/// missing records of `local_host`, or after a restore until `host` has republished its records. A
+/// record missing from an incomplete store may still be valid.
 pub(crate) fn is_store_complete_for_host(
     local_host: &str,
     host: &str,
@@ -100,7 +100,8 @@ impl MeshChangePlanner {
             RecordCacheEvent::Changed(key, change) => {
                 actions.extend(self.actions_for_record_change(key, change, contents));
             }
-            // After a fresh list of all records, the reconciler compares every router.
+            // The reconciler compares every router after a fresh listing of all records, so the
+            // routers must be verified.
             RecordCacheEvent::Listed => {
                 self.shared.needs_verification.store(true, SeqCst);
                 update_restore_flag();
@@ -142,9 +143,9 @@ impl MeshChangePlanner {
             RecordChange::Agent(..) if awaits_hosts => {
                 vec![MeshSyncAction::Reconcile, MeshSyncAction::Save]
             }
-            // Leave this to the reconciler. A host that is republishing writes addresses whose
-            // routes already exist, and deletes addresses that have moved to a host which has not
-            // republished yet.
+            // Leave an address change to the reconciler while its host is republishing after a
+            // restore. That host writes addresses whose routes already exist. It also deletes
+            // addresses that have moved to a host which has not republished yet.
             RecordChange::Address(_, _, RecordBeforeAndAfter { before, now })
                 if awaits_hosts
                     && let Some(host) = now

@@ -90,7 +90,8 @@ pub(crate) fn start_router_sync_threads(
     });
     let fabric_channels = ctx.fabric_overlay().map(|_| {
         let routes = spawn_worker(false, |error, _| {
-            // No retry is needed: whatever prevents adding the route also causes its own event.
+            // No retry is needed: whatever prevents adding the route also causes an event for the
+            // reconciler.
             tracing::debug!(target: "netpipe::agent::mesh", %error, "leaving this route to the reconciler");
         });
         let names = spawn_worker(true, |error, inbox| {
@@ -124,8 +125,8 @@ pub(crate) fn start_router_sync_threads(
                 (MeshSyncAction::Name(task), Some(channels)) => drop(channels.names.send(task)),
                 (MeshSyncAction::Backend(task), _) => drop(backends.send(task)),
                 (MeshSyncAction::Save, Some(channels)) => {
-                    // Wake the publisher only once: it rechecks by itself while the mesh is
-                    // unsaved.
+                    // Wake the revision publisher only once: while the mesh is unsaved, it rechecks
+                    // by itself.
                     if !planner.shared.is_unsaved.swap(true, SeqCst) {
                         let _ = channels.publisher_wake.try_send(());
                     }
@@ -156,8 +157,8 @@ struct FabricWorkerChannels {
     publisher_wake: SyncSender<()>,
 }
 
-/// Opens a context that never waits for the store. During an outage it uses the local copy, which
-/// alone has this host's newest records.
+/// Opens a context that never waits for the store. During an outage, the context uses the local
+/// copy, which is the only place that has this host's newest records.
 fn open_context_without_store_wait(
     settings: &ResolvedHostOptions,
     cache: &RecordCache,

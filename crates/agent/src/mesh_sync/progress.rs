@@ -1,4 +1,5 @@
-//! Saves the mesh, and publishes how far this host has applied the other hosts' changes.
+//! Saves the mesh (the other hosts' records) to disk, and publishes how far this host has applied
+//! the other hosts' changes.
 //!
 //! This runs on its own thread, so that neither the disk nor the store can delay a route update.
 
@@ -87,8 +88,8 @@ impl AppliedRevisionPublisher {
     /// still waiting to be applied.
     fn publish_applied_revision(&self, ctx: &Context) -> Result<bool> {
         let cache = RecordCache::clone(&self.cache);
-        // Report "not done" for a cache that is not current: a fresh list wakes this thread just
-        // before the cache becomes current.
+        // Return `false` if the cache is not current, so that the caller retries: a fresh listing
+        // wakes this thread just before the cache becomes current.
         if !cache.is_current() || cache.get(&keys::vtep_key(&ctx.host))?.is_none() {
             return Ok(cache.is_current());
         }
@@ -167,8 +168,8 @@ impl AppliedRevisionPublisher {
         is_complete
     }
 
-    /// Deletes the records of freed addresses that all hosts have applied. Only the first host that
-    /// reports progress does this.
+    /// Deletes the records of freed addresses that all hosts have applied. To avoid duplicate work,
+    /// only the first host by name that reports its progress does this.
     fn delete_freed_address_records(&self, ctx: &Context, mut freed: Vec<KeyValue>) -> Result<()> {
         let progress = AppliedRevisionsByHost::read(&*self.cache)?;
         let hosts = Vec::from_iter(FabricHosts::read(&*self.cache)?.0.into_keys());

@@ -1,4 +1,5 @@
-//! Saves the mesh to disk, so that the agent can start without the store.
+//! Saves the mesh (the other hosts' records) to disk, so that the agent can start without the
+//! store.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::SeqCst;
@@ -20,7 +21,7 @@ pub(crate) struct MeshSaver {
     host: String,
     cache: RecordCache,
     shared: Arc<PendingSaveAndResyncFlags>,
-    /// Locked during a save, so that the agent's final save waits for a running one.
+    /// Locked during a save, so that the agent's final save waits for a save in progress.
     last: Mutex<LastSave>,
 }
 

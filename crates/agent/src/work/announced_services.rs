@@ -124,8 +124,8 @@ pub(super) fn rescan_engine_and_queue_publish(
     Ok(outcome)
 }
 
-/// Returns those of the `previous` services whose address is still in a live namespace. Containers
-/// may outlive their engine.
+/// Returns the `previous` services whose address is still in a live network namespace. Used while
+/// an engine is down, because its containers may keep running.
 fn services_with_live_netns(
     ctx: &Context,
     previous: &AnnouncedServiceAddresses,
@@ -143,8 +143,8 @@ fn services_with_live_netns(
     Ok(remaining.cloned().collect())
 }
 
-/// Returns the services in a container's label, at the container's first address. IPv4 is
-/// preferred.
+/// Returns the services that a container's label announces, each at the container's first address.
+/// An IPv4 address is preferred.
 fn endpoints_announced_by_label(
     container: &ListedContainer,
     records: &[AttachmentRecord],

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use crate::inbox::REMOVED_CONTAINER_GRACE;
 use netpipe_sys::boot::{self, BootPhase};
 
-/// How long a boot is assumed to take on a host without systemd to report its end.
+/// How long a boot is assumed to take on a host without systemd, where nothing reports the end of
+/// the boot.
 const ASSUMED_BOOT_DURATION: Duration = Duration::from_mins(5);
 
 /// The time after which a boot counts as finished even if one of its jobs hangs.

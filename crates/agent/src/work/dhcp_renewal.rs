@@ -46,8 +46,8 @@ impl RenewerThread {
     fn is_current_for(&self, record: &AttachmentRecord) -> bool {
         let old = &self.record;
         let new = record;
-        // A repair that found no DHCP server marks its lease as due immediately, which needs a new
-        // thread.
+        // A repair that found no DHCP server marks its lease as due immediately. The running thread
+        // has the old timers, so it must be replaced.
         let is_newly_due =
             |lease: &AddressLease| lease.rebind == 0 && !old.leasing.leases.contains(lease);
 
@@ -73,8 +73,8 @@ pub(super) fn queue_if_using_dhcp(
     }
 }
 
-/// Starts or stops an attachment's renewer thread. Ignores agent pauses, because a lease could
-/// expire during one.
+/// Starts or stops the thread that renews an attachment's DHCP leases. Also runs while the agent is
+/// paused, because a lease could otherwise expire.
 pub(super) fn start_or_stop_renewer(
     shared: &AgentSharedResources,
     id: &ObjectId,

@@ -31,8 +31,8 @@ pub(super) struct WorkAwaitingEngineReturn {
 /// The delay before retrying after an engine or the store did not respond.
 const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Retries a cleanup that failed when Docker requested it. An unreachable store is reported under
-/// `WorkKey::Store` instead.
+/// Retries a cleanup that failed when Docker requested it. While the store is unavailable, only
+/// postpones the retry: `WorkKey::Store` reports that outage.
 pub(super) fn retry_failed_cleanup(
     shared: &AgentSharedResources,
     cleanup: &DockerCleanupTask,
@@ -40,8 +40,8 @@ pub(super) fn retry_failed_cleanup(
     if shared.cache.is_store_unavailable() {
         return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
     }
-    // Do not query a stopped Docker, because socket activation would start it.
-    // `requeue_and_free_ips_on_connect` frees the addresses when it returns.
+    // Do not query a stopped Docker, because socket activation would start it. When Docker runs
+    // again, `requeue_and_free_ips_on_connect` frees the addresses.
     if *cleanup == DockerCleanupTask::Addresses
         && mirrored_network::running_docker_sockets(&shared.engines)
             .next()
@@ -133,8 +133,8 @@ pub(super) fn remaining_boot_address_grace(shared: &AgentSharedResources) -> Opt
     shared.memory.boot.remaining_grace(is_new_boot)
 }
 
-/// After connecting to an engine, requeues the postponed work, and frees the addresses of
-/// containers that were removed meanwhile before new containers start.
+/// Runs after connecting to an engine. Requeues the postponed work, and frees the addresses of
+/// containers that were removed meanwhile, so that new containers can use them.
 pub(super) fn requeue_and_free_ips_on_connect(
     shared: &AgentSharedResources,
     socket: &Path,

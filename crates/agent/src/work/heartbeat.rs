@@ -21,11 +21,11 @@ const LEASE_TTL_SECS: i64 = 10;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long to wait for a renewal. After that, it continues in the background.
+/// How long to wait for a lease renewal. A slower renewal continues in the background.
 const RENEW_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// How long a stopping agent waits for its lease to be revoked. Otherwise the lease expires by
-/// itself.
+/// How long a stopping agent waits for its lease to be revoked. If that takes longer, the lease
+/// expires by itself.
 const REVOKE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// A set of announced services, each as its name and address.
@@ -177,8 +177,8 @@ impl LeaseSession {
         let cache = cache.filter(|cache| cache.is_current());
         if self.published.is_none() || cache.is_some_and(|cache| cache.read_contents(needs_rewrite))
         {
-            // After a restore, do not write the key before this host has republished its records:
-            // other hosts take the key to mean that it has.
+            // After a store restore, do not write the agent's key before this host has republished
+            // its records. Other hosts take the key as the sign that republishing is done.
             if let Some(handled_restore_time) = self.handled_restore_time
                 && let Some(restore) = kv.get(&with_prefix(&keys::last_restore_key()))?
                 && restore_record::decode_restore_time(Some(restore.value)) != handled_restore_time

@@ -1,4 +1,5 @@
-//! The work that the agent does for each key. Each run has its own thread and its own context.
+//! The work that the agent does for each key of its queue. Each run has its own thread and its own
+//! context.
 
 mod announced_services;
 mod boot_grace;
@@ -44,7 +45,8 @@ use netpipe_sys::lock::PidFileLock;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::{connections, flow_cleanup_journal};
 
-/// The interval between full passes, which catch changes for which the kernel sends no event.
+/// The interval between full passes, in which the agent checks everything. They catch changes for
+/// which the kernel sends no event.
 const FULL_PASS_INTERVAL: Duration = Duration::from_mins(5);
 
 pub struct AgentSharedResources {
@@ -69,7 +71,7 @@ pub struct AgentSharedResources {
 pub struct CrossRunWorkMemory {
     /// Held while the shared store is unreachable, to signal the outage to other processes.
     store_outage_marker: Mutex<Option<PidFileLock>>,
-    /// Since when the cache's watch has been failing although the store responds.
+    /// The time since which the cache's watch has been failing although the store responds.
     watch_failing_since: Mutex<Option<Instant>>,
     /// The canonical socket paths of the engines that accept connections but do not respond.
     silent_engines: Mutex<BTreeSet<PathBuf>>,
@@ -223,8 +225,8 @@ impl AgentSharedResources {
 
     fn queue_full_pass(&self) -> WorkOutcome {
         let state_dir = &self.settings.state_dir;
-        // Also watch the local store member's files: the cache may switch to a member that takes
-        // over the store without any event.
+        // Also watch the files of the local store member: when a member takes over the store, the
+        // cache may switch to it without any event.
         let member = local_member::host_store_socket_path(state_dir);
         let members = member.with_extension("members");
         let files = [pause::pause_file_path(state_dir), member, members];
@@ -248,18 +250,14 @@ impl AgentSharedResources {
             WorkKey::Store,
             WorkKey::Presence,
             WorkKey::KeptNetworks,
-        ]
-        .into_iter()
-        .chain([
             WorkKey::DeclaredNetworks,
             WorkKey::UnusedNetworks,
             WorkKey::Reboot,
-        ])
-        .chain([
             WorkKey::Discovery,
             WorkKey::HookedProjects,
             WorkKey::StaleFlows,
-        ])
+        ]
+        .into_iter()
         .chain(kinds);
         for key in keys.chain(engines) {
             self.inbox.add(key, Duration::ZERO);
@@ -396,8 +394,9 @@ impl AgentSharedResources {
         result
     }
 
-    /// Returns whether the engine at `socket` may be queried. If not, the caller skips its work
-    /// until the full pass that follows the engine's return.
+    /// Returns whether the engine at `socket` may be queried, which requires that it runs and is
+    /// not marked as hung. Otherwise the caller skips its work until the full pass that follows the
+    /// engine's return.
     fn probe_engine_or_queue_recheck(&self, socket: &Path) -> bool {
         let is_silent = lock_ignoring_poison(&self.memory.silent_engines)
             .contains(&canonical_socket_path(socket));

@@ -226,8 +226,9 @@ fn compare_to_depth_and_repair_one(
         let may_query_engines = engines
             .iter()
             .all(|socket| shared.probe_engine_or_queue_recheck(socket));
-        // Watch a new object's namespace first, which saves the scan for it below. On later runs,
-        // detecting a dead namespace must not wait for an engine.
+        // On an object's first check, watch its namespace before looking for a dead backend, which
+        // then needs no namespace scan. On later checks, detecting a dead namespace must not wait
+        // for an engine.
         if is_new && may_query_engines && record.tracked_health().is_some() {
             watch_attachment_namespaces(shared, &reader, record)?;
         }
@@ -289,8 +290,8 @@ fn compare_to_depth_and_repair_one(
         .filter(|record| record.is_docker_endpoint())
         && action == ReconcileAction::Repair
     {
-        // Sync with Docker first, which may be removing the link: it responds only after that, and
-        // the record is then deleted.
+        // Sync with Docker first, because Docker may be removing the link. It responds only once it
+        // has done so, and the sync then deletes the record.
         match docker::sync_container_endpoints(
             shared,
             &ctx,
@@ -311,9 +312,9 @@ fn compare_to_depth_and_repair_one(
     )
 }
 
-/// Waits for running commands, then returns whether the same difference is still there. The
-/// comparison cannot run under the commands' locks, because a queried engine may itself be waiting
-/// for them.
+/// Waits for running commands, then returns whether the object still has the same difference. The
+/// comparison cannot hold the commands' locks, because an engine that it queries may be waiting for
+/// those locks.
 fn wait_and_confirm_diff(
     ctx: &Context,
     id: &ObjectId,
@@ -398,8 +399,8 @@ fn recheck_then_repair_or_prune(
                 Some(PruneOutcome::Other(detail)) => report(AgentEventKind::Released, &detail),
                 None => return Ok(WorkOutcome::Done),
             }
-            // Have the engine checked, because the pruned endpoint's addresses are still reserved
-            // for Docker.
+            // Queue a check of the engine, because the pruned endpoint's addresses are still
+            // reserved for Docker.
             for socket in engines.into_iter().flatten() {
                 shared.inbox.add(WorkKey::Engine(socket), Duration::ZERO);
             }
@@ -408,7 +409,8 @@ fn recheck_then_repair_or_prune(
         ReconcileAction::Repair => match object.repair(ctx, &diff) {
             Ok(()) => {
                 report(AgentEventKind::Repaired, &differences);
-                // A repair after a container restart does not count towards a contested key.
+                // Do not report `Repaired` after a container restart, so that the repair does not
+                // count as undone by another program.
                 Ok(if diff.restarted {
                     WorkOutcome::Again(EVENT_COALESCE_DELAY)
                 } else {
@@ -430,9 +432,9 @@ fn recheck_then_repair_or_prune(
     }
 }
 
-/// Queues a router check if an attachment's access lists, names or health differ from its router,
-/// as after a command that was killed. Also does so if the comparison fails, so that the router's
-/// check reports why.
+/// Queues a check of the routers if an attachment's access lists, names or health differ from its
+/// router's, as after a killed command. Also queues the check if the comparison fails, so that the
+/// check reports the error.
 pub(super) fn queue_routers_if_rules_outdated(
     shared: &AgentSharedResources,
     owner: &AttachmentId,

@@ -65,17 +65,15 @@ pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Re
         )?;
     }
 
-    Ok(
-        if local_ports
-            .conflicts
-            .iter()
-            .all(|conflict| conflict.is_open)
-        {
-            WorkOutcome::Done
-        } else {
-            WorkOutcome::Again(BUSY_PORT_RETRY_INTERVAL)
-        },
-    )
+    let are_all_open = local_ports
+        .conflicts
+        .iter()
+        .all(|conflict| conflict.is_open);
+    Ok(if are_all_open {
+        WorkOutcome::Done
+    } else {
+        WorkOutcome::Again(BUSY_PORT_RETRY_INTERVAL)
+    })
 }
 
 /// Removes the fabric-wide ports that no backend has any more. Every host does this, because the

@@ -64,7 +64,8 @@ fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
         netpipe_tenants::converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?;
     }
 
-    // During an outage, leave the drain: the full pass after the store's return runs this again.
+    // During a store outage, keep the host drained. This function runs again in the full pass that
+    // follows the store's return.
     if !ctx.records.is_offline() {
         drain::end_host_drain_if(ctx, &ctx.host, |drain| {
             is_shutdown_drain_over(drain, boot_id, boot::query_systemd_phase)

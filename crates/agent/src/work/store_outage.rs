@@ -22,8 +22,8 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 const WATCH_RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl AgentSharedResources {
-    /// Opens the store, which replays to a shared store the changes made while it was unreachable,
-    /// and updates the outage state.
+    /// Opens the store, and updates the agent's outage state. Opening a shared store also replays
+    /// the changes that were made while it was unreachable.
     pub fn resync_with_store(&self, timeout: Duration) -> Result<WorkOutcome> {
         let ctx = self.open_context(StoreAccessMode::restore_with_timeout(timeout), None)?;
         let warning = "cannot back up the CDI file";
@@ -78,8 +78,9 @@ impl AgentSharedResources {
         )))
     }
 
-    /// Updates the CDI devices directly. A network added by another host is not a fault, so this
-    /// does not count as a repair.
+    /// Updates the CDI devices without the reconciler, so that a network added by another host is
+    /// not reported as a repair. Queues the reconciler instead if the agent is paused or the update
+    /// fails.
     fn update_cdi_devices(&self, ctx: &Context) {
         let is_unpaused = matches!(self.retry_outcome_if_paused(&["devices".into()]), Ok(None));
         if !is_unpaused || cdi_devices::sync_cdi_and_podman_networks(ctx).is_err() {
@@ -90,9 +91,9 @@ impl AgentSharedResources {
 
     /// Records that a context found the store unreachable.
     pub(super) fn mark_store_unreachable(&self, ctx: &Context) {
-        // Trust only a context that waited for the store. Any other may just have hit a leader
-        // election, or outlasted the outage, and each false outage would end in a full pass that
-        // finds the next one.
+        // Mark the store as unresponsive only if this context waited for it. A context that did not
+        // wait may just have hit a leader election, or outlasted the outage. Each false outage
+        // would end in a full pass, which could cause the next false outage.
         let mut is_known = self.cache.is_store_unresponsive();
         if !ctx.records.purpose().skips_shared_store() {
             let mut outage_lock = lock_ignoring_poison(&self.memory.store_outage_marker);
@@ -107,8 +108,8 @@ impl AgentSharedResources {
         }
     }
 
-    /// Renews the agent's lease. This is an idle agent's only store request, and so is how it
-    /// notices that the store has become unreachable or has returned.
+    /// Renews the agent's lease. An idle agent sends no other request to the store, so this is also
+    /// how it notices that the store has become unreachable or has returned.
     pub(super) fn renew_heartbeat(&self) -> Result<WorkOutcome> {
         let ctx = self.open_write_context(None)?;
         let services = self.memory.services.all_services();

@@ -21,8 +21,9 @@ pub const EVENT_FILTER_NAMES: &str = "container, event, image, label, scope, typ
 /// The maximum number of values across all filters.
 const MAX_FILTER_VALUES: usize = 32;
 
-/// Limits on the `name` patterns: their number, and the compiled size and capture groups of each. A
-/// search needs memory proportional to the product of all three.
+/// The maximum number of patterns in the `name` filter. The next two constants limit each pattern's
+/// compiled size and capture groups, because a search needs memory proportional to the product of
+/// all three.
 const MAX_NAME_PATTERNS: usize = 8;
 const MAX_PATTERN_BYTES: usize = 8 << 10;
 const MAX_PATTERN_GROUPS: usize = 3;
@@ -94,11 +95,12 @@ impl DockerFilters {
         Ok(filters)
     }
 
-    /// Returns whether the list includes unready containers. `all` with a `status` filter does not,
-    /// because docker-gen always sends `all` with `status=running` to get the usual list.
-    pub fn includes_unready(&self, all: bool) -> bool {
+    /// Returns whether a container list includes containers that are not ready. A `health` filter
+    /// includes them. So does `list_all` (Docker's `all`), unless there is a `status` filter:
+    /// docker-gen always sends `all` with `status=running` to get the usual list.
+    pub fn includes_unready(&self, list_all: bool) -> bool {
         let has = |name| !self.is_unset_or_any_match(name, |_| false);
-        has("health") || all && !has("status")
+        has("health") || list_all && !has("status")
     }
 
     fn is_unset_or_any_match(&self, name: &str, is_met: impl Fn(&str) -> bool) -> bool {

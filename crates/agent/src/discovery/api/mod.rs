@@ -1,7 +1,8 @@
 //! The discovery API's HTTP server inside one client container. The listening socket identifies the
 //! client, so requests carry no credentials.
 //!
-//! Lists and events are rendered as the client reads them, so a client that does not read costs little memory.
+//! Lists and events are rendered only as the client reads them, so a client that does not read
+//! costs little memory.
 
 mod error;
 mod filters;
@@ -37,12 +38,12 @@ use netpipe_sys::fd_store_connection::ConnectionKeptAcrossRestart;
 use request::{DiscoveryRequest, MAX_URI_BYTES};
 use responses::hash_network_name_to_id;
 
-/// The maximum number of served connections per client, and of further connections that are being
-/// rejected.
+/// The maximum number of connections that are served per client.
 const MAX_CONNECTIONS_PER_CLIENT: usize = 64;
+/// The maximum number of connections per client that exceed the limit and are being rejected.
 const MAX_REJECTED_CONNECTIONS: usize = 8;
 
-/// The timeouts for a connection without a request, and for a connection that is being rejected.
+/// How long a connection may stay open without sending a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const REJECTED_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -245,8 +246,8 @@ impl DiscoveryClientHandler {
     }
 
     /// Waits for the client's view to be complete, and passes it to `read`. Fails on timeout
-    /// instead of reading a partial view: Traefik and Prometheus keep their last list after an
-    /// error, but would replace it with an empty one.
+    /// instead of reading a partial view: Traefik and Prometheus keep their last container list
+    /// after an error, but would accept an incomplete list.
     async fn read_view_when_ready<T>(
         &self,
         read: impl FnOnce(&mut DiscoveryClientView) -> T,
@@ -333,13 +334,11 @@ fn find_container_by_name_or_id(
     let is_unique = matching
         .iter()
         .all(|container| container.description.id == first.description.id);
-    let ambiguous_error = || {
-        DiscoveryApiError::bad_request(format!(
+    if !is_unique {
+        return Err(DiscoveryApiError::bad_request(format!(
             "`{}` matches several containers",
             escape_and_truncate(text)
-        ))
-    };
-    is_unique
-        .then(|| Arc::clone(first))
-        .ok_or_else(ambiguous_error)
+        )));
+    }
+    Ok(Arc::clone(first))
 }

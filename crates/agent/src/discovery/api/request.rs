@@ -63,9 +63,9 @@ impl DiscoveryRequest {
             ["info"] => Self::Info,
             ["containers", "json"] => {
                 let limit = value("limit").map_or(Ok(usize::MAX), parse_container_list_limit)?;
-                let all = value("all").unwrap_or("0").to_lowercase();
-                let all = !["0", "no", "false", "none"].contains(&all.trim());
-                Self::Containers(filters(CONTAINER_FILTER_NAMES)?, limit, all)
+                let list_all = value("all").unwrap_or("0").to_lowercase();
+                let list_all = !["0", "no", "false", "none"].contains(&list_all.trim());
+                Self::Containers(filters(CONTAINER_FILTER_NAMES)?, limit, list_all)
             }
             ["containers", name, "json"] => Self::Container(name.into()),
             ["images", ref name @ .., "json"] if !name.is_empty() => Self::Image(name.join("/")),

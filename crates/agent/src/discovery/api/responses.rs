@@ -50,8 +50,8 @@ pub fn hash_network_name_to_id(link: &DiscoveredLink) -> String {
     format!("{:x}", Sha256::digest(format!("{tenant}/{name}")))
 }
 
-/// Returns the image ID, or a hash of the image name for records from release 0.4, which lack the
-/// ID that clients need.
+/// Returns the container's image ID. Records from release 0.4 lack the ID, but clients need one, so
+/// a hash of the image name is returned instead.
 fn image_id_or_name_hash(container: &DiscoveredContainer) -> String {
     match container.description.image_id.trim_start_matches("sha256:") {
         "" => format!("sha256:{:x}", Sha256::digest(&container.description.image)),
@@ -156,8 +156,8 @@ fn networks_of_container_json(container: &DiscoveredContainer) -> Map<String, Va
     container.links.iter().map(endpoint).collect()
 }
 
-/// Builds the network object for one of the client's links, listing those of `containers` that are
-/// in the network.
+/// Builds Docker's network object for the network of `client_link`. It lists the `containers` that
+/// are in that network.
 pub fn network_json(
     client_link: &DiscoveredLink,
     containers: &[Arc<DiscoveredContainer>],
