@@ -72,17 +72,14 @@ pub(super) fn store_client_config_as_manager(
 }
 
 impl FabricAdminClient {
-    pub(super) fn open(remote: &SharedStoreConfig, has_members: bool) -> Result<Self> {
+    pub(super) fn open(remote: &SharedStoreConfig, runs_own_store: bool) -> Result<Self> {
         let mut access = remote.access.clone();
         access.request_timeout = access.request_timeout.min(REQUEST_TIMEOUT);
         let kv = EtcdKv::open(&access)?.with_key_prefix(remote.prefix.as_str());
-        // Use a marker key that belongs to no host, so that these writes advance no host's
-        // last-write marker.
+        // Use a last-write marker key that belongs to no host, so that these writes do not count as
+        // any host's writes.
         let kv = kv.with_marker_key(keys::host_last_write_key("@managers"));
-        Ok(Self {
-            kv,
-            runs_own_store: has_members,
-        })
+        Ok(Self { kv, runs_own_store })
     }
 
     /// Opens the store for a command. `action` is named in the error if this host is not a manager.
@@ -212,8 +209,9 @@ impl FabricAdminClient {
         self.add_role(&user, prefixes.chain(singles).collect())?;
         self.add_user(&user, &[HOSTS_ROLE, &user])?;
 
-        // Recheck the node record to catch a concurrent removal. A removal deletes the node and
-        // then the user, so one of the two sides always sees the other's work.
+        // Recheck the node record to catch a concurrent removal. A removal deletes the node record
+        // and then the user, so either it deletes the user added above, or this check sees the
+        // record missing.
         let node: Option<fabric::NodeRecord> =
             fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(host))?;
         if node.is_some_and(|node| node.key == key) {

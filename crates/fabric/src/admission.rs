@@ -125,8 +125,8 @@ pub(super) fn reject_duplicate_address(
 }
 
 /// Picks the number for a new host. A restored store may lack hosts that joined after its backup,
-/// and these will return with their numbers. So after a restore, numbering continues in a range
-/// derived from the restore time.
+/// and those hosts will return with their numbers. After a restore, numbering therefore continues
+/// in a range derived from the restore time.
 pub(super) fn pick_free_host_number(
     used: &std::collections::BTreeSet<u16>,
     restored_at: u64,
@@ -342,8 +342,8 @@ impl FabricAdminClient {
         Ok(())
     }
 
-    /// Rolls back a host's admission. Records that the host already had in an external etcd are
-    /// kept.
+    /// Rolls back a host's admission to the fabric. Records that the host already had in an
+    /// external etcd are kept.
     pub(super) fn roll_back_admission(
         &self,
         joining_host: &JoiningHost<'_>,

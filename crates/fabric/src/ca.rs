@@ -1,8 +1,8 @@
 //! The fabric's certificate authority (CA), as each host stores it in its state directory.
 //!
 //! A host trusts exactly one CA. Each CA signs the key of its successor, and every host presents
-//! these cross-signatures in its TLS chain. So a host that still trusts an earlier CA can verify a
-//! host with a later one, but not the reverse.
+//! these cross-signatures in its TLS chain. A host that still trusts an earlier CA can therefore
+//! verify a host with a later CA, but not the reverse.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,8 +18,8 @@ use netpipe_spec::HexBytes32;
 use netpipe_sys::lock::{self, FileLock};
 use netpipe_sys::signal::Interrupt;
 
-/// How many CA rotations a host may miss. webpki follows no longer chain of intermediate
-/// certificates.
+/// How many CA rotations a host may miss. This is the longest chain of intermediate certificates
+/// that webpki follows.
 const MAX_MISSED_ROTATIONS: usize = 6;
 
 /// A host's copy of the fabric's CA.
@@ -37,8 +37,9 @@ pub struct FabricCa {
 pub struct CaRotationHistory {
     /// The earlier CAs, most recent first.
     earlier: Vec<PreviousCa>,
-    /// The key digests of the managers at the time of the rotation. They get the CA's key without a
-    /// store lookup, because the store has no quorum until most of them have that key.
+    /// The key digests of the managers at the time of the rotation. These managers get the new CA's
+    /// key without a store lookup, because the store has no quorum until most of them have that
+    /// key.
     managers: BTreeSet<HexBytes32>,
 }
 
@@ -110,8 +111,8 @@ impl FabricCa {
         LockedCaFiles::lock_and_recover(state_dir)?.read()
     }
 
-    /// Installs this CA on the host. A fabric member that gets the CA's key also reissues its own
-    /// certificates.
+    /// Installs this CA on the host. A host that is in the fabric and gets the CA's key also
+    /// reissues its own certificates.
     pub fn install(&self, state_dir: &Path) -> Result<()> {
         LockedCaFiles::lock_and_recover(state_dir)?.install(self, None)
     }
@@ -270,8 +271,8 @@ mod tests {
         ca.generate_successor(BTreeSet::new()).unwrap()
     }
 
-    /// Returns whether a host that trusts `trusting` accepts a manager whose certificate was issued
-    /// by `signer`, and who presents the chain of `shown`.
+    /// Returns whether a host that trusts the CA `trusting` accepts a manager whose certificate was
+    /// issued by `signer`, and who presents the chain of the CA `shown`.
     fn is_manager_accepted(trusting: &FabricCa, signer: &FabricCa, shown: &FabricCa) -> bool {
         let key = PublicKey::from_pair(&pki::generate_key().unwrap());
         let signer = signer.signer().unwrap().unwrap();

@@ -18,8 +18,8 @@ use netpipe_registry::{host, keys};
 use netpipe_spec::{HexBytes32, join_with_commas};
 use netpipe_store::{Compare, CompareOp, CompareTarget, Kv as _, Op, Revision, Txn};
 
-/// How long a command waits for the running hosts to get the new CA, and how often it polls. It
-/// cannot use a watch, because the rotation closes its connection.
+/// How long a command waits for the running hosts to get the new CA, and how often it polls. The
+/// command cannot watch the store instead, because the rotation closes its connection.
 const ROLLOUT_TIMEOUT_AND_INTERVAL: (Duration, Duration) =
     (Duration::from_mins(1), Duration::from_millis(150));
 
@@ -51,8 +51,9 @@ fn should_rotate_now(
         return Ok(record.due && hosts.hosts_on_old_release().is_empty());
     }
 
-    // The recorded CA differs from the local one. Rotate if it is outdated, or was lost together
-    // with the manager that created it; otherwise this manager is about to receive it.
+    // The CA in the store's record differs from the local CA. Rotate if the recorded CA is
+    // outdated, or was lost together with the manager that created it. Otherwise this manager is
+    // about to receive the recorded CA.
     let mut others = hosts.managers().filter(|other| *other != name);
     Ok(local_ca.is_successor_of(record.digest)
         || others.all(|other| Some(other) != record.maker.as_deref()))
@@ -176,7 +177,8 @@ impl FabricAdminClient {
         self.request_ca_rotation_and_wait(ctx)
     }
 
-    /// Like `rotate_ca`, but if some hosts must be upgraded first, the rotation stays due.
+    /// Marks a CA rotation as due, and waits until the running hosts have the new CA. Unlike with
+    /// `rotate_ca`, the rotation stays due if some hosts must be upgraded first.
     pub(super) fn request_ca_rotation_and_wait(&self, ctx: &Context) -> Result<CaRotationOutcome> {
         let (hosts, running_hosts, old_record) = self.retry_while_unreachable(ctx, |admin| {
             let hosts = admin.read_hosts()?;
@@ -246,18 +248,12 @@ fn read_rotation_progress(ctx: &Context) -> Result<(CaRotationOutcome, BTreeSet<
     let kv = remote.connect(&membership.name, Some(Duration::from_secs(1)))?;
 
     let ca = CaRecord::read(&*kv, &membership.fabric)?.digest;
-    let behind = FabricHosts::read(&*kv)?
+    let outdated_hosts = FabricHosts::read(&*kv)?
         .0
         .into_iter()
         .filter(|(_, (_, vtep))| vtep.ca != Some(ca))
         .map(|(name, _)| name)
         .collect();
     let agents = host::list_running_agents(&*kv)?.into_keys().collect();
-    Ok((
-        CaRotationOutcome {
-            ca,
-            outdated_hosts: behind,
-        },
-        agents,
-    ))
+    Ok((CaRotationOutcome { ca, outdated_hosts }, agents))
 }

@@ -1,4 +1,5 @@
-//! Starts, supervises and stops a host's controller, which outlives the command or agent that starts it.
+//! Starts, supervises and stops a host's fabric controller. The controller outlives the command or
+//! agent that starts it.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -24,7 +25,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay before a controller that has exited is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// The controller's log file is deleted at its start if it is larger than this.
+/// The size above which the controller's log file is deleted when the log is next opened.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 
 pub(super) fn try_lock_instance(state_dir: &Path) -> Result<Option<PidFileLock>> {
@@ -62,7 +63,8 @@ pub(super) fn open_log(state_dir: &Path) -> Result<Stdio> {
     file.map(Into::into).or_file_error("write", &path)
 }
 
-/// Starts the controller unless it is running, and returns its process id. If two start at once, one exits.
+/// Starts the controller unless it is running, and returns its PID. If two controllers start at
+/// once, one of them exits.
 pub fn start(state_dir: &Path) -> Result<u32> {
     if let Some(pid) = running_pid(state_dir) {
         return Ok(pid);

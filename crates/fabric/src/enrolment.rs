@@ -1,5 +1,5 @@
-//! The steps that `init` and `join` share: reading the host's records, preparing its VTEP, and switching to the
-//! fabric's store.
+//! The steps that `init` and `join` share: reading the host's records, preparing its tunnel
+//! endpoint (VTEP), and switching to the fabric's store.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -31,7 +31,8 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, lookup, mesh};
 /// How long to wait for a store that was just started.
 const STORE_START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The `--advertise` and `--mtu` options, and the `--port` option that applies only to this host.
+/// The options `--advertise`, `--mtu` and `--port`, as they apply to this host's underlay. Each is
+/// `None` if it was not given.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UnderlayOptions {
     pub advertise: Option<IpAddr>,
@@ -50,7 +51,8 @@ pub struct EnrolmentOutcome {
     pub has_units: bool,
 }
 
-/// A host that is entering or leaving a fabric. Its lock excludes any other `init`, `join` or `leave`.
+/// A host that is entering or leaving a fabric. It holds a lock that excludes any other `init`,
+/// `join` or `leave`.
 pub(super) struct LockedLocalHost<'o> {
     pub options: &'o HostGlobalOptions,
     /// A context that uses the host's own store, ignoring any fabric.
@@ -103,10 +105,10 @@ impl<'o> LockedLocalHost<'o> {
             );
         }
 
-        let alone = settings.build_context(StoreAccessMode::Claim, interrupt.clone())?;
+        let standalone_ctx = settings.build_context(StoreAccessMode::Claim, interrupt.clone())?;
         Ok(Self {
             options,
-            standalone_ctx: alone,
+            standalone_ctx,
             membership,
             _lock,
         })
@@ -201,7 +203,8 @@ impl<'o> LockedLocalHost<'o> {
         .map(Some)
     }
 
-    /// Switches this host to the fabric's store. After a failure, [`LockedLocalHost::delete_membership`] undoes that.
+    /// Switches this host to the fabric's store. After a failure,
+    /// [`LockedLocalHost::delete_membership`] undoes the switch.
     pub fn switch_to_fabric_store(
         &self,
         membership: &FabricMembership,
@@ -231,7 +234,8 @@ impl<'o> LockedLocalHost<'o> {
                 ctx.warn(text);
             }
             if has_units && !was_running {
-                // The agent restarts the controller in its own unit, where a logout does not kill it.
+                // Stop the controller, so that the agent restarts it in the agent's systemd unit,
+                // where a logout does not kill it.
                 controller_process::stop(state_dir)?;
                 wait_for_store(&ctx)?;
             }
@@ -272,7 +276,8 @@ impl<'o> LockedLocalHost<'o> {
         controller_process::stop(state_dir)?;
         membership::remove_dir_with_retries(&membership::fabric_dir_path(state_dir))?;
 
-        // Also converge without a membership if a killed command has left the hub behind.
+        // Converge even if there was no membership, in case a killed command has left the hub
+        // namespace behind.
         if had_membership || lookup::is_in_fabric_or_has_leftover_hub(&self.standalone_ctx)? {
             let ctx = self.standalone_ctx.to_uninterruptible();
             converge_host_or_warn(&ctx);

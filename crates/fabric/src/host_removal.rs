@@ -46,8 +46,8 @@ impl FabricAdminClient {
         self.deregister_host(host, delete_records)
     }
 
-    /// Like `remove_host`, but leaves no removal record, so the host may join again with the same
-    /// key.
+    /// Removes a host like `remove_host`, but writes no removal record, so the host may join again
+    /// with the same key.
     pub(super) fn deregister_host(
         &self,
         host: &str,
@@ -100,8 +100,8 @@ impl FabricAdminClient {
     }
 
     /// Removes a host whose agent was not running when `host_records` was read. If the agent has
-    /// started since, its access is already revoked when that conflict shows, so the host is
-    /// removed by force instead of being left half removed.
+    /// started since, the host is removed by force, because its access is already revoked when the
+    /// conflict shows. Returns the remaining hosts that have no running agent.
     pub fn remove_stopped_host(
         &self,
         ctx: &Context,
@@ -126,7 +126,8 @@ impl FabricAdminClient {
     }
 
     /// Removes a host that may still be running. The other hosts drop its packets before its
-    /// addresses are freed. Returns the hosts that do not, because their agents are stopped.
+    /// addresses are freed. Returns the hosts that do not drop them yet, because their agents are
+    /// stopped.
     pub fn force_remove_host(&self, ctx: &Context, host: &str) -> Result<Vec<String>> {
         self.wait_for_quorum_without(ctx, host)?;
 
@@ -209,8 +210,8 @@ impl FabricAdminClient {
         }
     }
 
-    /// Saves the removed hosts to the local file. Returns whether a removed host of this name may
-    /// have the current CA's key.
+    /// Saves the list of removed hosts to a local file. Returns whether a removed host named `host`
+    /// may have the current CA's key.
     pub fn save_removals_and_check_ca_exposure(&self, ctx: &Context, host: &str) -> Result<bool> {
         let (removed, ca) = self.retry_while_unreachable(ctx, |admin| {
             Ok((RemovedHosts::read(&admin.kv)?, admin.read_ca_record()?))
@@ -225,7 +226,7 @@ impl FabricAdminClient {
             .any(|(key, record)| record.name == host && ca.holders.contains(key)))
     }
 
-    /// Rotates the CA if a removed host of this name may have its key.
+    /// Rotates the CA if a removed host named `host` may have the CA's key.
     pub fn rotate_ca_if_exposed_to(
         &self,
         ctx: &Context,

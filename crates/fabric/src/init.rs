@@ -34,8 +34,8 @@ pub struct FabricInitOptions {
     pub transport: Option<FabricTransport>,
     pub port: Option<u16>,
     pub control_port: Option<u16>,
-    /// Whether this host's store member continues alone, because the other voters are permanently
-    /// lost.
+    /// Whether to make this host's store member the only voter, because the other voters are
+    /// permanently lost.
     pub recover: bool,
 }
 
@@ -60,7 +60,8 @@ impl FabricInitOptions {
         })
     }
 
-    /// Applies a WireGuard `--port` to this host too, so that no free port is chosen in its place.
+    /// Returns `underlay_options` with the `--port` of a WireGuard fabric, so that this host uses
+    /// that port instead of choosing a free one.
     fn underlay_with_wireguard_port(&self, underlay_options: UnderlayOptions) -> UnderlayOptions {
         let is_wireguard = self.transport == Some(FabricTransport::Wireguard);
         let port = self.port.filter(|_| is_wireguard);

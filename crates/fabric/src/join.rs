@@ -115,8 +115,8 @@ pub fn join(
             let _ = channel.send(&JoinCommitOrRollback::Done);
             Ok(outcome)
         }
-        // Do not roll back: the manager may have admitted this key, so it is needed for the next
-        // attempt.
+        // Do not roll back: the manager may have admitted this host's key, so the next attempt
+        // needs the same key.
         Err(error) if !is_admitted && error.kind() == netpipe_base::ErrorKind::Unreachable => {
             Err(error.with_hint("run the same command again"))
         }
@@ -249,8 +249,8 @@ pub(super) fn require_same_store(
     }
 }
 
-/// Validates new options for a host that is already in the fabric, with the checks that a manager
-/// makes of a new host.
+/// Validates new options for a host that is already in the fabric. Rejects another host name, and
+/// an address that another host has.
 fn reject_new_name_or_taken_address(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,

@@ -1,5 +1,5 @@
-//! `netpipe fabric leave`: removes this host from its fabric. Its containers keep running, and their records move
-//! to the local store.
+//! `netpipe fabric leave`: removes this host from its fabric. Its containers keep running, and
+//! their records move to the local store.
 //!
 //! The local membership ends before the fabric removes the host. In between, a file records what
 //! remains to be done, in case the command is interrupted.
@@ -52,8 +52,8 @@ pub fn count_connected_containers(options: &HostGlobalOptions) -> Result<usize> 
     Ok(targets.len())
 }
 
-/// Leaves the fabric. Returns whether the host was in one, and the warnings. With `force`, no
-/// manager is contacted, so the host is not drained.
+/// Leaves the fabric. Returns whether the host was in a fabric, and the warnings to show. With
+/// `force`, no manager is contacted, so the host is not drained.
 pub fn leave(
     options: &HostGlobalOptions,
     force: bool,
@@ -138,8 +138,8 @@ fn save_local_copy_to_embedded_store(host: &LockedLocalHost<'_>, ctx: &Context) 
     replace_embedded_store_records(host, pairs.collect(), false)
 }
 
-/// Ends the membership after `save` has put the records into the local store. A lock keeps Docker's
-/// calls out in between.
+/// Runs `save`, which puts the host's records into the local store, and then ends the fabric
+/// membership. A lock blocks Docker's driver calls in between.
 fn switch_to_embedded_store(
     host: &LockedLocalHost<'_>,
     save: impl FnOnce() -> Result<()>,
@@ -173,8 +173,8 @@ fn drain_and_leave(
     wait: DrainWaitOptions<'_>,
 ) -> Result<bool> {
     let state_dir = host.state_dir();
-    // Ask the managers on a voter: a removed voter's own store member may still respond with stale
-    // data.
+    // On a voter, also ask the managers whether this host was removed: a removed voter's own store
+    // member may still respond with stale data.
     if ctx.records.is_host_removed()
         || membership.votes
             && crate::sync_ca_and_detect_own_removal(state_dir, membership).is_some()
@@ -261,7 +261,7 @@ struct PendingLeave {
     is_last: bool,
 }
 
-/// Switches to the local store, and then has the fabric remove this host.
+/// Switches this host to its local store, and then removes the host from the fabric.
 fn switch_store_and_deregister(
     host: &LockedLocalHost<'_>,
     ctx: &Context,
@@ -287,8 +287,8 @@ fn switch_store_and_deregister(
     removed.inspect_err(|_| drop(membership.write(state_dir)))
 }
 
-/// Finishes a `leave` that was killed, by having the fabric remove this host. Returns whether there
-/// was such a `leave`.
+/// Finishes a `leave` that was killed, by removing this host from the fabric. Returns whether there
+/// was an interrupted `leave`.
 pub(super) fn finish_interrupted_leave(host: &LockedLocalHost<'_>) -> Result<bool> {
     let Some(text) = FabricFileName::Leaving.read_if_exists(host.state_dir())? else {
         return Ok(false);
@@ -350,7 +350,8 @@ fn deregister_and_delete_key(
         ))?;
     }
 
-    // Delete the key, so that no later join reuses it: the fabric never admits it again.
+    // Delete the host's key, so that no later join reuses it: the fabric never admits a removed key
+    // again.
     FabricFileName::Key.remove(state_dir)
 }
 

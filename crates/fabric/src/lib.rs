@@ -1,5 +1,5 @@
-//! The control plane of a fabric: its hosts, its certificates, and the members of its store. It must not know container
-//! engines or the agent.
+//! The control plane of a fabric: its hosts, its certificates, and the members of its store. It
+//! must not know container engines or the agent.
 //!
 //! Each host runs one `controller`. The managers' controllers accept joins, and one of them adds
 //! and removes the store's voters. Container traffic does not depend on the control plane. See
@@ -69,8 +69,9 @@ pub fn query_removal_via_cert_renewal(
         .filter(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// Like [`query_removal_via_cert_renewal`], but the managers answer without the store, so an outage causes no long
-/// wait.
+/// Asks the managers whether this host was removed, and fetches their current CA. Returns the
+/// removal error if it was. Unlike [`query_removal_via_cert_renewal`], this needs no store, so an
+/// outage causes no long wait.
 pub fn sync_ca_and_detect_own_removal(
     state_dir: &Path,
     membership: &FabricMembership,

@@ -11,15 +11,16 @@ use nix::sys::socket::{setsockopt, sockopt};
 use netpipe_base::{Result, ResultExt as _, lock_ignoring_poison};
 use netpipe_spec::default_route_prefix;
 
-/// The limits on open connections and on new connections per second: per client address, and in total.
+/// The limits per client address on open connections, and on new connections per second.
 const PER_CLIENT_LIMIT: ConnectionLimit = ConnectionLimit { open: 8, rate: 10 };
+/// The limits across all clients on open connections, and on new connections per second.
 const TOTAL_LIMIT: ConnectionLimit = ConnectionLimit {
     open: 128,
     rate: 200,
 };
 
 /// The maximum TCP segment size of controllers and store members. It fits IPv6's minimum MTU, so
-/// that they work on paths that silently drop larger packets.
+/// that their connections work on paths that silently drop larger packets.
 pub const TCP_MSS_BYTES: u32 = 1200;
 
 const RATE_WINDOW: Duration = Duration::from_secs(1);

@@ -1,8 +1,9 @@
-//! Finds a store that was recovered or restored elsewhere, by asking other hosts where the managers are.
+//! Finds a store that was recovered or restored elsewhere, by asking other hosts where the managers
+//! are.
 //!
-//! A host asks while it cannot reach the store. A voter also asks before its store member starts,
-//! and asks the hosts that seem unreachable, because the former voters may have a quorum of their
-//! own and never notice that the real store has moved.
+//! Any host asks while it cannot reach the store. A voter also asks before its store member starts,
+//! and asks the hosts that seem unreachable. Otherwise the former voters might keep a quorum of
+//! their own, and never notice that the real store has moved.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -19,7 +20,7 @@ use netpipe_registry::fabric::FabricRecord;
 use netpipe_spec::HexBytes32;
 use netpipe_tenants::mesh;
 
-/// The interval between two rounds of queries, and the maximum number of hosts per round.
+/// The minimum time between two rounds of queries for the managers' addresses.
 const QUERY_INTERVAL: Duration = Duration::from_secs(4);
 const MAX_HOSTS_PER_ROUND: usize = 8;
 
@@ -85,7 +86,7 @@ impl MovedStoreAddressPoller {
 }
 
 /// Asks `managers` to readmit this host, in case their store was restored from a backup that lacks
-/// it.
+/// the host.
 pub fn request_readmission_after_restore(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -145,8 +146,8 @@ fn sync_ca_and_ask_peer_for_fabric_record(
             .is_ok()
             && key.is_some_and(|key| !removed.0.contains_key(&key.digest()));
 
-    // If the manager has a different CA, fetch it. A voter that missed a CA rotation and then
-    // recovers the store is trusted only with the new CA.
+    // If the manager has a different CA, fetch that CA. A voter that missed a CA rotation and then
+    // recovers the store is trusted only once it has the new CA.
     let trusted = ca::read_trusted_digest(state_dir)?;
     if is_manager
         && chain

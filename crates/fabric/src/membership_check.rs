@@ -1,5 +1,5 @@
-//! Asks the managers for the two reasons why the store may refuse this host: the host was removed,
-//! or the CA was rotated.
+//! Asks the managers whether this host was removed, or the CA was rotated. These are the two
+//! reasons why the store may refuse the host.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -41,7 +41,7 @@ pub(super) fn other_manager_addresses(
 }
 
 /// Asks each of `managers` whether this host was removed or the CA was rotated, and applies the
-/// responses. All are asked, because some may be out of date themselves.
+/// responses. Every manager is asked, because some may be out of date themselves.
 pub(super) fn sync_ca_and_removal_from_managers(state_dir: &Path, managers: &[SocketAddr]) {
     std::thread::scope(|scope| {
         for manager in managers {

@@ -20,7 +20,7 @@ use netpipe_spec::HexBytes32;
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
-/// A certificate's lifetime in seconds. It is renewed after half of that.
+/// A certificate's lifetime in seconds. A certificate is renewed after half of its lifetime.
 const CERT_LIFETIME_SECS: u64 = 90 * SECONDS_PER_DAY;
 const CA_LIFETIME_SECS: u64 = 20 * 365 * SECONDS_PER_DAY;
 

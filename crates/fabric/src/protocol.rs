@@ -1,4 +1,5 @@
-//! The messages between controllers (length-prefixed JSON), and a connection with limits on size and time.
+//! The messages between fabric controllers (length-prefixed JSON), and a connection with limits on
+//! size and time.
 
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::io::{self, Read, Write};
@@ -25,15 +26,16 @@ use netpipe_sys::signal::Interrupt;
 /// How long to retry a controller that is at its connection limit.
 const BUSY_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The limits on bytes and time for an unauthenticated peer, including the handshake.
+/// The maximum number of bytes read from an unauthenticated peer, including the TLS handshake.
 const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
+/// How long an unauthenticated peer may use a connection, including the TLS handshake.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum message size. It fits the records of about 5,000 containers on one host; a manager
 /// needs about ten times as much memory to merge them.
 const MAX_MESSAGE_BYTES: usize = 8 << 20;
 
-/// The limits for an authenticated peer.
+/// The maximum number of bytes read from an authenticated peer.
 const MAX_AUTHENTICATED_BYTES: usize = 2 * MAX_MESSAGE_BYTES;
 const AUTHENTICATED_TIMEOUT: Duration = Duration::from_mins(3);
 
@@ -105,7 +107,7 @@ pub struct JoinOffer {
 }
 
 impl JoinOffer {
-    /// Fails unless the offered CA is the one in the manager's chain.
+    /// Fails unless the CA in this offer is the CA in the manager's TLS certificate `chain`.
     pub fn check_ca(&self, chain: &CertificateChain) -> Result<()> {
         if chain.get(1) == Some(&pki::pem_to_der(&self.ca)?) {
             return Ok(());
@@ -247,13 +249,11 @@ impl ControlChannel {
         let remote = tcp.peer_addr()?;
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
 
-        let left = MAX_UNAUTHENTICATED_BYTES;
-        let end = Instant::now() + UNAUTHENTICATED_TIMEOUT;
         let mut tls = tls.into();
         let mut socket = LimitedTcpStream {
             tcp,
-            bytes_left: left,
-            deadline: end,
+            bytes_left: MAX_UNAUTHENTICATED_BYTES,
+            deadline: Instant::now() + UNAUTHENTICATED_TIMEOUT,
         };
 
         while tls.is_handshaking() {
@@ -382,7 +382,8 @@ pub fn read_tls_identity(state_dir: &Path) -> Result<HostTlsIdentity> {
     })
 }
 
-/// Sends a request to the first manager that responds. Nothing is sent before the manager is authenticated.
+/// Sends a request to the first manager that responds. Nothing is sent before the manager is
+/// authenticated.
 pub fn call_first_reachable_manager<T: DeserializeOwned>(
     managers: &[SocketAddr],
     identity: &HostTlsIdentity,
@@ -431,7 +432,7 @@ pub fn call_first_reachable_manager<T: DeserializeOwned>(
     }))
 }
 
-/// Like [`call_first_reachable_manager`], with the credentials of a host of the fabric.
+/// Sends a request to the first of `managers` that responds, using this host's fabric credentials.
 pub fn call_managers_as_host<T: DeserializeOwned>(
     state_dir: &Path,
     managers: &[SocketAddr],

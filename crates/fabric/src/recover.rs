@@ -10,8 +10,8 @@ use netpipe_context::records::membership::{FabricFileName, FabricMembership, for
 use netpipe_spec::join_with_commas;
 use netpipe_sys::signal::Interrupt;
 
-/// How long a store must be unresponsive to count as down, which is longer than an election. A
-/// controller that was just started gets twice as long, because its store member must start too.
+/// How long a store must be unresponsive to count as down. This is longer than a Raft election. The
+/// time is doubled if the controller was just started, because its store member must start too.
 const STORE_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long the store member may take to restart as the only voter.

@@ -20,7 +20,8 @@ use netpipe_sys::signal::Interrupt;
 /// The number of attempts to connect to a manager.
 const CONNECT_ATTEMPTS: usize = 3;
 
-/// The settings of a fabric that decide which ports and kernel modules its hosts need. They contain no secret.
+/// The settings of a fabric that decide which ports and kernel modules its hosts need. They contain
+/// no secret.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FabricPreflightConfig {
     fabric: FabricRecord,
@@ -78,7 +79,8 @@ impl FabricPreflightConfig {
         Ok((planned, listener))
     }
 
-    /// Changes the planned manager's address to one that NAT forwards to this host.
+    /// Sets the planned manager's address, for when other hosts reach this host through a NAT
+    /// address.
     pub fn set_manager_address(&mut self, address: IpAddr) {
         self.fabric.managers = vec![address];
     }
@@ -89,8 +91,8 @@ impl FabricPreflightConfig {
         options: &HostGlobalOptions,
         interrupt: &Interrupt,
     ) -> Result<EnrolmentOutcome> {
-        // Pass the address only if it is not the default one: a host may later replace an address
-        // that it chose, but not one that it was given.
+        // Pass the address as `--advertise` only if it is not the host's default address. A host
+        // may later replace an address that it chose itself, but not an advertised address.
         let default_address = underlay::choose_default_address().ok();
         let planned = self.fabric.managers.first().copied();
         let underlay_options = UnderlayOptions {
@@ -156,8 +158,9 @@ impl FabricPreflightConfig {
             let mut blocked = Vec::new();
             for &peer in peers {
                 let is_vxlan = self.transport() == FabricTransport::Vxlan;
-                blocked
-                    .extend((collector.check_fabric_peer(peer, true)? && is_vxlan).then_some(peer));
+                if collector.check_fabric_peer(peer, true)? && is_vxlan {
+                    blocked.push(peer);
+                }
             }
 
             let placeholder =

@@ -252,8 +252,8 @@ mod properties {
         });
     }
 
-    /// Appends a valid checksum to the fuzzed bytes, because the parser would otherwise never get
-    /// past it.
+    /// Appends a valid checksum to the fuzzed bytes, because the parser would otherwise reject them
+    /// all at the checksum.
     #[test]
     fn any_bytes_are_a_token_that_prints_as_them_or_are_refused() {
         let sample = [&[0; 58][..], &[4, 192, 0, 2, 1]].concat();

@@ -1,4 +1,5 @@
-//! This host in the underlay network: chooses its address and its path MTU, and publishes them in the store.
+//! This host in the underlay network: chooses its address and its path MTU, and publishes them in
+//! the store.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -187,9 +188,9 @@ pub fn mtu_of_link_with_address(local: IpAddr) -> Result<Option<u32>> {
     Ok(link.filter(|link| !link.is_loopback()).map(|link| link.mtu))
 }
 
-/// Chooses the interface to which the host's unencrypted fabric packets are pinned: a VPN
-/// interface, or one that does not carry the default route, provided that it leads to all other
-/// hosts. The choice is kept while the address or its routes are missing.
+/// Chooses the interface to which the host's unencrypted fabric packets are pinned. It must lead to
+/// all other hosts, and either be a VPN interface or not carry the default route. An earlier choice
+/// is kept while the address or its routes are missing.
 pub fn choose_pinned_vpn_or_secondary_link(
     membership: &FabricMembership,
     hosts: &FabricHosts,
@@ -240,8 +241,8 @@ pub fn choose_pinned_vpn_or_secondary_link(
     Ok(link.name.parse().ok().filter(|_| leads_to_all))
 }
 
-/// Chooses a new host's WireGuard port: the `requested` port, or else the first free port from the
-/// fabric's. Returns `None` if that is the fabric's port.
+/// Chooses a new host's WireGuard port: the `requested` port, or else the first free port starting
+/// at the fabric's port. Returns `None` if the fabric's port is chosen.
 pub fn choose_wireguard_port(
     ctx: &Context,
     fabric: &FabricRecord,
@@ -283,8 +284,8 @@ pub fn choose_wireguard_port(
     Ok((port != fabric_port).then_some(port))
 }
 
-/// Warns about hosts whose release knows only the fabric's WireGuard port, because their agents
-/// keep switching back to that port.
+/// Warns if this host has its own WireGuard port and other hosts run a release that knows only the
+/// fabric's port. Their agents keep switching back to the fabric's port.
 pub fn warn_if_old_hosts_ignore_custom_port(ctx: &Context, membership: &FabricMembership) {
     let Some(port) = membership.fixed.port else {
         return;
@@ -345,13 +346,13 @@ pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
     Ok(narrowest.unwrap_or(link_mtu))
 }
 
-/// After overwriting its published address this many times, a host assumes that it is a clone of
-/// the other writer.
+/// How often a host overwrites a different address in its published record before it assumes that
+/// it is a clone of the other machine that writes the record.
 const MAX_ADDRESS_OVERWRITES: usize = 5;
 
-/// Returns the address and MTU to use: the configured ones if the host has that address, and
-/// otherwise those of the route to the other hosts. Returns `None` if there is no such route, or if
-/// the host must wait for its pinned address.
+/// Returns the underlay address and MTU to use: the configured values if the host has that address,
+/// and otherwise the values for the route to the other hosts. Returns `None` if there is no such
+/// route, or if the host must wait for its pinned address.
 pub fn desired_address_and_mtu(
     membership: &FabricMembership,
     hosts: &FabricHosts,
@@ -398,8 +399,8 @@ pub fn desired_address_and_mtu(
     local.map(with_mtu).transpose()
 }
 
-/// Publishes the host's VTEP record. Holds the address published last, and how often that overwrote
-/// a different address.
+/// Publishes the host's tunnel endpoint (VTEP) record. Holds the address that was published last,
+/// and how often publishing it overwrote a different address.
 #[derive(Default)]
 pub struct VtepPublisher(Option<(IpAddr, usize)>);
 
@@ -410,7 +411,7 @@ impl VtepPublisher {
         cache: &KvCache,
         membership: &FabricMembership,
         member_fails: bool,
-        hears: &BTreeSet<u16>,
+        reachable_hosts: &BTreeSet<u16>,
         stored: &VtepRecord,
     ) -> Result<()> {
         let subnets = subnets_to_publish()?;
@@ -424,7 +425,7 @@ impl VtepPublisher {
                 wireguard_port(membership),
                 local_address_behind_nat(membership),
             );
-            vtep.reachable_hosts.clone_from(hears);
+            vtep.reachable_hosts.clone_from(reachable_hosts);
         };
 
         let mut desired = stored.clone();

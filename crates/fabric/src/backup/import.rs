@@ -32,7 +32,8 @@ pub struct BackupWithCurrentHostsAndCa<'b> {
 impl FabricAdminClient {
     /// Writes the backup into this store, with the host of `membership` as its manager. An etcd
     /// that still has the fabric keeps its records, which are newer than the backup's. The fabric's
-    /// settings are written last, so that a repeated call finishes an interrupted one.
+    /// settings are written after the other records, so that a repeated call finishes an
+    /// interrupted import.
     pub(super) fn import_backup(
         &self,
         contents: &BackupWithCurrentHostsAndCa<'_>,
@@ -93,7 +94,8 @@ impl FabricAdminClient {
             .put(&keys::fabric_settings_key(), &encode(&membership.fabric)?)?;
         self.update_ca_record(|record| {
             (record.digest, record.maker) = (contents.ca, None);
-            // Treat every host as a holder of the CA's key: any may have been a manager since the backup.
+            // Treat every host as a holder of the CA's key, because any host may have been a
+            // manager since the backup.
             if is_lost {
                 record
                     .holders
@@ -127,9 +129,9 @@ impl FabricAdminClient {
         Ok(())
     }
 
-    /// Writes those of the backup's keys that the store lacks, except the fabric's settings and
-    /// host records. Existing keys are kept, because running hosts may have republished records to
-    /// an etcd that lost its data.
+    /// Writes the backup's keys that the store lacks, except the fabric's settings and host
+    /// records. Existing keys are kept, because running hosts may have republished records to an
+    /// etcd that lost its data.
     fn put_missing_keys(&self, backup: &FabricBackup) -> Result<()> {
         let response = self.kv.range(&RangeRequest {
             keys_only: true,

@@ -1,4 +1,5 @@
-//! Backups of a fabric: the file, `netpipe fabric backup`, the daily backups, and `netpipe fabric restore`.
+//! Backups of a fabric: the backup file, `netpipe fabric backup`, the daily backups, and
+//! `netpipe fabric restore`.
 
 pub(super) mod daily;
 mod file;
@@ -77,7 +78,8 @@ pub fn write_and_record_backup(ctx: &Context, path: &Path) -> Result<BackupSumma
 }
 
 /// Returns whether a key is useful in a restored store. Join tokens are not, because they may be
-/// used up or revoked by then; nor are the hosts' marks, which hold revisions of this store.
+/// used up or revoked by then. The hosts' marker keys are not either, because they hold revisions
+/// of this store.
 fn should_back_up_key(key: &[u8]) -> bool {
     !key.starts_with(&keys::join_tokens_prefix())
         && !key.starts_with(&keys::all_hosts_marks_and_queries_prefix())
