@@ -21,7 +21,8 @@ pub(super) type DriverOptionMap = BTreeMap<String, Value>;
 pub(super) const BRIDGE_NAME_OPTION: &str = "com.docker.network.bridge.name";
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
-/// Option values that mean "use the default". Compose turns an unset variable into an empty value.
+/// Options, each with the value that means "use the default". The empty values occur because
+/// Compose turns an unset variable into an empty string.
 const VALUES_MEANING_UNSET: [(&str, &str); 9] = [
     (BRIDGE_NAME_OPTION, ""),
     (MTU_OPTION, "0"),
@@ -149,9 +150,9 @@ pub(super) fn unsupported_option_error(key: &str, value: &str, hint: &str) -> Er
     .with_hint(hint)
 }
 
-/// Rewrites `parent=eth0.10` as VLAN 10 on `eth0`, unless `eth0.10` exists and is not a VLAN link
-/// created by netpipe. netpipe then creates the VLAN link for the first container, and deletes it
-/// after the last.
+/// Rewrites `parent=eth0.10` as VLAN 10 on `eth0`, so that netpipe creates the VLAN link for the
+/// first container and deletes it after the last. An existing `eth0.10` that netpipe did not create
+/// as a VLAN link stays the parent.
 pub(super) fn split_vlan_from_parent_option(
     ctx: &Context,
     options: &mut DriverOptionMap,

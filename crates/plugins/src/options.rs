@@ -119,7 +119,7 @@ pub(super) fn take_link_option(options: &mut DriverOptions) -> Result<Option<Str
 }
 
 pub(super) fn take_attach_options(options: &mut DriverOptions) -> Result<AttachLinkOptions> {
-    // `dry-run=false` is harmless.
+    // Reject `dry-run` only if it is true: `dry-run=false` is harmless.
     if options.take_flag("dry-run")? {
         return Err(cli_only_option_error("dry-run"));
     }

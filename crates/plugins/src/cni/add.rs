@@ -202,7 +202,7 @@ impl AddOperation<'_> {
         offer: &ServicesAndPorts,
     ) -> Result<AttachmentRecord> {
         let ctx = self.ctx;
-        // CNI does not say whether the container will join more networks, so treat this as the last.
+        // Treat this network as the container's last: CNI does not say whether more will follow.
         let other_links = service_labels::add_services_and_ports_to_request(
             ctx,
             offer,
@@ -302,8 +302,9 @@ impl AddOperation<'_> {
             return Err(Error::conflict(format!("`{target}` has `{ifname}` already")).into());
         }
 
-        // Some IPAM plugins, such as `dhcp`, need the link first. In a managed network, though, a
-        // link is created together with its addresses, and there is no server to query.
+        // Some IPAM plugins, such as `dhcp`, need the link to exist first. A managed network is the
+        // exception: its links are created together with their addresses, and it has no DHCP server
+        // to query.
         if delegate.needs_existing_link() && !masquerades && !network.is_managed() {
             let request = self
                 .network

@@ -73,7 +73,7 @@ impl CniError {
     }
 
     /// Builds the JSON error response. `version` is the configuration's `cniVersion`, or `None` if
-    /// it could not be read.
+    /// that version is unreadable or unsupported.
     pub fn to_json(&self, version: Option<&str>) -> Value {
         json!({
             "cniVersion": version.unwrap_or(SUPPORTED_VERSIONS[SUPPORTED_VERSIONS.len() - 1]),

@@ -112,7 +112,7 @@ fn normalize_like_go_json(value: Value) -> Value {
     }
 }
 
-/// Deserializes `value`. The error names `key`.
+/// Deserializes the JSON `value` of the configuration key `key`. An error message names the key.
 pub fn deserialize_json_value_of_key<T: DeserializeOwned>(key: &str, value: Value) -> Result<T> {
     serde_json::from_value(value).map_err(|error| {
         Error::usage(format!(

@@ -35,15 +35,18 @@ impl<'a> IpamDelegate<'a> {
     /// Returns the IPAM plugin that `config` names, or `None` if there is none or it is netpipe
     /// itself.
     pub fn from_config(config: &'a CniConfig) -> Option<Self> {
-        let kind = config
-            .ipam_type()
-            .filter(|_| !config.uses_same_plugin_for_ipam())?;
+        if config.uses_same_plugin_for_ipam() {
+            return None;
+        }
+
+        let kind = config.ipam_type()?;
         let config = &config.text;
         Some(Self { kind, config })
     }
 
-    /// Returns whether the plugin needs the container's interface to exist, as `dhcp` does. Other
-    /// plugins are called first, so that the link and its addresses are created in one transaction.
+    /// Returns whether the IPAM plugin needs the container's interface to exist, as `dhcp` does. A
+    /// plugin that does not is called before the link is created, so that the link and its
+    /// addresses are created in one transaction.
     pub fn needs_existing_link(&self) -> bool {
         !IPAM_PLUGINS_NEEDING_NO_LINK.contains(&self.kind)
     }

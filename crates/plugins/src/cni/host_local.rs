@@ -178,6 +178,7 @@ impl HostLocalConfig {
             };
             subnets.dedup();
 
+            // Skip full subnets, but keep the last one even if it is full.
             while let [subnet, _, ..] = subnets[..] {
                 let mut candidate = empty_pool.clone();
                 add_subnet_to_pool(&mut candidate, set, subnet);

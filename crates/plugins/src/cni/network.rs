@@ -91,8 +91,8 @@ impl<'a> CniNetworkOptions<'a> {
         let mut ranges = HostLocalConfig::default();
 
         if config.uses_same_plugin_for_ipam() {
-            // Without `routes`, `gateway` also acts as netpipe's option of that name, which adds a
-            // default route.
+            // If `ipam` has no `routes`, its `gateway` key also adds a default route, like
+            // netpipe's own `gateway` option.
             let gateway = ipam.get("gateway").filter(|_| !ipam.contains_key("routes"));
             let gateway = gateway.and_then(|ip| ip.as_str()?.parse().ok());
             ranges = HostLocalConfig::take_from_ipam_section(&mut ipam, config)?;
@@ -210,8 +210,8 @@ impl<'a> CniNetworkOptions<'a> {
         Ok(request)
     }
 
-    /// Returns a request for the bare link plus the addresses of `args`, and the name and spec of
-    /// the network that these addresses are in.
+    /// Builds an attach request with the link and addresses of `args`, but no routes or ports.
+    /// Returns the request, and the name and spec of the network that contains the addresses.
     pub fn resolve_link_and_network(
         &self,
         ctx: &Context,

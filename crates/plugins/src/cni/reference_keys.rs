@@ -77,12 +77,14 @@ pub struct HostGatewayOptions {
 #[derive(Debug, Default)]
 pub struct ReferencePluginOptions {
     pub link_selector: Option<UplinkOrSysfsDeviceSelector>,
-    /// Whether the keys of `macvlan`, `ipvlan`, `vlan` or `host-device` name the link.
+    /// Whether the link was selected by keys of the `macvlan`, `ipvlan`, `vlan` or `host-device`
+    /// plugin, which put the container on a physical LAN.
     pub is_on_lan: bool,
     pub flags: Vec<BridgeOrPortFlag>,
     pub gateway: Option<HostGatewayOptions>,
     pub masquerades: bool,
-    /// Keys that are set but have no effect, as with the reference plugin. ADD warns about each.
+    /// The `bridge` plugin's keys that are set although the link is not a bridge. They have no
+    /// effect, so ADD warns about each.
     pub ineffective_keys: Vec<&'static str>,
 }
 
@@ -141,8 +143,8 @@ impl ReferencePluginOptions {
     /// reference plugin the configuration was written for, and so which default link applies.
     fn take_link_keys(&mut self, section: &mut CniConfigMap, device: Option<&str>) -> Result<()> {
         let has_any = |keys: &[&str]| keys.iter().any(|key| section.contains_key(*key));
-        // `ipMasq` keys do not imply a bridge: `ptp` has them too, and a bridge would leave its
-        // containers without their gateway.
+        // The `ipMasq` keys do not imply a bridge, because the `ptp` plugin has them too. On a
+        // bridge, containers of a `ptp` configuration would have no gateway.
         let implies_bridge = |key: &&str| !key.starts_with("ipMasq") && section.contains_key(*key);
         let is_nic_config = has_any(&NIC_PLUGIN_KEYS);
         let is_bridge_config = BRIDGE_PLUGIN_KEYS.iter().any(implies_bridge) || has_any(&["vlan"]);
@@ -204,8 +206,9 @@ impl ReferencePluginOptions {
 
     fn take_bridge_keys(&mut self, section: &mut CniConfigMap) -> Result<(), CniError> {
         for (key, flag) in BRIDGE_FLAG_KEYS {
-            self.flags
-                .extend(take_bool_key(section, key)?.then_some(flag));
+            if take_bool_key(section, key)? {
+                self.flags.push(flag);
+            }
         }
         if take_bool_key(section, "macspoofchk")? {
             section.insert("port-security".into(), true.into());
@@ -220,8 +223,8 @@ impl ReferencePluginOptions {
 
         // `ipMasqBackend` only selects how NAT is implemented, so check its type and ignore it.
         take_typed_key::<String>(section, "ipMasqBackend")?;
-        // netpipe probes for duplicate addresses by default, so `enabledad` only conflicts with
-        // `no-probe`.
+        // netpipe probes for duplicate addresses by default, so `enabledad` needs no action. It is
+        // only rejected together with `no-probe`.
         let probes = section.get("no-probe").is_none_or(|value| *value == false);
         if take_bool_key(section, "enabledad")? && !probes {
             return Err(CniError::unsupported_field(

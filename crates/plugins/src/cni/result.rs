@@ -124,7 +124,7 @@ impl CniResult {
         }
     }
 
-    /// Returns the first IPv4 or IPv6 gateway.
+    /// Returns the first IPv4 gateway if `is_ipv4`, and otherwise the first IPv6 gateway.
     pub fn gateway_for_family(&self, is_ipv4: bool) -> Option<IpAddr> {
         self.ips
             .iter()
@@ -143,7 +143,7 @@ impl CniResult {
         gateways
     }
 
-    /// Adds a default route for each family that has a gateway and no such route.
+    /// Adds a default route for each address family that has a gateway but no default route yet.
     pub fn add_default_routes(&mut self) {
         for gateway in [
             self.gateway_for_family(true),
@@ -210,7 +210,7 @@ impl CniResult {
         let is_loopback =
             |result: &Self| matches!(&result.interfaces[..], [only] if only["name"] == "lo");
         let mut merged = prev_result
-            .filter(|merged| !is_loopback(merged))
+            .filter(|prev_result| !is_loopback(prev_result))
             .unwrap_or_default();
 
         let index_offset = merged.interfaces.len();

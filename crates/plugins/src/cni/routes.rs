@@ -16,8 +16,9 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_spec::{AttachLinkOptions, RouteSpec, escape_and_truncate};
 use netpipe_sys::route;
 
-/// The main routing table and the default route scope (linux/rtnetlink.h).
+/// The ID of the main routing table (linux/rtnetlink.h).
 const RT_TABLE_MAIN: u32 = 254;
+/// The default scope of a route (linux/rtnetlink.h).
 const RT_SCOPE_UNIVERSE: u32 = 0;
 
 /// The table, destination and metric of a route. No two routes can share all three.
@@ -77,8 +78,8 @@ fn cni_route_to_spec(
         ));
     }
 
-    // Build the spec by parsing its text form: the parser does the validation, and the stored
-    // record must pass it when read back.
+    // Build the `RouteSpec` by parsing its text form. The parser validates the route, and will do
+    // so again when the stored record is read back.
     let parts = parts
         .into_iter()
         .filter_map(|(key, value)| Some(format!(",{key}={}", value?)));
@@ -123,8 +124,8 @@ fn list_used_route_keys(
     existing.chain(subnets).chain(requested).collect()
 }
 
-/// Adds the routes of `ipam_result` to `options`. Returns the default routes that no option can
-/// express.
+/// Adds the routes of `ipam_result` to `options`. Returns the default routes that cannot be
+/// expressed as a `gateway` option; the caller adds these to the request.
 pub fn merge_ipam_routes_into_options(
     ipam_result: &CniResult,
     netns_state: &NetnsSnapshot,

@@ -46,8 +46,9 @@ impl ProviderMessage {
     }
 }
 
-/// Handles `up`: creates the missing resources. The environment variables are returned on every
-/// call, because dependent services need them each time.
+/// Handles Compose's `up`: creates or updates the service's resources, and returns the messages for
+/// Compose. Every call returns the environment variables, because dependent services need them each
+/// time.
 pub fn handle_up(
     ctx: &Context,
     project: &ComposeName,

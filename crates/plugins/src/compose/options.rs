@@ -79,7 +79,7 @@ impl ProviderOptions {
             [&self.ends.option_pairs[..], &self.tunnel_link.option_pairs].concat();
         tunnel_pairs.extend(format_name_value_pairs("trunk", self.trunk_as_text()));
         tunnel_pairs.extend(format_name_value_pairs("learning", self.learning));
-        // A tunnel's record always has `ttl` and `tos`, as the kernel's numeric values.
+        // A service with a tunnel always records `ttl` and `tos`, as the kernel's numeric values.
         tunnel_pairs.retain(|pair| !pair.starts_with("ttl=") && !pair.starts_with("tos="));
         if self.tunnel.is_some() {
             tunnel_pairs.push(format!("kind={}", self.kind));

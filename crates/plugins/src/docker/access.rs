@@ -2,9 +2,9 @@
 //! process starts.
 //!
 //! Docker does not tell a driver which container an endpoint belongs to. From Docker 28 on, the
-//! container's process exists at `Join`, and netpipe finds Docker's files through it. An older
-//! Docker reports the container only after its start; until then, the link gets the lists of all
-//! containers that it could belong to.
+//! container's process exists at `Join`, and netpipe finds Docker's files through that process. An
+//! older Docker reports the container only after its start. Until then, the link gets the combined
+//! access lists of all containers that are starting.
 
 use std::sync::atomic::Ordering;
 
@@ -83,14 +83,15 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         parsed.lists?
     };
 
-    // While Docker is starting, it reports no container until all have started, so record the names
-    // now for DNS.
-    let has_offer = labels.has_services_or_ports();
-    if lists.is_empty() && !has_offer && !can_enforce_lists && api_responds {
+    // Record the DNS names now if Docker is starting: it then reports no container until all
+    // containers have started.
+    let has_services_or_ports = labels.has_services_or_ports();
+    if lists.is_empty() && !has_services_or_ports && !can_enforce_lists && api_responds {
         return Ok(None);
     }
 
-    // Docker's start event replaces these names, so a container that is renamed later does not keep them.
+    // These names are replaced on Docker's start event, so they do not outlive a later rename of
+    // the container.
     let names = collect_container_dns_names(ctx, &starting, record, network, api_responds);
     let service = compose_dns_alias(labels);
     let dns = ContainerDnsNamesAndServers {
@@ -111,7 +112,9 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         Ok(_) => {}
     }
 
-    let cookie = netns.filter(|_| has_offer).map(|netns| netns.cookie());
+    let cookie = netns
+        .filter(|_| has_services_or_ports)
+        .map(|netns| netns.cookie());
     Ok(cookie.transpose()?.map(|cookie| JoiningContainer {
         starting,
         cookie,
@@ -160,7 +163,7 @@ fn apply_interim_acls_for_old_docker(
 }
 
 /// Blocks the link of an unidentified container until Docker reports the container. Does nothing if
-/// no container has access lists.
+/// Docker's API shows that no container has access lists, or that Docker is older than 28.
 fn block_unidentified_container(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -186,8 +189,8 @@ fn block_unidentified_container(
     access::set_access_lists_and_names(ctx, record, DENY_ALL_ACCESS_LISTS, |_| {}).map(drop)
 }
 
-/// Returns the DNS names of a container in the network that it joins. The first name is its short
-/// ID.
+/// Returns the DNS names of a container in the network that it joins. The container's short ID
+/// comes first.
 fn collect_container_dns_names(
     ctx: &Context,
     starting: &StartingContainer,

@@ -2,8 +2,8 @@
 //! link.
 //!
 //! Docker does not say for which container it requests an address. netpipe recognises a starting
-//! container by runc's process in it, and gives it its previous address, or that of the previous
-//! container of that name. An address is kept until its container is removed.
+//! container by its runc process. The container gets its previous address, or the address of an
+//! earlier container with the same name. An address is kept until its container is removed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,13 +32,14 @@ use netpipe_registry::segment::Segment;
 use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, Mac, NetworkSpec};
 use netpipe_tenants::ipam::{self, address_with_subnet_prefix, container_addresses, network};
 
-/// The options that Docker sends with `RequestAddress`.
+/// The `RequestAddress` option that says what kind of address is requested.
 const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
+/// The value of the address type option in a request for a gateway.
 const GATEWAY_ADDRESS_TYPE: &str = "com.docker.network.gateway";
-/// The endpoint's MAC, present only in requests for containers. Docker sends it because the driver
-/// sets `RequiresMACAddress`.
+/// The option that holds the endpoint's MAC, present only in requests for containers. Docker sends
+/// it because the driver sets `RequiresMACAddress`.
 const ENDPOINT_MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
-/// The container's name, which Docker sends from version 29 on.
+/// The option that holds the container's name, which Docker sends from version 29 on.
 const ENDPOINT_NAME_OPTION: &str = "com.docker.network.endpoint.name";
 
 /// In a subnet with more addresses than this, the first usable address is kept free for a router.
@@ -87,7 +88,8 @@ pub fn handle_request_address(
 
     let address = match ip {
         _ if is_placeholder_pool && is_gateway => driver.pending.allocate_gateway(&pool, ip)?,
-        // Only echo an auxiliary address: `CreateNetwork` passes it again.
+        // Return an auxiliary address without reserving it: `CreateNetwork` passes the address
+        // again.
         Some(ip) if is_placeholder_pool && option(ENDPOINT_MAC_OPTION).is_none() => {
             IpNetwork::new(ip, pool.subnet.prefix()).unwrap_or(ip.into())
         }
@@ -178,7 +180,7 @@ fn allocate_container_address(
                 }
             }
             // Another starting container was mistaken for this container, and got the address
-            // first. The next attempt can tell them apart.
+            // first. The next attempt can distinguish the two containers.
             (Some(_), _) => continue,
             _ if ctx.fabric_overlay().is_some()
                 && spec.tenant.is_some()
@@ -216,9 +218,9 @@ fn allocate_container_address(
     Err(Error::failed("the network's addresses keep changing").with_hint("try again"))
 }
 
-/// Probes a retained address that was just transferred to `holder`, and returns whether it is still
-/// free. If another machine uses the address, frees the reservation; or fails, if the container
-/// requested exactly that address.
+/// Probes a retained address that was just transferred to `holder`, and returns whether no other
+/// machine uses it. If one does, frees the reservation, or fails if the container requested exactly
+/// that address.
 fn probe_retained_ip_and_free_if_taken(
     ctx: &Context,
     spec: &NetworkSpec,
@@ -265,7 +267,8 @@ fn list_candidate_container_ids(
     reservations: &[ContainerIpReservation],
     requester: &RequestingContainer<'_>,
 ) -> Vec<String> {
-    // A container with a fixed address would have requested it.
+    // Rule out containers that have their address already. Also rule out a container with a fixed
+    // address if the request names neither an address nor a container.
     let is_ruled_out = |holder: &DockerContainerReservation| {
         holder.in_use || holder.fixed && requester.ip.is_none() && requester.name.is_none()
     };
@@ -363,7 +366,7 @@ fn find_ip_retained_for_container<'h>(
     };
     let is_match =
         |ContainerIpReservation { ip, holder, .. }: &&ContainerIpReservation| match requested_ip {
-            // A request for a retained address comes from its owner, unless Docker names a different
+            // A request for a retained address comes from its owner, unless Docker names another
             // container.
             Some(requested_ip) => {
                 !holder.in_use
@@ -409,9 +412,9 @@ fn take_ip_of_remote_stopped_container(
     Ok(None)
 }
 
-/// Returns whether an unidentified request may come from an existing container whose address went
-/// to another container that started at the same time. While Docker itself is starting, it starts
-/// only existing containers.
+/// Returns whether the requesting container may be an existing one whose address was given to
+/// another container that started at the same time. This is always possible while Docker itself is
+/// starting, because it then starts only existing containers.
 fn may_have_lost_ip_to_concurrent_start(
     driver: &DockerDriver,
     reservations: &[ContainerIpReservation],
@@ -476,8 +479,8 @@ fn reserve_free_or_stopped_container_ip(
 
     let error = match request.reserve_free_addresses(&used, &other_networks) {
         Err(error) if error.kind() == ErrorKind::Conflict => error,
-        // New addresses need the store, and Docker does not retry a failed start, so fall back to a
-        // retained address.
+        // Allocating a new address needs the store, which is offline. Docker does not retry a
+        // failed start, so fall back to a stopped container's address.
         Err(error)
             if ctx.records.is_offline()
                 && may_have_lost_ip_to_concurrent_start(driver, reservations) =>
@@ -521,8 +524,8 @@ fn warn_if_no_shared_store(ctx: &Context, pool: &DockerPool, spec: &NetworkSpec)
     Ok(())
 }
 
-/// Returns the host link of the Docker network whose subnet contains `ip`, on which other machines
-/// can be probed.
+/// Returns the host bridge on which to probe whether another machine uses `ip`: the bridge of the
+/// Docker network without VLANs whose subnet contains `ip`.
 fn find_bridge_of_network_containing_ip(
     ctx: &Context,
     spec: &NetworkSpec,
@@ -587,8 +590,8 @@ impl DockerDriver {
         !lock_ignoring_poison(&self.allocated).is_empty()
     }
 
-    /// Records a container's name in those of its reservations that were made without a name. If
-    /// another driver creates the link, nothing else shows who owns the address.
+    /// Writes a container's name into its address reservations that still lack a name. If another
+    /// network driver creates the link, nothing else shows who owns the address.
     pub fn record_address_owners(&self, ctx: &Context, container: &str) -> Result<()> {
         let recent = lock_ignoring_poison(&self.allocated).clone();
         let mut inspected = None;

@@ -93,15 +93,16 @@ pub(super) fn list_container_ip_reservations(ctx: &Context) -> Result<Vec<Contai
     list_reservations_in_networks(ctx, &names.collect::<Vec<_>>())
 }
 
-/// The pool token of an address whose pool is being replaced. The container's next start assigns
-/// the new pool's token.
+/// The placeholder for the pool token (the ID of a Docker address pool) in a reservation whose pool
+/// is being replaced. The container's next start stores the new pool's token.
 const NEXT_POOL_TOKEN: &str = "next";
 
 fn is_reservation_for_pool(holder: &DockerContainerReservation, token: &str) -> bool {
     holder.token == token || holder.token == NEXT_POOL_TOKEN
 }
 
-/// Lets stopped containers keep their addresses while Docker's copy of a network is recreated.
+/// Lets stopped containers keep their addresses while the Docker network that mirrors `network` is
+/// recreated.
 pub(super) fn retain_ips_for_replacement_pool(ctx: &Context, network: &NetworkName) -> Result<()> {
     for reservation in list_reservations_in_networks(ctx, std::slice::from_ref(network))? {
         if !reservation.holder.in_use && reservation.holder.token != NEXT_POOL_TOKEN {
@@ -144,7 +145,8 @@ pub(super) fn free_ips_and_unregister_pool(ctx: &Context, pool: &DockerPool) -> 
     pool.unregister(ctx)
 }
 
-/// Frees the addresses of the pools with these tokens.
+/// Frees the reserved addresses in `network` that belong to the Docker address pools identified by
+/// `tokens`.
 pub(super) fn free_addresses_of_pools(
     ctx: &Context,
     network: &NetworkName,
@@ -197,8 +199,8 @@ pub(super) fn record_container_as_owner(
     Ok(())
 }
 
-/// Returns the owner of an address that was just allocated to Docker, or `None` if the address is
-/// already attached to a link.
+/// Returns the container for which an address was just reserved. Returns `None` if the address is
+/// already attached to a link, or is not in use by a Docker container on this host.
 pub(super) fn find_owner_of_unattached_address(
     ctx: &Context,
     network: &NetworkName,
@@ -236,15 +238,15 @@ fn docker_unreachable_error() -> Error {
 }
 
 /// Returns whether the engine's container list can be trusted to show which Docker containers
-/// exist. Podman's cannot, nor can that of a Docker that started with an empty data directory.
+/// exist. It cannot if the engine is Podman, or a Docker that started with an empty data directory.
 fn is_container_list_reliable(ctx: &Context) -> Result<bool> {
     let info = ctx.connect_engine()?.query_info(&ctx.interrupt)?;
     Ok(!info.is_podman() && !info.has_no_images_or_containers())
 }
 
-/// Frees a removed container's addresses, and returns the freed reservations. If a new container
-/// with the same name has not started yet, it inherits the addresses instead: Compose may wait long
-/// for that container's dependencies.
+/// Frees a removed container's addresses, and returns the freed reservations. A new container with
+/// the same name that has not started yet inherits the addresses instead, because Compose may wait
+/// a long time before starting it.
 pub fn free_or_pass_to_successor(
     ctx: &Context,
     reservations: Vec<ContainerIpReservation>,
@@ -295,9 +297,9 @@ pub fn free_or_pass_to_successor(
 /// Frees the addresses of containers that no longer exist, and marks the addresses of stopped
 /// containers as retained.
 ///
-/// Docker may be about to use an address, or to recreate a container. So an address changes only if
-/// it is in `previously_unused`, or if `at_once` is set and its owner is known. Returns the
-/// remaining unused addresses.
+/// Docker may be about to use an address, or to recreate a container. A reservation is therefore
+/// changed only if it is in `previously_unused`, or if `at_once` is set and its owner is known.
+/// Returns the unused reservations that were left unchanged.
 pub fn free_or_retain_unused_addresses(
     ctx: &Context,
     previously_unused: &[ContainerIpReservation],
@@ -353,9 +355,13 @@ pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -
         .map(|holder| holder.id)
         .collect();
 
-    let Some(mut engine) = ctx.connect_engine().ok().filter(|_| !ids.is_empty()) else {
+    let Ok(mut engine) = ctx.connect_engine() else {
         return Ok(());
     };
+    if ids.is_empty() {
+        return Ok(());
+    }
+
     if !engine_status::is_engine_running(Path::new(&engine.canonical_socket_path()))
         || !is_container_list_reliable(ctx)?
     {
@@ -366,7 +372,8 @@ pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -
         return Ok(());
     }
 
-    // No container's start waits for this query, so give a slow Docker the full timeout.
+    // Use the full timeout for a slow Docker, because this query does not delay any container's
+    // start.
     let listed = engine.list_containers(&[], &ctx.interrupt)?;
     ids.retain(|id| !listed.iter().any(|container| container.id.starts_with(id)));
     for id in ids {

@@ -1,7 +1,7 @@
 //! DNS for containers on Docker networks that use netpipe's driver. A network driver cannot set a
-//! DNS server, and Docker embeds its own server in each container. netpipe therefore answers at
-//! that server's address, and forwards unknown names to it. Where the kernel does not allow that,
-//! netpipe lists itself first in resolv.conf.
+//! DNS server, and Docker embeds its own server in each container. netpipe therefore answers at the
+//! embedded server's address, and forwards unknown names to that server. If the kernel does not
+//! allow this, netpipe lists itself first in resolv.conf.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -32,12 +32,13 @@ pub(super) fn collect_container_names_and_servers(
     container: &Container,
     endpoint: &ContainerEndpoint,
 ) -> ContainerDnsNamesAndServers {
-    let names = [
+    let mut names: Vec<_> = [
         container.id.get(..runc_init::SHORT_ID_LEN),
         container.hostname.as_deref(),
     ]
-    .into_iter();
-    let mut names: Vec<_> = names.filter_map(|name| name?.parse().ok()).collect();
+    .into_iter()
+    .filter_map(|name| name?.parse().ok())
+    .collect();
     names.dedup();
     let service = container.labels.get(labels::COMPOSE_SERVICE_LABEL);
     let service = service.filter(|name| endpoint.aliases.contains(name));
@@ -62,22 +63,22 @@ fn is_server_in_attached_subnet(record: &AttachmentRecord, server: IpAddr) -> bo
 }
 
 /// Returns whether the attachment is a Docker endpoint that can query netpipe's DNS at its gateway.
-/// In a VLAN without a netpipe router it cannot, because another container may have the same
-/// address.
+/// An endpoint in a VLAN without a netpipe router cannot, because another container may have the
+/// same address.
 fn can_query_gateway_dns(record: &AttachmentRecord) -> bool {
     record.is_docker_endpoint() && (record.vlan.is_none() || record.tenant.is_some())
 }
 
-/// Blocks Docker's embedded DNS server if the link's access list or exit requires that. Runs at
-/// `Join`, where an error still stops the container.
+/// Blocks Docker's embedded DNS server if the link's access list, or its exit to external networks,
+/// requires that. Runs at `Join`, where an error still stops the container's start.
 pub fn block_embedded_dns_if_needed(
     ctx: &Context,
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
     sandbox: &str,
 ) -> Result<()> {
-    // Before Docker 28, a starting container has no namespace yet. The repair after its start
-    // blocks the server instead.
+    // Before Docker 28, a starting container has no namespace yet. The agent then blocks the DNS
+    // server when it repairs the container after its start.
     let netns = record
         .tenant_port_name()
         .and_then(|_| Netns::open(sandbox.as_ref()).ok());
@@ -150,8 +151,9 @@ pub fn set_up_after_join(
     })
 }
 
-/// Asks netpipe's DNS server to answer inside a container, and returns whether it does. If the
-/// server is not running, blocks Docker's server until it is, and returns true.
+/// Requests that netpipe's DNS server answer inside a container, and returns whether it does. If
+/// netpipe's server is not running, blocks Docker's embedded server until netpipe's starts, and
+/// returns `true`.
 fn start_dns_or_block_docker_dns(
     ctx: &Context,
     request: &DnsControlRequest,
@@ -190,7 +192,8 @@ fn is_missing_or_invalid_file(error: &std::io::Error) -> bool {
 
 /// Updates a running container's DNS after its networks change. If netpipe cannot answer inside the
 /// container, netpipe stays first in resolv.conf as long as one of the container's networks reaches
-/// it. Reachability is tested when the container gains a link, or loses the link in use.
+/// netpipe's server. Reachability is tested when the container gains a link, or loses the link to
+/// that server.
 pub fn refresh_container_nameserver(
     ctx: &Context,
     container: &str,
@@ -238,7 +241,7 @@ pub fn refresh_container_nameserver(
             .map_or(!has_new_link, is_reachable);
         if answers_inside {
             // Keep a nameserver line that names a process: it was written for a device or by
-            // `attach`, and netpipe finds the container through it.
+            // `attach`, and netpipe needs the process to find the container.
             conf.netpipe_server
                 .take_if(|listed| listed.process.is_none());
         } else if conf.has_only_docker_nameserver() && !keeps_nameserver {

@@ -167,8 +167,8 @@ impl EndpointLinkRequest<'_> {
         offered: &[IpNetwork],
     ) -> Result<AttachmentRecord> {
         let local_address = tenant::addresses::docker_address_to_keep(ctx, spec, offered)?;
-        // With this kind of network, a starting Docker loads the driver only now, so stale
-        // endpoints may remain.
+        // A starting Docker loads the driver of a tenant's network only at this call, so endpoints
+        // from before its restart may remain.
         if !driver.api_responds.load(Ordering::Relaxed) {
             delete_endpoints_of_exited_containers(driver, ctx)?;
         }
@@ -310,9 +310,9 @@ pub fn handle_join(
     let record = records::find_endpoint_attachment(ctx, &request.endpoint)?
         .ok_or_else(|| ctx.records.outage_error().unwrap_or_else(no_link_error))?;
 
-    let labelled =
+    let joining_container =
         access::apply_acls_and_dns_names_at_join(driver, ctx, &record, &request.network, &sandbox)?;
-    if let Some(joining) = labelled {
+    if let Some(joining) = joining_container {
         service_labels::apply_at_join(driver, ctx, &record, joining, || {
             delete_endpoints_of_exited_containers(driver, ctx)
         })?;
@@ -384,7 +384,7 @@ pub fn handle_join(
     Ok(response)
 }
 
-/// Returns the gateways that the network's containers can reach over it. Returns none if the
+/// Returns the network's gateways that the container can reach on its link. Returns none if the
 /// gateway is the host or is unreachable; Docker then connects the container to `docker_gwbridge`,
 /// which also publishes ports.
 fn list_reachable_off_host_gateways(
@@ -468,7 +468,8 @@ fn finish_link_name_routes_and_dns(
     is_declared: bool,
 ) -> Result<()> {
     let renamed = ifname::apply_pending_rename(ctx, endpoint);
-    // Without a known namespace, as before Docker 28, the repair after the start does the rest.
+    // The namespace is unknown before Docker 28. The agent then finishes the setup when it repairs
+    // the container after its start.
     let Some(sandbox) = driver.sandboxes.netns_path_if_unconnected(endpoint) else {
         return renamed;
     };
@@ -556,7 +557,8 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
         detach::detach_interfaces(ctx, &target, &InterfaceSelector::Named(ifname))?;
     }
 
-    // Remove the endpoint's state file again: `late_sandbox` may have rewritten it meanwhile.
+    // Remove the endpoint's state file again: the thread in `late_sandbox` may have rewritten it
+    // meanwhile.
     driver.sandboxes.remove(endpoint);
     service_labels::drop_state_and_failed_start_services(driver, ctx, endpoint, has_run);
     stray_links::delete_link_returned_by_docker(ctx, records::endpoint_link_name(endpoint)?)

@@ -1,10 +1,11 @@
 //! Decides on the gateway of a Docker network for which the user specifies none.
 //!
-//! Docker's default IPAM driver gives a subnet's first address, where most LANs have their router,
-//! to a container unless that address is the gateway. From version 28 on, Docker asks the network
-//! driver whether to allocate a gateway, before it knows the subnet, and never tells the driver
-//! whether the user chose the gateway. Docker's API reveals that once the network exists, but only
-//! before version 29.
+//! Most LANs have their router at a subnet's first address. Docker's default IPAM driver gives that
+//! address to a container unless it is the gateway.
+//!
+//! From version 28 on, Docker asks the network driver whether to allocate a gateway, before the
+//! subnet is known. It never tells the driver whether the user chose the gateway. Docker's API
+//! reveals that once the network exists, but only before version 29.
 
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -33,8 +34,7 @@ const NETWORK_CREATION_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct PlaceholderGateways(Mutex<Option<(Instant, Vec<IpAddr>)>>);
 
 impl PlaceholderGateways {
-    /// Starts tracking a network whose creation began at `began`, or stops tracking if it is
-    /// `None`.
+    /// Starts tracking a network whose creation began at `began`. `None` stops tracking.
     pub fn reset(&self, began: Option<Instant>) {
         *lock_ignoring_poison(&self.0) = began.map(|began| (began, Vec::new()));
     }
@@ -51,9 +51,9 @@ impl PlaceholderGateways {
         IpNetwork::new(first, subnet.prefix()).ok()
     }
 
-    /// Stops tracking if `subnet` has a placeholder gateway. Docker releases the pools of a network
-    /// that it fails to create, and the next network, possibly another driver's, needs a real
-    /// gateway.
+    /// Stops tracking if the released `subnet` has a placeholder gateway. Docker releases the pools
+    /// of a network that it fails to create. The next network may be another driver's, and needs a
+    /// real gateway.
     pub fn clear_for_released_subnet(&self, subnet: IpNetwork) {
         lock_ignoring_poison(&self.0)
             .take_if(|(_, placeholders)| placeholders.iter().any(|ip| subnet.contains(*ip)));
@@ -77,8 +77,8 @@ pub(super) fn handle_gw_alloc_check(
         Ok::<_, Error>(records::managed_network_named_by_link_arg(ctx, &link.parse()?)?.is_some())
     };
     if options.tenant.is_some() || options.link.as_deref().map_or(Ok(false), is_managed)? {
-        // A managed network has real gateways. Leave `placeholder_gateways` alone, because the
-        // agent may create such a network at any time.
+        // A managed network has real gateways. Do not reset `placeholder_gateways`: the agent may
+        // create a managed network while a user is creating another network.
         return Ok(json!({ "SkipIPv4": false, "SkipIPv6": false }));
     }
 
@@ -147,13 +147,14 @@ fn infer_first_subnet_ip_usage(
         Some(kind) => matches!(kind, LinkKind::Macvlan | LinkKind::Ipvlan),
         None => !link.is_bridge(),
     };
-    Ok(
-        match (first_ips.is_empty() || resolved_link.vlan.is_some(), is_nic) {
-            (false, _) => FirstSubnetIpUsage::OneOf(first_ips),
-            (true, true) => FirstSubnetIpUsage::Assumed,
-            (true, false) => FirstSubnetIpUsage::IsUsed(false),
-        },
-    )
+    let can_probe = !first_ips.is_empty() && resolved_link.vlan.is_none();
+    Ok(if can_probe {
+        FirstSubnetIpUsage::OneOf(first_ips)
+    } else if is_nic {
+        FirstSubnetIpUsage::Assumed
+    } else {
+        FirstSubnetIpUsage::IsUsed(false)
+    })
 }
 
 /// Returns whether a machine on the link uses the first address of its subnet, as far as the host
@@ -207,7 +208,7 @@ fn is_address_in_use(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
     Ok(host_ips.contains(&ip) || neighbour_probe::is_address_in_use(ctx, ip, link)?)
 }
 
-/// Removes the gateways that Docker allocated by itself and that no machine on `link` answers for.
+/// Removes the gateways that Docker allocated by itself and that do not answer a probe on `link`.
 /// While Docker cannot be queried or the link is down, the gateways are kept, and the next
 /// container's start checks again.
 ///

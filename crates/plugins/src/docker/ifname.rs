@@ -66,9 +66,9 @@ fn temporary_name_prefix(endpoint: &str) -> String {
     )
 }
 
-/// Returns the interface name prefix to give Docker, or `None` if the container requests no name. A
-/// failed rename cannot fail the container's start later, so anything that would prevent the rename
-/// fails here.
+/// Returns the interface name prefix to give Docker, or `None` if the container requests no name.
+/// Fails now on anything that would prevent the later rename, because an error at that point could
+/// not stop the container's start.
 pub(super) fn choose_prefix_and_save_rename(
     ctx: &Context,
     endpoint: &str,

@@ -40,7 +40,8 @@ pub(super) fn spawn_dns_setup_if_needed(
         && let Some(record) = records::find_endpoint_attachment(ctx, &request.endpoint)?
     {
         let driver = Arc::clone(driver);
-        // If this fails, the repair after the container's start sets up DNS instead.
+        // If the thread cannot be spawned, the agent sets up DNS when it repairs the container
+        // after its start.
         let _ = std::thread::Builder::new()
             .spawn(move || await_sandbox_and_set_up_dns(&driver, &request, &record));
     }
@@ -75,8 +76,8 @@ fn await_sandbox_and_set_up_dns(
         dns_blocks.unblock_docker_dns(cookie);
     }
 
-    // The container may have exited before its namespace path was written above; remove the stale
-    // file.
+    // The container may have exited before its namespace path was written above. In that case,
+    // remove the stale endpoint file.
     if let Ok(None) = driver
         .run_with_store_or_copy(|ctx| records::find_endpoint_attachment(ctx, &request.endpoint))
     {

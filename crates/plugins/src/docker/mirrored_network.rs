@@ -60,14 +60,14 @@ fn spec_if_needs_docker_copy(record: NetworkRecord) -> Option<NetworkSpec> {
     record.is_mirrored_to_engines().then_some(record.spec)
 }
 
-/// Returns whether a Docker network is a mirror. The label alone is no proof, because a network
-/// modelled on a mirror has the label too.
+/// Returns whether a Docker network is netpipe's mirror of a managed network. The label alone is no
+/// proof, because a network that a user copied from a mirror has the label too.
 fn is_mirrored_network(listed: &ListedNetwork) -> bool {
     listed.labels.contains_key(MIRROR_LABEL)
         && listed.registered_network.as_ref() == Some(&listed.name)
 }
 
-/// Returns those of the agent's engine sockets at which a Docker daemon may be running.
+/// Returns the engine sockets among `engines` at which a Docker daemon may be running.
 pub fn running_docker_sockets(engines: &[PathBuf]) -> impl Iterator<Item = &PathBuf> {
     engines.iter().filter(|socket| {
         !engine_socket::is_default_podman_socket_path(socket)
@@ -113,8 +113,9 @@ pub fn list_out_of_sync_network_names(
     Ok(names)
 }
 
-/// Returns whether a mirror matches the `desired` network. A mirror that was created with another
-/// store has no record here, and so counts as outdated: it cannot start containers.
+/// Returns whether a mirrored Docker network matches the `desired` network. A mirror that was
+/// created with another store counts as outdated: it has no record in this store, so it cannot
+/// start containers.
 fn is_up_to_date(
     ctx: &Context,
     mirror: &ListedNetwork,
@@ -241,7 +242,7 @@ pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -
         && engine.is_pruning(&ctx.interrupt)?
     {
         reconnect_stopped_containers(ctx, &mut engine, &name, &deleted.id);
-        // Only try the lock: its holder may be the very process that is removing the network.
+        // Do not wait for the lock: it may be held by the process that is removing the network.
         if lock::try_acquire_exclusive(&ctx.state_dir, "kept", name.as_str())?.is_some() {
             sync_mirrored_network(ctx, &socket, &name)?;
         }

@@ -54,7 +54,7 @@ pub const API_UNREACHABLE_WARNING: &str =
 const NETWORK_DRIVER_API: &str = "NetworkDriver";
 const IPAM_DRIVER_API: &str = "IpamDriver";
 
-/// A cleanup that the agent's queue retries, because Docker only logs a failed removal and never
+/// A cleanup that the agent retries if it fails. Docker only logs a failed removal and never
 /// repeats it. Retrying is safe, because Docker never reuses an ID.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DockerCleanupTask {
@@ -106,12 +106,13 @@ pub struct DockerDriver {
     pub api_responds: AtomicBool,
     /// The PID of the Docker daemon that made the latest call.
     daemon_pid: std::sync::atomic::AtomicI32,
-    /// Caches the PID of the Docker daemon last queried, and its data root if it is older than
-    /// Docker 28.
+    /// The PID of the Docker daemon that was last queried, with the daemon's data root. The data
+    /// root is `None` from Docker 28 on, where it is not needed.
     data_root: std::sync::Mutex<Option<(i32, Option<std::path::PathBuf>)>>,
-    /// Locked while a call deletes the endpoints of ended containers, so that parallel starts delete each once.
+    /// Held while a call deletes the endpoints of exited containers, so that parallel container
+    /// starts do not delete an endpoint twice.
     ended_endpoints_lock: Mutex<()>,
-    /// Recently allocated addresses whose reservations may not name their container yet.
+    /// Recently allocated addresses whose reservations may still lack their container's name.
     allocated: Mutex<Vec<(NetworkName, IpAddr)>>,
     /// For each engine socket, the endpoints and addresses last found without a container, and the
     /// time of that check.
@@ -130,8 +131,9 @@ pub struct DockerDriver {
 }
 
 impl DockerDriver {
-    /// Handles one of Docker's calls. Errors use status 200, as Docker expects. `is_repeated` means
-    /// that the previous agent process may already have done any part of the call.
+    /// Handles one of Docker's calls, and returns the HTTP status and the response. A handler's
+    /// error gets status 200, as Docker expects. `is_repeated` means that the previous agent
+    /// process may already have done any part of the call.
     fn handle_request(
         self: &Arc<Self>,
         method: &str,
@@ -159,8 +161,8 @@ impl DockerDriver {
             error_response(&format!("netpipe: {}", format_error_line(&error)))
         };
 
-        // Wait for the local copy to catch up: it may lack a write whose response a killed agent
-        // never received. Skip the wait while Docker is starting.
+        // Wait for the local copy of the store to catch up: it may lack a write whose response a
+        // killed agent never received. Skip the wait while Docker is starting.
         if self.api_responds.load(Ordering::Relaxed)
             && self.settings.cache.iter().any(|cache| !cache.is_current())
             && let Ok(ctx) = self
@@ -293,9 +295,9 @@ impl DockerDriver {
         let at_boot = StoreAccessMode::restore_with_timeout(STORE_TIMEOUT_AT_BOOT);
         let _ = self.run_with_context(at_boot, Interrupt::default(), |ctx| {
             let outcome = self.boot.retain_previous_boot_addresses(ctx);
-            // Probe Docker's API now, because queued calls are handled before the agent follows
-            // Docker's events. Skip the probe after a boot, when Docker is starting and would not
-            // respond.
+            // Probe Docker's API now, because the driver handles waiting calls before the agent
+            // subscribes to Docker's events. Skip the probe after a boot, when Docker is starting
+            // and would not respond.
             if self.boot.is_new.load(Ordering::Relaxed) {
                 return outcome;
             }
@@ -319,7 +321,8 @@ impl DockerDriver {
         let ctx = self
             .settings
             .build_context(StoreAccessMode::Claim, Interrupt::default());
-        // A shared store may be unreachable, and Docker's calls must not wait for it.
+        // With a shared store, only queue the recovery: the store may be unreachable, and Docker's
+        // calls must not wait for it.
         if ctx.is_ok_and(|ctx| ctx.records.is_shared())
             || self
                 .run_cleanup_task(&DockerCleanupTask::Recovery, Interrupt::default())
@@ -339,7 +342,8 @@ impl DockerDriver {
         Ok(response)
     }
 
-    /// Handles a call that removes something, and queues the cleanup for a retry if it fails.
+    /// Runs the cleanup for one of Docker's removal calls. If it fails, except with a usage error,
+    /// queues it for a retry.
     fn clean_up_or_queue_retry(&self, cleanup: DockerCleanupTask) -> Result<Value> {
         let result = self
             .run_cleanup_task(&cleanup, Interrupt::default())
@@ -350,7 +354,8 @@ impl DockerDriver {
         result
     }
 
-    /// Runs a cleanup. The agent's retries pass its `interrupt`, so that they do not delay its shutdown.
+    /// Runs a cleanup task. For a retry, the agent passes its own `interrupt`, so that the task
+    /// cannot delay the agent's shutdown.
     pub fn run_cleanup_task(
         &self,
         cleanup: &DockerCleanupTask,
@@ -414,14 +419,14 @@ impl DockerDriver {
         result
     }
 
-    /// Runs `work` for a container, falling back to the local copy while a shared store is
-    /// unreachable.
+    /// Runs `work` in a context that falls back to the local copy of the store while a shared store
+    /// is unreachable. Used for the calls that concern a container.
     fn run_with_store_or_copy<T>(&self, work: impl FnMut(&Context) -> Result<T>) -> Result<T> {
         let work = |ctx: &Context| ctx.retry_after_store_outage(work);
         self.run_with_context(StoreAccessMode::RESTORE, Interrupt::default(), work)
     }
 
-    /// Runs `work` that needs the store itself, without falling back to the local copy.
+    /// Runs `work` in a context that requires the store, without falling back to its local copy.
     fn run_with_store<T>(&self, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
         self.run_with_context(StoreAccessMode::Claim, Interrupt::default(), work)
     }

@@ -118,8 +118,8 @@ pub(super) fn create(
     let network = request.build_record(driver, ctx, &args, network_options)?;
     let mode = args.options.mode.and_then(LinkMode::nic_mode);
     let mode = mode.or_else(|| NicSubinterfaceMode::default_for_link_kind(kind?));
-    // With netpipe's IPAM driver, Docker assigns each container a MAC, which such a mode cannot
-    // use.
+    // With netpipe's IPAM driver, Docker assigns each container a MAC. A mode that shares the
+    // parent's MAC cannot use it.
     if let Some(mode) = mode.filter(|mode| mode.shares_parent_mac() && network.gives_addresses) {
         return Err(Error::usage(format!(
             "--ipam-driver netpipe needs a MAC for each container, which mode `{mode}` does not \
@@ -182,7 +182,7 @@ fn build_tunnel_spec(
     let mut spec = spec.with_network_vlan(args.options.vlan.or(resolved_link.vlan), trunk)?;
     spec.bridge = Some(resolved_link.link.name);
 
-    // Keep the default VLAN untagged on the tunnel, for other networks that share the tunnel.
+    // Keep the default VLAN untagged on the tunnel, because other networks may share the tunnel.
     if let Some(trunk) = &args.options.trunk {
         let vlan_ids = trunk.tagged().ids().chain(trunk.native());
         spec.vlans.added.tagged = vlan_ids.filter(|id| *id != VlanId::DEFAULT).collect();
@@ -215,8 +215,8 @@ fn record_and_create_host_links(
     if let LinkArg::Link(LinkSpec { kind, name }) = &args.link
         && *kind == Some(LinkKind::Bridge)
     {
-        // Restore a recorded bridge first, so that the network does not claim another owner's
-        // bridge just because a reboot removed it.
+        // Restore a recorded bridge first. Otherwise this network would claim another owner's
+        // bridge that is missing only because of a reboot.
         repair::recreate_if_missing(ctx, name)?;
         let is_missing = links::find(&mut ctx.open_host_netlink()?, name)?.is_none();
         network.bridge = is_missing.then(|| name.clone());

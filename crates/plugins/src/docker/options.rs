@@ -97,7 +97,8 @@ const OPTIONS_WITH_DOCKER_EQUIVALENT: [(&str, &str); 10] = [
 pub(super) struct DockerNetworkOptions {
     /// The `LINK` argument, or `None` for a bridge named after the network or its tunnel.
     pub link: Option<String>,
-    /// The attach options as command-line arguments, which is how the network's record stores them.
+    /// The attach options as command-line arguments, the form in which the network's record stores
+    /// them.
     pub args: Vec<String>,
     pub options: AttachLinkOptions,
     pub encap: Option<TunnelEncapOptions>,
@@ -106,16 +107,17 @@ pub(super) struct DockerNetworkOptions {
     pub trunk: Option<Trunk>,
     pub internal: bool,
     pub ifname_prefix: Option<String>,
-    /// Whether the host gets the IPv4 and the IPv6 gateway address. `None` unless the network
-    /// behaves like one of Docker's bridge driver.
+    /// Whether the host gets the IPv4 and the IPv6 gateway address, in that order. `None` unless
+    /// the network behaves like a network of Docker's built-in bridge driver.
     pub host_is_gateway: Option<[bool; 2]>,
     /// Whether the default route has no gateway, as with Docker's ipvlan in the modes l3 and l3s.
     pub on_link: bool,
-    /// The tenant in which the network of the same name is created or joined.
+    /// The tenant from the `tenant` option. netpipe creates or joins the tenant's network that has
+    /// the Docker network's name.
     pub tenant: Option<TenantName>,
     /// The default access lists of the tenant's network.
     pub lists: AccessLists,
-    /// The tenant's exit, from the `exit` option.
+    /// How the tenant's traffic leaves for external networks, from the `exit` option.
     pub exit: Option<TenantExitSelector>,
 }
 
@@ -248,8 +250,8 @@ fn take_tenant_option(
     Ok(Some(tenant))
 }
 
-/// Removes `in` and `out`, and parses them. They are the defaults of the tenant's network, not
-/// options of each link.
+/// Removes the access list options `in` and `out`, and parses them. The lists become the defaults
+/// of the tenant's network, not options of each link.
 fn take_access_lists(options: &mut DriverOptionMap, has_tenant: bool) -> Result<AccessLists> {
     let list_options: DriverOptionMap = ["in", "out"]
         .into_iter()
@@ -481,7 +483,7 @@ mod tests {
 
     #[test]
     fn the_host_is_the_gateway_where_dockers_bridge_would_be() {
-        for (line, on_host) in [
+        for (line, host_is_gateway) in [
             ("", Some([true, true])),
             ("~bridge.name=lan mtu=1400", Some([true, true])),
             ("~bridge.inhibit_ipv4=true", Some([false, true])),
@@ -495,7 +497,7 @@ mod tests {
         ] {
             assert_eq!(
                 parse_network_options(line).unwrap().host_is_gateway,
-                on_host,
+                host_is_gateway,
                 "{line}"
             );
         }

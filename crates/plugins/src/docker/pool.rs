@@ -40,12 +40,12 @@ pub struct DockerPool {
     pub subnet: IpNetwork,
     /// The part of the subnet from which addresses are chosen.
     pub range: Option<IpNetwork>,
-    /// Distinguishes Docker networks that share a subnet.
+    /// A random ID that distinguishes Docker networks which share a subnet.
     pub token: String,
 }
 
-/// Formats the pool ID. The ID encodes the whole pool, so that Docker stores it and netpipe need
-/// not.
+/// Formats the pool ID. The ID encodes the whole pool and Docker stores it, so netpipe needs no
+/// record of the pool.
 impl fmt::Display for DockerPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let range = self.range.map_or("-".into(), |range| range.to_string());
@@ -173,8 +173,8 @@ pub fn handle_request_pool(
             }
         };
 
-        // Record the pool as a user, but only in a network that was registered for Docker. Other
-        // networks have no users.
+        // Add the pool to the network's `users`, but only if the network was registered for Docker.
+        // In other networks, `users` is empty.
         update_network_record(ctx, &network, |NetworkRecord { users, .. }| {
             if !users.is_empty() {
                 users.retain(|user| {
@@ -311,13 +311,15 @@ impl DockerPool {
         update_network_record(ctx, &self.network, |record| {
             let NetworkRecord {
                 spec,
-                engine_exclusions: kept_off,
+                engine_exclusions,
                 ..
             } = record;
             if is_gateway_or_excluded(spec, ip) {
-                // Do not claim an exclusion from the network's own definition, which must outlast
-                // the pool.
-                if kept_off.contains(&exclusion) || !kept_off.iter().any(|other| other.ip == ip) {
+                // If the network's own definition excludes the address, do not record the exclusion
+                // for the pool: it must remain after the pool is released.
+                if engine_exclusions.contains(&exclusion)
+                    || !engine_exclusions.iter().any(|other| other.ip == ip)
+                {
                     return;
                 }
             } else if is_gateway {
@@ -325,11 +327,12 @@ impl DockerPool {
             } else {
                 spec.exclude.push(ip.into());
             }
-            kept_off.push(exclusion.clone());
+            engine_exclusions.push(exclusion.clone());
         })
     }
 
-    /// Lifts the exclusions that only this pool needed, and removes the network with its last user.
+    /// Removes the pool from its network's users, and lifts the address exclusions that only this
+    /// pool needed. Deletes the network if the pool was its last user.
     pub fn unregister(&self, ctx: &Context) -> Result<()> {
         update_network_record(ctx, &self.network, |record| {
             let spec = &mut record.spec;
@@ -362,8 +365,8 @@ pub(super) fn is_gateway_or_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
     spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip))
 }
 
-/// Sets the bridge of a network that was registered for Docker, so that other attachments to that
-/// bridge allocate from it too.
+/// Sets the bridge and VLAN of each network that was registered for Docker with `subnet` and has no
+/// bridge yet. Other attachments to that bridge then allocate from the same network.
 pub fn set_network_bridge(
     ctx: &Context,
     subnet: IpNetwork,

@@ -1,4 +1,5 @@
-//! Turns Docker's port bindings into published ports: selects them by family, and chooses the host's ports.
+//! Turns Docker's port bindings into published ports: selects the bindings by address family, and
+//! chooses the host ports.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,8 +20,8 @@ const MAX_PUBLISH_ATTEMPTS: usize = 16;
 /// find in a listing. More are merged into ranges.
 const MAX_UNMERGED_PORTS: usize = 16;
 
-/// A port to publish. The host port is chosen from `first.host` to `last`, or freely if
-/// `first.host` is 0.
+/// A port to publish. The host port is chosen between `first.host_port` and `last`, or freely if
+/// `first.host_port` is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RequestedPort {
     pub first: PortMapping,
@@ -62,18 +63,15 @@ impl RequestedPort {
     /// the request.
     fn find_previous_mapping(&self, earlier: &[PortMapping]) -> Option<PortMapping> {
         let Self { first, last } = *self;
-        let host = earlier
+        let host_port = earlier
             .iter()
             .filter(|mapping| mapping.protocol == first.protocol)
             .filter_map(|mapping| mapping.host_port_for(first.container_port))
-            .find(|host| match first.host_port {
-                0 => publish::AUTO_PORT_RANGE.contains(host),
-                _ => (first.host_port..=last).contains(host),
+            .find(|host_port| match first.host_port {
+                0 => publish::AUTO_PORT_RANGE.contains(host_port),
+                _ => (first.host_port..=last).contains(host_port),
             })?;
-        Some(PortMapping {
-            host_port: host,
-            ..first
-        })
+        Some(PortMapping { host_port, ..first })
     }
 }
 
@@ -109,7 +107,7 @@ pub(super) fn parse_requested_ports(
     Ok(ports)
 }
 
-/// Restricts `ports` to one address family, so that another network can publish them in the second
+/// Restricts `ports` to one address family, so that another network can publish them in the other
 /// family.
 pub(super) fn restrict_to_ip_family(ports: &mut Vec<RequestedPort>, ipv6: bool) {
     let wildcard: IpAddr = if ipv6 {

@@ -1,5 +1,5 @@
-//! Published ports (`docker run -p`). For each address family, Docker chooses one endpoint of a container for
-//! outbound access, and gives it the default route and the ports.
+//! Handles published ports (`docker run -p`). For each address family, Docker chooses one endpoint
+//! of a container for outbound access, and gives it the default route and the ports.
 //!
 //! Docker passes all ports to each of these endpoints. Docker 29 flags the endpoint that lacks IPv6
 //! but not the endpoint that lacks IPv4, and Docker 28 flags whichever joins second (`sbJoin` in
@@ -112,9 +112,9 @@ fn has_container_exited(ctx: &Context, record: &AttachmentRecord) -> bool {
         )
 }
 
-/// Publishes like [`publish_ports_and_record_gateways`], but only warns about a port conflict. For
-/// an endpoint that cannot share ports, and may keep them only until the container's next endpoint
-/// joins.
+/// Publishes like [`publish_ports_and_record_gateways`], but on a port conflict warns and publishes
+/// no ports. Used for an endpoint that cannot share ports, and from which Docker may move them to
+/// the container's next endpoint.
 fn publish_or_warn_on_conflict(
     ctx: &Context,
     endpoint: &str,
@@ -159,8 +159,8 @@ pub(super) fn publish_on_new_default_route_link(
     };
 
     let target = Target::Container(container.name.clone());
-    // If Docker moves the routes again meanwhile, its call waits for this lock, and so takes effect
-    // last.
+    // If Docker moves the default routes again meanwhile, its driver call waits for this lock, and
+    // so takes effect last.
     let _lock = ctx.lock_target(&target)?;
     for record in ctx.registry()?.attachments_of_target(&target)? {
         let Some(spec) = records::managed_network_of_attachment(ctx, &record)? else {

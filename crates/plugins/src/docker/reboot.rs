@@ -1,6 +1,6 @@
-//! Lets Docker's containers keep their addresses across a reboot. If Docker could not release the
-//! addresses, as in a power cut, they are still recorded as in use, and their containers would get
-//! different ones.
+//! Lets Docker's containers keep their addresses across a reboot. After a power cut, for example,
+//! Docker has not released the addresses. They are still recorded as in use, so the containers
+//! would otherwise get different addresses.
 
 use std::fs;
 use std::path::Path;
@@ -20,8 +20,8 @@ const LAST_BOOT_ID_FILE: &str = "docker-boot";
 pub struct PostRebootIpRetentionFlags {
     /// Whether this process is the first to serve Docker after a reboot.
     pub is_new: AtomicBool,
-    /// Whether the previous boot's addresses have been retained. Locked during that work, so that
-    /// address requests wait for it.
+    /// Whether the addresses from the previous boot have been marked as retained for their
+    /// containers. The mutex is held during that work, so that address requests wait for it.
     is_done: Mutex<bool>,
 }
 

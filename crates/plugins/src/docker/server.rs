@@ -31,12 +31,12 @@ const FD_STORE_NAME_PREFIX: &str = "call.";
 /// room for all TCP and UDP ports.
 const MAX_BODY_BYTES: usize = 32 << 20;
 
-/// The maximum number of concurrent connections. Further ones wait in the socket's backlog, where
-/// they use no file descriptor.
+/// The maximum number of concurrent connections. Further connections wait in the socket's backlog,
+/// where they use no file descriptor.
 const MAX_CONNECTIONS: usize = 128;
 
-/// Limits concurrent removals. They mostly wait for the same lock, and each running removal holds a
-/// connection to the store.
+/// Limits how many of Docker's removal calls run at once. These calls mostly wait for the same
+/// lock, and each holds a connection to the store while it runs.
 static REMOVAL_SEMAPHORE: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
 
 /// The timeout for reading a request's headers, and again for reading its body.
@@ -44,8 +44,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 const ERROR_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long running calls may take at shutdown. Without systemd they are then cut off, and Docker
-/// repeats them without their bodies, which fails a container's start.
+/// How long running calls may take at shutdown. Without systemd, calls that take longer are cut
+/// off. Docker then repeats them without their bodies, which fails a container's start.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(14);
 
 /// Serves Docker's calls until it is dropped.
@@ -74,9 +74,9 @@ impl Drop for DockerPluginServer {
 /// The socket at which Docker looks for the drivers.
 const DEFAULT_SOCKET: &str = "/run/docker/plugins/netpipe.sock";
 
-/// Returns whether this process runs in one of Docker's containers; Docker would then wait for the
-/// plugin during its own start. `/.dockerenv` also exists on machines built from an image, but then
-/// the Docker daemon sees that file too.
+/// Returns whether this process runs in a Docker container, in which case a starting Docker would
+/// wait for the plugin. The file `/.dockerenv` is no proof if the Docker daemon sees it too, as on
+/// a machine that was built from an image.
 fn is_agent_in_docker_container() -> bool {
     let has_dockerenv = |root: &Path| root.join(".dockerenv").exists();
     let daemon_pid = fs::read_to_string("/run/docker.pid").ok();
@@ -152,12 +152,10 @@ pub fn start_plugin_server_thread(
     });
 
     let Some((listener, path)) = socket else {
-        let path = None;
-        let end = None;
         return Ok(DockerPluginServer {
             driver,
-            socket_path: path,
-            shutdown: end,
+            socket_path: None,
+            shutdown: None,
         });
     };
 
@@ -178,11 +176,10 @@ pub fn start_plugin_server_thread(
         let _ = stopped_tx.send(());
     });
 
-    let end = Some((stop_tx, stopped_rx));
     Ok(DockerPluginServer {
         driver,
         socket_path: path,
-        shutdown: end,
+        shutdown: Some((stop_tx, stopped_rx)),
     })
 }
 
@@ -315,7 +312,9 @@ async fn handle_http_request(
         ),
         Ok(Ok(body)) => {
             let body = body.to_bytes();
-            let removal_matches = ["Delete", "Release", "Revoke"].map(|verb| method.contains(verb));
+            let is_removal = ["Delete", "Release", "Revoke"]
+                .into_iter()
+                .any(|verb| method.contains(verb));
             let work = move || {
                 let started = Instant::now();
                 let json = driver.handle_request(&method, &body, is_repeated);
@@ -325,9 +324,8 @@ async fn handle_http_request(
 
             // Spawn a task, so that the work continues if Docker abandons the call.
             let task = tokio::spawn(async move {
-                let _permit = REMOVAL_SEMAPHORE
-                    .acquire_many(removal_matches.contains(&true).into())
-                    .await;
+                // Only a removal takes a permit; other calls acquire zero permits.
+                let _permit = REMOVAL_SEMAPHORE.acquire_many(is_removal.into()).await;
                 // Use a blocking thread, because the handlers wait for locks and for the network.
                 tokio::task::spawn_blocking(work).await
             });

@@ -41,8 +41,8 @@ pub(super) struct JoiningContainer {
     pub is_backend: bool,
 }
 
-/// Returns the attachments of container `id` other than `record`: those in the namespace with
-/// `cookie`, and those that Docker has yet to move.
+/// Returns the attachments of container `id` other than `record`. These are the links in the
+/// network namespace with `cookie`, and the links that Docker has yet to move there.
 fn list_other_attachments(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -97,15 +97,15 @@ pub(super) fn may_later_link_be_backend(
     Ok(will_join_more_networks(&starting, &links))
 }
 
-/// Applies to a joining link its share of the container's services and ports. An error fails the
-/// start of a backend, or of a container with a fabric-wide port. Other containers start without
-/// the label's ports.
+/// Registers the services and publishes the ports from the container's labels that belong on a
+/// joining link. An error fails the start of a service backend, or of a container with a
+/// fabric-wide port. Other containers start without the labelled ports.
 pub(super) fn apply_at_join(
     driver: &DockerDriver,
     ctx: &Context,
     record: &AttachmentRecord,
     joining: JoiningContainer,
-    delete_ended: impl FnOnce() -> Result<()>,
+    delete_exited_endpoints: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let starting = &joining.starting;
     let cookie = joining.cookie;
@@ -130,20 +130,22 @@ pub(super) fn apply_at_join(
             &OtherContainerLink::from_records(ctx, &links)?,
         );
 
-        let claimed = services::allocate::find_missing_services(
+        let new_services = services::allocate::find_missing_services(
             ctx,
             record.network.as_ref(),
             &share.services,
         )?;
-        lock_ignoring_poison(&driver.new_services)
-            .insert(records::endpoint_id_of_attachment(record).into(), claimed);
+        lock_ignoring_poison(&driver.new_services).insert(
+            records::endpoint_id_of_attachment(record).into(),
+            new_services,
+        );
 
         let attempt =
             || add_services_and_ports(ctx, record, &links, &share, BackendHealth::Starting);
         let updated = match attempt() {
             // An exited container may still hold the port, so delete stale endpoints and retry.
             Err(error) if error.kind() == ErrorKind::Conflict => {
-                delete_ended()?;
+                delete_exited_endpoints()?;
                 attempt()?
             }
             updated => updated?,
@@ -190,7 +192,8 @@ fn warn_labels_not_applied(ctx: &Context, container: &str, error: &Error) {
     ));
 }
 
-/// Drops the state of a deleted endpoint. If its container never ran, removes the services that its `Join` created.
+/// Drops the driver's state for a deleted endpoint. If the endpoint's container never ran, also
+/// removes the services that its `Join` created.
 pub(super) fn drop_state_and_failed_start_services(
     driver: &DockerDriver,
     ctx: &Context,
@@ -198,9 +201,9 @@ pub(super) fn drop_state_and_failed_start_services(
     has_run: bool,
 ) {
     lock_ignoring_poison(&driver.displaced_routes).remove(endpoint);
-    let claimed = lock_ignoring_poison(&driver.new_services).remove(endpoint);
-    if !has_run && let Some(claimed) = claimed {
-        claimed.remove_if_unused(ctx);
+    let new_services = lock_ignoring_poison(&driver.new_services).remove(endpoint);
+    if !has_run && let Some(new_services) = new_services {
+        new_services.remove_if_unused(ctx);
     }
 }
 
@@ -264,7 +267,8 @@ fn publish_label_ports(
     edit_stored_attachment_fields(ctx, record, |stored| stored.labelled_ports = ports.to_vec())
 }
 
-/// Applies `change` to the stored attachment record. Only for fields that no router depends on.
+/// Applies `change` to the stored attachment record, without updating any router. Use it only for
+/// fields that no router depends on.
 fn edit_stored_attachment_fields(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -347,7 +351,7 @@ pub(super) fn remove_service_routes_during_join(
 }
 
 /// Restores the routes that [`remove_service_routes_during_join`] removed, and adds the link's own
-/// routes. After a failed `Join`, a repair restores them instead.
+/// routes. After a failed `Join`, the agent's repair restores the removed routes instead.
 pub(super) fn restore_service_routes(
     driver: &DockerDriver,
     ctx: &Context,
@@ -367,8 +371,9 @@ pub(super) fn restore_service_routes(
     first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
 }
 
-/// Moves the container's labelled services and ports to the link that is about to get the `-p`
-/// ports. Only a backend can share `-p` ports, and they may duplicate the label's ports.
+/// Moves the services and ports from a container's labels to the link that is about to get its `-p`
+/// ports. This is needed because only a service backend can share `-p` ports, and these may
+/// duplicate the labelled ports.
 pub(super) fn move_services_and_ports_to(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -404,8 +409,8 @@ pub(super) fn move_services_and_ports_to(
         ports: former.labelled_ports.clone(),
     };
     let health = former.backend_health();
-    // A link that is still joining gets no health yet; the agent sets it once the link can take
-    // connections.
+    // Do not pass the backend's health on to a link that is still joining. The agent sets the
+    // health once the link can accept connections.
     let health = health.filter(|_| !record.awaits_engine_move());
 
     publish_label_ports(ctx, former, &[])?;

@@ -1,4 +1,4 @@
-//! Updates netpipe's records from Docker's API, the only source for which container got a link or
+//! Updates netpipe's records from Docker's API. Only that API reveals which container got a link or
 //! an address.
 
 use std::collections::{BTreeSet, HashMap};
@@ -91,7 +91,7 @@ fn diff_records_and_containers(
     for record in records {
         let name = record.owner.target.to_string();
         let endpoint = endpoint_id_of_attachment(record);
-        let stale = match by_endpoint.get(endpoint) {
+        let stale_container = match by_endpoint.get(endpoint) {
             Some(container)
                 if has_container_details_filled_in(record) && container.name == name =>
             {
@@ -99,20 +99,23 @@ fn diff_records_and_containers(
             }
             Some(container) => Some(container),
             None => {
-                let unclaimed = record.awaits_engine_move().then(|| endpoint.to_owned());
-                diff.unclaimed.extend(unclaimed);
+                if record.awaits_engine_move() {
+                    diff.unclaimed.push(endpoint.to_owned());
+                }
                 by_name.get(name.as_str())
             }
         };
-        diff.containers.extend(stale.map(|stale| stale.id.clone()));
+        if let Some(container) = stale_container {
+            diff.containers.insert(container.id.clone());
+        }
     }
     diff
 }
 
 impl DockerDriver {
-    /// Frees the links and addresses that the engine at `socket` has left unclaimed in two
-    /// comparisons, 20 seconds apart. Returns the time until the next comparison, or `None` if
-    /// nothing is unclaimed.
+    /// Frees the links and addresses that the engine at `socket` has requested but not given to any
+    /// container, in two comparisons at least 20 seconds apart. Returns the time until the next
+    /// comparison, or `None` if nothing is unclaimed.
     pub fn free_unclaimed(
         &self,
         ctx: &Context,
@@ -161,9 +164,8 @@ impl DockerDriver {
         result
     }
 
-    /// Updates a container's records from Docker: where it moved the links that netpipe left on the
-    /// host, the container's current name, and disconnects that were missed. Returns the result for
-    /// each changed record.
+    /// Updates a container's records from Docker's API: where Docker moved its links, its current
+    /// name, and any missed disconnects. Returns the updated records, and the errors that occurred.
     pub fn sync_container(
         &self,
         ctx: &Context,
@@ -211,16 +213,12 @@ impl DockerDriver {
             }
         });
         let mut synced: Vec<_> = synced.collect();
-        synced.extend(
-            service_labels::apply_to_running_container(ctx, &container)
-                .err()
-                .map(Err),
-        );
-        synced.extend(
-            ports::publish_on_new_default_route_link(ctx, &container, &sandbox)
-                .err()
-                .map(Err),
-        );
+        if let Err(error) = service_labels::apply_to_running_container(ctx, &container) {
+            synced.push(Err(error));
+        }
+        if let Err(error) = ports::publish_on_new_default_route_link(ctx, &container, &sandbox) {
+            synced.push(Err(error));
+        }
         Ok(synced)
     }
 }
@@ -240,8 +238,8 @@ fn sync_endpoint_record_from_container(
     let locks = ctx.lock_targets([&record.owner.target, target])?;
     let registry = ctx.registry()?;
     if registry.attachment(&record.owner)?.as_ref() != Some(record) {
-        // The record has changed: a container that took over its former name may have renamed it.
-        // Start again with the current record.
+        // The record has changed meanwhile, perhaps renamed for another container that took over
+        // its former name. Start again with the current record.
         drop(locks);
         let current = records::find_endpoint_attachment(ctx, &endpoint.id)?
             .filter(|current| current != record);
@@ -367,8 +365,8 @@ fn build_record_for_moved_link(
     Ok(Some(after))
 }
 
-/// Frees the name `owner` if another container's record has it. That container may have been
-/// renamed, which Docker will report, or may have exited without an event.
+/// Renames or removes another container's record if it has the attachment ID `owner`. That
+/// container may have been renamed, which Docker will report, or may have exited without an event.
 fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(former) = registry.attachment(owner)? else {
@@ -426,9 +424,9 @@ mod tests {
             ("never taken", ("docker-e2", "e2", false), false, true),
             ("removed", ("db", "e2", true), false, false),
         ] {
-            let container = diff_records_and_containers(&[record(recorded)], &listed);
-            assert_eq!(container.containers.contains("4f"), is_stale, "{case}");
-            assert_eq!(container.unclaimed == ["e2"], is_unclaimed, "{case}");
+            let diff = diff_records_and_containers(&[record(recorded)], &listed);
+            assert_eq!(diff.containers.contains("4f"), is_stale, "{case}");
+            assert_eq!(diff.unclaimed == ["e2"], is_unclaimed, "{case}");
         }
     }
 }

@@ -220,8 +220,8 @@ fn fill_default_bridge_or_parent(
         builtin_driver_options::find_host_subnet_overlap(ctx, &subnets_of_network(network))?
             .filter(|_| !has_vlan);
     let uplink = engine_host::find_default_route_interface(ctx)?;
-    // Podman refuses a bridge in one of the host's subnets, so the uplink's subnet must mean a LAN
-    // network.
+    // A network in the uplink's subnet must be meant for the LAN, because Podman refuses a bridge
+    // in one of the host's subnets.
     let overlap_and_uplink = host_overlap.as_ref().zip(uplink.as_ref());
     let is_in_lan = overlap_and_uplink.is_some_and(|((_, link), name)| link.name == name.as_str());
 
@@ -292,9 +292,9 @@ fn link_has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<b
     }))
 }
 
-/// Adds random subnets for the address families that a bridge network lacks. A plugin is not told
-/// the subnets of Podman's other networks. Podman takes the lowest free subnet from 10.89.0.0
-/// upwards, so these are picked far above that.
+/// Adds random subnets for the address families that a bridge network lacks. A plugin does not
+/// learn the subnets of Podman's other networks. Podman takes the lowest free subnet from 10.89.0.0
+/// upwards, so netpipe picks its subnets far above that address.
 fn fill_missing_subnets_at_random(
     ctx: &Context,
     network: &mut NetavarkNetwork,

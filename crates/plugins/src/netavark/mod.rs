@@ -233,8 +233,9 @@ fn handle_setup(
             .ips_in_ipam_option(DNS_SERVERS_KEY)
             .filter(|servers| !servers.is_empty());
         let container_servers = container.dns;
-        // If the container needs netpipe's DNS, the network's servers become its upstreams: the
-        // agent learns a name's addresses only by resolving it for the container.
+        // If the container needs netpipe's DNS, the network's servers become netpipe's upstream
+        // servers. The agent learns a name's addresses only by resolving the name for the
+        // container.
         let (network_servers, container_servers) = match network_servers {
             Some(network_servers) if netpipe_dns::needs_netpipe_dns(ctx, &record) => (
                 None,
@@ -250,8 +251,8 @@ fn handle_setup(
             record_container_dns_servers(ctx, &record, &container_servers, None);
         }
 
-        // Return the container's own servers instead of the network's: Podman writes them only if
-        // no network names any.
+        // Prefer the container's own DNS servers to the network's in the response. Podman itself
+        // writes the container's servers only if no network returns any.
         let network_servers = network_servers.map(|network_servers| {
             if container_servers.is_empty() {
                 network_servers
@@ -429,8 +430,8 @@ fn add_ports_and_route_to_request(
     Ok(())
 }
 
-/// Deletes a network's own bridge after its last container, because netavark makes no call when a
-/// network is removed.
+/// Deletes the bridge that netpipe created for a network, once its last container has left. This
+/// cannot wait for the network's removal, because netavark makes no call then.
 fn delete_bridge_if_unused(ctx: &Context, network: &NetavarkNetwork) {
     if let Some((name, addresses)) = network.own_bridge_and_addresses()
         && let Err(error) = bridge::delete_if_unused(ctx, &name, &addresses)

@@ -21,12 +21,14 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam;
 
-/// The keys under which netpipe keeps data in `ipam_options`, which Podman stores but does not
-/// read. Each value is a list of addresses: the gateways that the user specified, the gateways that
-/// netpipe assumed, the host's addresses on the network's bridge, and the DNS servers.
+/// The key in `ipam_options` that lists the gateways which the user specified. netpipe keeps its
+/// own data in `ipam_options`, because Podman stores that map but does not read these keys.
 pub(super) const USER_GATEWAYS_KEY: &str = "gateways";
+/// The key in `ipam_options` that lists the gateways which netpipe assumed.
 pub(super) const ASSUMED_GATEWAYS_KEY: &str = "assumed_gateways";
+/// The key in `ipam_options` that lists the host's addresses on the network's bridge.
 pub(super) const BRIDGE_ADDRESSES_KEY: &str = "bridge_addresses";
+/// The key in `ipam_options` that lists the network's DNS servers.
 pub(super) const DNS_SERVERS_KEY: &str = "dns_servers";
 
 /// The lowest metric for a default route whose gateway may lead nowhere. Podman's built-in networks
@@ -104,7 +106,8 @@ struct NetavarkRoute {
     route_type: Option<String>,
 }
 
-/// A network's options, after those of Podman's built-in drivers were translated or split off.
+/// A network's options, with the options of Podman's built-in drivers translated to netpipe's or
+/// moved into separate fields.
 pub(super) struct TranslatedOptions {
     pub options: DriverOptionMap,
     /// The bridge or parent interface, as named for Podman's built-in drivers.
@@ -163,8 +166,8 @@ impl NetavarkNetwork {
         self.subnets.iter().flatten()
     }
 
-    /// If the network has no subnets, copies them from the registered network that it names. They
-    /// supply the prefix length for a container's `--ip`.
+    /// If the Podman network has no subnets, copies the subnets of the netpipe network that it
+    /// names. They supply the prefix length for a container's `--ip`.
     pub fn fill_subnets_from_registry(&mut self, ctx: &Context) -> Result<()> {
         let options = self.parse_options()?;
         let name = match options.link {
@@ -212,7 +215,7 @@ impl NetavarkNetwork {
     }
 
     /// Returns a subnet's gateway, unless Podman invented it. Networks from earlier releases do not
-    /// record that, so their gateways always count.
+    /// record who chose a gateway, so their gateways are always returned.
     fn effective_gateway(&self, entry: &NetavarkSubnet) -> Option<IpAddr> {
         let is_from_user = |ip: &IpAddr| {
             self.ips_in_ipam_option(USER_GATEWAYS_KEY)
@@ -223,8 +226,8 @@ impl NetavarkNetwork {
             .filter(|ip| is_from_user(ip) || self.has_ip_in_ipam_option(ASSUMED_GATEWAYS_KEY, *ip))
     }
 
-    /// Returns the network's own bridge, on which the host is the gateway, with the host's
-    /// addresses there.
+    /// Returns the name of the bridge that netpipe creates for this network, and the host's gateway
+    /// addresses on it. Returns `None` if the network has no such bridge.
     pub fn own_bridge_and_addresses(&self) -> Option<(IfName, Vec<IpNetwork>)> {
         let name = self.options.as_ref()?.get("bridge")?.as_str()?;
         let addresses = self
@@ -327,6 +330,7 @@ impl NetavarkNetwork {
             }
         }
 
+        // Keep only the first gateway of each address family.
         let mut has_route = [false; 2];
         gateways.retain(|ip| !std::mem::replace(&mut has_route[usize::from(ip.is_ipv6())], true));
         let may_lead_nowhere = |ip: &IpAddr| {

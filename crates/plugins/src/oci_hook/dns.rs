@@ -32,14 +32,14 @@ const RESOLV_CONF_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The host files from which engines copy a container's DNS servers.
 const HOST_RESOLV_CONF_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
-/// The nameservers that engines write if the host has none that containers can reach.
+/// The IPv4 nameservers that engines write if the host has none that containers can reach.
 const FALLBACK_NAMESERVERS_IPV4: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\n";
 const FALLBACK_NAMESERVERS_IPV6: &str =
     "nameserver 2001:4860:4860::8888\nnameserver 2001:4860:4860::8844\n";
 
 /// Lists netpipe first in a starting container's resolv.conf. A container with its own DNS servers
 /// keeps its file, and netpipe only replaces Docker's embedded server. If an outbound access list
-/// needs netpipe's DNS, netpipe always becomes the only server.
+/// needs netpipe's DNS, netpipe becomes the only server in either case.
 pub fn set_agent_as_first_nameserver(
     ctx: &Context,
     starting: &StartingContainer,
@@ -52,34 +52,32 @@ pub fn set_agent_as_first_nameserver(
     }
 
     let container_servers = &starting.container.dns;
-    let records_servers = if is_only_server {
+    let must_record_servers = if is_only_server {
         starting.uses_docker_dns || !container_servers.is_empty()
     } else {
         starting.uses_docker_dns && !container_servers.is_empty()
     };
-    if records_servers {
+    if must_record_servers {
         for record in records {
             record_container_dns_servers(ctx, record, container_servers, starting.container.pid);
         }
     }
-    if records_servers && let Some(record) = record_needing_dns {
-        // Reload now: the container's first query may go to 127.0.0.11, where Docker's server is
-        // blocked.
+    if must_record_servers && let Some(record) = record_needing_dns {
+        // Make the DNS server reload the container now: its first query may go to 127.0.0.11, where
+        // Docker's server is blocked.
         agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     }
 
     let may_change = container_servers.is_empty() || is_only_server && !starting.uses_docker_dns;
-    let Some(file) = starting
-        .container
-        .resolv_conf
-        .clone()
-        .filter(|_| may_change)
-    else {
+    if !may_change {
+        return;
+    }
+    let Some(file) = starting.container.resolv_conf.clone() else {
         return;
     };
 
-    // Prefer a tenant's link, because only its server resolves the tenant's names. Among those,
-    // internal networks come last, having the highest metric.
+    // Prefer a link to a tenant's network, because only its DNS server resolves the tenant's names.
+    // Among the tenant links, internal networks sort last, because they have the highest metric.
     let mut records = records.to_vec();
     records.sort_by_key(|record| {
         (
@@ -259,8 +257,9 @@ impl PrependAgentNameserverEdit {
     }
 }
 
-/// Returns the search list for a container whose only nameserver is netpipe: netpipe's domain, then
-/// the domains of its leases, or else the host's.
+/// Returns the DNS search list for a container whose only nameserver is netpipe. It has netpipe's
+/// domain first, then the `leased` domains from DHCP, or the host's search domains if `leased` is
+/// empty.
 pub fn choose_search_domains(leased: &[String]) -> Vec<String> {
     let text = match leased {
         [] => fs::read_to_string(HOST_RESOLV_CONF_FILES[0]).unwrap_or_default(),

@@ -21,7 +21,7 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::network;
 
-/// The limits on the number of lines in `netpipe.attach`, and on the size of a label.
+/// The maximum number of lines in the label `netpipe.attach`.
 const MAX_ATTACH_LINES: usize = 64;
 const MAX_LABEL_BYTES: usize = 64 << 10;
 
@@ -108,7 +108,8 @@ impl<'l> OciHookLabels<'l> {
             let spec = network::find(ctx, &name)?;
             let subnets = spec.map_or_else(Vec::new, |spec| spec.subnets);
             let is_in_network = |address: &StaticAddress| {
-                // A sole network without subnets accepts any address. A missing network is rejected later.
+                // If the container selects a single network, and it has no subnets, accept any
+                // address. A network that does not exist is rejected later.
                 let accepts_any = subnets.is_empty() && networks.len() == 1;
                 accepts_any
                     || subnets
@@ -172,7 +173,8 @@ pub(super) fn add_services_and_ports_to_requests(
     )?;
 
     let mut links = Vec::with_capacity(requests.len());
-    // The last request gets the default route, so it is preferred for the ports.
+    // Visit the requests in reverse: the last request gets the default route, so it is preferred
+    // for the ports.
     for request in requests.iter_mut().rev() {
         let (_, network) = engine_host::load_ipam_network_for_request(ctx, request)?;
         links.push((request, network));

@@ -26,8 +26,8 @@ use netpipe_sys::netns::PinnedProcDir;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::syslog;
 
-/// The hook's own timeout. It is shorter than the engine's timeout, which would discard the hook's
-/// error message.
+/// The hook's own timeout. It is shorter than the engine's timeout for the hook, at which the
+/// engine would discard the hook's error message.
 const RUN_TIMEOUT_SECS: u32 = HOOK_TIMEOUT_SECS - 10;
 
 /// How long to wait for the runtime to write the container's state to standard input.
@@ -115,8 +115,8 @@ pub fn run_deferred_resolv_conf_edit(json: &str) -> Result<()> {
     result.inspect_err(|error| syslog::send_warning(&format!("{error}: {json}")))
 }
 
-/// Returns whether this process is the hook of a container that requests no links, and so must
-/// start despite any failure. If so, logs `error` to syslog.
+/// Returns whether this process is the hook of a container that requests no links. Such a container
+/// must start despite any failure, so `error` is then only logged to syslog.
 pub fn log_if_ignore_errors_env_is_set(error: &str) -> bool {
     let Ok(id) = std::env::var(HOOK_IGNORE_ERRORS_ENV_VAR) else {
         return false;

@@ -77,8 +77,8 @@ pub fn pick_offered_or_free_ips_with_gc(
     Ok(chosen)
 }
 
-/// Returns one wildcard address per address family of the network, as an offer that leaves the
-/// choice to netpipe.
+/// Returns one wildcard address per address family of the network. Used in place of Docker's
+/// offered addresses, they leave the choice to netpipe.
 pub fn wildcard_address_per_family(spec: &NetworkSpec) -> Vec<IpNetwork> {
     [IpAddr::from([0; 4]), IpAddr::from([0; 16])]
         .into_iter()
@@ -128,7 +128,8 @@ pub fn docker_address_to_keep(
     Ok((!overlaps_tenant).then_some(*docker_ip))
 }
 
-/// Replaces the addresses that Docker has put on a link with those of the record, also in the container's /etc/hosts.
+/// Replaces the addresses that Docker has put on a link with the addresses in the attachment
+/// record. Also updates the container's /etc/hosts.
 pub fn replace_docker_ips_with_recorded(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -195,10 +196,12 @@ fn address_swap_steps(
         return vec![add(new_ip), del(docker_ip)];
     }
 
-    // Hold an interim /32 during the swap: a link loses its routes with its last address, and loses
-    // a subnet's secondary addresses with the primary one.
+    // Keep a temporary /32 address during the swap. A link loses its routes when its last address
+    // is deleted, and loses a subnet's secondary addresses when the primary address is deleted.
     let interim = IpNetwork::from(new_ip.ip());
     let mut steps = vec![add(interim), del(docker_ip), add(new_ip), del(interim)];
-    steps.extend(keep_docker_ip.then(|| add(docker_ip)));
+    if keep_docker_ip {
+        steps.push(add(docker_ip));
+    }
     steps
 }

@@ -2,8 +2,8 @@
 //! same name as the Docker network.
 //!
 //! Docker does not pass a network's name to the driver, so `CreateNetwork` only records the
-//! request. netpipe reads the name from Docker's API once the network exists: on Docker's event, or
-//! for the first container if that comes earlier.
+//! request. netpipe reads the name from Docker's API once the network exists. This happens on
+//! Docker's event, or at the first container's start if that comes earlier.
 
 pub(super) mod addresses;
 mod default_pools;
@@ -34,16 +34,17 @@ pub(super) fn handle_create_network(
         let options = network::parse_create_network_options(ctx, request)?;
         let tenant = options.tenant.clone();
         let tenant = tenant.ok_or_else(|| Error::usage("the option `tenant` has no value"))?;
-        // No pending creation means Docker before 28, which sends no `GwAllocCheck`, and makes no
-        // call between moving a link and starting the container.
+        // A creation that is not pending means that Docker is older than 28, and sent no
+        // `GwAllocCheck`. Those versions are unsupported, because they make no driver call between
+        // moving a link and starting the container.
         let other_pending = pending_count.checked_sub(1).ok_or_else(|| {
             Error::usage("the option `tenant` needs Docker 28 or later").with_hint(format!(
                 "instead, run: netpipe network add NAME --tenant {tenant}"
             ))
         })?;
 
-        // Validate only a new exit: the tenant keeps its current exit even while that link is down
-        // or missing.
+        // Validate the `exit` option only if it changes the tenant's exit. The current exit stays
+        // valid even while its link is down or missing.
         if let Some(exit) = &options.exit
             && exit::validate::read_tenant_exit(ctx, &tenant)?.as_ref() != Some(exit)
         {
@@ -73,8 +74,8 @@ pub(super) fn handle_create_network(
     result
 }
 
-/// Builds the declaration from the subnets in `CreateNetwork`. `other_pending` is the number of
-/// other networks that Docker is creating concurrently.
+/// Builds the declaration of a tenant's network from the subnets in `CreateNetwork`.
+/// `other_pending` is the number of other networks that Docker is creating concurrently.
 fn build_declaration_taking_pool_tokens(
     driver: &DockerDriver,
     ctx: &Context,
@@ -189,8 +190,8 @@ fn update_docker_network_record(
     id: &str,
     change: impl FnOnce(&mut DockerNetworkRecord),
 ) -> Result<DockerNetworkRecord> {
-    // Take the lock and reload: the network may be being deleted, and its record must not be
-    // written back then.
+    // Take the lock and reload the record, so that a network that is being deleted does not get its
+    // record written back.
     let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
     let mut network = records::load_network_record(ctx, id)?;
     change(&mut network);

@@ -1,4 +1,5 @@
-//! Correlates Docker's calls for a new network with `-o tenant`, which have no ID in common.
+//! Correlates the calls that Docker makes for a new network with `-o tenant`. These calls have no
+//! ID in common.
 //!
 //! `GwAllocCheck` comes first, and has the options. With `--ipam-driver netpipe`, the requests for
 //! pools and their gateways follow. These cannot name the tenant's network, so the pool gets only a
@@ -21,20 +22,21 @@ use netpipe_tenants::ipam::network;
 /// The maximum time that a busy Docker takes from its first call for a network to `CreateNetwork`.
 pub const NETWORK_CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Networks whose creation begins within this window count as created together, as Compose does.
+/// Networks whose creation begins within this window count as created concurrently, as happens with
+/// Compose.
 const CONCURRENT_CREATION_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct PendingTenantNetworks {
-    /// The start time of each tenant network that Docker is creating.
+    /// For each tenant network that Docker is creating, the time when the creation began.
     start_times: Mutex<Vec<Instant>>,
     /// The gateway of each pending pool, with the pool's token.
     gateways: Mutex<Vec<(IpAddr, String)>>,
 }
 
 impl PendingTenantNetworks {
-    /// Records that Docker has begun to create a network. A network without the `tenant` option
-    /// expires older pending entries, whose creation must have failed, so that its pools are not
+    /// Records that Docker has begun to create a network. If it has no `tenant` option, drops older
+    /// pending entries, whose creation must have failed. Otherwise the new network's pools would be
     /// mistaken for a tenant's.
     pub(in super::super) fn mark_creation_started(&self, options: &DockerNetworkOptions) {
         let mut start_times = lock_ignoring_poison(&self.start_times);
@@ -71,9 +73,9 @@ impl PendingTenantNetworks {
         requested: Option<IpAddr>,
     ) -> Result<IpNetwork> {
         let mut gateways = lock_ignoring_poison(&self.gateways);
-        let dummy_address = |dummy_address: u16| match pool.subnet {
-            IpNetwork::V4(_) => IpAddr::from(Ipv4Addr::from_bits(dummy_address.into())),
-            IpNetwork::V6(_) => IpAddr::from(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, dummy_address)),
+        let dummy_address = |number: u16| match pool.subnet {
+            IpNetwork::V4(_) => IpAddr::from(Ipv4Addr::from_bits(number.into())),
+            IpNetwork::V6(_) => IpAddr::from(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, number)),
         };
         let is_free = |ip: &IpAddr| gateways.iter().all(|(other, _)| other != ip);
         let default_gateway = match pool.subnet.prefix() {
