@@ -21,8 +21,8 @@ pub(super) const CHANGE_KIND_PUT: u8 = 0;
 pub(super) const CHANGE_KIND_DELETE: u8 = 1;
 
 /// A write in progress on the MVCC tables. Its changes last only if [`MvccWriter::finish`] is
-/// called and the caller commits the tables. After an error the caller must roll them back, or a
-/// half-applied change would be kept.
+/// called and the caller commits the tables. After an error the caller must roll the tables back,
+/// or a half-applied change would be kept.
 pub struct MvccWriter<'t> {
     pub(super) tables: &'t mut MvccTables,
     pub(super) meta: StoreRevisions,
@@ -43,11 +43,11 @@ impl<'t> MvccWriter<'t> {
     /// `now` in a separate revision, as etcd's leader does.
     pub fn begin_and_expire_leases(tables: &'t mut MvccTables, now: UnixMillis) -> KvResult<Self> {
         let meta = StoreRevisions::load(&tables.meta)?;
-        let stored = Some(meta).filter(|meta| *meta != StoreRevisions::EMPTY);
+        let stored_meta = Some(meta).filter(|meta| *meta != StoreRevisions::EMPTY);
         let mut writer = Self {
             tables,
             meta,
-            stored_meta: stored,
+            stored_meta,
             now,
             changes: 0,
             touched: false,
@@ -91,7 +91,9 @@ impl<'t> MvccWriter<'t> {
     /// Runs a transaction; see [`crate::Kv::txn`].
     ///
     /// # Errors
-    /// As [`crate::Kv::txn`]; nothing was changed if the error is not a storage failure.
+    ///
+    /// Fails in the same cases as [`crate::Kv::txn`]. Nothing was changed unless the error is a
+    /// storage failure.
     pub fn txn(&mut self, txn: &Txn) -> KvResult<TxnResponse> {
         txn_validation::check_txn_is_well_formed(txn)?;
         let branches = choose_branches(self.tables, self.meta, txn)?;

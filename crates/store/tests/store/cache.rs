@@ -10,11 +10,9 @@ use netpipe_store::{Kv, KvCacheEvent, LocalKv, StoreLocation};
 use crate::conformance::cache::{self, ObservedCache};
 
 fn embedded_location(state_dir: &Path) -> StoreLocation {
-    let state_dir = state_dir.to_owned();
-    let mark = Vec::new();
     StoreLocation::Host {
-        state_dir,
-        marker_key: mark,
+        state_dir: state_dir.to_owned(),
+        marker_key: Vec::new(),
     }
 }
 
