@@ -113,9 +113,12 @@ impl EngineClient {
         for mut listed in self.list_containers(&[("label", &[&label])], interrupt)? {
             // Ignore labels inherited from the image, which could include any of Compose's labels.
             self.remove_image_labels(&mut listed.labels, interrupt)?;
-            let names = compose_project_and_service(&listed.labels)
-                .filter(|_| listed.labels.contains_key(COMPOSE_HASH_LABEL));
-            let Some((_, service)) = names else { continue };
+            if !listed.labels.contains_key(COMPOSE_HASH_LABEL) {
+                continue;
+            }
+            let Some((_, service)) = compose_project_and_service(&listed.labels) else {
+                continue;
+            };
 
             if listed.state == "created" {
                 listed.name = strip_old_id_name_prefix(&listed.name).to_owned();
@@ -195,8 +198,8 @@ impl EngineClient {
         }))
     }
 
-    /// Waits until a hook fails, or no hook has run for `quiet_period`. The timeout is needed
-    /// because Compose does not mark the last hook.
+    /// Waits until a Compose hook fails, or no hook has run for `quiet_period`. The quiet period is
+    /// needed because Compose does not say which hook is the last.
     pub fn wait_for_compose_hooks(
         &mut self,
         sidecar: &OwnSidecarContainer,

@@ -15,8 +15,8 @@ use netpipe_spec::ComposeName;
 use netpipe_spec::labels::COMPOSE_PROJECT_LABEL;
 use netpipe_sys::signal::Interrupt;
 
-/// The longest that `compose down` may take between removing the sidecar, which goes first, and
-/// removing the project's last container.
+/// The longest that `compose down` may take between removing the sidecar, which it removes first,
+/// and removing the project's last container.
 const MAX_COMPOSE_DOWN_DURATION: Duration = Duration::from_secs(120);
 
 /// The creation or removal of a project's container, with its id, or the end of

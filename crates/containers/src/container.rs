@@ -87,21 +87,23 @@ impl Container {
         }
     }
 
-    /// Returns the container's Compose identity, if any. A one-off job is granted access by its
-    /// role, so it has no identity while its labels might be inherited from its image.
+    /// Returns the container's Compose identity, if any. Returns `None` for a one-off job whose
+    /// labels might be inherited from its image, because the identity would grant the job access by
+    /// its role.
     pub fn compose_identity(&self) -> Option<Box<ComposeIdentity>> {
         let has_unverified_labels =
             is_one_off(&self.labels) && self.labels.image_needing_label_check().is_some();
-        ComposeIdentity::parse(&self.labels, self.has_volume)
-            .filter(|_| !has_unverified_labels)
-            .map(Box::new)
+        if has_unverified_labels {
+            return None;
+        }
+        ComposeIdentity::parse(&self.labels, self.has_volume).map(Box::new)
     }
 }
 
 impl From<ContainerInspectResponse> for Container {
     fn from(inspected: ContainerInspectResponse) -> Self {
         let ports = ports::list_port_bindings(&inspected);
-        let check = healthcheck_status(&inspected);
+        let health = healthcheck_status(&inspected);
 
         let id = inspected.id.unwrap_or_default();
         let state = inspected.state.unwrap_or_default();
@@ -132,7 +134,7 @@ impl From<ContainerInspectResponse> for Container {
             hostname: config.hostname,
             labels: EngineLabels::from_api(config.labels, host_config.annotations, inspected.image),
             volumes_from: host_config.volumes_from.unwrap_or_default(),
-            health: check,
+            health,
             networks: endpoints.len().try_into().unwrap_or(u32::MAX),
             dns: parse_dns_server_addresses(host_config.dns),
             resolv_conf: resolv_conf.filter(|path| {

@@ -64,8 +64,9 @@ pub(super) fn inspect_to_discovery_description(
     description.stripped_if_too_large()
 }
 
-/// Whether a container has opted in to discovery. The error is the container's name if its image no
-/// longer exists, so that the label may have come from the image.
+/// Whether a container has opted in to discovery with its own label. The error holds the
+/// container's name, and means that its image no longer exists, so the label may have been
+/// inherited from the image.
 type DiscoveryOptInResult = std::result::Result<bool, String>;
 
 impl EngineClient {

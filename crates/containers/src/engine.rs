@@ -325,8 +325,8 @@ impl EngineClient {
         Ok(format!("{name} {number}").trim().to_owned())
     }
 
-    /// Queries the engine's `/info`, which shows how the engine lets containers request their own
-    /// links.
+    /// Queries the engine's `/info`, which includes the features (CDI, OCI runtimes) through which
+    /// containers can request links from netpipe.
     pub fn query_info(&mut self, interrupt: &Interrupt) -> Result<EngineInfo> {
         self.run_request("", interrupt, async |api| {
             let info = api

@@ -1,5 +1,5 @@
-//! What a container engine reports about itself, in particular the features by which containers can
-//! request their own links.
+//! The information that a container engine reports about itself, in particular the features (CDI,
+//! OCI runtimes) through which containers can request links from netpipe.
 
 use std::path::{Path, PathBuf};
 

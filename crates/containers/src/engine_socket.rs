@@ -22,10 +22,10 @@ const DEFAULT_SOCKETS: [&str; 2] = [DOCKER_SOCKET, PODMAN_SOCKET];
 /// sockets.
 pub fn find_custom_socket_in_docker_config() -> Option<PathBuf> {
     let socket = find(None).ok()?;
-    (!DEFAULT_SOCKETS
+    let is_default = DEFAULT_SOCKETS
         .iter()
-        .any(|default| socket == Path::new(default)))
-    .then_some(socket)
+        .any(|default| socket == Path::new(default));
+    (!is_default).then_some(socket)
 }
 
 /// Returns whether `url` names a default socket, which netpipe finds without configuration.

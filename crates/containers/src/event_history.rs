@@ -1,5 +1,5 @@
-//! Detects whether Docker's lists may have changed, using the last 256 events that Docker keeps in
-//! memory (moby: `daemon/events`).
+//! Detects whether Docker's lists of containers and other objects may have changed, using the last
+//! 256 events that Docker keeps in memory (moby: `daemon/events`).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -34,8 +34,8 @@ impl PastEvent {
 }
 
 impl EngineClient {
-    /// Returns a bookmark for lists that were requested at `listed_at`, or `None` if something
-    /// changed around that time.
+    /// Returns a bookmark with which to check later whether Docker's lists, requested at
+    /// `listed_at`, are still current. Returns `None` if something changed around that time.
     pub fn find_event_bookmark(
         &mut self,
         listed_at: SystemTime,

@@ -112,8 +112,8 @@ pub enum ContainerHealthEvent {
     Unclear,
 }
 
-/// Passes the events of the engine at `socket` to `on_event`, until that returns false. Waits for
-/// an engine that is not running, and never triggers systemd's socket activation.
+/// Passes the events of the engine at `socket` to `on_event`, until `on_event` returns false. Waits
+/// for an engine that is not running, and never triggers systemd's socket activation.
 pub fn watch_events(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool) -> Result<()> {
     loop {
         // Watch the directory before checking the socket, so that a newly created socket is not
@@ -129,7 +129,8 @@ pub fn watch_events(socket: &Path, on_event: &mut dyn FnMut(EngineEvent) -> bool
             attempts_left -= 1;
             let mut was_connected = false;
             let mut forward = |event| {
-                (attempts_left, was_connected) = (MAX_CONNECT_ATTEMPTS, true);
+                attempts_left = MAX_CONNECT_ATTEMPTS;
+                was_connected = true;
                 on_event(event)
             };
 

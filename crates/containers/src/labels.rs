@@ -78,9 +78,11 @@ impl EngineLabels {
     pub fn image_needing_label_check(&self) -> Option<&str> {
         let is_distrusted =
             |name: &String| is_distrusted_from_image(name) && !self.is_annotation(name);
-        self.image
-            .as_deref()
-            .filter(|_| self.keys().any(is_distrusted))
+        if self.keys().any(is_distrusted) {
+            self.image.as_deref()
+        } else {
+            None
+        }
     }
 
     pub(super) fn separate_image_labels(&mut self, image_labels: &BTreeMap<String, String>) {
@@ -120,8 +122,8 @@ impl EngineLabels {
     /// `docker compose run` would. Neither label set may still include image labels. Does nothing
     /// if `service` belongs to a different Compose service.
     pub fn inherit_hook_service_labels(&mut self, service: &Self) {
-        // A hook never has access lists of its own, so this container must come from
-        // `docker run --volumes-from`.
+        // A hook never has its own access lists. A container that has some is not a hook, but was
+        // started with `docker run --volumes-from`.
         if self
             .keys()
             .any(|name| is_access_list_label(name) && !is_marked_as_image_label(name))
@@ -155,8 +157,9 @@ impl EngineLabels {
     }
 
     pub fn parse(&self) -> ContainerLabels {
-        // Drop a service label that declares no backend. The agent reports mistakes in such an
-        // announcement, which must not make the container lose its ports.
+        // Drop a service label that only announces the container, and declares no backend. The
+        // agent reports mistakes in such a label, and they must not make the container lose its
+        // ports.
         let mut labels = self.all.clone();
         labels.retain(|name, _| name != SERVICE_LABEL || declares_service_backend(self));
 

@@ -144,8 +144,8 @@ impl EngineClient {
             .collect())
     }
 
-    /// Reduces `labels` to the labels that take effect. Access lists inherited from the image can
-    /// only restrict access; its other netpipe labels are removed.
+    /// Reduces `labels` to the labels that take effect. The image's netpipe labels are removed,
+    /// except its access lists, which can only restrict access.
     pub fn remove_image_labels(
         &mut self,
         labels: &mut EngineLabels,

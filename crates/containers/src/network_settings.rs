@@ -98,15 +98,14 @@ pub(super) fn parse_endpoints_and_addresses(
     let mut addresses = Vec::new();
 
     for (network, endpoint) in BTreeMap::from_iter(networks.unwrap_or_default()) {
-        let aliases = endpoint.aliases.unwrap_or_default();
-        endpoints.extend(
-            is_network_other_than_host_or_none(&network).then(|| ContainerEndpoint {
+        if is_network_other_than_host_or_none(&network) {
+            endpoints.push(ContainerEndpoint {
                 network,
                 id: endpoint.endpoint_id.unwrap_or_default(),
-                aliases,
+                aliases: endpoint.aliases.unwrap_or_default(),
                 priority: endpoint.gw_priority.filter(|priority| *priority != 0),
-            }),
-        );
+            });
+        }
 
         let texts = [endpoint.ip_address, endpoint.global_ipv6_address].into_iter();
         addresses.extend(texts.filter_map(|text| text?.parse::<IpAddr>().ok()));

@@ -198,8 +198,11 @@ impl EngineClient {
             networks.retain(|network| {
                 network.enable_ipv6 == Some(true) && network.internal != Some(true)
             });
-            let Some(id) = id.filter(|_| !networks.is_empty()) else {
-                return Ok(!networks.is_empty());
+            if networks.is_empty() {
+                return Ok(false);
+            }
+            let Some(id) = id else {
+                return Ok(true);
             };
 
             let entries = api.list_all_containers(&[("id", &[id])]).await?.into_iter();
@@ -365,7 +368,8 @@ impl EngineClient {
                 else {
                     return Ok(Ok(()));
                 };
-                (endpoint.network_id, endpoint.mac_address) = (None, mac.clone());
+                endpoint.network_id = None;
+                endpoint.mac_address = mac.clone();
                 let request = NetworkConnectRequest {
                     container,
                     endpoint_config: Some(endpoint),

@@ -22,7 +22,8 @@ const STARTUP_GRACE_SECS: i64 = 20;
 pub enum ContainerRunState {
     /// The container is a job, or is still starting, so its state says nothing about failure.
     Transient,
-    /// The container is running. Holds its restart count if it restarted recently.
+    /// The container is running. Holds its restart count if it has restarted more than once, and
+    /// has been up for less than a minute.
     Running(Option<i64>),
     Unhealthy,
     Paused,

@@ -30,8 +30,8 @@ use netpipe_sys::{procfile, syslog};
 
 const SQLITE_FILE: &str = "db.sql";
 
-/// The possible database paths below Podman's storage directory. Podman before 4.8 used the last of
-/// them.
+/// The possible database paths below Podman's storage directory. Podman before 4.8 used the last
+/// path, a BoltDB file.
 const DATABASE_FILES: [&str; 3] = [SQLITE_FILE, "libpod/db.sql", "libpod/bolt_state.db"];
 
 /// The maximum number of bytes read from a database, which is enough for several thousand
@@ -97,8 +97,8 @@ pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<R
         .then(|| read_container_labels_and_dns(search.roots, id, warn))
 }
 
-/// Reads the container with this id from the first of `roots` that has it. All links that the OCI
-/// hook adds count as one of its networks.
+/// Reads the container with this id from the first of the storage directories `roots` that has it.
+/// In the container's network count, all links that the OCI hook adds count as one network.
 pub(super) fn read_container_labels_and_dns(
     roots: Vec<PathBuf>,
     id: &str,
@@ -299,11 +299,11 @@ impl ContainerSearch {
                 (&mut labels, "/config/Labels"),
                 (&mut annotations, "/annotations"),
             ] {
-                strip_image_labels(entries, |name, list| {
+                strip_image_labels(entries, |name, label_value| {
                     let mut image_values = files
                         .iter()
                         .filter_map(|file| file.pointer(json_pointer)?.get(name));
-                    image_values.any(|value| value.as_str() == Some(list))
+                    image_values.any(|value| value.as_str() == Some(label_value))
                 });
             }
         }
@@ -319,11 +319,18 @@ impl ContainerSearch {
             Vec::from_iter(children.map(|entry| entry.path()))
         };
 
-        let image_dir = self.roots.iter().flat_map(|root| list_directory(root)).filter(|store| store.to_string_lossy().ends_with("-images")).map(|store| store.join(image)).find(|path| path.is_dir()).ok_or_else(|| {
-            let message = "cannot distinguish the container's labels from those of its image, which is \
-                 not in Podman's own store";
-            Error::not_found(message).with_hint(USE_NETWORK_OPTIONS_HINT)
-        })?;
+        let image_dir = self
+            .roots
+            .iter()
+            .flat_map(|root| list_directory(root))
+            .filter(|store| store.to_string_lossy().ends_with("-images"))
+            .map(|store| store.join(image))
+            .find(|path| path.is_dir());
+        let Some(image_dir) = image_dir else {
+            let message = "cannot distinguish the container's labels from those of its image, \
+                           which is not in Podman's own store";
+            return Err(Error::not_found(message).with_hint(USE_NETWORK_OPTIONS_HINT));
+        };
 
         let read_json = |file: PathBuf| serde_json::from_slice(&fs::read(file).ok()?).ok();
         Ok(list_directory(&image_dir)
@@ -355,10 +362,11 @@ fn find_storage_roots(podman: u32) -> Vec<PathBuf> {
     let settings = fs::read_to_string("/etc/containers/storage.conf").unwrap_or_default();
     let graphroot = settings.lines().find_map(|line| {
         let (key, value) = line.split_once('=')?;
-        value
-            .split('"')
-            .nth(1)
-            .filter(|_| key.trim() == "graphroot")
+        if key.trim() == "graphroot" {
+            value.split('"').nth(1)
+        } else {
+            None
+        }
     });
     let default_root = graphroot.filter(|path| !path.is_empty());
     let default_root = PathBuf::from(default_root.unwrap_or("/var/lib/containers/storage"));

@@ -43,7 +43,8 @@ struct ConfigV2File {
     network_settings: ContainerNetworkSettings,
 }
 
-/// The fields of `config.v2.json` on which no access list depends, so they can be parsed leniently.
+/// The fields of `config.v2.json` that can be parsed leniently, because no access list depends on
+/// them.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ConfigV2Summary {
@@ -118,8 +119,8 @@ pub(super) fn has_netpipe_label(directory: &Path) -> bool {
     }
 }
 
-/// If the container is a `pre_start` hook, gives it its service's labels. `read_labels` reads the
-/// labels of the container in a given directory.
+/// If the container is a Compose `pre_start` hook, adds its service's access lists to `labels`.
+/// `read_labels` reads the labels of the container in a given directory.
 fn inherit_labels_for_pre_start_container(
     labels: &mut EngineLabels,
     directory: &Path,
@@ -209,8 +210,8 @@ struct ImageManifest {
 }
 
 /// Reads the image's relevant labels, which Docker adds to the container's labels. They are cached
-/// at the container's first start, because the image may be deleted later; with containerd's store,
-/// a rebuild does that.
+/// at the container's first start, because the image may be deleted later. With containerd's store,
+/// rebuilding an image deletes the old one.
 fn read_and_cache_image_labels(
     config: &ConfigV2File,
     containers_dir: &Path,

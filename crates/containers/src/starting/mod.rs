@@ -188,7 +188,8 @@ impl StartingContainer {
         Self::from_engine_files(&state, bundle)
     }
 
-    /// Like [`Self::find_by_netns`], but returns `None` on an error.
+    /// Finds the Docker container for which this network namespace was created. Returns `None` if
+    /// there is no such container, or on any error.
     pub fn find_by_netns_or_none(netns: &Netns) -> Option<Self> {
         Self::find_by_netns(netns).ok().flatten()
     }
@@ -267,8 +268,9 @@ impl StartingContainer {
     }
 
     /// Returns the URL of the container's engine. Docker and Podman read the same CDI file, and so
-    /// pass the same `configured_url`. That URL is taken to be Docker's unless it contains
-    /// `podman`, and the other engine gets its default socket.
+    /// pass the same `configured_url`. That URL counts as Podman's if it contains `podman`, and as
+    /// Docker's otherwise. If the URL is not for this container's engine, returns that engine's
+    /// default socket.
     pub fn engine_url(&self, configured_url: Option<String>) -> String {
         let (default_socket, is_podman) = match self.containers_dir {
             EngineContainersDir::Docker(_) => (engine_socket::DOCKER_SOCKET, false),
@@ -337,9 +339,11 @@ pub fn find_resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
 
 /// Finds the resolv.conf of a running Podman container, in Podman's default `runroot`.
 pub fn find_podman_resolv_conf(id: &str) -> Option<PathBuf> {
-    let stores = std::fs::read_dir("/run/containers/storage")
-        .ok()
-        .filter(|_| is_full_container_id(id))?;
+    if !is_full_container_id(id) {
+        return None;
+    }
+
+    let stores = std::fs::read_dir("/run/containers/storage").ok()?;
     let mut files = stores
         .flatten()
         .map(|store| store.path().join(id).join("userdata/resolv.conf"));
@@ -363,9 +367,12 @@ pub fn has_netpipe_labels(bundle: &Path, id: &str) -> bool {
 /// such as `CAP_NET_ADMIN`.
 pub fn oci_bundle_grants_capability(bundle: &Path, capability: &str) -> bool {
     let file = bundle.join("config.json");
-    let bundle = file.is_file().then(|| read_json::<OciConfig>(&file).ok());
-    let granted = bundle
-        .flatten()
+    if !file.is_file() {
+        return false;
+    }
+
+    let granted = read_json::<OciConfig>(&file)
+        .ok()
         .and_then(|config| config.process.capabilities.bounding);
     granted.is_some_and(|capabilities| capabilities.iter().any(|name| name == capability))
 }
