@@ -27,8 +27,9 @@ struct NetworkScope<'v> {
     /// The client's subnet or, in a tenant, its address.
     client_subnet: IpNetwork,
     link: Option<&'v DnsAttachment>,
-    /// Whether the client also sees the names of other networks: all networks of its tenant or, if
-    /// the host is in its subnet and may route for it, all networks without a tenant.
+    /// Whether the client also sees the names of other networks. A client in a tenant sees all of
+    /// the tenant's networks. Any other client sees all networks without a tenant, if the host is
+    /// in its subnet and may route for it.
     sees_other_networks: bool,
     is_internal: bool,
 }
@@ -149,19 +150,20 @@ impl<'v> NamesVisibleToClient<'v> {
         }
     }
 
-    /// Makes the view leave out replicas on dead hosts, and resolve the names `tasks.SERVICE`.
+    /// Makes the view omit replicas on dead hosts, and enables resolving `tasks.SERVICE` names.
     #[must_use]
     pub fn with_host_liveness(
         mut self,
         liveness: &'v HostLiveness,
         excluded_hosts: &'v ExcludedBackendHosts,
     ) -> Self {
-        (self.liveness, self.excluded_hosts) = (Some(liveness), Some(excluded_hosts));
+        self.liveness = Some(liveness);
+        self.excluded_hosts = Some(excluded_hosts);
         self
     }
 
-    /// Makes the view refuse to resolve a name from the client's networks or project to a different
-    /// owner.
+    /// Makes the view remember who has owned each name in the client's networks or Compose project,
+    /// so that such a name is not resolved to another owner's container.
     #[must_use]
     pub fn with_name_owners(mut self, owners: &'v NameOwnerHistory) -> Self {
         self.owners = Some(owners);
@@ -335,14 +337,14 @@ impl<'v> NamesVisibleToClient<'v> {
         &self,
         matches: &MatchingNameRecords<'_>,
     ) -> Vec<IpNetwork> {
-        let container = self.container.filter(|_| matches.is_in_docker_network);
-        container
-            .map(ContainerDnsAttachments::cached_foreign_subnets)
-            .unwrap_or_default()
+        match self.container {
+            Some(container) if matches.is_in_docker_network => container.cached_foreign_subnets(),
+            _ => Vec::new(),
+        }
     }
 
-    /// Returns the first candidate that is certainly reachable, or else the first, without its
-    /// containers on dead hosts. If all its containers seem dead they are kept: they may still
+    /// Returns the first candidate that is certainly reachable, or else the first candidate.
+    /// Removes its records on dead hosts, unless all of them seem dead: those containers may still
     /// answer, and the same name in a later network is a different service.
     fn choose_best_live_match(
         &self,

@@ -97,11 +97,10 @@ impl DnsServer {
         route: &ClientUpstreamRoute,
         local_answer: Option<Vec<u8>>,
     ) -> Option<Vec<u8>> {
-        let local_answer = local_answer.or_else(|| {
-            route
-                .uses_host_servers
-                .then(|| self.answer_from_hosts_file(query, client_info))?
-        });
+        let local_answer = match local_answer {
+            None if route.uses_host_servers => self.answer_from_hosts_file(query, client_info),
+            local_answer => local_answer,
+        };
 
         let upstream_answer = match local_answer {
             Some(_) => self.forwarder.query_docker_dns(query, route).await,
@@ -154,9 +153,8 @@ impl DnsServer {
         };
 
         let name = (!policy.attachments.is_empty()).then(|| crate::lowercase_qname(question));
-        if let Some(name) = name
-            .as_ref()
-            .filter(|_| reply != AnswerOrForwardDecision::Forward)
+        if let Some(name) = &name
+            && reply != AnswerOrForwardDecision::Forward
         {
             self.histories.record_query(&state, &policy, name, false);
         }
@@ -223,8 +221,9 @@ impl DnsServer {
         )
     }
 
-    /// Answers from netpipe's own names, and remembers the name as reserved. A reserved name
-    /// without a record is only looked up in the host's /etc/hosts and by the client's engine.
+    /// Answers from netpipe's own names, and remembers each answered name as reserved, so that it
+    /// is never forwarded later. A reserved name without a record is looked up only in the host's
+    /// /etc/hosts and by the client's engine.
     fn answer_locally_and_record_name(
         &self,
         state: &CachedNamesAndAttachments,
@@ -265,15 +264,16 @@ impl DnsServer {
             return reply;
         };
 
-        let local_answer = view
-            .may_use_host_resolvers()
-            .then(|| self.answer_from_hosts_file(&query, client_info));
-        let local_answer = local_answer
-            .flatten()
-            .unwrap_or_else(|| response::build_nxdomain_response(&query));
+        let hosts_file_answer = if view.may_use_host_resolvers() {
+            self.answer_from_hosts_file(&query, client_info)
+        } else {
+            None
+        };
+        let local_answer =
+            hosts_file_answer.unwrap_or_else(|| response::build_nxdomain_response(&query));
 
-        // Docker knows a starting container's names before its record has them, so then accept
-        // Docker's answers in netpipe's subnets too.
+        // Docker knows a starting container's names before netpipe's record has them. While a
+        // container is starting, therefore, accept Docker's answers in netpipe's subnets too.
         let is_starting = state.starting > 0 && !name.starts_with("tasks.");
         let subnets = container.map(|container| container.read_connected_subnets(is_starting));
         match subnets.filter(|subnets| !subnets.is_empty()) {

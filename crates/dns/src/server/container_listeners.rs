@@ -129,15 +129,21 @@ pub(super) async fn maintain_listeners(
         if !is_settled && attempt < MAX_RETRIES {
             retries.spawn(async move {
                 tokio::time::sleep(INITIAL_RETRY_DELAY * (1 << attempt)).await;
-                let reply = None;
-                (ContainerChangeNotice { cookie, reply }, attempt + 1)
+                (
+                    ContainerChangeNotice {
+                        cookie,
+                        reply: None,
+                    },
+                    attempt + 1,
+                )
             });
             continue;
         }
 
-        let error = outcome
-            .err()
-            .inspect(|_| _ = server.fallbacks.unblock_docker_dns(cookie));
+        let error = outcome.err();
+        if error.is_some() {
+            let _ = server.fallbacks.unblock_docker_dns(cookie);
+        }
         let report = error.zip(container.links.first()).map(|(error, link)| {
             let name = &link.target;
             let hint = "remove the cause, and restart the container";
@@ -150,8 +156,8 @@ pub(super) async fn maintain_listeners(
     }
 }
 
-/// Starts listening in a container's namespace given an upstream, and otherwise stops. Returns
-/// whether the server now listens there.
+/// Starts listening in a container's namespace if `upstream_to_replace` is set, and otherwise stops
+/// listening there. Returns whether the server now listens there.
 async fn start_or_stop_listener(
     server: &Arc<DnsServer>,
     listeners: &mut ContainerListeners,
@@ -201,7 +207,9 @@ async fn start_or_stop_listener(
         return Ok(false);
     };
 
-    if let Some(pidfd) = pidfd.filter(|_| listener.watched_pid != pid) {
+    if let Some(pidfd) = pidfd
+        && listener.watched_pid != pid
+    {
         listener.watched_pid = pid;
         let joined = server.names.read_lock().joined.clone();
         listener.handle.tasks.spawn(async move {

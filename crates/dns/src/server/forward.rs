@@ -24,8 +24,9 @@ const DNS_PORT: u16 = 53;
 /// all, which leaves time for netpipe's answer.
 const DOCKER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long to wait for Docker's DNS server for a name that netpipe knows too. It is short because
-/// Docker forwards names that exist only on other hosts to external servers.
+/// How long to wait for Docker's DNS server to resolve a name that netpipe also knows. The timeout
+/// is short because, if the name exists only on other hosts, Docker forwards the query to external
+/// servers.
 const SHORT_DOCKER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum time to wait for one upstream server before also querying the next.
@@ -50,8 +51,8 @@ pub struct ClientUpstreamRoute {
     /// Whether the host's DNS servers may be used: the client has no `--dns` servers, and has
     /// outbound access through this host.
     pub uses_host_servers: bool,
-    /// The router from whose namespace the host's servers are queried. `Some` only if the client's
-    /// tenant has an exit.
+    /// The tenant's router, from whose namespace the host's DNS servers are queried. `Some` only if
+    /// the client's tenant has an exit, such as a VPN, for its outbound traffic.
     pub router: Option<ServersQueriedInsideNetns>,
 }
 
@@ -62,9 +63,9 @@ struct UpstreamSelection {
     host: bool,
 }
 
-/// A query that is waiting for upstream servers. A client that repeats it waits for the same
-/// response. So an attacker has only one ID to guess (RFC 5452 section 5), and a forwarding loop
-/// through other servers ends here.
+/// A query that is waiting for upstream servers. If the client repeats the query, the repeat waits
+/// for the same response. An attacker therefore has only one ID to guess (RFC 5452 section 5), and
+/// a forwarding loop through other servers ends here.
 struct InFlightQuery {
     /// The client's quota key and address. The key is needed because tenants' addresses may
     /// overlap.
@@ -201,14 +202,15 @@ impl DnsForwarder {
                 UpstreamDnsConfig::read_non_local_servers()
             });
 
-            let sandbox = client
-                .netns_upstreams
-                .as_ref()
-                .filter(|_| pending.route.docker);
-            let netns_servers = sandbox
+            let netns_upstreams = if pending.route.docker {
+                client.netns_upstreams.as_ref()
+            } else {
+                None
+            };
+            let netns_servers = netns_upstreams
                 .into_iter()
                 .flat_map(|upstreams| &upstreams.servers)
-                .map(|ip| (SocketAddr::new(*ip, DNS_PORT), sandbox));
+                .map(|ip| (SocketAddr::new(*ip, DNS_PORT), netns_upstreams));
             let host_servers = options
                 .servers
                 .iter()
@@ -216,10 +218,7 @@ impl DnsForwarder {
                 .map(|address| (*address, router));
             let servers: Vec<_> = netns_servers
                 .chain(host_servers)
-                .map(|(address, sandbox)| UpstreamServer {
-                    address,
-                    netns: sandbox,
-                })
+                .map(|(address, netns)| UpstreamServer { address, netns })
                 .collect();
 
             let attempt = ForwardingAttempt {
@@ -229,7 +228,7 @@ impl DnsForwarder {
                 deadline: Instant::now() + options.timeout * 9 / 10,
                 is_docker_cut_off: pending.is_from_tenant
                     && pending.route.host
-                    && sandbox.is_some()
+                    && netns_upstreams.is_some()
                     && options
                         .servers
                         .first()
@@ -420,9 +419,9 @@ impl ForwardingAttempt<'_> {
         Some(response)
     }
 
-    /// Returns the `response` of the host's servers, unless only another DNS server on netpipe's
-    /// listen address knows the name: without netpipe, the client would have queried that server.
-    /// It answers for its own names at once, so the wait is short.
+    /// Falls back to another DNS server at netpipe's listen address `server`, if the `response` of
+    /// the host's servers did not find the name. Without netpipe, the client would have queried
+    /// that server. The wait is short, because that server answers for its own names at once.
     async fn fall_back_to_colocated_server(
         &self,
         response: Option<UpstreamResponse>,
@@ -435,7 +434,6 @@ impl ForwardingAttempt<'_> {
         }
 
         let address = SocketAddr::new(server, DNS_PORT);
-        let sandbox = None;
         let wait = if is_definitive_response(response.as_ref()) {
             UNRESPONSIVE_SERVER_WAIT
         } else {
@@ -445,7 +443,7 @@ impl ForwardingAttempt<'_> {
             wait,
             self.query_server(UpstreamServer {
                 address,
-                netns: sandbox,
+                netns: None,
             }),
         )
         .await;

@@ -11,9 +11,9 @@ use super::DnsServer;
 use netpipe_context::agent;
 use netpipe_sys::{watch, watchdog};
 
-/// Runs `serve` on another thread, because /proc shows a process in the namespace of its first
-/// thread. The agent watches that first thread for signs of life, so the runtime wakes it
-/// regularly.
+/// Runs `serve` on a new thread, so that the main thread stays in the host's namespace: /proc shows
+/// a process in the namespace of its main thread. The agent watches the main thread for signs of
+/// life, so the runtime wakes that thread regularly.
 pub(super) fn run_on_thread_with_heartbeats<T: Send>(
     runtime: Runtime,
     serve: impl Future<Output = T> + Send,
@@ -29,9 +29,12 @@ pub(super) fn run_on_thread_with_heartbeats<T: Send>(
     std::thread::scope(|scope| {
         // Shut the runtime down without waiting: a blocking thread may still be waiting for the
         // store.
-        let server_thread =
-            scope.spawn(|| (runtime.block_on(serve), runtime.shutdown_background()).0);
-        heartbeats.iter().for_each(drop);
+        let server_thread = scope.spawn(|| {
+            let result = runtime.block_on(serve);
+            runtime.shutdown_background();
+            result
+        });
+        while heartbeats.recv().is_ok() {}
         server_thread.join().ok()
     })
 }

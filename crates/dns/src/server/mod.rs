@@ -71,7 +71,7 @@ struct DnsServer {
     reserved: std::sync::Mutex<NeverForwardedNames>,
     resolv_conf_updater: std::sync::Mutex<ResolvConfUpdater>,
     identity: Vec<u8>,
-    /// Passes on the control requests that end the process.
+    /// The channel for the control requests that end the process: stop, restart and retire.
     shutdown_requests: mpsc::Sender<DnsControlRequest>,
     /// Set to true at shutdown. Each unanswered query or connection holds a receiver, so the server
     /// can wait for them.
@@ -173,11 +173,11 @@ pub fn run_dns_server(
     );
     drop(pid_lock);
 
-    // Re-raise a received signal: systemd restarts a server that died from a signal, unless systemd
-    // sent it.
-    let _ = interrupt
-        .restore_default_handlers()
-        .map_err(|_| nix::sys::signal::raise(nix::sys::signal::SIGTERM));
+    // If a signal was received, die from SIGTERM: systemd restarts a server that died from a
+    // signal, unless systemd sent it.
+    if interrupt.restore_default_handlers().is_err() {
+        let _ = nix::sys::signal::raise(nix::sys::signal::SIGTERM);
+    }
     result.unwrap_or_else(|| Err(Error::failed(error_context())))
 }
 

@@ -173,7 +173,9 @@ impl CachedNamesAndAttachments {
             RecordChange::Drain(host, drain) => {
                 let drained = &mut self.names.excluded_hosts.drained;
                 drained.remove(host);
-                drained.extend(drain.now.exists().then(|| host.clone()));
+                if drain.now.exists() {
+                    drained.insert(host.clone());
+                }
             }
             RecordChange::Agent(host, agent) => {
                 self.liveness
@@ -228,8 +230,8 @@ impl CachedNamesAndAttachments {
                 self.changed_tenants.insert(tenant.clone());
                 self.tenants_changed.notify_one();
                 if spec.outbound.is_some() || spec.exit.is_some() {
-                    // An outbound list or an exit makes netpipe answer in spite of
-                    // `netpipe.dns=false`, so recheck every container.
+                    // A network with an outbound list or an exit needs netpipe's DNS server even in
+                    // containers with `netpipe.dns=false`, so recheck every container.
                     for cookie in self.containers.netns_cookies() {
                         self.joined.notify_container_changed(cookie);
                     }
@@ -348,7 +350,8 @@ impl NameCache {
                     write_lock(&shared).apply_record_change(key, change);
                 }
                 RecordCacheEvent::Changed(key, change) => {
-                    return write_lock(&shared).apply_record_change(key, change);
+                    write_lock(&shared).apply_record_change(key, change);
+                    return;
                 }
                 RecordCacheEvent::Listed => {
                     CachedNamesAndAttachments::replace_all_records(&shared, contents);
@@ -396,7 +399,8 @@ impl NameCache {
         std::mem::take(&mut write_lock(&self.names).changed_tenants)
     }
 
-    /// Reads this host's names from the local copy while the store is unreachable, and from the cache otherwise.
+    /// Reloads this host's names: from the local copy while the store is unreachable, and from the
+    /// cache otherwise.
     pub async fn reload_local_copy_if_offline(&self) {
         self.reload_from_copy_or_cache(LOCAL_COPY_READ_INTERVAL)
             .await;
@@ -521,13 +525,16 @@ impl NameCache {
         let requested_at = Instant::now();
         let cache = self.cache.clone();
         let sync = async {
-            // One store request serves all waiting queries, and continues after they have timed out.
+            // One store request serves all waiting queries, and continues after they have timed
+            // out.
             let mut last_sync = Arc::clone(&self.last_sync).lock_owned().await;
             if last_sync.is_none_or(|last_sync| last_sync + max_age < requested_at) {
                 *last_sync = Some(Instant::now());
-                let _ =
-                    tokio::task::spawn_blocking(move || (cache.wait_until_current(), last_sync).0)
-                        .await;
+                let _ = tokio::task::spawn_blocking(move || {
+                    let _sync_guard = last_sync;
+                    cache.wait_until_current()
+                })
+                .await;
             }
         };
 

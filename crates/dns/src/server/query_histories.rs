@@ -20,8 +20,8 @@ use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget
 /// Identifies an attachment by its tenant and its addresses.
 type AttachmentKey = (TenantName, Vec<IpAddr>);
 
-/// The query history of each attachment, with its container's netns cookie, so that the history
-/// does not pass to the next owner of the addresses.
+/// The query history of each attachment. Each is stored with its container's netns cookie, so that
+/// the next owner of the addresses does not inherit the history.
 #[derive(Default)]
 pub(super) struct DnsQueryHistories(Mutex<BTreeMap<AttachmentKey, (Option<u64>, DnsQueryHistory)>>);
 
@@ -55,18 +55,19 @@ fn is_latest_address_owner(
     key: &AttachmentKey,
     cookie: Option<u64>,
 ) -> bool {
+    let was_last_owner = find_last_owner_of_freed_ip(state, key).is_some_and(|record| {
+        cookie.is_none_or(|cookie| cookie == state.joined.last_known_netns_cookie(record))
+    });
+    if was_last_owner {
+        return true;
+    }
+
+    let (tenant, clients) = key;
     match cookie {
-        _ if find_last_owner_of_freed_ip(state, key).is_some_and(|record| {
-            cookie.is_none_or(|cookie| cookie == state.joined.last_known_netns_cookie(record))
-        }) =>
-        {
-            true
-        }
         Some(_) => cookie == find_netns_cookie(state, key),
-        None => key
-            .1
+        None => clients
             .iter()
-            .any(|client| !state.is_client_record_missing(Some(&key.0), *client)),
+            .any(|client| !state.is_client_record_missing(Some(tenant), *client)),
     }
 }
 
