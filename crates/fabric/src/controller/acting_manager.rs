@@ -102,7 +102,10 @@ impl HostOutageAndStartupTimers {
             let has_learner = members.iter().flatten().any(|member| !member.votes);
             return Ok(has_learner && hosts.iter().all(|host| host.is_live || !host.is_manager));
         };
-        if matches!(&step, RoleStep::Appoint(candidates) if !self.skipped_candidates.probe_and_mark_unreachable(candidates, &fabric, &records))
+        if let RoleStep::Appoint(candidates) = &step
+            && !self
+                .skipped_candidates
+                .probe_and_mark_unreachable(candidates, &fabric, &records)
         {
             return Ok(true);
         }

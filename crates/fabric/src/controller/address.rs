@@ -27,7 +27,8 @@ impl Controller {
                 membership.local
             );
             // Drop the store connections, which use the old source address.
-            (self.caches, self.admin) = (None, None);
+            self.caches = None;
+            self.admin = None;
         }
 
         self.update_membership(membership, |stored| {
@@ -35,7 +36,8 @@ impl Controller {
             if stored.address == stored.local {
                 stored.address = local;
             }
-            (stored.local, stored.mtu) = (local, mtu);
+            stored.local = local;
+            stored.mtu = mtu;
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Updates the host's copies of an external etcd's TLS files when the administrator renews the originals.
+//! Updates the host's copies of an external etcd's TLS files when the originals are renewed.
 
 use std::io::read_to_string;
 use std::os::unix::fs::MetadataExt as _;
@@ -79,10 +79,17 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
 /// Reads a file only if root owns it and it is not world-writable. The path comes from another
 /// host, and here it may be in a directory where any user could plant a CA.
 fn read_root_owned_file(path: &Path) -> Option<String> {
-    let file = path.is_file().then(|| std::fs::File::open(path))?.ok()?;
+    if !path.is_file() {
+        return None;
+    }
+    let file = std::fs::File::open(path).ok()?;
     let metadata = file.metadata().ok()?;
     let is_trusted = metadata.uid() == 0 && metadata.mode() & 0o002 == 0;
-    is_trusted.then(|| read_to_string(file))?.ok()
+    if is_trusted {
+        read_to_string(file).ok()
+    } else {
+        None
+    }
 }
 
 fn read_file_ctime(path: &Path) -> Option<(i64, i64)> {
