@@ -18,7 +18,8 @@ static ZERO_COUNTER_BLOCK: [u8; 512] = [0; 512];
 static EDGE_COUNTERS: AtomicPtr<u8> = AtomicPtr::new(std::ptr::null_mut());
 static EDGE_COUNT: AtomicUsize = AtomicUsize::new(0);
 
-/// An instrumented program calls this before `main`, with the counters of all its crates.
+/// Records where the edge counters are. An instrumented program calls this before `main`, with the
+/// counters of all its crates.
 #[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 extern "C" fn __sanitizer_cov_8bit_counters_init(start: *mut u8, end: *mut u8) {
@@ -105,7 +106,8 @@ impl GuidedFuzzer {
         // SAFETY: the counters are `edges` writable bytes, to which no reference exists.
         unsafe { counters.write_bytes(0, edges) };
         let failed = panics_on_input(property, input);
-        // SAFETY: as above, and `counts` is another allocation of the same size.
+        // SAFETY: the counters are `edges` bytes to which no reference exists, and `counts` is a
+        // separate allocation of the same size.
         unsafe { counters.copy_to_nonoverlapping(self.counts.as_mut_ptr(), edges) };
         failed
     }

@@ -48,7 +48,8 @@ pub fn fuzz_bytes(cases: u32, samples: &[Vec<u8>], property: PropertyFn<'_>) {
     }
 }
 
-/// Like [`fuzz_bytes`], for a property of text.
+/// Tests a property of text, in the same way as [`fuzz_bytes`]. Invalid UTF-8 in an input is
+/// replaced.
 pub fn fuzz_text(cases: u32, samples: &[&str], property: &dyn Fn(&str)) {
     let samples: Vec<Vec<u8>> = samples.iter().map(|&text| text.into()).collect();
     fuzz_bytes(cases, &samples, &|input| {

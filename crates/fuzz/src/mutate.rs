@@ -9,8 +9,8 @@ const MAX_INPUT_BYTES: usize = 4096;
 /// Boundary values for length and flag bytes.
 const BOUNDARY_BYTES: [u8; 10] = [0, 1, 2, 4, 0x3f, 0x40, 0x7f, 0x80, 0xc0, 0xff];
 
-/// Boundary numbers, and tokens that are special to a terminal, a shell, YAML or JSON, separated by
-/// `§`.
+/// Tokens that mutations insert, separated by `§`: boundary numbers, and text that is special to a
+/// terminal, a shell, YAML or JSON.
 const DICTIONARY_TOKENS: &str = "0§-1§+1§255§256§4094§4095§65535§65536§4294967295§4294967296§\
     9223372036854775807§18446744073709551615§18446744073709551616§0x§1e9§0.5§\
     \0§\n§\r\n§\t§ §\x1b[31m§\x7f§\u{85}§\u{9b}§é§İ§٣§\u{2028}§\u{feff}§😀§\
