@@ -74,9 +74,10 @@ fn print_local_warnings(ctx: &Context) {
 
 impl FabricAddCommand<'_> {
     fn fabric_monitor(&self) -> FabricMonitor<'_> {
-        let options = self.options;
-        let interrupt = self.interrupt;
-        FabricMonitor { options, interrupt }
+        FabricMonitor {
+            options: self.options,
+            interrupt: self.interrupt,
+        }
     }
 
     pub fn run(&self, report: &mut FabricAddReport) -> Result<()> {
@@ -228,8 +229,8 @@ impl FabricAddCommand<'_> {
         Ok((hosts, requirements))
     }
 
-    /// Creates a fabric unless this host is already in one. If it does, stores the host's previous
-    /// state in `baseline`.
+    /// Creates a fabric unless this host is already in one. If a fabric is created, stores the
+    /// host's previous state in `baseline`, for rolling back.
     fn ensure_fabric(
         &self,
         requirements: &FabricPreflightConfig,
@@ -243,7 +244,9 @@ impl FabricAddCommand<'_> {
         *baseline = Some(PreInstallSnapshot::capture(self.options)?);
         let created = requirements.create_fabric(self.options, self.interrupt)?;
         // If a concurrent command created the fabric first, this command must not roll it back.
-        baseline.take_if(|_| !created.is_new);
+        if !created.is_new {
+            *baseline = None;
+        }
         print_local_warnings(&created.ctx);
         Ok(())
     }

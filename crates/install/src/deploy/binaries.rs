@@ -1,5 +1,5 @@
-//! Installs the staged binaries, and keeps backups of the previous binaries until the change is
-//! confirmed.
+//! Installs the staged binaries, which were uploaded to a temporary directory on the host. Keeps
+//! backups of the previous binaries until the change is confirmed.
 
 use std::fs;
 use std::path::{Path, PathBuf};

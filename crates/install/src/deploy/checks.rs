@@ -13,7 +13,7 @@ use netpipe_spec::{HexBytes32, escape_and_truncate};
 pub struct KnownFabricHosts {
     /// The fabric's id; `None` if the fabric has not been created yet.
     pub id: Option<HexBytes32>,
-    /// This host's [`DeployHostFacts::machine`].
+    /// This host's machine id, in the form of [`DeployHostFacts::machine`].
     pub machine: String,
     /// This host's name.
     pub name: String,

@@ -69,8 +69,8 @@ fn plan_manager_at_nat_ip_if_unreachable(
 }
 
 /// Returns the hint for a host that cannot reach any manager. A different manager address is
-/// suggested only if the fabric has no other hosts, which it would cut off. `is_guessed` means that
-/// [`plan_manager_at_nat_ip_if_unreachable`] chose the address.
+/// suggested only if the fabric has no other hosts, because changing the address would cut those
+/// off. `is_guessed` means that [`plan_manager_at_nat_ip_if_unreachable`] chose the address.
 fn unreachable_manager_hint(
     requirements: &FabricPreflightConfig,
     ssh_client_address: Option<IpAddr>,

@@ -43,9 +43,10 @@ pub fn is_owned_by_dpkg(path: &Path) -> bool {
     run_dpkg_command(Command::new("dpkg-query").arg("--search").arg(path)).is_ok()
 }
 
-/// Returns whether a first installation may use the Debian package. 32-bit Raspberry Pi OS can run
-/// arm64 binaries, but its dpkg rejects arm64 packages. Installing would also remove the `pipework`
-/// package, which a rollback could not restore.
+/// Returns whether a first installation may use the Debian package. The package is unusable if dpkg
+/// has another architecture: 32-bit Raspberry Pi OS runs arm64 binaries, but rejects arm64
+/// packages. It is also not used if `pipework` is installed, because installing would remove that
+/// package, and a rollback could not restore it.
 pub fn is_installable() -> bool {
     let architecture = run_dpkg_command(Command::new("dpkg").arg("--print-architecture"));
     let pipework = run_dpkg_command(Command::new("dpkg-query").args(["--status", "pipework"]));

@@ -25,8 +25,8 @@ pub const DEFAULT_PROGRAM_PATH: &str = "/usr/local/bin/netpipe";
 pub struct DeployHostFacts {
     /// The name that the host has, or would have, in a fabric.
     pub name: String,
-    /// An id for the running system. The machine-id is not enough, because cloned machines may
-    /// share it.
+    /// An id for the running system: its boot id and the host namespace's cookie. /etc/machine-id
+    /// is not enough, because cloned machines may share it.
     pub machine: String,
     /// The id of the host's fabric, and the host's number in it; `None` if it is in no fabric.
     pub fabric: Option<(HexBytes32, u16)>,

@@ -1,5 +1,5 @@
-//! `netpipe fabric installer`: the uploaded executable, which inspects and changes its host as a
-//! session requests.
+//! `netpipe fabric installer`: the executable that is uploaded to a host. It inspects and changes
+//! that host on requests from the SSH session.
 
 use std::fs;
 use std::io::Write as _;
@@ -207,15 +207,17 @@ impl Installer<'_> {
         self.run_installed_program(program, &Vec::from_iter(args), token)
     }
 
-    /// Runs a command with the installed executable rather than this staged one, because the units
-    /// and hooks that it writes contain its own path.
+    /// Runs a command with the installed executable rather than this uploaded copy, because netpipe
+    /// writes its own path into the systemd units and hooks that it creates.
     fn run_installed_program(&self, program: &Path, args: &[&str], input: &str) -> Result<()> {
         let mut command = Command::new(program);
         command.args(args).stdin(Stdio::piped());
         let spawned = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
         let mut child = spawned.or_file_error("run", program)?;
 
-        let _ = (child.stdin.take()).map(|mut pipe| pipe.write_all(input.as_bytes()));
+        if let Some(mut stdin) = child.stdin.take() {
+            let _ = stdin.write_all(input.as_bytes());
+        }
         let output = child.wait_with_output().or_file_error("run", program)?;
 
         let stderr = String::from_utf8_lossy(&output.stderr);

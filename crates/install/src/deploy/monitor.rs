@@ -163,8 +163,9 @@ impl FabricMonitor<'_> {
     ) -> Result<()> {
         let mut observation = None;
         let result = self.poll_until_ok(timeout, MIN_HEALTHY_DURATION, |ctx| {
-            // Take the observation, so that a real problem restarts it: that problem may have
-            // hidden a container that is missing from discovery.
+            // Take the observation out, so that it starts afresh if this check returns early with a
+            // real problem. That problem may have hidden a container that is missing from
+            // discovery.
             let (started, mut debouncer) = observation
                 .take()
                 .unwrap_or((Instant::now(), ProblemDebouncer::default()));
@@ -178,8 +179,16 @@ impl FabricMonitor<'_> {
             });
             // Several problems may share an id, so each known problem excuses only one finding.
             findings.retain(|finding| {
-                let index = known_problems.iter().position(|id| *id == finding.id());
-                finding.is_problem() && index.map(|index| known_problems.remove(index)).is_none()
+                if !finding.is_problem() {
+                    return false;
+                }
+                match known_problems.iter().position(|id| *id == finding.id()) {
+                    Some(index) => {
+                        known_problems.remove(index);
+                        false
+                    }
+                    None => true,
+                }
             });
 
             let faults = health.fabric.ok_or_else(not_in_fabric_error)??.faults;

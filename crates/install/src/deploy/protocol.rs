@@ -23,8 +23,8 @@ const MAX_LINE_BYTES: usize = 1 << 16;
 /// a join token.
 #[derive(Serialize, Deserialize)]
 pub enum InstallerRequest {
-    /// Checks the host's kernel and ports, and asks for the host's address. Like `Firewall` and
-    /// `Connect`, it changes nothing.
+    /// Checks the host's kernel and ports, and asks for the host's address. Changes nothing on the
+    /// host.
     Check(FabricPreflightConfig),
     /// Asks which rules the host's firewall lacks for the peers at these addresses.
     Firewall(FabricPreflightConfig, Vec<IpAddr>),
@@ -93,8 +93,10 @@ pub struct InterruptibleLineReader<R> {
 
 impl<R: Read + AsFd> InterruptibleLineReader<R> {
     pub fn new(input: R) -> Self {
-        let buffer = Vec::new();
-        Self { input, buffer }
+        Self {
+            input,
+            buffer: Vec::new(),
+        }
     }
 
     /// Reads the next line. Returns `None` at the end of the input, or if no data arrives for

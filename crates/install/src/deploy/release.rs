@@ -82,7 +82,9 @@ fn read_file_from_archive(path: &Path, is_package: bool, name: &str) -> Result<O
     let output = tar.args(["-xOf", "-", name]).output();
     // Drop the command to close its copy of the pipe, on which dpkg-deb could otherwise block.
     drop(tar);
-    let _ = unpacker.map(|mut child| child.wait());
+    if let Some(mut child) = unpacker {
+        let _ = child.wait();
+    }
 
     let output = output.or_fail_with(|| "cannot run tar".into())?;
     Ok(output.status.success().then_some(output.stdout))
@@ -107,12 +109,16 @@ impl ReleaseBinaries {
                 && let Some(member) = read_file_from_archive(path, is_package, member)?
                 && let Some(architecture) = parse_elf_arch(&netpipe)
             {
-                let package = is_package.then(|| read_file(path)).transpose()?;
+                let package = if is_package {
+                    read_file(path)?
+                } else {
+                    Vec::new()
+                };
                 let release = Self {
                     source,
                     netpipe,
                     member,
-                    package: package.unwrap_or_default(),
+                    package,
                     is_package,
                 };
                 return Ok((architecture, release));

@@ -45,9 +45,11 @@ fn list_existing_store_backups(options: &HostGlobalOptions) -> BTreeSet<PathBuf>
 
 /// Leaves the fabric without waiting for open connections to finish.
 pub fn leave_fabric_without_drain(options: &HostGlobalOptions, force: bool) -> Result<()> {
-    let timeout = Duration::ZERO;
     let progress = &|_: &str| ();
-    let wait = DrainWaitOptions { timeout, progress };
+    let wait = DrainWaitOptions {
+        timeout: Duration::ZERO,
+        progress,
+    };
     netpipe_fabric::leave(options, force, wait, &Interrupt::default()).map(drop)
 }
 

@@ -26,9 +26,9 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::sudo_user;
 use netpipe_sys::wait_notice::print;
 
-/// The script that replaces the shell with a root shell. sudo's prompt is itself a marker, so no
-/// script handles the password. The root marker is written in two parts, because sudo quotes the
-/// command when it refuses.
+/// The script that replaces the shell with a root shell. sudo's password prompt is itself a marker
+/// line, so no script handles the password. The `root` marker is written in two parts: when sudo
+/// refuses, it quotes the command, and that quote must not look like the marker.
 const BECOME_ROOT_SCRIPT: &str = r#"{
 echo "@netpipe connected $SSH_CONNECTION"
 root='echo "@netpipe"" root $(uname -s) $(uname -m)"; exec sh'
@@ -85,7 +85,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// a memory card.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// How long a host may take to commit, which only deletes two files.
+/// How long a host may take to commit an installation, which only deletes two backup files.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often progress is printed during a slow upload.

@@ -1,4 +1,5 @@
-//! `netpipe fabric upgrade`: checks all hosts, and then upgrades them one at a time, this host last.
+//! `netpipe fabric upgrade`: checks all hosts, and then upgrades them one at a time. This host is
+//! upgraded last.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -59,19 +60,21 @@ fn choose_ssh_destination(
     user: Option<&str>,
 ) -> Result<Option<SshDestination>> {
     let destination = explicit.or(saved).cloned().or(address.map(Into::into));
-    match user.filter(|_| !explicit.is_some_and(SshDestination::has_user)) {
-        Some(user) => destination
-            .map(|destination| destination.with_user(user))
-            .transpose(),
-        None => Ok(destination),
+    let has_explicit_user = explicit.is_some_and(SshDestination::has_user);
+    match (destination, user) {
+        (Some(destination), Some(user)) if !has_explicit_user => {
+            destination.with_user(user).map(Some)
+        }
+        (destination, _) => Ok(destination),
     }
 }
 
 impl FabricUpgradeCommand<'_> {
     fn fabric_monitor(&self) -> FabricMonitor<'_> {
-        let options = self.options;
-        let interrupt = self.interrupt;
-        FabricMonitor { options, interrupt }
+        FabricMonitor {
+            options: self.options,
+            interrupt: self.interrupt,
+        }
     }
 
     /// Upgrades all hosts. Each upgraded host is appended to `report`, so the report is also filled
@@ -145,7 +148,7 @@ impl FabricUpgradeCommand<'_> {
             if host.this_host {
                 return Ok((host.name, None));
             }
-            // Do not use the address of a host behind NAT, which is its router's.
+            // Do not use the address of a host behind NAT: that address belongs to its router.
             let name = &host.name;
             let address = (!host.behind_nat).then_some(host.address);
             let explicit = self.destinations.get(name);

@@ -66,6 +66,8 @@ fn list_netpipe_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
     Ok(networks)
 }
 
+/// Lists the Docker networks that use netpipe's plugin.
+///
 /// # Errors
 /// A conflict if Docker has netpipe networks that it cannot remove, because Docker or the agent is
 /// stopped.

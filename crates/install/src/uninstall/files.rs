@@ -96,6 +96,8 @@ pub(super) fn remove_settings_file(path: &Path) -> Result<()> {
         fs::remove_file(path).or_file_error("remove", path)?;
     }
     // Remove the directory only if it is empty: it may contain the user's keys.
-    let _ = path.parent().map(fs::remove_dir);
+    if let Some(directory) = path.parent() {
+        let _ = fs::remove_dir(directory);
+    }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `netpipe setup --undo --all`: removes everything that netpipe has put on this host, except its programs.
+//! `netpipe setup --undo --all`: removes everything that netpipe has put on this host, except its
+//! programs.
 //!
 //! This cannot be undone, so all checks come first. The records are removed last, so that a failed
 //! or interrupted removal can be repeated.
@@ -35,6 +36,8 @@ pub struct Uninstaller {
 }
 
 impl Uninstaller {
+    /// Creates an uninstaller, after checking that netpipe may be removed from this host.
+    ///
     /// # Errors
     /// A conflict if this host runs a member of a shared store, whose data other hosts may need.
     pub fn new(command_options: &HostGlobalOptions, paths: SetupPaths) -> Result<Self> {
