@@ -20,7 +20,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, escape_and_truncate};
 
 /// Returns the bridges that were created on request, or that have recorded VLANs. Other bridge
-/// records only name a topology, and have nothing to reconcile.
+/// records only name the topology that the bridge belongs to, and have nothing to reconcile.
 pub(super) fn list_bridge_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let mut records = ctx
         .registry()?
@@ -60,7 +60,8 @@ impl ReconciledObject for BridgeRecord {
         ctx.lock_bridge(&self.name).map(drop)
     }
 
-    /// Returns the watch keys, with the bridge's own link first.
+    /// Returns the keys to watch for changes that affect this bridge. The first key is the bridge's
+    /// own link.
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
         let ports = self.config.iter().flat_map(|config| &config.ports);
         let ports = ports.chain(self.port_vlans.iter().map(|vlans| &vlans.port));

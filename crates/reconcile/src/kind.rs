@@ -21,18 +21,19 @@ pub enum ObjectKind {
     /// The CDI spec file and the files of Podman's networks.
     Devices,
     Bridge,
-    /// A NIC that is a port of a bridge. It comes before tunnels, because it may provide a tunnel's
-    /// source address.
+    /// A NIC that is a port of a bridge. It is repaired before tunnels, because it may provide a
+    /// tunnel's source address.
     Port,
-    /// A tunnel with its peers. It comes before attachments, because it sets the MTU of its bridge.
+    /// A tunnel with its peers. It is repaired before attachments, because it sets the MTU of its
+    /// bridge.
     Tunnel,
     /// An Open vSwitch tunnel that an earlier release created without a record.
     SwitchTunnel,
-    /// The fabric's hub and transport. Its rules stop containers from sending with the host's
-    /// address, so it comes before NAT.
+    /// The fabric's hub namespace and transport links. Its rules stop containers from sending with
+    /// the host's address, so it is repaired before NAT.
     Hub,
-    /// The host's NAT. Its rules block routers from the host's services, so it comes before the
-    /// routers.
+    /// The host's NAT. Its rules block tenants' routers from the host's services, so it is repaired
+    /// before the routers.
     Nat,
     /// The router of a tenant, with the routes to its containers.
     Router,
@@ -41,7 +42,7 @@ pub enum ObjectKind {
     /// The firewall rules that the attachments of one bridge share, and the nftables tables for
     /// port security and VLANs.
     Rules,
-    /// A direct route with its firewall rules. It comes after NIC ports, because it may leave
+    /// A direct route with its firewall rules. It is repaired after NIC ports, because it may leave
     /// through a port's bridge.
     Route,
     /// A store record that is missing, or that contradicts another record.

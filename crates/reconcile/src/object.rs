@@ -98,8 +98,8 @@ pub enum WatchKey {
     BridgePorts,
     /// The host's addresses, routes, forwarding sysctls and tunnel peers.
     Routing,
-    /// Like `Routing`, but without the forwarding sysctls, which the kernel reports for every new
-    /// link.
+    /// The host's addresses, routes and tunnel peers. Unlike `Routing`, this omits the forwarding
+    /// sysctls, which the kernel reports for every new link.
     Routes,
     Firewall,
     /// The nftables rules in the network namespace with this cookie.
@@ -138,8 +138,8 @@ impl WatchKey {
 pub struct ObjectDiff {
     /// One sentence for each difference.
     pub lines: Vec<String>,
-    /// What fixes the differences. `None` if nothing needs doing. An unfinished record has a
-    /// remedy, but may have no lines.
+    /// The action that fixes the differences; `None` if nothing needs doing. The record of an
+    /// unfinished command has a remedy, even if `lines` is empty.
     pub remedy: Option<DriftRemedy>,
     /// Whether the link has to be recreated.
     pub rebuild: bool,
@@ -269,10 +269,10 @@ impl ReconciledObject for UnreadableRecord {
     }
 
     fn compare_with_host(&self, _checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let hints = self.error.hints().iter();
-        let line = hints.fold(self.error.to_string(), |line, hint| {
-            format!("{line}; {hint}")
-        });
+        let mut line = self.error.to_string();
+        for hint in self.error.hints() {
+            line = format!("{line}; {hint}");
+        }
         Ok(ObjectDiff::from_lines(vec![line]).with_remedy(Some(DriftRemedy::Unreadable)))
     }
 

@@ -43,8 +43,8 @@ impl RecordedLinks {
     pub fn read(ctx: &Context, store: StoreId) -> Result<Self> {
         let attachments = ctx.registry()?.attachments()?;
 
-        // A NIC is identified by its owner mark alone, because the host chose its name. So are a
-        // link that an engine is about to move, and the host's own link into a tenant.
+        // Three kinds of link are identified by their owner mark alone: a NIC, whose name the host
+        // chose; a link that an engine is about to move; and the host's own link into a tenant.
         let link_marks: Vec<String> = attachments
             .records
             .iter()
@@ -80,8 +80,9 @@ impl RecordedLinks {
     }
 }
 
-/// Sorts children before their parents, because a bridge or VLAN that is in use is not deleted. Bridges come last,
-/// and newer links first, because a link on a VLAN is newer than the VLAN.
+/// Sorts children before their parents, because a bridge or VLAN that is in use is not deleted.
+/// Bridges come last. Otherwise newer links come first, because a link on a VLAN is newer than the
+/// VLAN.
 fn sort_children_first(mut links: Vec<Link>) -> Vec<Link> {
     links.sort_by_key(|link| (link.is_bridge(), Reverse(link.index)));
     links
@@ -150,10 +151,13 @@ pub fn remove_orphan_links(ctx: &Context, force: bool, report: &mut PruneReport)
 /// Parses the target from `owner`, the `TARGET/IFNAME` part of a link's owner mark. The target may
 /// itself be a path.
 fn parse_target_from_mark(name: &IfName, mark: &str, owner: &str) -> Result<Target> {
-    let parts = owner
-        .rsplit_once('/')
-        .filter(|_| !mark_may_be_truncated(mark));
-    let target = parts.and_then(|(target, _)| target.parse().ok());
+    let target = if mark_may_be_truncated(mark) {
+        None
+    } else {
+        owner
+            .rsplit_once('/')
+            .and_then(|(target, _)| target.parse().ok())
+    };
     target.ok_or_else(|| {
         Error::failed(format!(
             "link `{name}` has no record, and its alias `{}` does not name its owner",
@@ -221,8 +225,10 @@ impl<'a> OrphanCandidate<'a> {
                 .rsplit_once(OLD_NAME_SEPARATOR)
                 .map_or(owner, |(owner, _)| owner),
         )?;
-        let is_recorded = self.is_recorded()?;
-        let Some(mac) = link.mac.filter(|_| !is_recorded) else {
+        if self.is_recorded()? {
+            return Ok(false);
+        }
+        let Some(mac) = link.mac else {
             return Ok(false);
         };
 
@@ -258,11 +264,12 @@ impl<'a> OrphanCandidate<'a> {
             return Ok(false);
         };
 
-        let name = self.name.clone();
-        let mac = None;
-        let mark = self.mark.to_owned();
-        let is_deleted =
-            self.run_delete_step(netlink, &Step::DelUnusedBridge { name, mac, mark })?;
+        let step = Step::DelUnusedBridge {
+            name: self.name.clone(),
+            mac: None,
+            mark: self.mark.to_owned(),
+        };
+        let is_deleted = self.run_delete_step(netlink, &step)?;
         bridge_record::delete_if_auto_bridge_gone(self.ctx, self.name).map(|()| is_deleted)
     }
 
@@ -283,7 +290,8 @@ impl<'a> OrphanCandidate<'a> {
         self.run_delete_step(netlink, &step)
     }
 
-    /// Deletes the host's shim to the containers on a NIC, if no attachment needs it.
+    /// Deletes the shim, the link through which the host reaches the containers on a NIC, if no
+    /// attachment needs it.
     fn delete_unused_shim(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
         let Self { ctx, name, .. } = *self;
         let is_needed = || -> Result<bool> {
