@@ -55,7 +55,8 @@ impl FaultDisk {
     /// Makes the disk fail after this many more writes, truncations and syncs.
     pub fn fail_after_ops(&self, operations: usize) {
         let mut state = self.0.lock().unwrap();
-        (state.op_limit, state.op_count) = (Some(operations), 0);
+        state.op_limit = Some(operations);
+        state.op_count = 0;
     }
 
     /// Limits the disk's size in bytes. `None` removes the limit.
