@@ -149,7 +149,8 @@ pub fn add(netlink: &mut NetlinkSocket, link: u32, ip: IpNetwork) -> KernelResul
     )))
 }
 
-/// Adds an address with these lifetimes in seconds. With `replace`, an existing address gets the new lifetimes.
+/// Adds an address with the `valid` and `preferred` lifetimes, in seconds. With `replace`, an
+/// existing address gets the new lifetimes.
 pub fn add_with_lifetimes(
     netlink: &mut NetlinkSocket,
     link: u32,

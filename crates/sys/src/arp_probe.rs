@@ -488,8 +488,8 @@ mod tests {
             );
             assert_eq!(parse_reply_sender(&frame[..frame.len() / 2]), None);
 
-            // Change the frame to another protocol, which has the sender's address at a different
-            // offset.
+            // Corrupt the ARP protocol address length, or the IPv6 next header: the frame is then
+            // no longer a valid reply.
             frame[if query.source.is_ipv4() { 19 } else { 20 }] = 16;
             assert_eq!(parse_reply_sender(&frame), None);
         }

@@ -70,7 +70,8 @@ fn set_bridge_option_and_verify(
     message: LinkMessage,
     is_applied: impl Fn(&link::Link) -> bool,
 ) -> KernelResult<()> {
-    // RTM_SETLINK would ignore the attributes that only bridges have (`do_setlink` in net/core/rtnetlink.c).
+    // Use RTM_NEWLINK, because RTM_SETLINK ignores bridge-specific attributes (`do_setlink` in
+    // net/core/rtnetlink.c).
     netlink.send_change(&RouteNetlinkMessage::NewLink(message), 0)?;
 
     let errno = match link::find(netlink, bridge.as_str())? {

@@ -127,7 +127,9 @@ pub fn read_container_start_ticks(files: &OpenFileCache, group: &Path) -> Option
 pub fn list_subtree(group: &Path) -> Vec<PathBuf> {
     let mut groups = vec![group.to_owned()];
     let mut next = 0;
-    while let Some(group) = groups.get(next).filter(|_| next < MAX_CGROUPS_SCANNED) {
+    while next < MAX_CGROUPS_SCANNED
+        && let Some(group) = groups.get(next)
+    {
         let mut children = list_children(group);
         children.sort_unstable();
         groups.append(&mut children);

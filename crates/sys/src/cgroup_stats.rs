@@ -192,8 +192,8 @@ fn find_stat_value(text: &str, key: &str) -> u64 {
     entry.and_then(|(_, value)| parse_u64(value)).unwrap_or(0)
 }
 
-/// The value that cgroup v1 reports when there is no memory limit: `i64::MAX`, rounded down to
-/// whole pages.
+/// The threshold from which a cgroup v1 memory limit means "no limit". The kernel reports no limit
+/// as `i64::MAX`, rounded down to whole pages.
 const NO_MEMORY_LIMIT: u64 = i64::MAX as u64 & !0xffff;
 
 fn read_memory_limit_if_set(
@@ -296,7 +296,9 @@ fn position_in_block_device_stack(device: &str) -> BlockStackPosition {
 fn sum_device_io_bytes(text: &str, bytes_in_line: impl Fn(&str) -> Option<u64>) -> u64 {
     let mut sums = [0; 3];
     for line in text.lines() {
-        if let (Some((device, rest)), true) = (line.split_once(' '), line.contains(':')) {
+        if line.contains(':')
+            && let Some((device, rest)) = line.split_once(' ')
+        {
             sums[position_in_block_device_stack(device) as usize] +=
                 bytes_in_line(rest).unwrap_or(0);
         }
@@ -309,7 +311,11 @@ fn parse_disk_io_v1(text: &str) -> DiskIoBytes {
     let sum = |operation: &str| {
         sum_device_io_bytes(text, |line| {
             let (line_operation, value) = line.split_once(' ')?;
-            value.parse().ok().filter(|_| line_operation == operation)
+            if line_operation == operation {
+                value.parse().ok()
+            } else {
+                None
+            }
         })
     };
     DiskIoBytes {
@@ -337,11 +343,13 @@ fn parse_disk_io_v2(text: &str) -> DiskIoBytes {
 pub struct CgroupDetailedStats {
     /// The CPU time used on each processor. Empty in cgroup v2, which does not report it.
     pub by_processor: Vec<Duration>,
-    /// CPU time spent in user mode, in seconds, like `cpu_system`.
+    /// The CPU time spent in user mode, in seconds.
     pub cpu_user: f64,
+    /// The CPU time spent in kernel mode, in seconds.
     pub cpu_system: f64,
-    /// The length of a CPU scheduling period, in microseconds, like `cpu_quota`.
+    /// The length of a CPU scheduling period, in microseconds.
     pub cpu_period: Option<f64>,
+    /// The CPU time that the cgroup may use in each period, in microseconds. `None` means no limit.
     pub cpu_quota: Option<f64>,
     pub cpu_shares: Option<f64>,
     /// CPU throttling statistics; `None` if the cgroup has no CPU quota.

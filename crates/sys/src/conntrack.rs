@@ -14,7 +14,8 @@ use crate::netlink::attribute::{self, AttributeReader, AttributeWriter, ip_to_by
 use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket, false_if_not_found};
 use crate::sysctl;
 
-/// `IPCTNL_MSG_CT_GET` of `NFNL_SUBSYS_CTNETLINK`.
+/// The netlink message type that queries conntrack entries. The high byte is the subsystem,
+/// `NFNL_SUBSYS_CTNETLINK`.
 const IPCTNL_MSG_CT_GET: u16 = 0x0101;
 const IPCTNL_MSG_CT_DELETE: u16 = 0x0102;
 const IPCTNL_MSG_CT_GET_STATS: u16 = 0x0105;
@@ -38,14 +39,15 @@ const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 const IPS_ASSURED: u32 = 1 << 2;
 const IPS_SRC_NAT: u32 = 1 << 4;
-/// `TCP_CONNTRACK_SYN_RECV` and `TCP_CONNTRACK_ESTABLISHED` of linux/netfilter/nf_conntrack_tcp.h.
+/// The TCP states in which a connection counts as open: `TCP_CONNTRACK_SYN_RECV` and
+/// `TCP_CONNTRACK_ESTABLISHED` (linux/netfilter/nf_conntrack_tcp.h).
 const TCP_OPEN_STATES: [u8; 2] = [2, 3];
 
 /// How many seconds after its last packet a UDP flow still counts as open.
 const UDP_OPEN_MAX_IDLE_SECS: u32 = 5;
 
-/// A running server has answered a SYN within this many seconds. The kernel reports whole seconds,
-/// so a value of 2 ensures that the connection is more than 1 s old.
+/// How many seconds a SYN may stay unanswered before its server counts as unresponsive. The kernel
+/// reports whole seconds, so a value of 2 ensures that the SYN is more than 1 s old.
 const SYN_REPLY_TIMEOUT_SECS: u32 = 2;
 
 /// The request body that dumps all conntrack entries.
@@ -63,7 +65,8 @@ pub struct ConntrackUsage {
 }
 
 impl ConntrackUsage {
-    /// Whether new connections are being dropped, or are about to be.
+    /// Returns whether the table is at least 90% full, so that new connections are or will soon be
+    /// dropped.
     pub fn is_nearly_full(self) -> bool {
         self.size > 0 && self.entries >= self.size - self.size / 10
     }
@@ -103,9 +106,9 @@ pub fn load_module_and_read_max_entries() -> Option<u32> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConntrackFlow {
     pub transport: L4Protocol,
-    /// The source of the connection's first packet, before any NAT. `destination` is from the same
-    /// packet.
+    /// The source address of the connection's first packet, before any NAT.
     pub source: SocketAddr,
+    /// The destination address of the connection's first packet, before any NAT.
     pub destination: SocketAddr,
     /// The source address of reply packets, which is the real server after DNAT.
     pub reply_source: SocketAddr,
@@ -188,8 +191,8 @@ fn build_family_filter(family: IpFamily) -> AttributeWriter {
     AttributeWriter::with_header(&[family as u8, 0, 0, 0])
 }
 
-/// Like [`delete_matching_tcp_udp_flows`], but only for the UDP flows of one family. Since Linux
-/// 5.8 the kernel filters the dump, so a large number of TCP connections costs little.
+/// Deletes the UDP flows of one family for which `is_stale` is true, and returns their number.
+/// Since Linux 5.8 the kernel filters the dump, so a large number of TCP connections costs little.
 pub fn delete_matching_udp_flows(
     family: IpFamily,
     is_stale: impl Fn(&ConntrackFlow) -> bool,
@@ -212,9 +215,9 @@ pub fn delete_matching_udp_flows(
     })
 }
 
-/// Like [`delete_matching_tcp_udp_flows`], but only for unanswered TCP connections to servers that
-/// have left a SYN unanswered for too long. Connections to other servers are kept, because their
-/// replies may still arrive. Since Linux 5.15 the kernel omits answered connections from the dump.
+/// Deletes the unanswered TCP connections for which `is_stale` is true, if their server has left a
+/// SYN unanswered for too long. Connections to other servers are kept, because their replies may
+/// still arrive. Since Linux 5.15 the kernel omits answered connections from the dump.
 pub fn delete_unreplied_tcp_flows(
     family: IpFamily,
     is_stale: impl Fn(&ConntrackFlow) -> bool,
@@ -258,9 +261,11 @@ pub fn delete_flows_by_address(addresses: &BTreeSet<IpAddr>) -> KernelResult<usi
         let mut client_and_server = [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY]
             .into_iter()
             .filter_map(|kind| parse_tuple_src_or_dst_ip(entry.find_nested(kind)?, 0));
-        client_and_server
-            .any(|ip| addresses.contains(&ip))
-            .then(|| build_flow_key(body))?
+        if client_and_server.any(|ip| addresses.contains(&ip)) {
+            build_flow_key(body)
+        } else {
+            None
+        }
     };
 
     delete_matching_flows(&DUMP_ALL_FILTER, parse_entry, Some)
@@ -280,7 +285,7 @@ pub fn delete_flows_with_stale_snat(
         let is_stale = parse_tuple_src_or_dst_ip(original, 1)
             == parse_tuple_src_or_dst_ip(reply, 0)
             && parse_tuple_src_or_dst_ip(reply, 1) != expected_source;
-        is_stale.then(|| build_flow_key(body))?
+        if is_stale { build_flow_key(body) } else { None }
     };
 
     delete_matching_flows(&DUMP_ALL_FILTER, parse_entry, Some)

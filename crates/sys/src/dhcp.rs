@@ -28,8 +28,8 @@ use netpipe_spec::{DhcpClientId, IfName, Mac};
 const INIT_REBOOT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long a client with a valid lease waits for any reply from a server. After a third of this
-/// time, the client requests any address: a server that has lost its leases may answer only that
-/// request, and only after a 3 s ping check.
+/// time, the client asks for any address instead of its previous one. A server that has lost its
+/// leases may answer only such a request, and only after a 3 s ping check.
 pub const SERVER_SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
 
 const SELECTING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -194,14 +194,14 @@ pub fn request_lease(
     })
 }
 
-/// Requests a lease until a server grants one or `timeout` passes. Pauses before each retry from
-/// the second NAK on; `refusals` is the number of NAKs already received.
+/// Requests a lease until a server grants one or `timeout` passes. From the second NAK on, pauses
+/// before each retry. `nak_count` is the number of NAKs already received.
 pub(super) async fn request_lease_async(
     client_config: &Dhcp4ClientConfig,
     previous_address: Option<Ipv4Addr>,
     timeout: Duration,
     stop_on_silence: bool,
-    mut refusals: u32,
+    mut nak_count: u32,
 ) -> Result<Option<Dhcp4Lease>> {
     let deadline = Instant::now() + timeout;
     let silence_deadline = deadline.min(Instant::now() + SERVER_SILENCE_TIMEOUT);
@@ -229,7 +229,7 @@ pub(super) async fn request_lease_async(
             },
             () = sleep_until(deadline) => return Err(no_lease_error(client_config, &sniffer, timeout)),
             () = sniffer.wait_for_nak() => {
-                refusals += 1;
+                nak_count += 1;
                 None
             }
             () = sleep_until(phase_deadline.unwrap_or(deadline)) => None,
@@ -244,7 +244,7 @@ pub(super) async fn request_lease_async(
             // The server sent a NAK or did not reply in time, so start again and request any
             // address.
             None => {
-                if refusals > 1 {
+                if nak_count > 1 {
                     sleep_until(deadline.min(Instant::now() + RETRY_DELAY)).await;
                 }
                 client = DhcpV4Client::init(build_mozim_config(client_config)?, None).await;
@@ -261,8 +261,8 @@ fn no_lease_error(
     let dev = &client_config.dev;
     let seconds = timeout.as_secs_f64().round();
     match &sniffer.last_reply_problem {
-        Some(flaw) => Error::failed(format!(
-            "no DHCP server gave `{dev}` a usable address in {seconds} s: {flaw}"
+        Some(problem) => Error::failed(format!(
+            "no DHCP server gave `{dev}` a usable address in {seconds} s: {problem}"
         ))
         .with_hint(
             "check the server's configuration, and whether another server answers on that link",

@@ -15,7 +15,7 @@ use crate::watch::new_current_thread_runtime;
 use netpipe_base::{Error, Result};
 use netpipe_spec::IfName;
 
-/// The option with a server's DUID (RFC 8415 section 21.3).
+/// The code of the DHCPv6 option that holds the server's DUID (RFC 8415 section 21.3).
 const OPTION_SERVERID: u16 = 2;
 
 #[derive(Debug, Clone)]

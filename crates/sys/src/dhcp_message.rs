@@ -1,7 +1,7 @@
 //! Builds the DHCPv4 messages (RFC 2131 section 2) that renew, decline or release an address, and
-//! parses the server's replies. The mozim crate is used only to obtain new addresses: its renewal
-//! requests name the server and the address in options, and servers ignore such requests (section
-//! 4.3.2).
+//! parses the server's replies. The mozim crate is used only to obtain new addresses, because
+//! servers ignore its renewal requests: they include the server id and requested address options,
+//! which section 4.3.2 forbids.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

@@ -237,9 +237,10 @@ struct RenewalSchedule {
     times: (Duration, Duration, Duration),
     /// The transaction id of the unanswered renewal request, and when to retransmit it.
     pending_request: Option<(u32, Duration)>,
-    /// The next retransmit delay for a lease that was already due for rebinding at the start;
-    /// otherwise `None`. The delay starts short and doubles up to [`MIN_RETRANSMIT_INTERVAL`], so
-    /// that a server that has lost its leases learns of this lease soon after it is back.
+    /// The next retransmit delay, if the lease was already due for rebinding when this schedule was
+    /// created; otherwise `None`. The delay starts short and doubles up to
+    /// [`MIN_RETRANSMIT_INTERVAL`], so that a server that has lost its leases learns of this lease
+    /// soon after restarting.
     overdue_delay: Option<Duration>,
     /// The UDP socket on port 68. It stays open until the reply arrives; otherwise the kernel would
     /// answer the server with ICMP port unreachable.
@@ -299,15 +300,15 @@ impl RenewalSchedule {
                         .unwrap_or(((phase_end - now) / 2).max(MIN_RETRANSMIT_INTERVAL));
                 self.overdue_delay = self
                     .overdue_delay
-                    .map(|pause| MIN_RETRANSMIT_INTERVAL.min(pause * 2));
+                    .map(|delay| MIN_RETRANSMIT_INTERVAL.min(delay * 2));
                 self.pending_request = Some((xid, retransmit_at.min(phase_end)));
             }
 
-            let (xid, until) = self.pending_request.unzip();
+            let (xid, retransmit_time) = self.pending_request.unzip();
             tokio::select! {
                 biased;
                 result = sniffer.wait_for_reply(xid) => return Ok(result),
-                result = sleep_until_boottime(until.unwrap_or(renew)) => result?,
+                result = sleep_until_boottime(retransmit_time.unwrap_or(renew)) => result?,
             }
         }
     }

@@ -111,8 +111,8 @@ impl OwnDhcpReplySniffer {
     /// Returns whether `message` is a DHCPNAK for one of this client's requests. Also records the
     /// transaction id of each request, and why each reply was unusable.
     fn track_and_detect_nak(&mut self, message: &SniffedMessage) -> bool {
-        /// A client has only two or three transactions in progress; the limit bounds the ids
-        /// recorded from other senders.
+        /// How many transaction ids to remember. A client has only two or three transactions in
+        /// progress; the limit stops other senders' requests from growing the list.
         const MAX_TRACKED_XIDS: usize = 16;
 
         if !message.is_reply {

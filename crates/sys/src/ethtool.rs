@@ -11,7 +11,8 @@ use netpipe_spec::IfName;
 const ETHTOOL_GTXCSUM: u32 = 0x16;
 const ETHTOOL_STXCSUM: u32 = 0x17;
 
-/// `struct ethtool_value` of linux/ethtool.h.
+/// The argument of an ethtool command that reads or sets one value (`struct ethtool_value` in
+/// linux/ethtool.h).
 #[repr(C)]
 struct EthtoolValue {
     command: u32,

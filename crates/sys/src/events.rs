@@ -216,7 +216,7 @@ fn parse_changed_ifindex(datagram: &[u8]) -> Option<u32> {
         // link.
         libc::RTM_NEWROUTE if *body.get(7)? > libc::RTN_MULTICAST => return None,
         libc::RTM_NEWROUTE => find_attribute(body.get(12..)?, libc::RTA_OIF)?,
-        // NETCONFA_IFINDEX in linux/netconf.h.
+        // Attribute type 1 is NETCONFA_IFINDEX (linux/netconf.h).
         libc::RTM_NEWNETCONF => find_attribute(body.get(4..)?, 1)?,
         _ => return None,
     })
@@ -235,7 +235,8 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
         }
         libc::RTM_NEWLINK => link().map(RtnetlinkEvent::Link),
         libc::RTM_DELLINK => link().map(RtnetlinkEvent::LinkDeleted),
-        // NETNSA_NSID follows `struct rtgenmsg` (linux/net_namespace.h).
+        // The nsid is in attribute type 1, NETNSA_NSID, after the four bytes of `struct rtgenmsg`
+        // (linux/net_namespace.h).
         libc::RTM_DELNSID => {
             let id = parse_u32(find_attribute(body.get(4..)?, 1)?)?;
             Some(RtnetlinkEvent::NamespaceDeleted(id.cast_signed()))
@@ -255,9 +256,9 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
 }
 
 /// Attaches a BPF filter that drops ARP, neighbour discovery and MAC learning notifications, which
-/// ordinary traffic causes. Two kinds of deletion pass: a permanent FDB entry, which may be a
-/// tunnel's peer, and a fabric's next hop. The next hop is recognised by its address, because the
-/// kernel has already cleared its state (`neigh_delete`).
+/// ordinary traffic causes. The filter passes the deletion of a permanent entry, which may be a
+/// tunnel's peer, and the deletion of a fabric's next hop. The next hop is recognised by its
+/// address, because the kernel has already cleared its state (`neigh_delete`).
 fn attach_neighbour_event_filter(socket: &Socket) -> io::Result<()> {
     use libc::{BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W};
     /// The offset of the first attribute's value, which is always NDA_DST (`neigh_fill_info`).
@@ -296,9 +297,11 @@ impl FirewallSubscription {
     pub fn subscribe() -> io::Result<Self> {
         let group = libc::NFNLGRP_NFTABLES.cast_unsigned();
         let nftables = open_subscribed_socket(NETLINK_NETFILTER, &[group]).ok();
-        // Ignore failure: the rtnetlink socket needs the same capability, and reports if it is
-        // missing.
-        let _ = nftables.as_ref().map(enable_listen_all_nsid);
+        // Ignore failure: the rtnetlink socket needs the same capability (CAP_NET_BROADCAST), so a
+        // missing capability is reported there.
+        if let Some(socket) = &nftables {
+            let _ = enable_listen_all_nsid(socket);
+        }
 
         Ok(Self {
             nftables,

@@ -21,8 +21,9 @@ use netpipe_base::{Error, lock_ignoring_poison};
 /// the service's activation socket.
 const FD_NAME_PREFIX: &str = "+";
 
-/// The environment variable that lists the descriptor numbers after [`reexec_with_stored_fds`],
-/// which cannot make the numbers consecutive as systemd does.
+/// The environment variable that lists the numbers of the inherited descriptors.
+/// [`reexec_with_stored_fds`] sets it, because unlike systemd it cannot make the numbers
+/// consecutive.
 const FD_NUMBERS_ENV_VAR: &str = "NETPIPE_FDS";
 
 /// The name prefix of stored sockets that are only bound, to reserve a port. systemd must not poll
@@ -48,15 +49,15 @@ static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> = LazyLock::new(|
     let mut stored_fds = BTreeMap::new();
     for (name, number) in names.split(':').zip(numbers) {
         let fd = crate::netns::raw_fd_to_owned(number);
-        let is_claimed = false;
         let _ = fcntl(&fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC));
         let name = name
             .strip_prefix(FD_NAME_PREFIX)
             .unwrap_or_default()
             .to_owned();
-        stored_fds
-            .entry(name)
-            .or_insert(StoredFd { fd, is_claimed });
+        stored_fds.entry(name).or_insert(StoredFd {
+            fd,
+            is_claimed: false,
+        });
     }
 
     Mutex::new(stored_fds)

@@ -12,8 +12,8 @@ use tokio::net::UnixStream;
 
 use crate::fd_store::{self, StoredFdGuard};
 
-/// The largest request that is left in the socket across a restart. A longer request is consumed,
-/// because the rest might not fit into the socket's buffer.
+/// The size of the largest request that is left unread in the socket across a restart. A longer
+/// request is read normally, because its remainder might not fit into the socket's buffer.
 const MAX_PRESERVED_REQUEST_BYTES: usize = 64 << 10;
 
 /// How many restarts a request survives. The limit exists because the request itself may be what
@@ -52,9 +52,8 @@ impl ConnectionKeptAcrossRestart {
                 let restarts = getsockopt(&socket, Priority).ok()? + 1;
                 setsockopt(&socket, Priority, &restarts).ok()?;
 
-                Self::from_stored_fd(guard, socket)
-                    .ok()
-                    .filter(|_| restarts <= MAX_RESTARTS_PER_REQUEST)
+                let connection = Self::from_stored_fd(guard, socket).ok()?;
+                (restarts <= MAX_RESTARTS_PER_REQUEST).then_some(connection)
             })
     }
 
@@ -62,12 +61,10 @@ impl ConnectionKeptAcrossRestart {
         let socket = std::os::unix::net::UnixStream::from(socket);
         socket.set_nonblocking(true)?;
         let socket = UnixStream::from_std(socket)?;
-        let guard = Some(guard);
-        let peeked_bytes = 0;
         Ok(Self {
             socket,
-            store_guard: guard,
-            peeked_bytes,
+            store_guard: Some(guard),
+            peeked_bytes: 0,
         })
     }
 

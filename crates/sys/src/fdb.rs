@@ -19,7 +19,8 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::tunnel::parse_nonzero_ip;
 use netpipe_spec::{Mac, VlanId};
 
-/// The length of `struct ndmsg` (linux/neighbour.h), which the attributes follow.
+/// The length of `struct ndmsg` (linux/neighbour.h), the header before a neighbour message's
+/// attributes.
 const NDMSG_BYTES: usize = 12;
 const NDA_MASTER: u16 = 9;
 const FLOOD_MAC: [u8; 6] = [0; 6];
@@ -125,13 +126,15 @@ pub fn delete_learned_from_remote(
     let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
     let learned_macs = netlink.dump_with_parser(&request, |body| {
         let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
-        let attributes = body
-            .get(NDMSG_BYTES..)
-            .filter(|_| state & STATIC_NUD_STATES == 0)?;
+        if state & STATIC_NUD_STATES != 0 {
+            return None;
+        }
+
+        let attributes = body.get(NDMSG_BYTES..)?;
         let mac = Mac(find_attribute(attributes, NDA_LLADDR)?.try_into().ok()?);
-        (parse_u32(body.get(4..8)?)? == link
-            && parse_nonzero_ip(find_attribute(attributes, NDA_DST)?)? == remote)
-            .then_some(mac)
+        let entry_link = parse_u32(body.get(4..8)?)?;
+        let entry_remote = parse_nonzero_ip(find_attribute(attributes, NDA_DST)?)?;
+        (entry_link == link && entry_remote == remote).then_some(mac)
     })?;
 
     for mac in learned_macs {
@@ -163,9 +166,11 @@ pub fn list_permanent_vxlan_entries(
 /// `None` for other entries.
 pub(super) fn parse_permanent_entry(body: &[u8]) -> Option<(u32, Mac, IpAddr)> {
     let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
-    let attributes = body
-        .get(NDMSG_BYTES..)
-        .filter(|_| state & libc::NUD_PERMANENT != 0)?;
+    if state & libc::NUD_PERMANENT == 0 {
+        return None;
+    }
+
+    let attributes = body.get(NDMSG_BYTES..)?;
     let mac = Mac(find_attribute(attributes, NDA_LLADDR)?.try_into().ok()?);
     Some((
         parse_u32(body.get(4..8)?)?,
@@ -221,8 +226,9 @@ pub fn list_flood_remotes(netlink: &mut NetlinkSocket, link: u32) -> KernelResul
         let index = parse_u32(body.get(4..8)?)?;
         let attributes = body.get(NDMSG_BYTES..)?;
         let is_flood_entry = find_attribute(attributes, NDA_LLADDR)? == FLOOD_MAC.as_slice();
-        find_attribute(attributes, NDA_DST)
-            .and_then(parse_nonzero_ip)
-            .filter(|_| is_flood_entry && index == link)
+        if !is_flood_entry || index != link {
+            return None;
+        }
+        parse_nonzero_ip(find_attribute(attributes, NDA_DST)?)
     })
 }

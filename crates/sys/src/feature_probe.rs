@@ -190,13 +190,12 @@ impl ScratchNetns {
         let verification = match feature {
             // A kernel without VLAN filtering accepts the option and ignores it (`br_changelink` in
             // net/bridge/br_netlink.c), so read the option back.
-            KernelLinkFeature::VlanFiltering => link::find(&mut self.netlink, TEST_LINK_NAME)
-                .and_then(|link| {
-                    let is_filtering = link.is_some_and(|link| link.vlan_filtering);
-                    is_filtering
-                        .then_some(())
-                        .ok_or_else(|| Errno::EOPNOTSUPP.into())
-                }),
+            KernelLinkFeature::VlanFiltering => match link::find(&mut self.netlink, TEST_LINK_NAME)
+            {
+                Ok(Some(link)) if link.vlan_filtering => Ok(()),
+                Ok(_) => Err(Errno::EOPNOTSUPP.into()),
+                Err(error) => Err(error),
+            },
             _ => Ok(()),
         };
 

@@ -1,4 +1,5 @@
-//! The sysctls that decide whether the host forwards packets (Documentation/networking/ip-sysctl.rst).
+//! The sysctls that decide whether the host forwards packets (see
+//! Documentation/networking/ip-sysctl.rst in Linux).
 
 use crate::sysctl;
 
@@ -25,7 +26,7 @@ pub fn link_sysctl_key(ipv6: bool, link: &str) -> String {
 }
 
 /// Returns the sysctl that must be enabled for the host to forward packets that arrive on `link`,
-/// or `None` if it already does.
+/// or `None` if the host already forwards them.
 pub fn find_disabled_sysctl(ipv6: bool, link: &str) -> Option<String> {
     let is_off = |key: &str| sysctl::get(key).is_some_and(|value| value == "0");
     let is_on = |key: &str| sysctl::get(key).is_some_and(|value| value != "0");

@@ -60,7 +60,11 @@ fn find_module_for_link_kind<'a>(aliases: &'a str, kind: &str) -> Option<&'a str
     aliases.lines().find_map(|line| {
         let mut words = line.split_ascii_whitespace();
         let alias = words.nth(1)?;
-        (alias.strip_prefix("rtnl-link-")? == kind).then(|| words.next())?
+        if alias.strip_prefix("rtnl-link-")? == kind {
+            words.next()
+        } else {
+            None
+        }
     })
 }
 

@@ -23,11 +23,12 @@ use crate::procfile;
 
 pub(crate) const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_SKV6ONLY: u16 = 11;
-/// The lengths of `struct inet_diag_req_v2` and `struct inet_diag_msg`.
+/// The length of `struct inet_diag_req_v2`, a request for a list of sockets.
 const INET_DIAG_REQ_BYTES: usize = 56;
+/// The length of `struct inet_diag_msg`, the kernel's description of one socket.
 pub(crate) const INET_DIAG_MSG_BYTES: usize = 72;
 
-/// Socket states from net/tcp_states.h. An unconnected UDP socket is in state `TCP_CLOSE`.
+/// The state of an unconnected UDP socket (net/tcp_states.h).
 const TCP_CLOSE: u32 = 7;
 const TCP_LISTEN: u32 = 10;
 /// The state of a TCP socket that is bound but not yet listening. Kernels before 6.8 do not list
@@ -57,8 +58,15 @@ fn open_bound_socket(
     link: i32,
     reuse_address: bool,
 ) -> nix::Result<OwnedFd> {
-    let family = [AddressFamily::Inet, AddressFamily::Inet6][usize::from(address.is_ipv6())];
-    let kind = [SockType::Stream, SockType::Datagram][usize::from(transport == L4Protocol::Udp)];
+    let family = if address.is_ipv6() {
+        AddressFamily::Inet6
+    } else {
+        AddressFamily::Inet
+    };
+    let kind = match transport {
+        L4Protocol::Tcp => SockType::Stream,
+        L4Protocol::Udp => SockType::Datagram,
+    };
     let fd = socket::socket(family, kind, SockFlag::SOCK_CLOEXEC, None)?;
     if address.is_ipv6() {
         socket::setsockopt(&fd, sockopt::Ipv6V6Only, &true)?;
@@ -111,8 +119,12 @@ struct ListeningSocket {
 impl ListeningSocket {
     fn parse_inet_diag(body: &[u8]) -> Option<Self> {
         let (header, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
-        let address = parse_inet_diag_address(header, 8)
-            .filter(|_| header[40..44] != NONEXISTENT_IFINDEX.to_ne_bytes())?;
+        let address = parse_inet_diag_address(header, 8)?;
+        let is_reservation = header[40..44] == NONEXISTENT_IFINDEX.to_ne_bytes();
+        if is_reservation {
+            return None;
+        }
+
         let is_ipv6_only =
             find_attribute(rest, INET_DIAG_SKV6ONLY).is_some_and(|value| value != [0]);
 
@@ -128,7 +140,12 @@ impl ListeningSocket {
     /// the socket's link, so two trial binds determine whether the link is [`NONEXISTENT_IFINDEX`].
     fn parse_proc_net_udp_line(line: &str, is_relevant_port: &dyn Fn(u16) -> bool) -> Option<Self> {
         let fields = Vec::from_iter(line.split_whitespace());
-        let inode = fields.get(9).filter(|_| fields[3] == "07")?.parse().ok()?;
+        let inode = fields.get(9)?.parse().ok()?;
+        let is_unconnected = fields[3] == "07";
+        if !is_unconnected {
+            return None;
+        }
+
         let (address_hex, port) = fields[1].split_once(':')?;
         let address_word =
             |index: usize| u32::from_str_radix(address_hex.get(index * 8..index * 8 + 8)?, 16).ok();

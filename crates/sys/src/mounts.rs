@@ -69,8 +69,8 @@ pub fn path_on_host(path: &Path) -> Option<PathBuf> {
     })
 }
 
-/// Calls `find` now and after each change to the process's mounts, until it returns a value or
-/// `timeout` passes.
+/// Calls `find` now and after each change to the mounts of process `pid`, until `find` returns a
+/// value or `timeout` passes.
 pub fn watch_mounts_until_found<T>(
     pid: i32,
     timeout: Duration,

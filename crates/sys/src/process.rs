@@ -13,16 +13,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::sys::signal::{SigSet, SigmaskHow};
 
-/// Replaces this process with another program (execvp(3)). Resets SIGPIPE first, because the Rust
-/// runtime ignores it and the new program would inherit that. Returns only on failure.
+/// Replaces this process with another program (execvp(3)). `Command::exec` first resets SIGPIPE,
+/// which the Rust runtime ignores, so the new program does not inherit that setting. Returns only
+/// on failure.
 pub fn exec_program(program: &OsStr, arguments: &[OsString]) -> std::io::Error {
     Command::new(program).args(arguments).exec()
 }
 
 /// Spawns this executable in a new session, detached from the terminal, with these arguments and an
 /// optional environment variable. The child's stdout and stderr are pipes to this process. The
-/// child inherits neither the working directory nor any pipe whose reader would then wait for it to
-/// exit.
+/// child inherits neither the working directory nor this process's own pipes, whose readers would
+/// otherwise wait for the child to exit.
 pub fn spawn_self_detached(
     arguments: &[OsString],
     variable: Option<(&str, &str)>,
@@ -80,8 +81,9 @@ pub fn set_cloexec_and_build_self_command(
     Ok(command)
 }
 
-/// Returns whether the process has a listening Unix socket open whose path ends with `path`; other
-/// processes may share the socket. Returns `None` if this cannot be determined.
+/// Returns whether process `pid` has a listening Unix socket whose path ends with `path`. Other
+/// processes may share the socket. Returns `None` if no such socket exists, or /proc cannot be
+/// read.
 pub fn is_pid_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
     // /proc/net/unix grows with the number of containers, so first try the descriptor that matched
     // last time.
@@ -163,7 +165,8 @@ fn set_cloexec_on_open_fds() -> std::io::Result<()> {
 /// sleep is not interrupted and no signal handler runs there.
 pub fn close_sockets_in_background(sockets: Vec<OwnedFd>) {
     if IS_LONG_RUNNING.load(Ordering::Relaxed) {
-        return drop(std::thread::Builder::new().spawn(move || drop(sockets)));
+        let _ = std::thread::Builder::new().spawn(move || drop(sockets));
+        return;
     }
 
     let numbers = || sockets.iter().map(AsRawFd::as_raw_fd);
@@ -195,13 +198,14 @@ pub fn mark_process_long_running() {
     IS_LONG_RUNNING.store(true, Ordering::Relaxed);
 }
 
-/// The running or exited children that close sockets, with their stacks. Each is boxed so that it
-/// does not move while the child reads its `keep` field.
+/// The running or exited child processes that close sockets, with their stacks. Each entry is boxed
+/// so that it does not move while the child reads the `keep` field.
 #[allow(clippy::vec_box)]
 static SOCKET_CLOSER_CHILDREN: Mutex<Vec<Box<SocketCloserChild>>> = Mutex::new(Vec::new());
 
-/// The size of a child's stack: 32 KiB. The stack is left uninitialised, because the child touches
-/// only one or two pages, and zeroing would touch them all.
+/// The size of a socket-closing child's stack in 16-byte words: 32 KiB. The stack is left
+/// uninitialised, because the child touches only one or two pages, and zeroing would touch them
+/// all.
 const CHILD_STACK_WORDS: usize = 2048;
 
 /// How long the child sleeps, so that the parent closes its descriptors first. Whichever process

@@ -13,7 +13,8 @@ use crate::netlink::attribute::{
 };
 use crate::netlink::{KernelResult, NetlinkSocket};
 
-/// The handle of netpipe's netem qdisc, which also marks it as netpipe's: 6e70 is `np` in ASCII.
+/// The handle of netpipe's netem qdisc. The handle also marks the qdisc as netpipe's: 6e70 is `np`
+/// in ASCII.
 pub const NETEM_HANDLE: u32 = 0x6e70_0000;
 pub const TBF_HANDLE: u32 = 0x6e71_0000;
 /// The id of netem's only class, to which a child qdisc is attached.
@@ -21,8 +22,9 @@ const NETEM_CLASS_ID: u32 = NETEM_HANDLE | 1;
 /// The parent id that denotes a link's root qdisc.
 const TC_H_ROOT: u32 = 0xffff_ffff;
 
-/// The length of `struct tcmsg`, which the attributes follow.
+/// The length of `struct tcmsg`, the header before a qdisc message's attributes.
 const TCMSG_BYTES: usize = 20;
+// The attribute types of netem's options (linux/pkt_sched.h).
 const TCA_NETEM_CORR: u16 = 1;
 const TCA_NETEM_REORDER: u16 = 3;
 const TCA_NETEM_CORRUPT: u16 = 4;
@@ -31,7 +33,7 @@ const TCA_NETEM_RATE: u16 = 6;
 const TCA_NETEM_LATENCY64: u16 = 10;
 const TCA_NETEM_JITTER64: u16 = 11;
 const TCA_NETEM_SLOT: u16 = 12;
-/// The length of `struct tc_netem_qopt`, which the attributes follow.
+/// The length of `struct tc_netem_qopt`, the header before netem's option attributes.
 const NETEM_QOPT_BYTES: usize = 24;
 const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
@@ -193,8 +195,16 @@ pub(super) fn parse_qdisc_message(body: &[u8]) -> Option<Qdisc> {
         handle: u32_at(8)?,
         parent: u32_at(12)?,
         kind: parse_string_lossy(kind),
-        netem: parse_netem_options(options).filter(|_| kind == b"netem"),
-        tbf: parse_tbf_options(options).filter(|_| kind == b"tbf"),
+        netem: if kind == b"netem" {
+            parse_netem_options(options)
+        } else {
+            None
+        },
+        tbf: if kind == b"tbf" {
+            parse_tbf_options(options)
+        } else {
+            None
+        },
     })
 }
 

@@ -24,7 +24,7 @@ pub fn ip_and_icmp_header_bytes(destination: IpAddr) -> u32 {
     if destination.is_ipv4() { 28 } else { 48 }
 }
 
-/// How long to wait for a reply.
+/// How long to wait for the reply to a ping.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// How many echo requests [`answers_ping`] sends before giving up.
@@ -113,8 +113,9 @@ pub fn measure_loss_percent(destination: IpAddr, round_trip: Duration) -> Option
     Some(100 - u16::try_from(answered.count()).ok()? * 100 / BURST_PING_COUNT)
 }
 
-/// Returns the largest size for which `passes` is true. The start of `sizes` must pass, and its end
-/// must fail. Several sizes are tried in parallel, because each failure takes a full timeout.
+/// Finds the path MTU: returns the largest packet size for which `passes` is true. The start of
+/// `sizes` must pass, and its end must fail. Several sizes are tried in parallel, because each
+/// failure takes a full timeout.
 pub fn find_path_mtu(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync) -> u32 {
     while sizes.len() > 1 {
         let step = (sizes.end - sizes.start).div_ceil(24);

@@ -35,7 +35,7 @@ pub fn set(key: &str, value: &str) -> std::io::Result<()> {
 
 const RP_FILTER: &str = "rp_filter";
 
-// From linux/rtnetlink.h and linux/netconf.h.
+// The following netlink constants are from linux/rtnetlink.h and linux/netconf.h.
 const RTM_GETNETCONF: u16 = 82;
 const NETCONFA_IFINDEX: u16 = 1;
 const NETCONFA_RP_FILTER: u16 = 3;

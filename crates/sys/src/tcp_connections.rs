@@ -23,7 +23,8 @@ const SOCK_DESTROY: u16 = 21;
 const INET_DIAG_INFO: u16 = 2;
 const TCP_ESTABLISHED: u32 = 1;
 
-/// Byte offsets of fields in `struct tcp_info`.
+/// The byte offset of `tcpi_last_data_sent` in `struct tcp_info`. The constants below are the
+/// offsets of other fields in that struct.
 const LAST_DATA_SENT_OFFSET: usize = 44;
 const LAST_DATA_RECV_OFFSET: usize = 52;
 const LAST_ACK_RECV_OFFSET: usize = 56;
@@ -42,7 +43,8 @@ pub struct AcceptedConnection {
     pub awaits_answer: Option<bool>,
     port: u16,
     family: u8,
-    /// The socket's `struct inet_diag_sockid`, whose cookie no later socket can have.
+    /// The socket's `struct inet_diag_sockid`. It includes a unique cookie, so it never matches a
+    /// later socket.
     id: Vec<u8>,
 }
 

@@ -18,7 +18,7 @@ use crate::netlink::attribute::{
 use crate::netlink::{KernelResult, NetlinkSocket};
 use netpipe_spec::{IfName, Mac, TunnelEncapParams, TunnelKind};
 
-/// IFLA_GRE_* (linux/if_tunnel.h).
+/// The netlink attribute types (IFLA_GRE_*) and flags of a GRE link, from linux/if_tunnel.h.
 mod ifla_gre {
     pub const LINK: u16 = 1;
     pub const IFLAGS: u16 = 2;
@@ -42,7 +42,7 @@ mod ifla_gre {
     pub const IP6_TNL_F_USE_ORIG_TCLASS: u32 = 2;
 }
 
-/// IFLA_VXLAN_* (linux/if_link.h).
+/// The netlink attribute types of a VXLAN link (IFLA_VXLAN_* in linux/if_link.h).
 mod ifla_vxlan {
     pub const ID: u16 = 1;
     pub const GROUP: u16 = 2;
@@ -57,7 +57,7 @@ mod ifla_vxlan {
     pub const TTL_INHERIT: u16 = 28;
 }
 
-/// IFLA_GENEVE_* (linux/if_link.h).
+/// The netlink attribute types of a Geneve link (IFLA_GENEVE_* in linux/if_link.h).
 mod ifla_geneve {
     pub const ID: u16 = 1;
     pub const REMOTE: u16 = 2;
@@ -237,9 +237,11 @@ fn put_gre_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, de
     }
 
     if !encap.is_over_ipv6() {
-        return attrs.put(ifla_gre::TOS, &[encap.tos]);
+        attrs.put(ifla_gre::TOS, &[encap.tos]);
+        return;
     }
 
+    // A TOS of 1 means that the outer header inherits the inner packet's traffic class.
     let (class, flag) = match encap.tos {
         1 => (0, ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS),
         tos => (tos, 0),
@@ -363,7 +365,9 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
             (class >> 20) as u8
         };
     }
-    encap.id = encap.id.filter(|_| keyed);
+    if !keyed {
+        encap.id = None;
+    }
     (encap, dev)
 }
 

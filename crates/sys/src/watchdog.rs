@@ -23,9 +23,9 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// suspending the machine does not kill the process.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a process may go without a heartbeat before it is killed, in hundredths of a second. A
+/// The penalty at which a process without a heartbeat is killed, in hundredths of a second. Each
 /// check adds its full interval if the process is idle, and very little if it is busy. The CPU time
-/// that the watched thread has used is added too.
+/// that the watched thread has used since its last heartbeat is added too.
 const HANG_LIMIT_CENTISECS: u64 = 1600;
 const IDLE_CHECK_PENALTY_CENTISECS: u64 = 200;
 const BUSY_CHECK_PENALTY_CENTISECS: u64 = 5;
@@ -96,6 +96,7 @@ fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: imp
         let [status, stat] = files
             .each_mut()
             .map(|file| file.as_mut().and_then(reread).unwrap_or_default());
+        // Sum the thread's `utime` and `stime`, fields 14 and 15 in proc_pid_stat(5).
         let ticks: u64 = stat
             .rsplit(')')
             .take(1)
@@ -109,8 +110,9 @@ fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: imp
             .find(|line| line.starts_with("voluntary_ctxt"));
 
         if sleep_count.is_none() || sleep_count != last_sleep_count.as_deref() {
-            (last_sleep_count, penalty, ticks_at_heartbeat) =
-                (sleep_count.map(str::to_owned), 0, ticks);
+            last_sleep_count = sleep_count.map(str::to_owned);
+            penalty = 0;
+            ticks_at_heartbeat = ticks;
             continue;
         }
 
@@ -123,7 +125,8 @@ fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: imp
         if penalty + ticks >= HANG_LIMIT_CENTISECS + ticks_at_heartbeat {
             // Log to syslog, because the hung thread may hold the lock of the process's own log.
             crate::syslog::send_warning(&format!("process {pid} hangs, and is killed"));
-            (_, last_sleep_count) = (kill(pid, Signal::SIGKILL), None);
+            let _ = kill(pid, Signal::SIGKILL);
+            last_sleep_count = None;
         }
     }
 }

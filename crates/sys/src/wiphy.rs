@@ -10,7 +10,7 @@ use crate::netlink::attribute::{AttributeWriter, find_attribute, parse_u32};
 use crate::netlink::generic::{GENLMSGHDR_BYTES, open_socket_and_resolve_family};
 use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket};
 
-// From linux/nl80211.h.
+// The following nl80211 commands and attribute types are from linux/nl80211.h.
 const NL80211_CMD_GET_INTERFACE: u8 = 5;
 const NL80211_CMD_SET_WIPHY_NETNS: u8 = 49;
 const NL80211_ATTR_WIPHY: u16 = 1;

@@ -46,7 +46,8 @@ pub struct WireguardDevice {
 
 /// Clamps a Curve25519 private key, as the kernel does when it stores the key (RFC 7748 section 5).
 pub fn clamp_private_key(HexBytes32(mut key): HexBytes32) -> HexBytes32 {
-    (key[0], key[31]) = (key[0] & 0xf8, key[31] & 0x7f | 0x40);
+    key[0] &= 0xf8;
+    key[31] = (key[31] & 0x7f) | 0x40;
     HexBytes32(key)
 }
 
@@ -70,7 +71,8 @@ fn build_genl_request(
     attributes: &[Attribute],
 ) -> NetlinkRequest {
     let mut body = vec![0; GENLMSGHDR_BYTES + attributes.buffer_len()];
-    (body[0], body[1]) = (command.into(), 1);
+    body[0] = command.into();
+    body[1] = 1; // WG_GENL_VERSION
     attributes.emit(&mut body[GENLMSGHDR_BYTES..]);
     NetlinkRequest::new(family, flags, &body)
 }
@@ -161,9 +163,9 @@ fn encode_peer(peer: &KernelWireguardPeer, replace_allowed_ips: bool) -> Wiregua
         PeerAttribute::AllowedIps(peer.allowed.iter().map(encode_allowed_ip).collect()),
         PeerAttribute::PersistentKeepalive(peer.keepalive),
     ];
-    attributes.extend(
-        replace_allowed_ips.then_some(PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps)),
-    );
+    if replace_allowed_ips {
+        attributes.push(PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps));
+    }
     attributes.extend(peer.endpoint.map(PeerAttribute::Endpoint));
     WireguardPeer(attributes)
 }

@@ -119,9 +119,9 @@ enum LoadedRegister {
 #[derive(Default)]
 struct AcceptRuleParser<'a> {
     loaded: Option<LoadedRegister>,
-    /// The input link name that the rule matches, with a trailing `*` for a prefix. `output` has
-    /// the same form.
+    /// The input link name that the rule matches. A trailing `*` means a prefix match.
     input: Option<String>,
+    /// The output link name that the rule matches. A trailing `*` means a prefix match.
     output: Option<String>,
     route: Option<(RuleSubnet, MatchDirection)>,
     comment: Option<&'a str>,
@@ -222,9 +222,10 @@ impl<'a> AcceptRuleParser<'a> {
                 length,
                 bits,
             } => {
-                let same_length = value.len() == length as usize;
-                let subnet_match =
-                    parse_subnet_match(offset, value, bits).filter(|_| same_length)?;
+                if value.len() != length as usize {
+                    return None;
+                }
+                let subnet_match = parse_subnet_match(offset, value, bits)?;
                 self.route.replace(subnet_match).is_none().then_some(())
             }
         }

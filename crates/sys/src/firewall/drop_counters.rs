@@ -90,11 +90,14 @@ pub(super) fn parse_drop_rule(family: u8, rule: AttributeReader<'_>) -> Option<D
         }
     }
 
+    if !drops_packets {
+        return None;
+    }
     Some(DropRule {
         family,
         table: rule.find_str(NFTA_TABLE)?.to_owned(),
         chain: rule.find_str(NFTA_RULE_CHAIN)?.to_owned(),
         handle: rule.find_be64(NFTA_RULE_HANDLE)?,
-        packets: packets.filter(|_| drops_packets)?,
+        packets: packets?,
     })
 }

@@ -45,7 +45,8 @@ pub(super) enum ForwardChainEntry {
         handle: u64,
         subject: AcceptRuleMatch,
     },
-    /// The jump to DOCKER-USER. That chain's rules come first in a list of entries.
+    /// The jump from FORWARD to DOCKER-USER. In a list of entries, DOCKER-USER's rules come before
+    /// all of FORWARD's.
     ToDockerUser,
     Foreign(ForeignBlockingRule),
 }
@@ -197,7 +198,10 @@ pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<Fo
         }
     }
 
-    ForwardChainEntry::from_foreign_target(target, blocking_rule).filter(|_| has_verdict)
+    if !has_verdict {
+        return None;
+    }
+    ForwardChainEntry::from_foreign_target(target, blocking_rule)
 }
 
 /// Returns the verdict of an `immediate` expression, or `None` if the expression only loads a
@@ -225,7 +229,11 @@ fn verdict_to_iptables_target(immediate: AttributeReader<'_>) -> Option<&str> {
 /// for a negated match.
 fn parse_ifname_match(cmp: AttributeReader<'_>) -> Option<String> {
     let value = cmp.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?;
-    let name = parse_c_string(value).filter(|_| cmp.find_be32(NFTA_CMP_OP) == Some(NFT_CMP_EQ))?;
+    if cmp.find_be32(NFTA_CMP_OP) != Some(NFT_CMP_EQ) {
+        return None;
+    }
+
+    let name = parse_c_string(value)?;
     // Without a trailing NUL, the kernel compares the name as a prefix.
     let wildcard = if value.contains(&0) { "" } else { "+" };
     Some(format!("{name}{wildcard}"))

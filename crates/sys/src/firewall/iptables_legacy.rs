@@ -68,8 +68,8 @@ pub(super) fn read_forward_policy_and_rules(
 /// Returns the text listing of the legacy `filter` table, or `None` if the table is not in use.
 ///
 /// Reading must not take the xtables lock: ufw fails if it finds the lock taken, and the agent
-/// treats any use of the lock as a change. `iptables-save` takes no lock, and `iptables -S` is made
-/// to lock a file of its own process instead.
+/// treats any use of the lock as a change. `iptables-save` takes no lock. If that program is
+/// missing, `iptables -S` is given /proc/self/comm as a private lock file.
 pub(super) fn dump_filter_table(family: IpFamily) -> Result<Option<String>> {
     if !has_filter_table(family)? {
         return Ok(None);
@@ -213,10 +213,9 @@ fn parse_own_or_blocking_rule(
     rest: &str,
 ) -> Option<ForwardChainEntry> {
     if let Some(ForwardAcceptRule { chain, subject, .. }) = parse_own_rule(family, line) {
-        let handle = 0;
         return Some(ForwardChainEntry::Own {
             chain,
-            handle,
+            handle: 0,
             subject,
         });
     }
@@ -306,13 +305,12 @@ fn run_iptables(program: &Path, lock: Option<PathBuf>, args: &[String]) -> Resul
         command.env(LOCK_FILE_ENV_VAR, lock);
     }
 
+    command.args(args);
+    if args != [NAT_TABLE_ARG] {
+        command.args(["-t", IptablesFilterTable::Filter.as_str()]);
+    }
+
     let output = command
-        .args(args)
-        .args(
-            ["-t", IptablesFilterTable::Filter.as_str()]
-                .iter()
-                .filter(|_| args != [NAT_TABLE_ARG]),
-        )
         .env("LC_ALL", "C")
         // Use a separate process group, so that Ctrl-C reaches only netpipe. Otherwise it could
         // kill iptables in the middle of a rollback.

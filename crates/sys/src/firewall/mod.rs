@@ -192,9 +192,9 @@ pub fn missing_nat_subnet_accept_rules(
     Ok(missing.into_iter().collect())
 }
 
-/// Plans one accept rule per subject, for each backend whose FORWARD policy is DROP. `subjects` is
-/// called only if such a backend exists, so a name that is invalid in a rule is otherwise not an
-/// error.
+/// Plans one accept rule per subject (the traffic to accept), for each backend whose FORWARD policy
+/// is DROP. `subjects` is called only if such a backend exists. On other hosts, a name that cannot
+/// be used in a rule therefore causes no error.
 fn plan_forward_accept_rules(
     family: IpFamily,
     subjects: impl Fn() -> Result<Vec<AcceptRuleMatch>>,
@@ -225,8 +225,8 @@ fn plan_forward_accept_rules(
     Ok(rules)
 }
 
-/// Returns the `rules` that have no equivalent netpipe rule at any position yet: the rules that
-/// [`ensure_forward_accept_rules`] would add rather than move.
+/// Returns the `rules` for whose traffic netpipe has no rule yet, at any position.
+/// [`ensure_forward_accept_rules`] would add these rules rather than move existing ones.
 pub fn accept_rules_not_yet_installed<R: Clone>(rules: &[R]) -> Result<Vec<R>>
 where
     for<'r> ForwardAcceptRule: From<&'r R>,

@@ -147,7 +147,10 @@ fn parse_dnat_port_range(rule: AttributeReader<'_>) -> Option<(u8, u16, u16)> {
         let data = AttributeReader(element).find_nested(NFTA_EXPR_DATA)?;
         match AttributeReader(element).find_str(NFTA_EXPR_NAME)? {
             "cmp" => match *data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)? {
-                [number] => (protocol, ports) = (number, Vec::new()),
+                [number] => {
+                    protocol = number;
+                    ports.clear();
+                }
                 [high, low] => ports.push(u16::from_be_bytes([high, low])),
                 _ => {}
             },

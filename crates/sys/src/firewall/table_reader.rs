@@ -20,8 +20,11 @@ pub(super) struct NftTableReader<'a> {
 
 impl NfnetlinkSocket {
     pub(super) fn table_reader<'a>(&'a mut self, family: u8, name: &'a str) -> NftTableReader<'a> {
-        let nf = self;
-        NftTableReader { nf, family, name }
+        NftTableReader {
+            nf: self,
+            family,
+            name,
+        }
     }
 }
 
@@ -54,10 +57,10 @@ impl NftTableReader<'_> {
     ) -> KernelResult<Vec<T>> {
         let table = |body: &mut AttributeWriter| body.put_str(NFTA_TABLE, self.name);
         // Filter by table name, because the kernel dumps the chains of all tables.
-        let is_in_table =
-            |object: AttributeReader<'_>| object.find_str(NFTA_TABLE) == Some(self.name);
-        let decode =
-            |_, object: AttributeReader<'_>| is_in_table(object).then(|| decode(object))?;
+        let decode = |_, object: AttributeReader<'_>| {
+            let is_in_table = object.find_str(NFTA_TABLE) == Some(self.name);
+            if is_in_table { decode(object) } else { None }
+        };
         self.nf.dump(kind, self.family, table, decode)
     }
 

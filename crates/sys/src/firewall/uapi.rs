@@ -113,12 +113,12 @@ pub const NFTA_SET_GC_INTERVAL: u16 = 12;
 pub const NFTA_SET_ID: u16 = 10;
 pub const NFTA_SET_KEY_LEN: u16 = 5;
 pub const NFTA_SET_KEY_TYPE: u16 = 4;
-/// The set's name. Requests for a set and for its elements use the same attribute number.
+/// The attribute that holds a set's name, in requests both for a set and for its elements.
 pub const NFTA_SET_NAME: u16 = 2;
 pub const NFTA_SET_USERDATA: u16 = 13;
 pub const NFTA_SOCKET_DREG: u16 = 2;
 pub const NFTA_SOCKET_KEY: u16 = 1;
-/// The table's name. All message types use the same attribute number.
+/// The attribute that holds the table's name, in all message types.
 pub const NFTA_TABLE: u16 = 1;
 pub const NFTA_TABLE_FLAGS: u16 = 2;
 pub const NFTA_TABLE_HANDLE: u16 = 4;

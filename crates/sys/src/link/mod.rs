@@ -108,9 +108,9 @@ impl Link {
         self.up && self.master.is_none()
     }
 
-    /// Returns whether this link was created with `mac`, or has the owner `mark`. A MAC is derived
-    /// from the owner alone, so another store may generate the same MAC. A matching MAC therefore
-    /// does not count if the link is marked as another store's.
+    /// Returns whether this link belongs to an owner: it has the owner's `mac` or `mark`, or is
+    /// still unmarked in the mark's creation group. Another netpipe store may derive the same MAC,
+    /// so a matching MAC does not count if the link is marked as another store's.
     pub fn matches_mac_or_owner_mark(&self, mac: Option<Mac>, mark: Option<&str>) -> bool {
         let same_mac = mac.is_some() && self.mac == mac;
         let same_mark = mark.is_some() && self.alias.as_deref() == mark;

@@ -29,8 +29,8 @@ pub struct NewLinkParams<'a> {
     /// The link's MAC, if it has its own. It is set at creation, because udev would rewrite a
     /// kernel-generated MAC.
     pub mac: Option<Mac>,
-    /// The owner mark that the link will get later, if its MAC does not identify the owner in the
-    /// meantime. The link is created in the interface group derived from this mark.
+    /// The owner mark that the link will get later. Until then, the link is recognisable by the
+    /// interface group derived from this mark. `None` if its MAC already identifies the owner.
     pub future_owner_mark: Option<&'a str>,
 }
 
@@ -184,7 +184,7 @@ pub fn set_or_clear_owner_mark(
     netlink.send_change(&RouteNetlinkMessage::SetLink(message), 0)
 }
 
-// From linux/if_link.h.
+// The following IPoIB attribute types are from linux/if_link.h.
 const IFLA_IPOIB_PKEY: u16 = 1;
 const IFLA_IPOIB_MODE: u16 = 2;
 

@@ -10,7 +10,8 @@ use crate::netlink::attribute::{
 use crate::procfile::escape_invalid_utf8;
 use netpipe_spec::{BridgeOrPortFlag, Mac, NicSubinterfaceMode, VlanId, VlanProtocol};
 
-/// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
+/// The length of `struct ifinfomsg` (linux/rtnetlink.h), the header before a link message's
+/// attributes.
 pub(crate) const IFINFOMSG_BYTES: usize = 16;
 
 /// The operational state of an interface that has not reported a state yet (linux/if.h).

@@ -162,8 +162,8 @@ impl NetlinkSocket {
         let flags = NLM_F_ACK | NLM_F_ECHO | NLM_F_CREATE | NLM_F_EXCL;
         self.send_and_receive(
             &mut NetlinkRequest::from_rtnetlink(message, flags),
-            |message_frame| {
-                on_echo(message_frame.body);
+            |reply| {
+                on_echo(reply.body);
                 Ok(())
             },
         )
@@ -174,10 +174,9 @@ impl NetlinkSocket {
         &mut self,
         message: &RouteNetlinkMessage,
     ) -> KernelResult<Vec<RouteNetlinkMessage>> {
-        self.exchange_with_retries(
-            NetlinkRequest::from_rtnetlink(message, 0),
-            |message_frame| message_frame.parse_rtnetlink().map(Some),
-        )
+        self.exchange_with_retries(NetlinkRequest::from_rtnetlink(message, 0), |reply| {
+            reply.parse_rtnetlink().map(Some)
+        })
     }
 
     /// Queries one object, and parses the reply's body with `parse`. Returns `None` if the object
@@ -198,9 +197,7 @@ impl NetlinkSocket {
         message: &RouteNetlinkMessage,
     ) -> KernelResult<Vec<RouteNetlinkMessage>> {
         let request = NetlinkRequest::from_rtnetlink(message, NLM_F_DUMP);
-        self.exchange_with_retries(request, |message_frame| {
-            message_frame.parse_rtnetlink().map(Some)
-        })
+        self.exchange_with_retries(request, |reply| reply.parse_rtnetlink().map(Some))
     }
 
     /// Turns strict checking on or off. While it is on, a kernel that supports it filters dumps by
@@ -223,7 +220,7 @@ impl NetlinkSocket {
         request: NetlinkRequest,
         parse: impl Fn(&[u8]) -> Option<T>,
     ) -> KernelResult<Vec<T>> {
-        self.exchange_with_retries(request, |message_frame| Ok(parse(message_frame.body)))
+        self.exchange_with_retries(request, |reply| Ok(parse(reply.body)))
     }
 
     /// Sends a request and collects the parsed replies. Repeats a dump that the kernel marks as
@@ -237,8 +234,8 @@ impl NetlinkSocket {
         let mut last_error = KernelError::from(Errno::EINTR);
         for _ in 0..MAX_REQUEST_ATTEMPTS {
             let mut replies = Vec::new();
-            let outcome = self.send_and_receive(&mut request, |message_frame| {
-                replies.extend(parse(message_frame)?);
+            let outcome = self.send_and_receive(&mut request, |reply| {
+                replies.extend(parse(reply)?);
                 Ok(())
             });
             match outcome {
@@ -264,11 +261,11 @@ impl NetlinkSocket {
         // Without an ack or a dump, the kernel sends only the requested object, and no end marker.
         let expects_single_reply = request.flags & (NLM_F_ACK | NLM_F_DUMP) == 0;
         let mut interrupted = false;
-        self.receive_responses(self.sequence, |message_frame| {
-            interrupted |= message_frame.flags & NLM_F_DUMP_INTR != 0;
-            match message_frame.kind {
-                NLMSG_ERROR | NLMSG_DONE => message_frame.parse_ack_or_error().map(|()| true),
-                NLMSG_MIN_TYPE.. => on_message(message_frame).map(|()| expects_single_reply),
+        self.receive_responses(self.sequence, |reply| {
+            interrupted |= reply.flags & NLM_F_DUMP_INTR != 0;
+            match reply.kind {
+                NLMSG_ERROR | NLMSG_DONE => reply.parse_ack_or_error().map(|()| true),
+                NLMSG_MIN_TYPE.. => on_message(reply).map(|()| expects_single_reply),
                 _ => Ok(false),
             }
         })?;
@@ -314,11 +311,10 @@ impl NetlinkSocket {
         self.socket.send(&bytes, 0)?;
 
         // An error for the whole batch carries the sequence number of the batch's first message.
-        let outcome =
-            self.receive_responses(first_sequence, |message_frame| match message_frame.kind {
-                NLMSG_ERROR => message_frame.parse_ack_or_error().map(|()| true),
-                _ => Ok(false),
-            });
+        let outcome = self.receive_responses(first_sequence, |reply| match reply.kind {
+            NLMSG_ERROR => reply.parse_ack_or_error().map(|()| true),
+            _ => Ok(false),
+        });
 
         // Discard any further errors, which would leave no buffer space for the next reply.
         while outcome.is_err()
@@ -342,8 +338,8 @@ impl NetlinkSocket {
         request.bytes[8..12].copy_from_slice(&self.sequence.to_ne_bytes());
     }
 
-    /// Passes each reply to the requests from `first_sequence` on to `on_message`, until that
-    /// returns true. Leftover replies to earlier requests are discarded.
+    /// Passes replies to `on_message` until it returns true. Only replies with a sequence number
+    /// from `first_sequence` on are passed; leftover replies to earlier requests are discarded.
     fn receive_responses(
         &mut self,
         first_sequence: u32,
@@ -352,9 +348,9 @@ impl NetlinkSocket {
         let sequence_span = self.sequence.wrapping_sub(first_sequence);
         loop {
             self.read_datagram()?;
-            for message_frame in RawMessageIter(&self.buffer) {
-                if message_frame.sequence.wrapping_sub(first_sequence) <= sequence_span
-                    && on_message(&message_frame)?
+            for reply in RawMessageIter(&self.buffer) {
+                if reply.sequence.wrapping_sub(first_sequence) <= sequence_span
+                    && on_message(&reply)?
                 {
                     return Ok(());
                 }
@@ -431,8 +427,8 @@ impl RawMessage<'_> {
         }
     }
 
-    /// Returns the kernel's error text. It is in the attributes after the errno and, for
-    /// NLMSG_ERROR, after the echoed request, of which a capped reply has only the header.
+    /// Returns the kernel's error text, from the attributes after the errno. In an NLMSG_ERROR, the
+    /// echoed request comes before these attributes; with NLM_F_CAPPED, only its header does.
     fn extended_ack_text(&self) -> Option<String> {
         const NLMSGERR_ATTR_MSG: u16 = 1;
         if self.flags & NLM_F_ACK_TLVS == 0 {
@@ -461,14 +457,14 @@ impl<'a> Iterator for RawMessageIter<'a> {
     fn next(&mut self) -> Option<RawMessage<'a>> {
         let bytes = self.0;
         let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
-        let message_frame = RawMessage {
+        let message = RawMessage {
             body: bytes.get(NLMSGHDR_BYTES..length)?,
             kind: u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?),
             flags: u16::from_ne_bytes(*bytes.get(6..)?.first_chunk()?),
             sequence: u32::from_ne_bytes(*bytes.get(8..)?.first_chunk()?),
         };
         self.0 = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(message_frame)
+        Some(message)
     }
 }
 
@@ -583,13 +579,13 @@ mod tests {
         let done_body = [&(-1i32).to_ne_bytes()[..], &text_attribute].concat();
         let error_text = |kind, flags, body| {
             let sequence = 1;
-            let message_frame = RawMessage {
+            let message = RawMessage {
                 kind,
                 flags,
                 sequence,
                 body,
             };
-            message_frame.parse_ack_or_error().unwrap_err().text
+            message.parse_ack_or_error().unwrap_err().text
         };
 
         let capped = NLM_F_ACK_TLVS | NLM_F_CAPPED;

@@ -19,7 +19,7 @@ use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 use crate::procfile;
 use netpipe_base::{Error, Result, ResultExt as _};
 
-/// `NSFS_MAGIC` of linux/magic.h.
+/// The file system type of nsfs, which holds namespace files (linux/magic.h).
 const NSFS_MAGIC: i64 = 0x6e73_6673;
 
 /// A network namespace, held open by a file descriptor. It refers to the same namespace for its
@@ -42,11 +42,11 @@ impl Netns {
             return Err(not_a_netns_error(&name));
         }
 
+        // Reopen through /proc/self/fd, which guarantees that this is the file that was checked.
         let reopen_path = format!("/proc/self/fd/{}", handle.as_raw_fd());
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
         let fd = open(reopen_path.as_str(), flags, Mode::empty())
             .map_err(|errno| open_failed_error(path, errno))?;
-        // Reopening through /proc/self/fd guarantees that this is the file that was checked.
         Self::from_fd_if_netns(fd).ok_or_else(|| not_a_netns_error(&name))
     }
 
@@ -68,7 +68,10 @@ impl Netns {
     /// Wraps a namespace descriptor. Returns `None` if it is not a network namespace.
     fn from_fd_if_netns(fd: OwnedFd) -> Option<Self> {
         let kind = namespace_type(fd.as_fd())?;
-        (kind == CloneFlags::CLONE_NEWNET.bits()).then(|| Self::from_fd_unchecked(fd).ok())?
+        if kind != CloneFlags::CLONE_NEWNET.bits() {
+            return None;
+        }
+        Self::from_fd_unchecked(fd).ok()
     }
 
     /// Wraps a descriptor that was opened from an `ns/net` file in /proc, which is always a network
@@ -110,7 +113,8 @@ impl Netns {
         value.ok_or_else(|| enter_failed_error(nix::errno::Errno::ECANCELED))
     }
 
-    /// The non-generic part of [`Self::run_inside`], so that this code is compiled only once.
+    /// Runs `work` inside this namespace. This is the non-generic part of [`Self::run_inside`],
+    /// split out so that it is compiled only once.
     fn run_inside_boxed(&self, work: Box<dyn FnOnce() + Send + '_>) -> Result<()> {
         let enter = || setns(&self.fd, CloneFlags::CLONE_NEWNET).map(|()| work());
         if let Some(_restore_guard) = NetnsRestoreGuard::for_current_thread() {
@@ -193,8 +197,8 @@ impl OriginalThreadNetns {
 struct NetnsRestoreGuard(Option<OriginalThreadNetns>);
 
 impl NetnsRestoreGuard {
-    /// Returns `None` if the calling thread could not switch back, because it has no privileges in
-    /// the user namespace that owns its network namespace.
+    /// Creates a guard for the calling thread. Returns `None` if the thread could not switch back,
+    /// because it has no privileges in the user namespace that owns its network namespace.
     fn for_current_thread() -> Option<Self> {
         let mut original = OriginalThreadNetns::take_cached_or_open().ok()?;
         if !original.entered {

@@ -20,7 +20,7 @@ const SYSFS_DIR: &str = "/sys";
 
 /// Moves the calling thread into the namespace, and mounts a /sys that shows the namespace's
 /// devices. Mounts below /sys (cgroups, bpf, tracing) are preserved. Returns a warning for each
-/// mount that could not be.
+/// mount that could not be preserved.
 pub fn enter_netns_and_remount_sysfs(netns: &Netns) -> Result<Vec<String>> {
     setns(netns, CloneFlags::CLONE_NEWNET)
         .map_err(|errno| error_with_root_hint("cannot enter the network namespace", errno))?;

@@ -17,7 +17,7 @@ use netpipe_spec::NETNS_DIR;
 
 const MAX_NAMESPACES: usize = 4096;
 
-// From linux/rtnetlink.h and linux/net_namespace.h.
+// The following netlink constants are from linux/rtnetlink.h and linux/net_namespace.h.
 const RTM_GETNSID: u16 = 90;
 const NETNSA_NSID: u16 = 1;
 const NETNSA_FD: u16 = 3;

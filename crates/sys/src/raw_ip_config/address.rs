@@ -30,10 +30,11 @@ const PRESERVED_ATTRIBUTES: [u16; 3] = [4, IFA_RT_PRIORITY, 11];
 
 /// The flag for a temporary IPv6 address. For IPv4, the same bit is IFA_F_SECONDARY.
 const IFA_F_TEMPORARY: u32 = 0x01;
-/// The flags that can be set when adding an address, as opposed to status flags. For IPv4, they are
-/// IFA_F_NOPREFIXROUTE and IFA_F_MCAUTOJOIN. IPv6 adds IFA_F_NODAD, IFA_F_OPTIMISTIC,
-/// IFA_F_HOMEADDRESS and IFA_F_MANAGETEMPADDR.
+/// The flags that can be set when adding an IPv4 address, as opposed to status flags:
+/// IFA_F_NOPREFIXROUTE and IFA_F_MCAUTOJOIN.
 const SETTABLE_IPV4_FLAGS: u32 = 0x600;
+/// The flags that can be set when adding an IPv6 address: the IPv4 flags, plus IFA_F_NODAD,
+/// IFA_F_OPTIMISTIC, IFA_F_HOMEADDRESS and IFA_F_MANAGETEMPADDR.
 const SETTABLE_IPV6_FLAGS: u32 = 0x716;
 
 /// The lifetime value that means forever (`INFINITY_LIFE_TIME` in net/addrconf.h).
@@ -61,8 +62,8 @@ pub struct RawAddress {
 }
 
 impl RawAddress {
-    /// Returns whether the kernel considers both to be the same address, which it identifies by IP,
-    /// prefix and peer.
+    /// Returns whether `self` and `other` are the same address to the kernel, which identifies an
+    /// address by IP, prefix and peer.
     pub fn is_same(&self, other: &Self) -> bool {
         self.ip == other.ip && self.peer == other.peer
     }
@@ -87,7 +88,7 @@ impl RawAddress {
     /// the address is deleted. This happens for an IPv6 address with a limited lifetime
     /// (`check_cleanup_prefix_route` in net/ipv6/addrconf.c).
     pub fn prefix_route_left_on_delete(&self) -> Option<RawRoute> {
-        /// `IP6_RT_PRIO_ADDRCONF` in net/ip6_route.h.
+        /// The default metric of an IPv6 subnet route (net/ip6_route.h).
         const IP6_RT_PRIO_ADDRCONF: u32 = 256;
         let is_left_behind = self.flags & IFA_F_NOPREFIXROUTE == 0 && self.lifetime.is_some();
         let subnet = IpNetwork::new(self.ip.network(), self.ip.prefix()).ok()?;

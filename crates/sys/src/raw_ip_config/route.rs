@@ -109,8 +109,8 @@ impl RawRoute {
         }
     }
 
-    /// Returns whether both are the same route, by the fields that the kernel identifies a route
-    /// by.
+    /// Returns whether `self` and `other` are the same route to the kernel: they agree in
+    /// destination, gateway, table, metric, type and TOS.
     pub fn is_same(&self, other: &Self) -> bool {
         let key = |route: &Self| {
             let path = (route.destination, route.gateway, route.table);

@@ -34,7 +34,8 @@ pub(super) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteWithIfName {
     pub dev: IfName,
-    /// The route itself. Its `link` is resolved from `dev` when the step is executed.
+    /// The route itself. Its `link` index is looked up from `dev` when the route is added or
+    /// deleted.
     #[serde(flatten)]
     pub route: Route,
 }
@@ -85,8 +86,7 @@ const PRESERVED_ATTRIBUTES: [u16; 7] = [
     26, // RTA_TTL_PROPAGATE
 ];
 
-/// The attribute that holds a route's metrics, and two metric types inside it (RTA_METRICS and
-/// RTAX_* in linux/rtnetlink.h).
+/// The attribute that holds a route's metrics, such as its MTU (linux/rtnetlink.h).
 const RTA_METRICS: u16 = 8;
 const RTAX_MTU: u16 = 2;
 const RTAX_ADVMSS: u16 = 8;

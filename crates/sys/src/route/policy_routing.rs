@@ -64,7 +64,8 @@ fn list_source_ip_rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceR
     RoutingRule::list(netlink, |mut rule| {
         let source = rule.from?.ip();
         let table = rule.table.unwrap_or(0);
-        (rule.priority, rule.protocol) = (None, None);
+        rule.priority = None;
+        rule.protocol = None;
         rule.table = Some(table);
         let source_rule = SourceRoutingRule { source, table };
         (rule == source_rule_to_generic_rule(source_rule)).then_some(source_rule)

@@ -1,5 +1,5 @@
-//! Saves and restores the preferred source of IPv6 routes, which the kernel clears when that address is deleted
-//! (`fib6_remove_prefsrc` in net/ipv6/route.c).
+//! Saves and restores the preferred source of IPv6 routes, which the kernel clears when that
+//! address is deleted (`fib6_remove_prefsrc` in net/ipv6/route.c).
 
 use std::net::IpAddr;
 

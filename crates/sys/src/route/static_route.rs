@@ -30,10 +30,12 @@ impl<L> StaticRoute<L> {
     /// Returns a copy of this route with its link identified differently, such as by index instead
     /// of by name.
     pub fn with_link<M>(&self, link: Option<M>) -> StaticRoute<M> {
-        let to = self.to;
-        let via = self.via;
-        let mtu = self.mtu;
-        StaticRoute { via, to, link, mtu }
+        StaticRoute {
+            via: self.via,
+            to: self.to,
+            link,
+            mtu: self.mtu,
+        }
     }
 }
 
@@ -88,7 +90,7 @@ pub(super) fn list_in_all_tables(
         let (table, parsed) = route::parse_route_message(RouteNetlinkMessage::NewRoute(message))?;
         let route = StaticRoute {
             to: parsed.destination,
-            link: Some(parsed.link).filter(|_| !is_unreachable),
+            link: (!is_unreachable).then_some(parsed.link),
             via: parsed.gateway,
             mtu: parsed.mtu(),
         };
@@ -102,8 +104,8 @@ pub(super) fn build_route_message(route: &StaticRoute<u32>) -> RouteMessage {
     let link = route.link.unwrap_or_default();
     let mut message = route::build_route_message(&Route::new(route.to, route.via, link, None));
     if route.link.is_none() {
-        (message.header.kind, message.header.scope) =
-            (RouteType::Unreachable, RouteScope::Universe);
+        message.header.kind = RouteType::Unreachable;
+        message.header.scope = RouteScope::Universe;
         message
             .attributes
             .retain(|attribute| !matches!(attribute, RouteAttribute::Oif(_)));
@@ -142,9 +144,12 @@ pub fn delete_by_dest_and_link(
     to: IpNetwork,
     link: Option<u32>,
 ) -> KernelResult<bool> {
-    let via = None;
-    let mtu = None;
-    let mut message = build_route_message(&StaticRoute { via, to, link, mtu });
+    let mut message = build_route_message(&StaticRoute {
+        via: None,
+        to,
+        link,
+        mtu: None,
+    });
     // Scope `nowhere` matches a route of any scope (`fib_table_delete` in net/ipv4/fib_trie.c).
     message.header.scope = RouteScope::NoWhere;
     netlink.delete_object(&RouteNetlinkMessage::DelRoute(message))

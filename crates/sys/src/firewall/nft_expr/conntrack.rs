@@ -17,8 +17,9 @@ use crate::netlink::attribute::{AttributeWriter, ip_to_bytes};
 
 const CT_STATE_UNTRACKED: u32 = 1 << 6;
 
-/// The two directions of a tracked connection: client to server, and server to client.
+/// The direction of a tracked connection's packets from client to server.
 const IP_CT_DIR_ORIGINAL: u8 = 0;
+/// The direction of a tracked connection's packets from server to client.
 const IP_CT_DIR_REPLY: u8 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

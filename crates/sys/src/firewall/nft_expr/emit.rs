@@ -17,7 +17,7 @@ use crate::netlink::attribute::{AttributeWriter, ip_to_bytes};
 /// The TCP option kind for the maximum segment size (RFC 9293 section 3.2).
 const TCPOPT_MAXSEG: u8 = 2;
 
-/// The offsets of the sender's MAC and IP address in an Ethernet ARP packet (RFC 826).
+/// The offset of the sender's MAC in an Ethernet ARP packet (RFC 826).
 pub(super) const ARP_SENDER_MAC_OFFSET: u32 = 8;
 const ARP_SENDER_IP_OFFSET: u32 = 14;
 

@@ -25,7 +25,8 @@ use crate::netlink::attribute::AttributeWriter;
 /// The maximum number of bytes that one nf_tables comparison can handle.
 const MAX_CMP_BYTES: usize = 16;
 
-/// Conntrack state and status bits (linux/netfilter/nf_conntrack_common.h).
+/// The conntrack state bit for invalid packets. This and the following bits are from
+/// linux/netfilter/nf_conntrack_common.h.
 const CT_STATE_INVALID: u32 = 1;
 pub(super) const CT_STATE_ESTABLISHED: u32 = 1 << 1;
 pub(super) const CT_STATE_RELATED: u32 = 1 << 2;
@@ -40,11 +41,11 @@ impl NftExpr {
             Self::Link(side, ref name) => emit_ifname_match(attrs, side, NFT_CMP_EQ, name),
             Self::NotLink(side, ref name) => emit_ifname_match(attrs, side, NFT_CMP_NEQ, name),
             Self::LinkKind(side, kind) => {
-                emit_meta_load(
-                    attrs,
-                    [NFT_META_IIFKIND, NFT_META_OIFKIND][side as usize],
-                    0,
-                );
+                let key = match side {
+                    PacketSide::Source => NFT_META_IIFKIND,
+                    PacketSide::Destination => NFT_META_OIFKIND,
+                };
+                emit_meta_load(attrs, key, 0);
                 emit_cmp(attrs, NFT_CMP_EQ, &ifname_pattern_to_bytes(kind));
             }
             Self::Within(side, subnet) => {

@@ -296,7 +296,8 @@ pub enum NftValue {
     Link(String),
     Number(u32),
     Verdict(NftVerdict),
-    /// Used as an element's only value, marks its key as the first address after a range.
+    /// Marks the element's key as the first address after a range. Must be the element's only
+    /// value.
     RangeEnd,
 }
 

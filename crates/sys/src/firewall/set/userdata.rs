@@ -6,14 +6,16 @@
 use super::{NftDataType, NftSet};
 use crate::firewall::accept_rule::IpFamily;
 
-/// The user data types `NFTNL_UDATA_SET_*BYTEORDER` and `NFTNL_UDATA_SET_*_TYPEOF`, each for the
-/// key and then for the value.
+/// The user data types that hold the byte order of a set's key and of its value, in that order
+/// (`NFTNL_UDATA_SET_*BYTEORDER`).
 const UDATA_SET_BYTEORDER: [u8; 2] = [0, 1];
+/// The user data types that hold the `typeof` expression of a set's key and of its value, in that
+/// order (`NFTNL_UDATA_SET_*_TYPEOF`).
 const UDATA_SET_TYPEOF: [u8; 2] = [3, 4];
 
 const BYTEORDER_HOST_ENDIAN: u32 = 1;
 
-/// nft's ids for expression kinds.
+/// nft's id for a payload expression. The constants below are the ids of other expression kinds.
 const EXPR_PAYLOAD: u32 = 7;
 const EXPR_META: u32 = 9;
 const EXPR_CONCAT: u32 = 13;

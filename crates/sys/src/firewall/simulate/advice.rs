@@ -65,8 +65,8 @@ impl FirewallBlockerAdvice {
         }
 
         // Suggest allowing all protocols for bridged traffic, and for forwarded pings, which
-        // represent all traffic. Do the same for published ports, because netpipe's own table lets
-        // nothing else in.
+        // represent all traffic. Also allow all protocols for published ports, because netpipe's
+        // own table lets nothing else in.
         let allows_all_protocols = flow.is_bridged
             || flow.is_translated
             || (flow.hook, flow.service) == (FilterHook::Forward, FlowProtocol::Ping);
@@ -162,8 +162,8 @@ impl FirewallBlockerAdvice {
         })
     }
 
-    /// Builds the advice for a rule in `chain` that guards Docker's published ports, but does not
-    /// match `flow` to a tenant's `port`.
+    /// Builds the advice for a rule in `chain` that is meant to guard published ports: the rule
+    /// covers Docker's ports, but misses `flow`, which goes to a tenant's `port`.
     pub fn from_bypassed_rule(flow: &SimulatedFlow, chain: &str, port: u16) -> Self {
         let protocol = flow.protocol().1;
         let family = flow.family();
@@ -397,9 +397,10 @@ fn format_nft_allow_command(
     let sed_script = shell_quote(&format!("$a {rule}"));
     // Do not save a rule that has an index: a later edit could invalidate the index, and make the
     // whole file fail to load.
-    match file.filter(|_| after_rule == 0 || cause == DropCause::Policy) {
-        Some(file) => format!("{nft_command} && sed -i {sed_script} {file}"),
-        None => format!("{nft_command} # and add it to the file that defines the chain"),
+    let can_save = after_rule == 0 || cause == DropCause::Policy;
+    match file {
+        Some(file) if can_save => format!("{nft_command} && sed -i {sed_script} {file}"),
+        _ => format!("{nft_command} # and add it to the file that defines the chain"),
     }
 }
 

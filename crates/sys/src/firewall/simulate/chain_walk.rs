@@ -69,7 +69,9 @@ impl RuleVerdictWithCertainty {
                 last_drop_rule,
                 ..matched
             }));
-            last_drop_rule = if may_drop { number } else { last_drop_rule };
+            if may_drop {
+                last_drop_rule = number;
+            }
         }
         matching_rules
     }
@@ -91,7 +93,8 @@ pub enum DropCause {
     Rule,
     /// A rule by which Docker isolates its networks.
     Docker,
-    /// No rule drops the flow, although a rule would if the container were on Docker's bridge.
+    /// No rule drops the flow, although a rule would drop it if the container were on Docker's
+    /// bridge.
     Missed,
 }
 
@@ -119,8 +122,8 @@ impl DropLocation {
 #[derive(Clone, Default)]
 struct ChainOutcome {
     may_pass: bool,
-    /// The `last_drop_rule` value of the first rule at which the packet may
-    /// return from the chain; `None` if it cannot return.
+    /// If the packet may return from the chain, the `last_drop_rule` of the first rule at which it
+    /// may do so. `None` if it cannot return.
     returns: Option<usize>,
     stop: Option<DropLocation>,
 }

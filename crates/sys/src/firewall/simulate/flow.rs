@@ -50,8 +50,9 @@ pub struct SimulatedFlow {
     /// The description of the flow in messages to the user.
     pub description: String,
     pub hook: FilterHook,
-    /// The input interface's name, or empty if the hook has none. The same applies to `output`.
+    /// The input interface's name, or empty if the hook has no input interface.
     pub input: String,
+    /// The output interface's name, or empty if the hook has no output interface.
     pub output: String,
     pub source: IpAddr,
     pub destination: IpAddr,

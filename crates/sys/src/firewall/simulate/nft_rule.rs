@@ -217,7 +217,8 @@ impl NftRegisters {
     fn set_register(&mut self, register: Option<u32>, value: Option<PartlyKnownBytes>) {
         let destination = &mut self.0[Self::byte_offset(register)..];
         let Some(mut value) = value else {
-            return destination.fill(None);
+            destination.fill(None);
+            return;
         };
 
         value.resize(value.len().next_multiple_of(4), Some(0));
@@ -228,8 +229,11 @@ impl NftRegisters {
 
     fn evaluate_bitwise(&self, attrs: AttributeReader<'_>) -> Option<PartlyKnownBytes> {
         // Only operation 0 (mask and xor) is simulated. The others shift, or combine two registers.
-        let mask =
-            find_nfta_data_value(attrs, 4).filter(|_| attrs.find_be32(6).unwrap_or(0) == 0)?;
+        if attrs.find_be32(6).unwrap_or(0) != 0 {
+            return None;
+        }
+
+        let mask = find_nfta_data_value(attrs, 4)?;
         let operands = self
             .bytes_from_register(attrs.find_be32(1))
             .iter()
@@ -304,8 +308,8 @@ fn simulate_meta_load(
 ) -> Option<PartlyKnownBytes> {
     const NFT_META_BRI_IIFNAME: i32 = 17;
     const NFT_META_BRI_OIFNAME: i32 = 18;
-    let name_bytes = |name_bytes: &str| {
-        let mut bytes = wrap_each_byte_as_known(name_bytes.as_bytes());
+    let name_bytes = |name: &str| {
+        let mut bytes = wrap_each_byte_as_known(name.as_bytes());
         bytes.resize(libc::IFNAMSIZ, Some(0));
         bytes
     };

@@ -22,9 +22,9 @@ const GENERATION_FLAG_BIT: u32 = 1 << 27;
 /// its mark, so each of its packets goes through the full table.
 const RESERVED_CONNMARK_BITS: u32 = 0xf000_0000;
 
-/// Builds the base chain's rules for a patched table's layout. `filter_chain` must return if all of
-/// the connection's packets that match `condition` are allowed, and must give a verdict for any
-/// other packet.
+/// Builds the base chain's rules for a patched table's layout, which let already allowed
+/// connections skip `filter_chain`. That chain must return if all of the connection's packets that
+/// match `condition` are allowed, and must give a verdict for any other packet.
 pub fn build_skip_if_allowed_nft_rules(
     filter_chain: &'static str,
     condition: NftExpr,
@@ -51,7 +51,12 @@ pub fn build_skip_if_allowed_nft_rules(
         ),
         ("allowed until the next change", vec![allow]),
     ];
-    rules.map(|(why, terms)| NftRule { why, terms }).into()
+    rules
+        .map(|(description, terms)| NftRule {
+            why: description,
+            terms,
+        })
+        .into()
 }
 
 impl NftTablePatch {
@@ -64,9 +69,9 @@ impl NftTablePatch {
         )
     }
 
-    /// Returns whether this patch might forbid a connection that was allowed. Adding a key to a set
-    /// must only ever allow more. Interval sets may forbid traffic, but every change empties them,
-    /// which counts as a deletion.
+    /// Returns whether this patch might forbid a connection that was allowed. This relies on the
+    /// rule that adding a key to a set only ever allows more. Interval sets may forbid traffic, but
+    /// every change empties them, which counts as a deletion.
     fn may_deny_allowed_flows(&self) -> bool {
         let mut values = self
             .element_changes
@@ -85,12 +90,15 @@ impl NftTablePatch {
         &self,
         nf: &mut NfnetlinkSocket,
     ) -> KernelResult<Option<Self>> {
-        let base = self
+        if !self.may_deny_allowed_flows() {
+            return Ok(None);
+        }
+        let Some(base) = self
             .table
             .chains
             .iter()
-            .find(|chain| !chain.rules.is_empty());
-        let Some(base) = base.filter(|_| self.may_deny_allowed_flows()) else {
+            .find(|chain| !chain.rules.is_empty())
+        else {
             return Ok(None);
         };
 

@@ -73,36 +73,39 @@ fn read_nat_removal_state_on_socket(
     )
 }
 
-/// Deletes Docker's DNS rules if the namespace has no other rules. Once they are removed, also
-/// deletes netpipe's table `guard`.
+/// Deletes Docker's DNS rules if the namespace has no other rules. If the DNS rules are deleted now
+/// or were deleted earlier, also deletes netpipe's table named `guard`.
 pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
     let generation = nf.get_ruleset_generation()?;
     let state = read_nat_removal_state_on_socket(&mut nf)?;
 
-    let mut deleted = Vec::from_iter(
-        (state == DockerDnsNatRemovalState::OnlyDockerRules).then_some((NFPROTO_IPV4, "nat")),
-    );
+    let mut tables_to_delete = Vec::new();
+    if state == DockerDnsNatRemovalState::OnlyDockerRules {
+        tables_to_delete.push((NFPROTO_IPV4, "nat"));
+    }
     let will_be_removed = matches!(
         state,
         DockerDnsNatRemovalState::OnlyDockerRules | DockerDnsNatRemovalState::Removed
     );
-    deleted.extend(
-        (will_be_removed && has_inet_table_named(&mut nf, guard)?).then_some((NFPROTO_INET, guard)),
-    );
+    if will_be_removed && has_inet_table_named(&mut nf, guard)? {
+        tables_to_delete.push((NFPROTO_INET, guard));
+    }
 
-    let changes = deleted
+    let add_marker =
+        build_new_or_del_table_request(NFT_MSG_NEWTABLE, NFPROTO_INET, RULES_REMOVED_MARKER_TABLE);
+    let changes = tables_to_delete
         .iter()
-        .map(|(family, name)| build_new_or_del_table_request(NFT_MSG_DELTABLE, *family, name));
-    let changes = changes.chain([build_new_or_del_table_request(
-        NFT_MSG_NEWTABLE,
-        NFPROTO_INET,
-        RULES_REMOVED_MARKER_TABLE,
-    )]);
+        .map(|(family, name)| build_new_or_del_table_request(NFT_MSG_DELTABLE, *family, name))
+        .chain([add_marker]);
 
-    let result = (!deleted.is_empty()).then(|| nf.commit_batch(generation, changes));
+    let result = if tables_to_delete.is_empty() {
+        Ok(())
+    } else {
+        nf.commit_batch(generation, changes)
+    };
     nf.close_in_background();
-    result.unwrap_or(Ok(()))
+    result
 }
 
 /// Restores Docker's DNS rules, for a DNS server that listens on these UDP and TCP `ports`.

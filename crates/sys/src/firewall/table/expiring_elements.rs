@@ -55,8 +55,8 @@ impl OpenNftTable {
             .get_set_element(&element.set, key, &parse_time_to_expiry)
     }
 
-    /// Returns whether `element` expires later than [`Self::renew_and_delete_elements`] would set
-    /// for `lifetime`, which means that a rule has renewed it.
+    /// Returns whether `element` expires later than it would if [`Self::renew_and_delete_elements`]
+    /// renewed it for `lifetime` now. If so, a rule has renewed the element.
     pub fn expires_later_than(
         &mut self,
         element: &SetElement,

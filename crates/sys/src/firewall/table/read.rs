@@ -58,7 +58,8 @@ impl NftTableSnapshot {
             snapshot.sets = Some(sets.into_iter().collect());
         }
 
-        (snapshot.owner, snapshot.is_dormant) = (table.owner, table.is_dormant);
+        snapshot.owner = table.owner;
+        snapshot.is_dormant = table.is_dormant;
         Ok(Some(snapshot))
     }
 
