@@ -68,7 +68,7 @@ fn read_target_snapshot(
     }))
 }
 
-/// Compares attachments with the kernel. Caches host and target state until `clear_cache` is called
+/// Compares attachments with the kernel. Host and target state is cached, so call `clear_cache`
 /// before a repair.
 pub struct DriftChecker<'a> {
     pub ctx: &'a Context,
@@ -283,8 +283,8 @@ pub fn list_attachments_with_drift(
     let mut records = list.records;
     records.retain(|record| is_selected(&record.owner.ifname));
 
-    // Include the veth pairs whose peer end is in this target. They are recorded under the other
-    // target.
+    // Include the veth pairs whose peer end is in this target: such a pair is recorded under the
+    // target that has its first end.
     let has_selected_peer = |record: &AttachmentRecord| {
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| is_selected(&peer.ifname))
@@ -368,8 +368,8 @@ pub fn load_attachments_to_check(ctx: &Context, target: Option<&Target>) -> Resu
     Ok(list)
 }
 
-/// Makes the kernel match an attachment's record, and restarts its DHCP renewer. `rebuild` means
-/// that the link is recreated, which ends the old link's renewer.
+/// Makes the kernel match an attachment's record, and restarts its DHCP renewer if needed.
+/// `rebuild` says that the repair recreates the link, which ends the old link's renewer.
 pub fn repair_attachment_and_renewer(
     ctx: &Context,
     record: &AttachmentRecord,

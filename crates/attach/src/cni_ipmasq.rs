@@ -17,7 +17,7 @@ pub fn lock_ipmasq_networks(ctx: &Context) -> Result<FileLock> {
     lock::acquire_exclusive(&ctx.state_dir, "cni", "ipMasq", &ctx.interrupt)
 }
 
-/// Whether a network was registered for `ipMasq`.
+/// Returns whether a network was registered for CNI's `ipMasq` option.
 pub fn is_ipmasq_network(ctx: &Context, name: &NetworkName) -> Result<bool> {
     let record = ctx.registry()?.network_record(name)?;
     Ok(record.as_ref().is_some_and(NetworkRecord::is_for_cni))

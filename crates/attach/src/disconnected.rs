@@ -1,5 +1,5 @@
-//! Marker files for running targets that netpipe has disconnected on its own. Their records are
-//! deleted, so `status` has no other way to know that they lack a network.
+//! Keeps marker files for running targets that netpipe has evicted from a network. Eviction deletes
+//! the attachment's record, so `status` has no other way to know that a target lacks its network.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,13 +21,13 @@ pub struct TargetMissingItsNetwork {
     pub network: NetworkName,
     pub reason: String,
     netns_cookie: u64,
-    /// The engine that connects the container at each start, if any.
+    /// The engine that connects the container at each start, such as `docker`, if any.
     engine: Option<String>,
 }
 
 impl TargetMissingItsNetwork {
-    /// Returns the command that restarts, and so reconnects, the container. `None` if no engine
-    /// connects it at start.
+    /// Returns the command that restarts, and so reconnects, the container. Returns `None` if no
+    /// engine connects the container when it starts.
     pub fn format_restart_command(&self) -> Option<String> {
         Some(format!("{} restart {}", self.engine.as_ref()?, self.target))
     }

@@ -77,8 +77,8 @@ pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSp
     pool.find_free_addresses(&registry, 0).map(drop)
 }
 
-/// Like `require_pool_not_full`, but also succeeds if a new attachment could reclaim an address
-/// from a deleted container or an unused service.
+/// Fails with a conflict if a subnet has no free address, unless a new attachment could reclaim an
+/// address from a deleted container or an unused service.
 pub fn require_free_or_reclaimable_ip(
     ctx: &Context,
     name: &NetworkName,

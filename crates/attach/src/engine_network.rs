@@ -156,14 +156,17 @@ pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<
     match previous {
         Some(previous) => reattach_restarted_container(ctx, request, &previous),
         None => match find_pre_outage_record(ctx, &owner)? {
-            Some(previous) => attach_with_previous_addresses(ctx, request, &previous, false),
+            Some(previous) => {
+                attach_with_previous_addresses(ctx, request, &previous, PreviousLeases::Released)
+            }
             None => attach::attach_target(ctx, request, None),
         },
     }
 }
 
-/// Returns the pre-outage record of a container that was disconnected while the shared store is
-/// unreachable. Until the store is back, the container can only get that record's addresses.
+/// Returns a container's record from before the current outage of the shared store, for a container
+/// that was disconnected during the outage. Until the store is back, the container can only get
+/// that record's addresses.
 fn find_pre_outage_record(ctx: &Context, owner: &AttachmentId) -> Result<Option<AttachmentRecord>> {
     let key = keys::attachment_key(owner);
     let value = ctx.records.read_pre_outage_values(&key)?.remove(&key);
@@ -185,14 +188,15 @@ fn find_record_of_renamed_container(
     ctx: &Context,
     ifname: &IfName,
 ) -> Result<Option<AttachmentRecord>> {
-    let network = ctx.origin.engine_network();
-    network.map_or(Ok(None), |membership| {
-        find_attachment_by_container_id(ctx, &membership.container, ifname)
-    })
+    match ctx.origin.engine_network() {
+        Some(membership) => find_attachment_by_container_id(ctx, &membership.container, ifname),
+        None => Ok(None),
+    }
 }
 
 /// Frees a container name that another container's record uses. If that container is still running,
-/// renames its record to its id and returns true.
+/// renames its record to its id and returns `true`. Fails if the container is stopped, or if it is
+/// running and the record has no container id.
 fn rename_record_to_id_if_running(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     match (
         target_state::query_for_record(ctx, record)?,
@@ -264,7 +268,7 @@ fn move_record_to_container_name(
     Ok(renamed)
 }
 
-/// Moves a running container's record to another name, and updates its link's mark.
+/// Moves a running container's record to another name, and updates the owner mark on its link.
 pub fn rekey_record_and_update_link_mark(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -303,16 +307,24 @@ fn reattach_restarted_container(
     previous: &AttachmentRecord,
 ) -> Result<AttachOutcome> {
     detach_by_record(ctx, previous)?;
-    attach_with_previous_addresses(ctx, request, previous, true)
+    attach_with_previous_addresses(ctx, request, previous, PreviousLeases::Reusable)
 }
 
-/// Attaches a container with the addresses of its `previous` record if possible. `has_leases` is
-/// false after a disconnect, which has released the leases.
+/// The state of the DHCP leases in a container's previous record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PreviousLeases {
+    /// The container restarted without a disconnect, so its leases may be reused.
+    Reusable,
+    /// A disconnect has released the leases.
+    Released,
+}
+
+/// Attaches a container with the addresses of its `previous` record if possible.
 fn attach_with_previous_addresses(
     ctx: &Context,
     request: &AttachRequest,
     previous: &AttachmentRecord,
-    has_leases: bool,
+    leases: PreviousLeases,
 ) -> Result<AttachOutcome> {
     let mut request = request.clone();
     let network_name = |membership: &EngineNetworkMembership| membership.name.clone();
@@ -335,8 +347,10 @@ fn attach_with_previous_addresses(
             .collect();
     }
 
-    let lease_source = Some(previous)
-        .filter(|_| has_leases && is_same_network && previous.vlan == request.port_vlan());
+    let reuses_leases = leases == PreviousLeases::Reusable
+        && is_same_network
+        && previous.vlan == request.port_vlan();
+    let lease_source = reuses_leases.then_some(previous);
     match attach::attach_with_previous_leases(ctx, &request, lease_source) {
         // Another container, starting concurrently, has taken the previous address. Retry with the
         // addresses as requested.
@@ -367,8 +381,8 @@ pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -
         return detach_by_record(ctx, &record);
     }
 
-    // Without a journal, the local copy of the store may lack a record that was written just before
-    // the outage. So fail if the link exists.
+    // If the outage journal is missing, the local copy of the store may lack a record that was
+    // written just before the outage. So during an outage, fail if the link exists.
     let has_link = |netns_state: NetnsSnapshot| {
         netns_state
             .links
@@ -404,7 +418,7 @@ fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     detach::detach_interfaces(ctx, target, &InterfaceSelector::Named(ifname.clone())).map(drop)
 }
 
-/// Fails if the record's name has meanwhile been given to another container.
+/// Fails if the stored record with the same id now belongs to another container.
 fn check_same_container(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     match ctx.registry()?.attachment(&record.owner)? {
         Some(stored_record) if stored_record.engine_network != record.engine_network => {
@@ -435,7 +449,10 @@ pub fn check_link_matches_record(
         .flat_map(|attachment| attachment.drift)
         .collect();
     if let Some(prev_result) = prev_result {
-        drift.retain(|item| !matches!(item, Drift::NoRoute(destination, _) if !prev_result.routes.contains(destination)));
+        drift.retain(|item| match item {
+            Drift::NoRoute(destination, _) => prev_result.routes.contains(destination),
+            _ => true,
+        });
         if drift.is_empty() {
             let addresses = read_container_netns_snapshot(ctx, target)?.addresses;
             let is_missing = |ip: &&IpNetwork| addresses.iter().all(|address| address.ip != **ip);

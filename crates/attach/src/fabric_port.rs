@@ -38,8 +38,8 @@ pub fn validate_fabric_ports(ports: &[PortMapping], service: Option<&ServiceId>)
 }
 
 /// Rejects ports that conflict with ports published on other hosts, or that netpipe itself uses.
-/// Returns the ports that are not yet open for the service. Other hosts' attachments are read only
-/// for a new fabric port, or for a port that overlaps a claim.
+/// Returns `ports` without the fabric ports that the service has already claimed. Other hosts'
+/// attachments are read only for a new fabric port, or for a port that overlaps a claim.
 pub fn check_ports_against_other_hosts(
     ctx: &Context,
     ports: &[PortMapping],
@@ -86,10 +86,7 @@ pub fn check_ports_against_other_hosts(
         }) {
             let is_exclusive = (mapping.fabric || other.fabric)
                 && !may_share_host_port(mapping, service, other, other_service.as_ref());
-            if let Some(port) = mapping
-                .conflicting_host_port(other)
-                .filter(|_| is_exclusive)
-            {
+            if is_exclusive && let Some(port) = mapping.conflicting_host_port(other) {
                 return Err(port_claims::published_port_taken_error(
                     mapping.protocol,
                     port,
@@ -149,7 +146,7 @@ fn reject_ports_used_by_netpipe(ctx: &Context, ports: &[PortMapping]) -> Result<
 }
 
 /// Updates the fabric port claims in the store after an attachment was changed in place. The caller
-/// must converge the attachment afterwards.
+/// must then call `converge` to update the host's rules.
 pub(super) fn update_port_claims(
     ctx: &Context,
     before: &AttachmentRecord,
@@ -168,8 +165,8 @@ pub(super) fn update_port_claims(
     release_unused_port_claims(ctx)
 }
 
-/// Rolls back the fabric port claims of attachments that failed. The caller must converge the
-/// attachments afterwards.
+/// Rolls back the fabric port claims of attachments that failed. The caller must then call
+/// `converge` to update the host's rules.
 pub(super) fn roll_back_port_claims(ctx: &Context, records: &[&AttachmentRecord]) -> Result<()> {
     if !records.iter().any(|record| record.has_fabric_ports()) {
         return Ok(());

@@ -17,8 +17,9 @@ use netpipe_registry::segment::Segment;
 use netpipe_spec::{LinkKind, NetworkSpec, join_with_commas};
 use netpipe_tenants::ipam::{member_settings, network};
 
-/// Reads the record of an attachment's registered network. Returns `None` if it is unreadable, for
-/// example because a newer release wrote it, so that a repair can continue.
+/// Reads the record of an attachment's registered network. Returns `None` if there is no such
+/// record or it is unreadable, for example because a newer release wrote it, so that a repair can
+/// continue.
 pub(crate) fn read_attachment_network_record(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -27,9 +28,9 @@ pub(crate) fn read_attachment_network_record(
     ctx.registry().ok()?.network_record(name).ok()?
 }
 
-/// Returns the record that a member of `network` should have, or `None` if the record is up to
-/// date. For a new subnet, the result has the subnet itself as a placeholder for the address that
-/// `auto` will choose.
+/// Returns the record that an attachment in `network` should have, or `None` if the record is up to
+/// date or the network has moved to another bridge or VLAN. In a new subnet, the subnet itself is a
+/// placeholder for the address that `auto` will choose.
 pub(crate) fn plan_record_matching_network(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -159,7 +160,8 @@ pub(crate) struct FormerIpsAndRetryCount<'a> {
 /// reserve any new addresses.
 ///
 /// # Errors
-/// Also fails while address probes are queued. The caller must then send the probes and try again.
+/// Fails if a subnet has no free address, and while address probes are queued. In the latter case,
+/// the caller must send the probes and try again.
 pub(crate) fn merge_network_into_record(
     ctx: &Context,
     record: &mut AttachmentRecord,
@@ -178,9 +180,9 @@ pub(crate) fn merge_network_into_record(
     Ok(())
 }
 
-/// Like `merge_network_into_record`, for a link that is being recreated. If the shared store is
-/// unreachable and the record would need a new address, leaves the record unchanged so that the
-/// container can still start.
+/// Updates a record in memory to match its stored network, for a link that is being recreated. If
+/// the shared store is unreachable and the record would need a new address, leaves the record
+/// unchanged so that the container can still start.
 pub(crate) fn merge_network_for_link_rebuild(
     ctx: &Context,
     record: &mut AttachmentRecord,
@@ -201,13 +203,12 @@ fn choose_free_ip_per_new_subnet(
     network: &NetworkSpec,
     choice: &FormerIpsAndRetryCount<'_>,
 ) -> Result<Vec<IpNetwork>> {
-    let Some(name) = record
-        .network
-        .as_ref()
-        .filter(|_| !network.subnets.is_empty())
-    else {
+    let Some(name) = &record.network else {
         return Ok(Vec::new());
     };
+    if network.subnets.is_empty() {
+        return Ok(Vec::new());
+    }
 
     let mut former = choice.former_addresses.to_vec();
     former.retain(|address| {

@@ -5,13 +5,15 @@
 //!
 //! Each layer uses only those below it:
 //!
-//! - for engines: `start_hook` (the hook), `engine_network` with `engine_host` and `cni_ipmasq` (the
-//!   plugins), and `multihomed` for both
-//! - the commands: `attach`, `detach`, `check`, `shape`, `network_change`; `stray_links` finds links without a record
+//! - for engines: `start_hook` (the hook), `engine_network` with `engine_host` and `cni_ipmasq`
+//!   (the plugins), and `multihomed` for both
+//! - the commands: `attach`, `detach`, `check`, `shape`, `network_change`; `stray_links` finds
+//!   links without a record
 //! - `change`: create, update, repair, remove or recover one attachment in a locked target
-//! - `inspect` compares a record with the kernel, and `inherited_settings` with its network; `dhcp` gets and renews
-//!   leases
-//! - `access`, `services` and `publish` change a part of the record in place, through `record_update`
+//! - `inspect` compares a record with the kernel, and `inherited_settings` compares it with its
+//!   network; `dhcp` gets and renews leases
+//! - `access`, `services` and `publish` change a part of the record in place, through
+//!   `record_update`
 //! - `link`: names, steps, and the parts that depend on the kind of link
 
 pub mod access;

@@ -1,4 +1,4 @@
-//! Changes a network together with its members on this host.
+//! Changes a network together with its members, which are its attachments on this host.
 //!
 //! The network's record is written first. A member that does not match that record counts as drift.
 //! So `check --repair` and the agent finish an interrupted change in the same way as they apply the
@@ -57,8 +57,9 @@ pub fn update_network_and_members(
     Ok(())
 }
 
-/// Like [`network_defaults::store_network_access_lists_exit_ipv6`]. If `ipv6` is set, also gives
-/// the members their IPv6 addresses.
+/// Stores a network's access lists, exit and IPv6 setting, and returns whether the network changed.
+/// If `ipv6` is set, also gives the attached containers their IPv6 addresses. See
+/// [`network_defaults::store_network_access_lists_exit_ipv6`].
 pub fn set_access_lists_exit_and_ipv6(
     ctx: &Context,
     name: &NetworkName,
@@ -84,7 +85,8 @@ pub fn set_access_lists_exit_and_ipv6(
     Ok(has_changed)
 }
 
-/// Returns one line of text for each member on this host that differs from `network`.
+/// Returns one line of text for each attachment on this host that differs from `network`, or whose
+/// update is unfinished.
 pub fn describe_member_updates(
     ctx: &Context,
     name: &NetworkName,
@@ -119,13 +121,13 @@ fn is_this_attachment_mid_update(member: &AttachmentRecord) -> bool {
     })
 }
 
-/// Makes this host's members match the stored network.
+/// Makes a network's attachments on this host match the stored network.
 pub fn sync_local_attachments_to_network(ctx: &Context, name: &NetworkName) -> Result<()> {
     update_members_restoring_former_ips(ctx, name, &[])
 }
 
-/// Updates this host's members to match the stored network. A member that regains an address family
-/// gets back its address from `former_records`.
+/// Updates a network's attachments on this host to match the stored network. An attachment that
+/// regains an address family gets its old address from `former_records`.
 fn update_members_restoring_former_ips(
     ctx: &Context,
     name: &NetworkName,
@@ -271,7 +273,7 @@ pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord)
     apply_network_settings_to_member(ctx, member, &network, &[])
 }
 
-/// Warns about the members that this process could not fully update.
+/// Warns about the network's attachments that this process could not fully update.
 fn warn_of_outdated_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord) {
     if let Err(error) = try_warn_of_outdated_members(ctx, name, before) {
         ctx.warn(format!("cannot check the members of `{name}`: {error}"));

@@ -122,8 +122,8 @@ pub fn select_ports_for_network(
     Ok(ports)
 }
 
-/// Checks an attachment's published ports, and enables hairpin mode so that the container can reach
-/// its own published ports.
+/// Checks an attachment's published ports. On a bridge outside a tenant, also adds the hairpin flag
+/// to the record, so that the container can reach its own published ports.
 pub fn check_ports_and_set_hairpin_flag(
     record: &mut AttachmentRecord,
     network: Option<&NetworkSpec>,
@@ -151,7 +151,8 @@ fn find_port_owner<'r>(
     find_attachment_with_clashing_port(ports, None, records)
 }
 
-/// Like `find_port_owner`, but ignores ports that may be shared with other backends of `service`.
+/// Returns the first of `records` that publishes one of `ports`, with the conflicting host port and
+/// protocol. Ignores ports that may be shared with other backends of `service`.
 pub(super) fn find_attachment_with_clashing_port<'r>(
     ports: &[PortMapping],
     service: Option<&ServiceId>,
@@ -196,8 +197,8 @@ pub fn check_ports_free(ctx: &Context, owner: &AttachmentId, ports: &[PortMappin
     check_new_ports_free(ctx, owner, None, ports, &[])
 }
 
-/// Like `check_ports_free`, for an attachment that may be a backend of `service`. Ports in
-/// `existing_ports` are not checked again.
+/// Rejects ports that are in use, like `check_ports_free`, for an attachment that may be a backend
+/// of `service`. Ports in `existing_ports` are not checked again.
 fn check_new_ports_free(
     ctx: &Context,
     owner: &AttachmentId,
@@ -442,14 +443,14 @@ impl HostPortAllocator {
         let sockets = self.sockets.entry(requested.protocol);
         let sockets = sockets.or_insert_with(|| listeners::list_bound_ports(transport));
 
-        for host in AUTO_PORT_RANGE
+        for host_port in AUTO_PORT_RANGE
             .cycle()
             .skip(self.next)
             .take(AUTO_PORT_RANGE.len())
         {
             self.next = (self.next + 1) % AUTO_PORT_RANGE.len();
             let mapping = PortMapping {
-                host_port: host,
+                host_port,
                 ..requested
             };
             if already_chosen
@@ -457,7 +458,7 @@ impl HostPortAllocator {
                 .all(|other| other.conflicting_host_port(&mapping).is_none())
                 && find_port_owner(&[mapping], &self.published).is_none()
                 && !self.fabric_claims.overlaps(&mapping)
-                && !sockets.contains(&host)
+                && !sockets.contains(&host_port)
             {
                 return Ok(mapping);
             }

@@ -27,7 +27,8 @@ pub fn update_attachment_record_only(
     Ok(Some(after))
 }
 
-/// Locks the target, reads the record again, and writes the copy that `change` has edited. Returns that record.
+/// Locks the target, reads its current record, and writes and returns the copy that `change` has
+/// edited.
 ///
 /// `change` may return a lock, which is held until the record is written. `apply_to_host` changes
 /// the host from the first record to the second, and is called with the records swapped to roll

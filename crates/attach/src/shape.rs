@@ -330,11 +330,10 @@ pub fn read_shaping_with_drift(
     };
 
     let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
-    let missing = || Some(format!("`{}` is missing in the target", view.owner.ifname));
     let drift = match netns_state.link(&view.owner.ifname) {
         Some(link) => find_qdisc_mismatch(&view, link, &netns_state)
             .map(|mismatch| Drift::Shape(view.owner.ifname.clone(), mismatch).to_string()),
-        None => missing(),
+        None => Some(format!("`{}` is missing in the target", view.owner.ifname)),
     };
     Ok((view, drift))
 }

@@ -152,11 +152,13 @@ fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Ve
                 .rsplit_once('/')
                 .filter(|_| !mark_may_be_truncated(&mark));
             let owner = parts.and_then(|(target, ifname)| {
-                let target = match cookie.is_none()
+                let is_host_member = cookie.is_none()
                     && netpipe_plan::router::names::is_host_member_ifname(&link.name)
-                {
-                    true if link.name == ifname => Target::Host,
-                    _ => target.parse().ok()?,
+                    && link.name == ifname;
+                let target = if is_host_member {
+                    Target::Host
+                } else {
+                    target.parse().ok()?
                 };
                 Some(ctx.attachment_id(&target, &ifname.parse().ok()?))
             });
@@ -336,9 +338,9 @@ impl StrayLink {
         }
     }
 
-    /// Writes a record for this link, and returns it. Uses the record from the host's journal if
-    /// there is one, and otherwise builds a record from the kernel's state. The link itself is not
-    /// changed.
+    /// Writes a record for this link, and returns the record. Uses the record from the host's
+    /// journal if there is one, and otherwise builds a record from the kernel's state. Writes
+    /// nothing if the link is no longer stray. The link itself is not changed.
     pub fn adopt_into_registry(&self, ctx: &Context) -> Result<AttachmentRecord> {
         let boot_id = ctx.boot_id()?;
         let journal_record = ctx
@@ -583,8 +585,9 @@ struct DetectedAttachPoint {
     nic: Option<MacvlanOrIpvlanRecord>,
 }
 
-/// Returns the network whose address record still names the owner, or else a network on the segment
-/// whose subnet contains the link's first address.
+/// Returns the network of a stray link: the network in which the link's first address is still
+/// recorded for `owner`, or else a network on the segment whose subnet contains that address, or
+/// else the link's default network.
 fn infer_network(
     ctx: &Context,
     owner: &AttachmentId,

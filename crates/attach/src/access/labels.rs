@@ -178,7 +178,7 @@ fn is_netpipe_label_any_case(label: &str) -> bool {
 
 /// Returns two lists of messages: label mistakes that leave the container exposed or cut off its
 /// clients, and labels that merely have no effect. `own_labels` are the container's labels without
-/// those from its image.
+/// the labels inherited from its image.
 fn find_label_mistakes(
     container: &ListedContainer,
     own_labels: &EngineLabels,
@@ -365,8 +365,9 @@ fn unenforced_list_warnings(
     warnings
 }
 
-/// Returns a warning if a list label that the image also has allows less than it says, because such
-/// a label can only narrow the network's default list.
+/// Returns a warning if an access list label allows less than it says. That happens if the
+/// container's image has the same label, because the label can then only narrow the network's
+/// default list.
 fn label_only_narrows_default_warning(
     networks: &NetworksByName,
     lists: &AccessLists,

@@ -55,11 +55,11 @@ pub fn set_access_lists_and_names(
 pub fn save_compose_identity(
     ctx: &Context,
     record: &mut AttachmentRecord,
-    role: Option<Box<ComposeIdentity>>,
+    identity: Option<Box<ComposeIdentity>>,
 ) {
-    if record.compose != role {
+    if record.compose != identity {
         match set_access_lists_and_names(ctx, record, record.own_access_lists(), |after| {
-            after.compose = role;
+            after.compose = identity;
         }) {
             Ok(after) => *record = after,
             Err(error) => ctx.warn(format!(
@@ -103,7 +103,8 @@ fn update_router_and_dns(
     }
 }
 
-/// Like [`access::validate::validate_access_lists`], but looks the network up by name.
+/// Validates access lists through [`access::validate::validate_access_lists`], after looking their
+/// network up by name.
 pub(super) fn validate_access_lists(
     ctx: &Context,
     lists: &AccessLists,
@@ -126,11 +127,11 @@ fn load_network_for_access_lists(
 
 /// A warning about a container label or about an access list entry.
 pub struct LabelOrAccessListWarning {
-    /// The container or list that the warning is about, or an unknown client as `NAME.TENANT`.
+    /// The container or network that the warning is about, or an unknown client as `NAME.TENANT`.
     pub subject: String,
     pub text: String,
-    /// Whether the warning probably indicates a mistake. If false, a listed client may, for
-    /// example, just not be running.
+    /// Whether the warning probably indicates a mistake. It is `false` if, for example, a listed
+    /// client may just not be running.
     pub is_mistake: bool,
 }
 
@@ -176,8 +177,8 @@ pub fn unknown_client_warnings(
         }
     }
 
-    // A stopped container has no attachment but keeps its address. Do not report its name, such as
-    // `app`, as a misspelling of `api`.
+    // A stopped container has no attachment but keeps its address. Do not report a stopped
+    // container's name, such as `app`, as a misspelling of `api`.
     let is_stopped = |name: &str| {
         let addresses = registry.used_addresses(None).unwrap_or_default();
         let service = format!("-{name}-");
@@ -185,7 +186,13 @@ pub fn unknown_client_warnings(
             .iter()
             .filter_map(|(_, _, address)| address.note.as_deref())
             .map(ReservationNote::from);
-        notes.any(|note| matches!(note, ReservationNote::Docker(_, reservation) if !reservation.in_use && (reservation.name == name || reservation.name.contains(&service))))
+        notes.any(|note| match note {
+            ReservationNote::Docker(_, reservation) => {
+                !reservation.in_use
+                    && (reservation.name == name || reservation.name.contains(&service))
+            }
+            _ => false,
+        })
     };
 
     let mut warnings = Vec::new();
@@ -231,15 +238,17 @@ fn unknown_client_warnings_for_list(
             InboundSource::Network(_) => (&[&networks][..], "network"),
             _ => return None,
         };
-        let client_name = Some(client.to_string())
-            .filter(|client_name| !known_names.iter().any(|names| names.contains(client_name)))?;
+        let client_name = client.to_string();
+        if known_names.iter().any(|names| names.contains(&client_name)) {
+            return None;
+        }
 
         let similar = find_similar_name(
             &client_name,
             known_names.iter().copied().flatten().map(String::as_str),
         );
-        // Do not suggest a name that is already in the list: `web1, web2` is no mistake while
-        // `web2` is stopped.
+        // Do not suggest a name that is already in the list: in `web1, web2`, a stopped `web2` is
+        // not a misspelling of `web1`.
         let similar =
             similar.filter(|similar| clients.iter().all(|listed| listed.to_string() != **similar));
         let similar = similar.map(|similar| format!("; did you mean `{similar}`?"));

@@ -91,7 +91,9 @@ pub fn choose_and_validate_ips(
     };
 
     let mut addresses = missing.addresses.clone();
-    if let Some(name) = network.filter(|_| missing.needs_auto_address) {
+    if missing.needs_auto_address
+        && let Some(name) = network
+    {
         let is_unprobed = record.kind == LinkKind::Ovs
             || record.vlan.is_some()
                 && ip_and_mac_in_use::find_host_link_on_segment(request, attach_point).is_none();
@@ -139,8 +141,8 @@ pub fn choose_and_validate_ips(
     };
     address::reclaim_check_and_queue_probes(ctx, &mut open_target.host_netlink, &query)?;
 
-    // When the host itself first joins a network, a stricter check runs elsewhere, with a hint that
-    // suits the host.
+    // Skip the overlap check when the host itself first joins a network:
+    // `host_target::check_subnets_against_host_routes` is stricter, and its hint suits the host.
     if record.is_host_target() && record.addresses.is_empty() {
         return Ok(addresses);
     }
@@ -205,7 +207,9 @@ fn choose_auto_ips_from_pool(
             addresses
         });
 
-    if let Some(segment) = unprobed_segment.filter(|_| chosen.is_ok()) {
+    if chosen.is_ok()
+        && let Some(segment) = unprobed_segment
+    {
         ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, &network);
     }
     chosen.map_err(|error| match error.kind() {
@@ -387,12 +391,12 @@ fn list_unregistered_ips_in_use(
     let replaced_link = replaced_owner
         .and_then(|owner| open_target.netns_state.link(&owner.ifname))
         .map(|link| link.index);
-    let elsewhere = open_target
+    let addresses_on_other_links = open_target
         .netns_state
         .addresses
         .iter()
         .filter(|address| Some(address.link) != replaced_link);
-    used.extend(elsewhere.map(|address| address.ip.ip()));
+    used.extend(addresses_on_other_links.map(|address| address.ip.ip()));
 
     // The host is not part of a routed network, so its addresses cannot conflict there.
     if request.link.kind != Some(LinkKind::Routed) {

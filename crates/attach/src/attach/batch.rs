@@ -48,8 +48,8 @@ pub fn attach_all(
                 Some(Err(error)) if indices.len() == 1 => {
                     outcomes.extend(indices.into_iter().zip([Err(error)]));
                 }
-                // The jobs cannot be batched, or one request failed. Retry the requests one by one,
-                // so that each request gets a separate result.
+                // The requests were not batched, or one request of the job failed. Run the requests
+                // one by one, so that each request gets a separate result.
                 _ => {
                     let results = job
                         .requests

@@ -14,8 +14,7 @@ use netpipe_spec::{
 /// The differences between a request and a record.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AttachRequestDiff {
-    /// The differences that repeating `attach` without `--exact` cannot change: see
-    /// [`AttachmentDiff`].
+    /// The differences that make `attach` fail unless `--exact` is passed. See [`AttachmentDiff`].
     pub conflicts: Vec<String>,
     /// The settings that the attachment has but the request omits. They do not keep the attachment
     /// from satisfying the request.
@@ -35,12 +34,12 @@ pub struct AttachRequestDiff {
 }
 
 impl AttachRequestDiff {
-    /// Whether the attachment already satisfies the request.
+    /// Returns whether the attachment already satisfies the request.
     pub fn is_satisfied(&self) -> bool {
         !self.changes_lists_or_services() && self.leaves_link_unchanged()
     }
 
-    /// Whether the access lists or the services differ.
+    /// Returns whether the request changes the access lists or the services.
     pub fn changes_lists_or_services(&self) -> bool {
         self.lists.is_some() || self.services.is_some()
     }
@@ -51,12 +50,12 @@ impl AttachRequestDiff {
         self.conflicts.is_empty() && !self.adds_addresses() && self.missing_leases.is_empty()
     }
 
-    /// Whether the request adds static or `auto` addresses.
+    /// Returns whether the request adds static or `auto` addresses.
     pub fn adds_addresses(&self) -> bool {
         self.needs_auto_address || !self.addresses.is_empty()
     }
 
-    /// Whether prefix lengths are the only conflicts.
+    /// Returns whether there are conflicts, and all of them are different prefix lengths.
     pub fn only_prefix_lengths_conflict(&self) -> bool {
         self.prefix_conflict_count > 0 && self.prefix_conflict_count == self.conflicts.len()
     }
@@ -137,7 +136,8 @@ pub fn diff_request_against_record(
     let lists = request
         .access_lists()
         .with_defaults(record.own_access_lists());
-    // `net:NAME` alone implies `auto`, but a request that changes a list or a service is not meant to add an address.
+    // `net:NAME` alone implies `auto`, but a request that changes an access list or a service is
+    // not meant to add an address.
     let is_update = specifies_lists_or_services(request, record) || record.is_host_target();
     let has_address = record.auto || is_update && !record.addresses.is_empty();
     let mut request_diff = AttachRequestDiff {
@@ -245,10 +245,8 @@ pub fn find_matching_attachment<'r>(
     let find_by_port_security = || {
         request.wants_port_security()?;
         let mut unsecured_request = request.clone();
-        (
-            unsecured_request.config.port_security,
-            unsecured_request.config.no_port_security,
-        ) = (false, false);
+        unsecured_request.config.port_security = false;
+        unsecured_request.config.no_port_security = false;
         records_with_diffs().find(|(record, _)| link_satisfies_request(&unsecured_request, record))
     };
 

@@ -252,8 +252,8 @@ impl AttachmentDraft {
         Ok(Self { rules, ..draft })
     }
 
-    /// Drafts the new record, including addresses, for an attachment that keeps its link and takes
-    /// the request's settings.
+    /// Drafts the new record, including addresses, for an attachment whose link is kept while its
+    /// settings are replaced by the request's.
     pub(super) fn for_in_place_change(
         ctx: &Context,
         open_target: &mut OpenTarget<'_>,
@@ -369,9 +369,11 @@ impl AttachmentDraft {
 
         Ok(Self {
             needs_backup_metric: needs_backup_route_metric(ctx, request, records, network.as_ref()),
-            other_attachments: Vec::from_iter(
-                records.iter().filter(|_| record.backend.is_some()).cloned(),
-            ),
+            other_attachments: if record.backend.is_some() {
+                records.to_vec()
+            } else {
+                Vec::new()
+            },
             network,
             networks: Rc::clone(&host_snapshot.networks),
             record,
@@ -738,10 +740,8 @@ fn choose_host_ifname(
             );
         }
     } else if record.kind.has_host_end()
-        && let Some(pid) = open_target
-            .resolved_target
-            .pid()
-            .filter(|_| request.pid_names)
+        && request.pid_names
+        && let Some(pid) = open_target.resolved_target.pid()
         && let Ok(name) = format!("v{}pl{pid}", record.owner.ifname).parse()
         && is_free(&name).unwrap_or(false)
     {

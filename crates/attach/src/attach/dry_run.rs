@@ -47,7 +47,8 @@ pub fn dry_run_attach(
     )
 }
 
-/// Like [`dry_run_attach`], but uses the networks and links of `host_snapshot`.
+/// Returns the steps of an attach as shell commands, like [`dry_run_attach`], but uses the networks
+/// and links of `host_snapshot`.
 pub fn dry_run_with_given_networks(
     ctx: &Context,
     request: &AttachRequest,
@@ -180,11 +181,15 @@ fn plan_replacement(
         .filter(|other| *other != record)
         .cloned()
         .collect();
-    // The teardown frees the old host end's name, so skip the check that the name is free.
+    // If the request reuses the name of the old link's host end, skip the check that the name is
+    // free: the teardown frees that name.
     let keeps_host_ifname = request.host_ifname == record.host_ifname;
     let mut new_request = request.clone();
-    new_request.host_ifname.take_if(|_| keeps_host_ifname);
-    let kept_host_ifname = record.host_ifname.clone().filter(|_| keeps_host_ifname);
+    let mut kept_host_ifname = None;
+    if keeps_host_ifname {
+        new_request.host_ifname = None;
+        kept_host_ifname.clone_from(&record.host_ifname);
+    }
 
     // If the request moves the same NIC again, the teardown will have returned that NIC to the
     // host.

@@ -41,7 +41,8 @@ struct ExactChangeInput<'a> {
     records: &'a [AttachmentRecord],
 }
 
-/// Changes the attachment that the request refers to, and removes the settings that the request omits.
+/// Changes the attachment that the request refers to, and removes the settings that the request
+/// omits.
 pub fn attach_dropping_omitted_settings(
     ctx: &Context,
     request: &AttachRequest,
@@ -55,8 +56,8 @@ pub fn attach_dropping_omitted_settings(
             create_or_update_attachment(ctx, open_target, request, records).map(Break)
         });
 
-    // Lock the neighbours only after this target's lock is released, so that two concurrent MTU
-    // changes cannot deadlock.
+    // Change the MTU of the bridge's other attachments only after this target's lock is released,
+    // so that two concurrent MTU changes cannot deadlock.
     let result = result.and_then(|progress| match progress {
         Break(outcome) => Ok(outcome),
         Continue(mtu_update) => mtu_update.apply_then_run(ctx, || {
@@ -289,7 +290,8 @@ pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord
     let [old_default, new_default] =
         [before, after].map(|record| (&record.gateways, record.default_route, record.metric));
     let needs_new_lease = !before.leasing.requested_kinds.is_empty() && old_default != new_default;
-    // Below this MTU, the kernel discards the link's IPv6 settings (`addrconf_notify` in net/ipv6/addrconf.c).
+    // Below an MTU of 1280, the kernel discards the link's IPv6 settings (`addrconf_notify` in
+    // net/ipv6/addrconf.c).
     let gains_ipv6 = before.mtu < IPV6_MIN_MTU && after.mtu >= IPV6_MIN_MTU;
     let loses_ipv6 = before.mtu >= IPV6_MIN_MTU && after.mtu < IPV6_MIN_MTU;
     let changes_peer_mtu = before.kind == LinkKind::Veth && before.mtu != after.mtu;

@@ -33,15 +33,15 @@ fn copy_record_with_added_addresses(
     pending.state = RecordState::Pending;
     pending.addresses.extend(added);
 
-    if let Some(inherited) = pending.inherited.as_mut().filter(|_| record.auto) {
+    if record.auto
+        && let Some(inherited) = &mut pending.inherited
+    {
         inherited
             .own_addresses
             .extend(added.iter().map(IpNetwork::ip));
     }
-    if let Some(inherited) = pending
-        .inherited
-        .as_mut()
-        .filter(|_| difference.needs_auto_address)
+    if difference.needs_auto_address
+        && let Some(inherited) = &mut pending.inherited
     {
         inherited.own_subnets = !request.subnets.is_empty();
     }
@@ -81,7 +81,8 @@ pub fn plan_address_additions(
         Some(name) => ctx.registry()?.network(name)?,
         None => None,
     };
-    // A moved NIC can no longer be looked up on the host.
+    // Skip the lookup for a physical NIC: it has been moved into the target, so the host no longer
+    // has it.
     let attach_point = if difference.adds_addresses() && record.kind != LinkKind::Phys {
         nic::resolve_request_attach_point(ctx, &mut open_target.host_netlink, request, None)?
     } else {

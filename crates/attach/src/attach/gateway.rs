@@ -19,7 +19,7 @@ use netpipe_sys::route;
 /// Returns the gateways that the link's default routes need in addition to those in the record.
 ///
 /// # Errors
-/// The link needs a router and there is none.
+/// Fails if the default route needs a gateway and none is known.
 pub fn find_for_default_route(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -77,8 +77,8 @@ fn is_multi_access_link(record: &AttachmentRecord, attach_point: &AttachPoint) -
         AttachPoint::OnNic(_) => !record
             .nic_mode()
             .is_some_and(NicSubinterfaceMode::is_routed),
-        // Only real NICs count: a moved virtual link is a veth pair or a tunnel, and so
-        // point-to-point.
+        // Only a real NIC is on a shared segment: a virtual link that is moved into the target is a
+        // veth pair or a tunnel, and so point-to-point.
         AttachPoint::Nic(_, link) => link.kind.is_none(),
         AttachPoint::Nothing | AttachPoint::Veth => false,
     }

@@ -30,18 +30,18 @@ use netpipe_sys::lock::FileLock;
 use netpipe_tenants::services;
 use netpipe_tenants::services::allocate::CreatedServiceIds;
 
-/// The maximum number of operations in a transaction (etcd's default of --max-txn-ops).
+/// The maximum number of operations in a store transaction (etcd's default for `--max-txn-ops`).
 pub const MAX_TXN_OPS: usize = 128;
 
 #[derive(Debug)]
 pub struct TargetAttachJob<'a> {
     pub resolved_target: ResolvedTarget,
-    /// The requests, in order.
+    /// The target's requests, in the order in which they are applied.
     pub requests: Vec<&'a AttachRequest>,
 }
 
-/// Whether a request can be batched: it touches only its target and a bridge, and its addresses
-/// need no allocation or lease.
+/// Returns whether a request can be batched: it touches only its target and a bridge, and its
+/// addresses need no allocation or lease.
 pub fn is_request_batchable(request: &AttachRequest) -> bool {
     !request.touches_shared_resources() && !request.wants_auto_address()
 }
@@ -201,7 +201,7 @@ pub fn create_attachments(
     result
 }
 
-/// Reserves and creates the planned attachments, and releases the locks.
+/// Reserves and creates the planned attachments, and releases the host links' `locks`.
 fn reserve_apply_and_commit_plans(
     ctx: &Context,
     targets: Vec<OpenTargetWithRequests<'_, '_>>,
@@ -210,11 +210,11 @@ fn reserve_apply_and_commit_plans(
 ) -> Result<ReservationOutcome<PerTargetResults<AttachOutcome>>> {
     let target_plans = targets.into_iter().zip(&plans).map(|(target, plan)| {
         let torn_down = target.replaced.map(|replaced| replaced.torn_down);
-        let reserve = |record| PendingRecordAndNewIps::new(record, torn_down);
+        let to_reservation = |record| PendingRecordAndNewIps::new(record, torn_down);
         TargetStepsAndReservations {
             open_target: target.open_target,
             steps: &plan.steps,
-            reservations: plan.records.iter().map(reserve).collect(),
+            reservations: plan.records.iter().map(to_reservation).collect(),
         }
     });
 
@@ -433,7 +433,8 @@ fn step_prevents_batching(step: &Step) -> bool {
     )
 }
 
-/// Simulates the steps on the target's snapshot, as far as planning the next attachment requires.
+/// Adds a planned link to the target's snapshot and simulates the link's steps on it, so that the
+/// next attachment's plan accounts for that link.
 pub fn add_planned_link_to_snapshot(
     netns_state: &mut NetnsSnapshot,
     record: &AttachmentRecord,

@@ -24,8 +24,8 @@ pub struct AttachPointAndMissingRules {
 }
 
 impl AttachPointAndMissingRules {
-    /// Resolves a request's link. `cached_link` is the result of an earlier lookup by name, if
-    /// there was one. The result stays valid while the link is locked.
+    /// Resolves a request's link. `cached_link` is the result of an earlier lookup by name, or
+    /// `None` if there was no lookup. A cached result stays valid while the link is locked.
     fn resolve(
         ctx: &Context,
         host: &mut NetlinkSocket,
@@ -159,7 +159,7 @@ impl HostLinksAndNetworks {
 
     /// Warns about firewall rules that would block the bridge's traffic. The full check runs only
     /// where blocking is likely: for a bridge's first port, after an iptables reload, with DHCP,
-    /// and next to another firewall. Other attachments cost one kernel query.
+    /// and if the host has another firewall. In other cases this costs one kernel query.
     fn warn_if_firewall_blocks(
         &self,
         ctx: &Context,

@@ -116,8 +116,8 @@ pub(super) fn reject_layer2_network(name: &NetworkName, spec: &NetworkSpec) -> R
     ))
 }
 
-/// Rejects a second link from the host into the same tenant: the router drops a reply that arrives
-/// on a link which does not own its source address.
+/// Rejects a second link from the host into the same tenant: the tenant's router drops a reply
+/// whose source address belongs to the host's other link.
 pub(super) fn reject_second_tenant_link(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],

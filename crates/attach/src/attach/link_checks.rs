@@ -9,9 +9,8 @@ use netpipe_registry::nic_link::MacvlanOrIpvlanRecord;
 use netpipe_registry::record::AttachmentId;
 use netpipe_spec::{AttachRequest, BridgeOrPortFlag, IfName, LinkKind};
 
-/// Checks the options against the kind of link. Returns the macvlan or ipvlan settings if the link
-/// is on a NIC. A draft runs this check first, so that a usage error takes precedence over a
-/// conflict.
+/// Checks the options against the kind of link, and returns the settings if the link is a macvlan
+/// or ipvlan. Call this before checks for conflicts, so that a usage error takes precedence.
 pub(super) fn validate_link_options(
     request: &AttachRequest,
     attach_point: &AttachPoint,

@@ -144,8 +144,8 @@ pub fn check_request_fits_network(
     )
 }
 
-/// Rejects addresses that a routed network's router would not route, or that would divert another
-/// member's packets.
+/// Rejects addresses that a routed network's router would not route, or that would divert packets
+/// meant for another container of the network.
 pub fn check_addresses_fit_network(
     record: &AttachmentRecord,
     network: NamedNetwork<'_>,
@@ -194,11 +194,13 @@ fn check_routed_network_ips_and_gateway(
     Err(Error::usage(message).with_hint("omit the address and the gateway: netpipe chooses them"))
 }
 
-/// Whether an attachment gets a default route through its network's gateway without asking for it.
+/// Whether an attachment gets a default route through its network's gateway even if the request has
+/// no `--default-route`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetworkDefaultRouteMode {
     Add,
-    /// The container engine specifies all routes itself.
+    /// No default route is added, because the container engine sets all routes itself or the target
+    /// is the host.
     Omit,
 }
 
@@ -209,7 +211,9 @@ pub fn fill_routes_and_check_ports(
     spec: Option<&NetworkSpec>,
     default_route: NetworkDefaultRouteMode,
 ) -> Result<()> {
-    if let Some(spec) = spec.filter(|_| record.default_route) {
+    if record.default_route
+        && let Some(spec) = spec
+    {
         add_network_gateways_to_record(record, spec);
     }
     let name = record.network.clone();
@@ -306,14 +310,12 @@ pub fn copy_without_network_defaults<'n>(
             !implied.contains(route) && !multihomed::is_host_route_to_service_ip(route)
         });
         stripped.gateways.retain(|ip| !spec.gateways.contains(ip));
-        stripped.metric.take_if(|metric| {
-            *metric
-                == if spec.internal {
-                    INTERNAL_DEFAULT_ROUTE_METRIC
-                } else {
-                    BACKUP_DEFAULT_ROUTE_METRIC
-                }
-        });
+        let implied_metric = if spec.internal {
+            INTERNAL_DEFAULT_ROUTE_METRIC
+        } else {
+            BACKUP_DEFAULT_ROUTE_METRIC
+        };
+        stripped.metric.take_if(|metric| *metric == implied_metric);
     }
     stripped
 }

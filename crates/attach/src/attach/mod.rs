@@ -57,7 +57,8 @@ use netpipe_tenants::{ConvergeScope, services};
 use open::open_target_for_requests;
 use previous_container_links::run_with_inherited_links_removed;
 
-/// The number of retries to restore a replaced attachment while the store is unreachable.
+/// The maximum number of retries when restoring the old attachment after a failed replacement,
+/// while the store is unreachable.
 const MAX_RESTORE_RETRIES: u32 = 5;
 
 const ACCESS_LABEL_HINT: &str = "give the container the label netpipe.in or netpipe.out, or change the network's default: \
@@ -81,7 +82,7 @@ pub enum AttachChangeKind {
 }
 
 impl AttachChangeKind {
-    /// Whether the link may have been created or recreated.
+    /// Returns whether the link may have been created or recreated.
     pub fn is_new_link(self) -> bool {
         matches!(self, Self::Attached | Self::Repaired | Self::Replaced)
     }
@@ -413,7 +414,7 @@ fn free_conflicting_ip_or_fail(
     }
 
     match (&conflict.existing.owner, request.reserved) {
-        // The reservation changed concurrently.
+        // The address was reserved, and the reservation changed concurrently, so retry.
         (None, true) => Ok(()),
         (None, false) => Err(Error::from(conflict).with_hint(
             "to use the reserved address, pass --reserved, or `reserved: true` in a topology",
@@ -422,8 +423,8 @@ fn free_conflicting_ip_or_fail(
     }
 }
 
-/// Stores the flags `named`, `pipework_for`, `unprobed` and `own_port_security` of a repeated
-/// request in the record. Returns the new record, or `None` if nothing changed.
+/// Copies the flags of a repeated request into the stored record: `named`, `pipework_for`,
+/// `no_probe` and `own_port_security`. Returns the new record, or `None` if nothing changed.
 fn write_request_flags_to_store(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -527,8 +528,8 @@ fn update_and_repair_in_place(
     }
 }
 
-/// Repairs an existing attachment that does not conflict with the request, and adds what is
-/// missing.
+/// Repairs an existing attachment that does not conflict with the request, and adds the requested
+/// addresses and DHCP leases that the attachment lacks.
 fn repair_and_add_addresses(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,

@@ -19,8 +19,8 @@ pub struct NeighbourMtuUpdate {
 }
 
 impl NeighbourMtuUpdate {
-    /// Plans the MTU update for changing `record` to `request`. Returns `None` if no neighbour is
-    /// affected.
+    /// Plans the MTU update for changing `record` to match `request`. Returns `None` if no other
+    /// attachment on the bridge is affected.
     pub fn plan(
         ctx: &Context,
         request: &AttachRequest,
@@ -31,7 +31,8 @@ impl NeighbourMtuUpdate {
         Self::plan_for_mtu(ctx, requested, record)
     }
 
-    /// Plans the MTU update for detaching `record`. Returns `None` if no neighbour is affected.
+    /// Plans the MTU update for detaching `record`. Returns `None` if no other attachment on the
+    /// bridge is affected.
     pub fn plan_for_detach(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
         Self::plan_for_mtu(ctx, None, record)
     }

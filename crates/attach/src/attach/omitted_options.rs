@@ -103,8 +103,8 @@ pub fn describe_unrequested_settings(
     diff.extras
 }
 
-/// Describes the requested options that the attachment lacks, among those that `attach` compares
-/// only with `--exact`.
+/// Describes the minor options that the request has and the attachment lacks. `attach` compares
+/// these options only with `--exact`.
 pub fn describe_unmet_minor_options(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -228,9 +228,8 @@ fn describe_extras_needing_new_link(
         let stem = name.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
         !matches!(stem, "eth" | "np")
     });
-    let peer_with_custom_mac = peer.filter(|peer_with_custom_mac| {
-        peer_with_custom_mac.mac
-            != names::derive_target_mac(&peer_with_custom_mac.attachment_id(&record.owner.host))
+    let peer_with_custom_mac = peer.filter(|peer| {
+        peer.mac != names::derive_target_mac(&peer.attachment_id(&record.owner.host))
     });
 
     let custom_host_ifname = record
@@ -304,8 +303,8 @@ pub fn can_change_in_place(
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
 ) -> bool {
-    // Copy the options that can change in place. Any other option, including one added in future,
-    // shows up in the diff and needs a new link.
+    // Copy the options that can change in place into the record. A difference in any other option,
+    // including options added in future, then shows up in the diff and needs a new link.
     let mut changed = record.clone();
     changed.mtu = request.mtu.map_or(record.mtu, |mtu| mtu.0);
     changed.gateways = request.all_gateways();

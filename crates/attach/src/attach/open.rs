@@ -38,8 +38,8 @@ pub fn open_target_for_requests<'a>(
     Ok(open_target)
 }
 
-/// Like [`open_target_for_requests`], but the caller supplies the veth peer ends that are in the
-/// target.
+/// Opens a target for the given requests. Unlike [`open_target_for_requests`], it opens no peer
+/// target, and the caller supplies the veth peer ends that are in the target.
 pub fn open_target_with_known_peer_ends<'a>(
     ctx: &Context,
     resolved_target: &'a ResolvedTarget,
@@ -94,7 +94,7 @@ fn list_needed_sysctl_keys(
         TargetLinkPresence::in_netns(dev, netns_state),
     ));
     if request.replace {
-        // A recreated interface starts with the defaults.
+        // A recreated interface starts with the namespace's default sysctls, so read those too.
         keys.extend(keys_for(dev, TargetLinkPresence::ToBeCreated));
     }
     keys.extend(displaced_config::list_saved_sysctl_keys(record));

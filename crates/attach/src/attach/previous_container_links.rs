@@ -53,8 +53,12 @@ fn restore_removed_link(
         ..record.clone()
     };
     let addresses = Vec::from_iter(record.all_addresses().map(|address| address.ip()));
-    ctx.registry()?
-        .reserve_attachment(&pending, None, &addresses)??;
+    let reservation = ctx
+        .registry()?
+        .reserve_attachment(&pending, None, &addresses)?;
+    // Fail if another attachment has taken one of the link's addresses meanwhile.
+    reservation?;
+
     super::restore_torn_down_attachment(ctx, resolved_target, record)
 }
 
@@ -68,11 +72,10 @@ fn remove_inherited_pipework_links(
     records: Vec<AttachmentRecord>,
     removed: &mut Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
-    let Some(container) = resolved_target
-        .container
-        .as_ref()
-        .filter(|_| request.is_from_pipework)
-    else {
+    if !request.is_from_pipework {
+        return Ok(records);
+    }
+    let Some(container) = &resolved_target.container else {
         return Ok(records);
     };
 

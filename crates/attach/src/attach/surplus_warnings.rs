@@ -34,7 +34,8 @@ pub(super) fn omitted_settings_kept_warning(
     })
 }
 
-/// Returns whether a request has the documented form for changing only access lists or services.
+/// Returns whether a request has the documented form of a command that changes only access lists or
+/// services.
 fn is_lists_or_services_only(request: &AttachRequest) -> bool {
     let sets_lists_or_services =
         !request.access_lists().is_empty() || !request.services.is_empty() || request.no_service;

@@ -1,5 +1,5 @@
-//! Changes to one attachment whose target is already locked. The commands are built from these
-//! operations.
+//! Creates, updates, repairs, removes and recovers one attachment whose target is already locked.
+//! The commands, such as `attach` and `detach`, are built from these operations.
 
 pub mod recover;
 pub mod remove;

@@ -28,8 +28,8 @@ pub enum AttachmentRecoveryOutcome {
     KeptAfterReboot(AttachmentRecord),
     /// The addresses that were being added were rolled back.
     AdditionsRolledBack(AttachmentRecord),
-    /// A repair was interrupted. The partial link was removed, so that another repair can create
-    /// it.
+    /// A repair was interrupted. The partly created link was removed, so that another repair can
+    /// create the link again.
     LinkRemoved(AttachmentRecord),
     /// An unfinished replacement was rolled back to this record. A repair must still create its
     /// link.
@@ -83,8 +83,8 @@ impl std::fmt::Display for AttachmentRecoveryOutcome {
 }
 
 /// Recovers a target's unfinished records, and removes the records of a deleted container that had
-/// the same name or of an exited process that had the same PID. Returns the remaining active
-/// records. The caller holds the target's lock, so no other process is changing these records.
+/// the same name or of an exited process that had the same PID. Returns the remaining records. The
+/// caller holds the target's lock, so no other process is changing these records.
 ///
 /// # Errors
 /// Fails if a leftover cannot be removed. Fails with a conflict if the earlier container still
@@ -98,8 +98,8 @@ pub fn recover_pending_records(
     for record in registry.attachments_of_target(&resolved_target.target)? {
         target_state::reject_other_host_netns(ctx, &record)?;
         if record.sandbox.is_some() != resolved_target.sandbox.is_some() {
-            // One of the record and this command comes from an engine and the other from the user,
-            // so do not recover or remove the record.
+            // Either the record comes from an engine and this command from the user, or the other
+            // way round, so do not recover or remove the record.
             if record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?) {
                 active.push(record);
             }
@@ -285,9 +285,9 @@ fn run_rollback_and_restore_record(
         _ => Vec::new(),
     };
 
-    if let Some(resolved_target) = resolved_target.filter(|_| restoring) {
-        // Restore the target's displaced routes and sysctls for the time until the link is
-        // recreated.
+    if restoring && let Some(resolved_target) = resolved_target {
+        // Restore the routes and sysctls that the link displaced in the target, because the link
+        // stays missing until a repair recreates it.
         failed.extend(displaced_config::restore_routes_and_sysctls(
             ctx,
             resolved_target,
@@ -312,8 +312,8 @@ fn run_rollback_and_restore_record(
     ctx.registry()?.free_addresses(record, &freed)
 }
 
-/// Frees the addresses of targets that no longer exist in the given address spaces, or, failing
-/// that, the addresses of services without backends. Returns whether any address was freed.
+/// Frees the addresses in `spaces` whose targets no longer exist. If there are none, frees the
+/// addresses of services without backends. Returns whether any address was freed.
 pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
     let registry = ctx.registry()?;
     let mut freed = false;
@@ -428,10 +428,10 @@ pub fn reclaim_abandoned_published_ports(
         let has_conflict = record.owner.target != *target
             && publish::find_attachment_with_clashing_port(ports, service.as_ref(), [&record])
                 .is_some();
-        let (Some(network), Some(ip)) = (
-            &record.network,
-            record.addresses.first().filter(|_| has_conflict),
-        ) else {
+        if !has_conflict {
+            continue;
+        }
+        let (Some(network), Some(ip)) = (&record.network, record.addresses.first()) else {
             continue;
         };
 

@@ -61,8 +61,8 @@ pub fn tear_down_kernel_state(
     let mut host = ctx.open_host_netlink()?;
     let mut link_netns = find_link_netns(ctx, presence, record)?;
 
-    // Ignore errors, so that they cannot prevent the link's removal. Withdrawing the record's ports
-    // later retries this and reports any error.
+    // Ignore errors, so that they cannot prevent the link's removal.
+    // `withdraw_ports_and_access_lists` later converges again and reports any error.
     let _ = converge(ctx, ConvergeScope::Leaving(record));
     let lease_failures =
         release_dhcp_leases_best_effort(ctx, presence, record, &record.leasing.requested_kinds);
@@ -134,7 +134,7 @@ fn delete_engine_returned_links(
 
 /// Restores the routes and sysctls that an attachment displaced in its target. Failed steps become
 /// warnings, because a route whose gateway has moved away must not block the detach forever. Only
-/// injected faults are returned.
+/// steps that failed through fault injection are returned.
 fn restore_target_routes_and_sysctls(
     ctx: &Context,
     presence: TargetPresence<'_>,
@@ -163,8 +163,8 @@ fn restore_target_routes_and_sysctls(
     ))
 }
 
-/// Logs a warning for each step that failed in a target. Injected faults stay errors, and are
-/// returned instead.
+/// Logs a warning for each step that failed in a target. Steps that failed through fault injection
+/// are returned instead, so that they stay errors.
 fn downgrade_failures_to_warnings(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -241,7 +241,7 @@ fn delete_unused_host_links_and_rules(
 }
 
 /// Releases the DHCP leases while the link still exists. A failure must not block the detach,
-/// because leases expire anyway. Only injected faults are returned.
+/// because leases expire anyway. Only steps that failed through fault injection are returned.
 pub fn release_dhcp_leases_best_effort(
     ctx: &Context,
     presence: TargetPresence<'_>,
@@ -277,8 +277,8 @@ pub fn release_dhcp_leases_best_effort(
     }
 }
 
-/// Returns the steps that release leases. Empty if the container will request the same leases
-/// again.
+/// Returns the steps that release DHCP leases. Returns no steps if the container will request the
+/// same leases again.
 pub fn plan_lease_release(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -427,8 +427,8 @@ pub fn remove_attachment(
         ctx.lock_bridge(&record.link)?
     };
 
-    // Use the record as stored now: an earlier detach may have passed it routes or sysctls to
-    // restore.
+    // Use the record as it is stored now: detaching another attachment may have added routes or
+    // sysctls to restore to this record.
     let Some(record) = registry.mark_detaching(&[&record.owner])?.pop() else {
         return Ok(());
     };
@@ -502,8 +502,8 @@ pub fn may_gone_target_hold_nic(request: &AttachRequest, host_link: Option<&Opti
     may_move && host_link.is_some_and(|host_link| host_link.as_ref().is_none_or(is_marked_as_moved))
 }
 
-/// Calls [`free_nic_held_by_gone_target`] if the request's NIC may still belong to another
-/// attachment.
+/// Moves the request's NIC back to the host through [`free_nic_held_by_gone_target`], if the NIC
+/// may still belong to another attachment.
 pub fn free_nic_if_gone_target_holds_it(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -539,7 +539,8 @@ pub fn free_nic_held_by_gone_target(
         };
 
         // When a namespace is destroyed, a physical NIC returns to the host, which proves that the
-        // target has ended. A virtual NIC is destroyed too, so it needs a separate check.
+        // target has ended. A virtual NIC is destroyed with the namespace, so it needs a separate
+        // check.
         let is_virtual = record
             .original_nic_state
             .as_ref()

@@ -17,10 +17,11 @@ use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::LinkKind;
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// Makes netpipe the first name server of a running container on a managed network, unless the
-/// container already uses netpipe. In a container with custom DNS servers, netpipe only replaces
-/// Docker's embedded server. If the outbound list needs netpipe's DNS, netpipe always becomes the
-/// only server. Stores the file's path in the record. A failure only causes a warning.
+/// Makes netpipe the first name server of a running container on a managed network, and stores the
+/// path of its `resolv.conf` in the record. A failure only causes a warning.
+///
+/// In a container with custom DNS servers, netpipe only replaces Docker's embedded server. If the
+/// outbound access list needs netpipe's DNS, netpipe always becomes the only server.
 pub fn add_netpipe_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
     // Engines and the OCI hook configure DNS themselves for the containers that they connect.
     let is_connected_by_engine = record.engine_network.is_some() || record.at_start.is_some();
@@ -81,7 +82,8 @@ fn point_container_at_netpipe_dns(
         return Ok(());
     };
     let _lock = ctx.lock_targets([&record.owner.target])?;
-    // Update the record first: netpipe needs the file's path to find the engine's own DNS server.
+    // Update the record first: netpipe's DNS server needs the path of `resolv.conf` to find the
+    // engine's own DNS server.
     let Some(updated) = update_record_and_access_rules(ctx, record, |record| {
         record.resolv_conf = Some(file.clone());
     })?

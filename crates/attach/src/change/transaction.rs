@@ -25,7 +25,7 @@ use netpipe_sys::netns::Netns;
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeScope, services};
 
-/// The result of an operation that first reserves addresses in the store.
+/// The result of an operation that begins by reserving addresses in the store.
 #[must_use]
 pub enum ReservationOutcome<T> {
     /// The addresses were reserved, and the operation produced this value.
@@ -106,7 +106,8 @@ pub struct TargetStepsAndReservations<'a, 'p> {
 /// are released, because the attachment does not depend on the announcement.
 ///
 /// # Errors
-/// The reservation failed, and nothing has changed. An address conflict also changes nothing.
+/// Fails if the reservation fails, in which case nothing has changed. An address conflict of a
+/// single attachment is not an error, and also changes nothing.
 pub fn reserve_apply_and_commit(
     ctx: &Context,
     targets: Vec<TargetStepsAndReservations<'_, '_>>,
@@ -138,10 +139,11 @@ pub fn reserve_apply_and_commit(
     }))
 }
 
-/// Runs [`reserve_apply_and_commit`] for a single attachment.
+/// Reserves, applies and commits a single attachment through [`reserve_apply_and_commit`].
 ///
 /// # Errors
-/// A step failed. Everything has been rolled back, unless the error says otherwise.
+/// Fails if the reservation or a step fails. Everything has then been rolled back, unless the error
+/// says otherwise.
 pub fn reserve_apply_and_commit_one(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -265,7 +267,8 @@ struct OpenTransaction<'a> {
     /// addresses.
     steps_after_commit: &'a [Step],
     netns: &'a Netns,
-    /// Whether the outbound list or exit of one of the new links needs netpipe's DNS server.
+    /// Whether a new link needs netpipe's DNS server, because of its outbound access list or
+    /// because its network uses an exit.
     needs_netpipe_dns: bool,
 }
 
@@ -320,23 +323,27 @@ impl<'a> OpenTransaction<'a> {
         };
 
         let pending = Vec::from_iter(transaction.pending_records());
-        let result = fault_injection::inject_if_due("the reservation")
-            .and_then(|()| {
-                pending
-                    .iter()
-                    .try_for_each(|record| transaction.claim_ports_and_guard_dns(ctx, record))
-            })
+        let mut run_phases = || -> Result<()> {
+            fault_injection::inject_if_due("the reservation")?;
+            for record in &pending {
+                transaction.claim_ports_and_guard_dns(ctx, record)?;
+            }
+
             // Converge before creating the links, so that the nftables rules are ready for the
             // first packet.
-            .and_then(|()| netpipe_tenants::converge(ctx, ConvergeScope::NewAttachments(&pending)))
-            .and_then(|_| transaction.executor.run_steps(link_steps))
-            .and_then(|()| netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending)))
-            .and_then(|_| transaction.request_leases(lease_steps, bridge_locks))
-            .and_then(|()| resolved_target.require_alive())
-            .and_then(|()| peer_target.map_or(Ok(()), ResolvedTarget::require_alive))
-            .and_then(|()| transaction.apply_leases(ctx, netns_state));
+            netpipe_tenants::converge(ctx, ConvergeScope::NewAttachments(&pending))?;
+            transaction.executor.run_steps(link_steps)?;
+            netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending))?;
+            transaction.request_leases(lease_steps, bridge_locks)?;
 
-        match result {
+            resolved_target.require_alive()?;
+            if let Some(peer_target) = peer_target {
+                peer_target.require_alive()?;
+            }
+            transaction.apply_leases(ctx, netns_state)
+        };
+
+        match run_phases() {
             Ok(()) => Ok(transaction),
             Err(error) => Err(transaction.roll_back(ctx, error)),
         }
@@ -355,7 +362,7 @@ impl<'a> OpenTransaction<'a> {
 
         let list = network
             .as_ref()
-            .and_then(|list| record.effective_outbound_list(list));
+            .and_then(|spec| record.effective_outbound_list(spec));
         let uses_exit = network.as_ref().is_some_and(NetworkSpec::uses_exit);
         self.needs_netpipe_dns |= !record.awaits_engine_move()
             && (uses_exit || list.is_some_and(|list| list.needs_netpipe_dns()));
@@ -379,13 +386,11 @@ impl<'a> OpenTransaction<'a> {
 
     fn roll_back(&mut self, ctx: &Context, error: Error) -> Error {
         let failed_undo_steps = self.executor.roll_back();
-        let new_attachments = self
-            .reservations
-            .iter()
-            .filter(|reservation| reservation.previous.is_none());
-        for reservation in new_attachments.filter(|_| self.needs_netpipe_dns) {
-            if let Err(error) =
-                bypass_guard::release_docker_dns_block_of_link(reservation.pending, self.netns)
+        for reservation in &self.reservations {
+            if self.needs_netpipe_dns
+                && reservation.previous.is_none()
+                && let Err(error) =
+                    bypass_guard::release_docker_dns_block_of_link(reservation.pending, self.netns)
             {
                 ctx.warn(error.to_string());
             }
@@ -415,7 +420,9 @@ impl<'a> OpenTransaction<'a> {
 
         // Make the DNS server reload: the agent may still have cached the address's previous owner,
         // which had another outbound list.
-        if let Some((record, _)) = self.leased.first().filter(|_| self.needs_netpipe_dns) {
+        if self.needs_netpipe_dns
+            && let Some((record, _)) = self.leased.first()
+        {
             agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
         }
 
@@ -465,7 +472,7 @@ pub(super) fn check_network_unchanged(
     .with_hint("see `netpipe network list`"))
 }
 
-/// Splits the steps before the first one that matches.
+/// Splits `steps` in two, before the first step that matches `predicate`.
 fn split_steps_before(steps: &[Step], predicate: impl Fn(&Step) -> bool) -> (&[Step], &[Step]) {
     steps.split_at(steps.iter().position(predicate).unwrap_or(steps.len()))
 }

@@ -236,7 +236,7 @@ impl<'p> PreparedUpdate<'p> {
 
         // The link is not in the target, but its host end may still exist: while an engine is about
         // to move the link, or if the container has renamed the link.
-        let has_lost_port = match after.host_end() {
+        let is_host_end_missing = match after.host_end() {
             Ok((name, mac)) => {
                 !links::find(&mut ctx.open_host_netlink()?, name)?.is_some_and(|port| {
                     port.matches_mac_or_owner_mark(Some(mac), Some(&after.owner_mark()))
@@ -245,7 +245,7 @@ impl<'p> PreparedUpdate<'p> {
             Err(_) => false,
         };
 
-        let before_tables = if has_lost_port {
+        let before_tables = if is_host_end_missing {
             Vec::from_iter(port_security::delete_nft_table_step(before))
         } else {
             update::host_side_update_steps(Some(before), after)?
@@ -284,7 +284,8 @@ impl<'p> PreparedUpdate<'p> {
         before: &AttachmentRecord,
         pending: &AttachmentRecord,
     ) -> Result<AttachmentRecord> {
-        // These steps are not rolled back by the executor: the reverse update's plan undoes them.
+        // The executor does not roll these steps back. If the update fails, the plan of the reverse
+        // update undoes them.
         Executor::new(&mut ctx.open_host_netlink()?, None, &ctx.interrupt)
             .run_steps(&self.plan.before_tables)?;
         update_lists_services_and_ports(ctx, before, pending, self.open_target.is_some())?;
@@ -347,7 +348,7 @@ pub(crate) fn is_link_in_target(
     )
 }
 
-/// Updates the access lists, names, services and published ports.
+/// Applies the updated record's access lists, DNS names, services and published ports on the host.
 fn update_lists_services_and_ports(
     ctx: &Context,
     before: &AttachmentRecord,
@@ -383,8 +384,9 @@ fn delete_flows_of_freed_ips(
         && !dry_run::is_enabled()
         && let Some(router) = lookup::open_router_netns(ctx, tenant)?
     {
-        router
-            .run_inside(|| netpipe_exec::access_lists::delete_conntrack_flows_of_ips(&freed))??;
+        let deletion = router
+            .run_inside(|| netpipe_exec::access_lists::delete_conntrack_flows_of_ips(&freed))?;
+        deletion?;
     }
     Ok(())
 }

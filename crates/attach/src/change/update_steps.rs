@@ -28,7 +28,7 @@ pub struct LinkUpdatePlan {
     /// The steps that run before the access lists and published ports are changed.
     pub before_tables: Vec<Step>,
     pub steps: Vec<Step>,
-    /// The steps inside a container with `NET_ADMIN` that apply a change of its network. Their
+    /// The steps that apply a changed network's settings inside a container with `NET_ADMIN`. Their
     /// failure is only a warning, because the container could otherwise block a security change on
     /// the host.
     pub optional_steps: Vec<Step>,
@@ -59,8 +59,8 @@ pub fn list_needed_sysctl_keys(
 }
 
 /// Rejects enabling port security on a port with tc ingress filters: frames that CNI's `bandwidth`
-/// plugin redirects would bypass it. That plugin fails on a port that is secured from the start, so
-/// only a later change needs this check.
+/// plugin redirects would bypass port security. That plugin fails on a port that is secured from
+/// the start, so only a later change needs this check.
 fn reject_securing_tc_filtered_port(
     open_target: &mut OpenTarget<'_>,
     before: &AttachmentRecord,
@@ -125,14 +125,12 @@ pub fn plan_in_place_link_update(
         }
         match planned {
             Ok(netns_plan) if is_requested => {
-                (plan.steps, plan.sibling_updates) = (
-                    [plan.steps, netns_plan.steps].concat(),
-                    netns_plan.sibling_updates,
-                );
+                plan.steps.extend(netns_plan.steps);
+                plan.sibling_updates = netns_plan.sibling_updates;
             }
             Ok(netns_plan) => {
-                (plan.optional_steps, plan.sibling_updates) =
-                    (netns_plan.steps, netns_plan.sibling_updates);
+                plan.optional_steps = netns_plan.steps;
+                plan.sibling_updates = netns_plan.sibling_updates;
             }
             Err(error) if is_requested || error.kind() == ErrorKind::Unreachable => {
                 return Err(error);
@@ -183,7 +181,8 @@ fn step_would_bypass_vpn(
     }
 }
 
-/// Whether two records differ in anything that netpipe sets inside the target.
+/// Returns whether two records differ in addresses, routes, sysctls, MTU or traffic shaping, which
+/// netpipe sets inside the target.
 pub fn netns_config_differs(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
     before.addresses != after.addresses
         || before.gateways != after.gateways
@@ -207,8 +206,8 @@ pub fn warn_settings_need_container_restart(
     ));
 }
 
-/// Plans the steps inside the target, and the updates to what the target's other attachments must
-/// restore later.
+/// Plans the steps inside the target. Also updates the saved routes and sysctls that the target's
+/// other attachments restore when they are detached.
 fn plan_netns_changes(
     ctx: &Context,
     before: &AttachmentRecord,
@@ -320,7 +319,8 @@ fn plan_mtu_and_shaping(
             link.mtu,
         ));
     }
-    // A link that regains IPv6 follows router advertisements again (`addrconf_notify` in net/ipv6/addrconf.c).
+    // A link that regains IPv6 follows router advertisements again (`addrconf_notify` in
+    // net/ipv6/addrconf.c).
     let regains_ipv6 = link.mtu < IPV6_MIN_MTU && after.target_side_mtu() >= IPV6_MIN_MTU;
     if regains_ipv6 && before.mtu < IPV6_MIN_MTU && netns_state.has_ipv6() && !after.accepts_ra() {
         let key = format!("net/ipv6/conf/{dev}/accept_ra");

@@ -246,12 +246,12 @@ impl<'a> DetachSimulation<'a> {
 
     /// Returns the steps that restore the sysctls that a veth pair displaced in its peer target.
     fn peer_restore_steps(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
-        let Some(peer_record) = record
-            .peer_view()
-            .filter(|peer_record| !peer_record.saved.sysctls.is_empty())
-        else {
+        let Some(peer_record) = record.peer_view() else {
             return Ok(Vec::new());
         };
+        if peer_record.saved.sysctls.is_empty() {
+            return Ok(Vec::new());
+        }
         let TargetState::Here(resolved_target) = target_state::query_for_record(ctx, &peer_record)?
         else {
             return Ok(Vec::new());

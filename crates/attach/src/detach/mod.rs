@@ -43,7 +43,8 @@ pub enum InterfaceSelector {
 /// from the records, so the target need not exist any more.
 ///
 /// # Errors
-/// A usage error if `Only` finds several; otherwise one error that lists every failure.
+/// Fails with a usage error if `InterfaceSelector::Only` finds several interfaces. Otherwise one
+/// error lists every failure.
 pub fn detach_interfaces(
     ctx: &Context,
     target: &Target,
@@ -57,8 +58,8 @@ pub fn detach_interfaces(
             outcome.removed = lock_target_and_detach_links(ctx, target, selector)?;
         }
 
-        // A veth pair is recorded under the other target, so detach it from there, holding both
-        // targets' locks.
+        // A veth pair whose peer end is in this target is recorded under the other target. Detach
+        // the pair from that target, holding both targets' locks.
         for owner in veths {
             let removed = lock_target_and_detach_links(
                 ctx,
@@ -86,8 +87,8 @@ pub fn detach_interfaces(
     Ok(outcome)
 }
 
-/// Returns a target's interface names: those of its own attachments, and the peer ends of other
-/// targets' veth pairs.
+/// Returns the interface names of a target's own attachments, and of the peer ends that other
+/// targets' veth pairs have in it.
 pub fn list_target_ifnames(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
     let registry = ctx.registry()?;
     let name = ctx.recorded_target_name(target)?;
@@ -141,8 +142,8 @@ fn reject_target_as_ifname(
     }
 }
 
-/// Applies the selector. Returns whether it selects any of the target's own attachments, and the
-/// ids of the selected veth pairs whose peer end is in the target.
+/// Applies an interface selector to a target. Returns whether to detach the target's own
+/// attachments, and the ids of the selected veth pairs whose peer end is in the target.
 pub(crate) fn select_own_links_and_incoming_veths(
     ctx: &Context,
     target: &Target,
@@ -413,7 +414,10 @@ fn delete_links_in_batch(ctx: &Context, records: &[AttachmentRecord]) -> Result<
         };
         let host_end = link::find(&mut netlink, name.as_str());
         let mark = record.owner_mark();
-        let is_recorded_link = matches!(&host_end, Ok(Some(link)) if link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
+        let is_recorded_link = host_end
+            .ok()
+            .flatten()
+            .is_some_and(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
         if is_recorded_link {
             names.push(name.clone());
         }

@@ -55,8 +55,8 @@ fn is_eth_or_np_numbered_name(name: &AttachmentSearchTerm) -> bool {
 /// `narrowing` is a second search term that the attachment must match.
 ///
 /// # Errors
-/// Fails if `name` is in use for something else, such as a link, whose containers must not all be
-/// detached.
+/// Fails if `name` refers to something else, such as a host link: detaching all containers on that
+/// link is not what the user meant.
 pub fn select_by_address_or_host_ifname(
     ctx: &Context,
     name: &AttachmentSearchTerm,
@@ -75,8 +75,8 @@ pub fn select_by_address_or_host_ifname(
             .with_hint(format!("host `{host}` has it: run the command there")));
     }
 
-    // A container often has the same name as its network, tenant or service, and scripts detach it
-    // after removing it. That detach must succeed.
+    // A container often has the same name as its network, tenant or service, and scripts detach a
+    // container after removing it. Such a detach must succeed, so it only gets a warning.
     let as_container = Target::Container(name.to_string());
     let may_be_removed_container = matches.iter().any(|record| {
         // Ignore a network that is named after the link: an attachment without a registered network

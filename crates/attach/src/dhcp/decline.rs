@@ -26,8 +26,10 @@ pub fn probe_leased_ipv4_for_conflict(
     executor: &mut Executor<'_>,
     record: &AttachmentRecord,
 ) -> Result<Option<DeclineReason>> {
-    let Some(dhcp_lease) = find_acquired_dhcp4_lease(executor).filter(|_| !record.leasing.no_probe)
-    else {
+    if record.leasing.no_probe {
+        return Ok(None);
+    }
+    let Some(dhcp_lease) = find_acquired_dhcp4_lease(executor) else {
         return Ok(None);
     };
     let ip = IpAddr::V4(dhcp_lease.address);
@@ -110,7 +112,8 @@ pub fn decline_and_request_another(
 
     tracing::debug!(why = %error, "requesting another address");
     let request = lease::build_dhcp_or_slaac_request(record, LeaseKind::Dhcp, None);
-    // Pause, so that a server which repeats its offer is not flooded.
+    // Pause before each retry after the first, so that a server which repeats its offer is not
+    // flooded.
     let pause = if attempt == 0 {
         Duration::ZERO
     } else {

@@ -288,13 +288,13 @@ fn response_to_lease_kind(response: &DhcpOrSlaacResult) -> LeaseKind {
 /// Returns the updated record.
 ///
 /// # Errors
-/// A step failed, and everything was rolled back.
+/// Fails if a step fails or an address is in use, after rolling everything back.
 pub fn obtain_and_apply_leases(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     request_steps: &[Step],
-    responses: Option<DhcpOrSlaacResult>,
+    response: Option<DhcpOrSlaacResult>,
 ) -> Result<AttachmentRecord> {
     open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, record)?;
     let registry = ctx.registry()?;
@@ -306,8 +306,8 @@ pub fn obtain_and_apply_leases(
     let mut new_ips = Vec::new();
 
     let result = executor.run_steps(request_steps).and_then(|()| {
-        if let Some(responses) = responses {
-            executor.add_acquired_lease(responses);
+        if let Some(response) = response {
+            executor.add_acquired_lease(response);
         }
         reserve_and_configure_leases(
             ctx,

@@ -110,15 +110,15 @@ impl LeaseRenewer {
         record: AttachmentRecord,
     ) -> Result<Self> {
         let error_message = || format!("cannot watch `{}`", record.owner.target);
-        let target = resolved_target
+        let exit_watch = resolved_target
             .watch_for_exit()
             .or_fail_with(error_message)?;
         let dev = &record.owner.ifname;
-        let links = resolved_target
+        let link_monitor = resolved_target
             .netns
             .run_inside(LinkMonitor::subscribe)?
             .or_fail_with(error_message)?;
-        let link = find_link_index(&resolved_target, &record)?
+        let link_index = find_link_index(&resolved_target, &record)?
             .ok_or_else(|| Error::failed(format!("the link `{dev}` does not exist")))?;
 
         let client = dhcp_client_identity(&record);
@@ -131,16 +131,19 @@ impl LeaseRenewer {
         };
         let v4 = wants(LeaseKind::Dhcp).then(|| {
             let binding = valid_leases(LeaseKind::Dhcp).find_map(lease_to_dhcp4_binding);
-            (build_dhcp4_client_config(&client, dev, link), binding)
+            (build_dhcp4_client_config(&client, dev, link_index), binding)
         });
 
         let interrupt = &ctx.interrupt;
         let dhcp_client = resolved_target.netns.run_inside(|| {
             let v6 = if wants(LeaseKind::Dhcp6) {
                 let deadline = Instant::now() + Duration::from_secs(10);
-                let source = slaac::wait_for_link_local_address(link, deadline, interrupt)?;
+                let source = slaac::wait_for_link_local_address(link_index, deadline, interrupt)?;
                 let binding = valid_leases(LeaseKind::Dhcp6).find_map(lease_to_dhcp6_binding);
-                Some((build_dhcp6_client_config(&client, link, source), binding))
+                Some((
+                    build_dhcp6_client_config(&client, link_index, source),
+                    binding,
+                ))
             } else {
                 None
             };
@@ -151,10 +154,10 @@ impl LeaseRenewer {
             mode,
             resolved_target,
             record,
-            link_index: link,
+            link_index,
             dhcp_client,
-            exit_watch: target,
-            link_monitor: links,
+            exit_watch,
+            link_monitor,
         })
     }
 
@@ -293,8 +296,8 @@ impl LeaseRenewer {
         Ok(link.is_none().then_some(RenewerExitReason::Detached))
     }
 
-    /// Reloads the record from the store. Returns false if it no longer describes the link that
-    /// this renewer serves.
+    /// Reloads the record from the store. Returns `false` if the record is missing, unfinished, or
+    /// for another network namespace.
     fn reload_record(&mut self, ctx: &Context) -> Result<bool> {
         match ctx.registry()?.attachment(&self.record.owner)? {
             Some(stored)
@@ -317,8 +320,8 @@ impl LeaseRenewer {
     ) -> Result<Option<RenewerExitReason>> {
         let address = lease.address;
         match self.apply_lease(ctx, &DhcpOrSlaacResult::V4(lease), log) {
-            // Start over after a conflict: the address may be free by the time the server offers it
-            // again.
+            // After an address conflict, start DHCP over: the address may be free by the time the
+            // server offers it again.
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 log(&error.to_string());
                 self.dhcp_client.set_v4_binding(None)?;
@@ -408,7 +411,8 @@ impl LeaseRenewer {
             }
 
             if matches!(self.mode, RenewerMode::Agent(_)) && !self.record.leasing.is_released() {
-                // Set the flag, or the record would look as if the user had run `dhcp release`.
+                // Set `keep_renewed`, or the record would look as if the user had run
+                // `dhcp release`.
                 self.record = save_keep_renewed_flag(ctx, &self.record, true)?;
             }
 
@@ -427,7 +431,7 @@ impl LeaseRenewer {
     /// Releases the leases through the target's namespace, which this renewer still holds open.
     fn release_leases(&mut self, ctx: &Context) -> Result<()> {
         let _lock = ctx.lock_target(&self.record.owner.target)?;
-        // The agent releases only leases that it was asked to keep renewed. Other leases stay
+        // The agent releases leases only if the record has `keep_renewed`. Other leases stay
         // reserved, so that the target gets the same address again.
         let is_process = matches!(self.mode, RenewerMode::Process);
         if self.reload_record(ctx)? && (is_process || self.record.leasing.keep_renewed) {

@@ -164,8 +164,9 @@ pub fn restart_after_failed_replace(ctx: &Context, request: &AttachRequest) {
         requested_ifname.is_none_or(|requested_ifname| *requested_ifname == record.owner.ifname)
     });
 
+    let is_new_link = true;
     for record in records {
-        if let Err(error) = restart_if_needed(ctx, &record.owner, true) {
+        if let Err(error) = restart_if_needed(ctx, &record.owner, is_new_link) {
             let ifname = &record.owner.ifname;
             ctx.warn(format!(
                 "no process renews the leases of `{ifname}`: {error}"
@@ -212,8 +213,8 @@ fn spawn_renewer(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     }))
 }
 
-/// Returns the store's password as an environment variable, because other users can read a command
-/// line.
+/// Returns the store's password as an environment variable for the renewer process. It is not
+/// passed as an argument, because other users can read a command line.
 fn kv_password_env_var(ctx: &Context) -> Option<(&str, &str)> {
     Some((
         KV_PASSWORD_ENV_VAR,

@@ -103,8 +103,8 @@ fn parse_unicast_route_destination(destination: Ipv4Addr, length: u8) -> Option<
         .ok()
 }
 
-/// Returns whether a router is on-link: in the address's subnet, or covered by one of the direct
-/// `routes`.
+/// Returns whether a router is on-link: in the subnet of `address`, or covered by one of the
+/// `routes` that have no gateway.
 fn is_router_on_link(address: IpNetwork, routes: &[RouteSpec], router: IpAddr) -> bool {
     let mut direct = routes.iter().filter(|route| route.via.is_none());
     check_gateway_in_subnet(address, router).is_ok()
@@ -185,7 +185,7 @@ impl LeaseValidator<'_> {
         let indirect = others.iter().copied().filter(|route| !is_direct(route));
 
         for (destination, length, router) in direct.chain(indirect).copied() {
-            let via = Some(IpAddr::V4(router)).filter(|_| !router.is_unspecified());
+            let via = (!router.is_unspecified()).then_some(IpAddr::V4(router));
             let is_reachable = via.is_none_or(|via| is_router_on_link(address, &routes, via));
             let is_usable = is_reachable && routes.len() < MAX_ROUTES;
             match parse_unicast_route_destination(destination, length).filter(|_| is_usable) {

@@ -91,9 +91,12 @@ pub fn copy_record_with_plugin_changes<'r>(
     }
 
     let mut adjusted = record.clone();
-    let link = netns_state.link(&record.owner.ifname);
-    let link = link.filter(|_| !record.has_port_security());
-    adjusted.mac = link.and_then(|link| link.mac).unwrap_or(record.mac);
+    if !record.has_port_security()
+        && let Some(link) = netns_state.link(&record.owner.ifname)
+        && let Some(mac) = link.mac
+    {
+        adjusted.mac = mac;
+    }
 
     let moved_table = |destination: IpNetwork| {
         find_subnet_route_table(record, netns_state, destination.is_ipv4())

@@ -79,20 +79,20 @@ pub enum Drift {
 }
 
 impl Drift {
-    /// Whether the link must be recreated. Other drift is repaired in place.
+    /// Returns whether this drift can only be repaired by recreating the link. Other drift is
+    /// repaired in place.
     fn needs_new_link(&self) -> bool {
-        if let Self::Peer(drift) = self {
-            return drift.needs_new_link();
-        }
-        matches!(
-            self,
+        match self {
+            Self::Peer(drift) => drift.needs_new_link(),
+            Self::SubinterfaceMode(_, actual, expected) => !actual.can_change_in_place_to(expected),
             Self::NewNamespace
-                | Self::NoHostLink(_)
-                | Self::NoLink(_)
-                | Self::NoParent(_)
-                | Self::WrongParent(_)
-                | Self::NoRouterPort(_)
-        ) || matches!(self, Self::SubinterfaceMode(_, actual, expected) if !actual.can_change_in_place_to(expected))
+            | Self::NoHostLink(_)
+            | Self::NoLink(_)
+            | Self::NoParent(_)
+            | Self::WrongParent(_)
+            | Self::NoRouterPort(_) => true,
+            _ => false,
+        }
     }
 }
 
@@ -194,8 +194,8 @@ impl fmt::Display for Drift {
     }
 }
 
-/// Returns whether the link must be recreated. A port with VLANs is never moved back into its
-/// bridge, because it would briefly be in the default VLAN.
+/// Returns whether the link must be recreated to repair `drifts`. A port with VLANs is recreated
+/// instead of moved back into its bridge, because it would briefly be in the default VLAN.
 pub fn needs_new_link(record: &AttachmentRecord, drifts: &[Drift]) -> bool {
     let needs_bridge_move =
         |drift: &Drift| matches!(drift, Drift::NoBridge(_) | Drift::NotInBridge(_));

@@ -61,7 +61,7 @@ fn describe_lease_drift(
     Some(format!("route `{}` is missing", route.destination))
 }
 
-/// Whether the link has the route, with any metric.
+/// Returns whether the link has the expected route, with any metric.
 pub fn link_has_route_with_any_metric(
     link: &Link,
     netns_state: &NetnsSnapshot,

@@ -49,8 +49,8 @@ pub fn read_host_side(
     })
 }
 
-/// Checks that the tenant's router has the attachment's port. The rest of the router's state is
-/// checked together with the router.
+/// Returns drift if the tenant's router lacks the attachment's port. The rest of the router's state
+/// is checked together with the router.
 fn find_missing_router_port(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Drift>> {
     let (Some(tenant), Some(port)) = (&record.tenant, &record.router_port) else {
         return Ok(None);
@@ -158,8 +158,8 @@ pub fn find_attachment_drift(
     drifts
 }
 
-/// Returns whether a link in the target is the attachment's link. A link without a host end must
-/// have the recorded MAC or owner mark.
+/// Returns whether a link in the target is the attachment's link. If the attachment has a host end,
+/// any link counts; otherwise the link must have the recorded MAC or owner mark.
 pub fn is_attachment_link(record: &AttachmentRecord, link: &Link) -> bool {
     match record.primary_link() {
         (NetnsSide::Host, ..) => true,
@@ -249,7 +249,7 @@ fn find_macvlan_or_ipvlan_drift(
     };
 
     let mut drifts = find_parent_link_drift(record, Some(parent), link);
-    // Whether the NIC is up is left to the administrator, but its VLAN links were set up for this
+    // A NIC that is down is the administrator's concern, but its VLAN links were set up for this
     // attachment. Report the outer VLAN first, because it must come up before the inner VLAN.
     let outer = side.outer.as_ref().filter(|outer| !outer.up);
     drifts.extend(outer.and_then(|outer| Some(Drift::Down(outer.name.parse().ok()?))));
@@ -434,9 +434,9 @@ fn find_target_side_drift(
         .collect();
     let missing = record.addresses.iter().filter(|ip| !present.contains(ip));
     drifts.extend(missing.map(|ip| Drift::NoAddress(*ip)));
-    let duplicates = netns_state.addresses_on_link(link.index);
-    let duplicates =
-        duplicates.filter(|address| address.duplicate && record.addresses.contains(&address.ip));
+    let duplicates = netns_state
+        .addresses_on_link(link.index)
+        .filter(|address| address.duplicate && record.addresses.contains(&address.ip));
     drifts.extend(duplicates.map(|address| Drift::Duplicate(address.ip)));
     drifts.extend(leases::find_drift(record, others, link, netns_state));
 
@@ -507,8 +507,8 @@ fn find_sysctl_drift(
         .collect()
 }
 
-/// Returns the [`list_sysctl_keys`] of all given records, deduplicated because each key costs a
-/// read.
+/// Returns the sysctl keys that comparing `records` with the kernel needs. The keys are
+/// deduplicated, because each key costs a read.
 pub fn list_sysctl_keys_of_records(records: &[AttachmentRecord]) -> Vec<String> {
     let keys: BTreeSet<String> = records.iter().flat_map(list_sysctl_keys).collect();
     keys.into_iter().collect()
@@ -549,8 +549,8 @@ pub struct BridgeSideState {
     /// The host end's VLANs, if VLANs were requested and the host end is in the bridge.
     pub vlans: Option<PortVlans>,
     pub missing_rules: Vec<BridgeAcceptRule>,
-    /// The host end's name, if its port security rules are missing or outdated. This is repaired
-    /// first, because repairing other drift may let frames pass.
+    /// The host end's name, if its port security rules are missing or outdated. These rules are
+    /// repaired first, because repairing other drift may let frames pass.
     pub unsecured_port: Option<IfName>,
 }
 
@@ -580,8 +580,9 @@ fn read_bridge_side(
 }
 
 impl BridgeSideState {
-    /// Builds the state from the links that have the names of the host end and the bridge.
-    /// `by_index` looks up the host end's master if that is another link.
+    /// Builds the state from `port` and `bridge`, the links that have the recorded names of the
+    /// host end and the bridge. `by_index` looks up the host end's master if that is not the
+    /// bridge.
     pub fn from_links(
         netlink: &mut NetlinkSocket,
         record: &AttachmentRecord,

@@ -1,4 +1,4 @@
-//! Containers that manage their own network namespace, such as VPN clients and routers.
+//! Handles containers that manage their own network namespace, such as VPN clients and routers.
 //!
 //! A container with `NET_ADMIN` may change its interfaces and routes, as on Docker's macvlan
 //! networks. netpipe configures a link in such a container once, and afterwards compares and
@@ -31,7 +31,7 @@ pub fn is_self_managed(
     Ok(processes.is_some_and(NetnsInodeAndMainPid::has_net_admin))
 }
 
-/// Like `is_self_managed`, for an open target.
+/// Returns whether an open target manages the record's link itself; see `is_self_managed`.
 pub fn is_target_self_managed(
     ctx: &Context,
     open_target: &OpenTarget<'_>,

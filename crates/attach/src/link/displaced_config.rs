@@ -104,7 +104,8 @@ pub fn load_shared_sysctl_keys(ctx: &Context, record: &AttachmentRecord) -> Resu
     Ok(find_shared_sysctl_keys(&records, record))
 }
 
-/// Like [`load_shared_sysctl_keys`], with the target's attachments supplied by the caller.
+/// Returns the keys of the sysctls that `record` changed and that other attachments among `records`
+/// also need.
 pub fn find_shared_sysctl_keys(
     records: &[AttachmentRecord],
     record: &AttachmentRecord,
@@ -170,9 +171,9 @@ fn restore_record_routes_and_sysctls(
     Ok(Executor::new(&mut host, target, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
-/// Passes the settings that this attachment displaced on to the attachments that later displaced
-/// its own default route or sysctl, whose saved values are now obsolete. This lets attachments be
-/// detached in any order, with the last detach restoring the original state.
+/// Passes the routes and sysctls that this attachment displaced on to the attachments that later
+/// displaced its own default route or sysctls. This lets attachments be detached in any order, with
+/// the last detach restoring the original state.
 pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     transfer_to_records_of_same_target(ctx, record, &record.owner)?;
     match record.peer_view() {
@@ -181,8 +182,8 @@ pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -
     }
 }
 
-/// Passes displaced settings on to the other attachments of one target. `detached` is the end that
-/// the attachment `owner` had in that target.
+/// Passes displaced routes and sysctls on to the other attachments of one target. `detached` is the
+/// record of the attachment `owner`, as seen from its end in that target.
 fn transfer_to_records_of_same_target(
     ctx: &Context,
     detached: &AttachmentRecord,

@@ -18,8 +18,8 @@ pub fn is_generated_host_ifname(name: &str) -> bool {
     digits.len() == 12 && digits.iter().all(u8::is_ascii_hexdigit)
 }
 
-/// Returns the name of a veth pair between two targets: `wire` and 8 hex digits. It is also the
-/// name of the pair's network, so two pairs may use the same addresses.
+/// Returns the name of a veth pair between two targets: `wire` and 8 hex digits. The pair's network
+/// has this name too, so each pair has its own address space.
 pub fn derive_veth_pair_name(owner: &AttachmentId, peer: &AttachmentId) -> Result<IfName> {
     IfName::with_hash_suffix("wire", 4, &format!("{owner} {peer}"))
 }
@@ -28,8 +28,8 @@ pub fn derive_target_mac(owner: &AttachmentId) -> Mac {
     Mac::from_seed(format!("target {owner}").as_bytes())
 }
 
-/// Derives a MAC from the engine's container id. Used when the MAC derived from the name is taken
-/// by another container that had the same name.
+/// Derives a MAC from the engine's container id. Used when the MAC derived from the container's
+/// name is taken by a container that had this name before a rename.
 pub fn derive_mac_from_container_id(network: &EngineNetworkMembership, ifname: &IfName) -> Mac {
     Mac::from_seed(format!("container {} {ifname}", network.container).as_bytes())
 }

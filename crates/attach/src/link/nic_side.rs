@@ -24,9 +24,12 @@ pub fn plan_shim_routes(
     record: &AttachmentRecord,
     addresses: &[ipnetwork::IpNetwork],
 ) -> Result<Vec<Step>> {
-    let Some(shim) = record.host_shim()?.filter(|_| !addresses.is_empty()) else {
+    let Some(shim) = record.host_shim()? else {
         return Ok(Vec::new());
     };
+    if addresses.is_empty() {
+        return Ok(Vec::new());
+    }
     let shim_state = HostShimKernelState::read(netlink, shim)?;
     Ok(plan::add_host_route_steps(record, &shim_state, addresses))
 }

@@ -28,8 +28,8 @@ pub struct OvsSideState {
 #[derive(Debug)]
 enum OvsdbState {
     Unreachable(String),
-    /// The bridge, which may not exist yet, and the port, if it exists, with the name of the bridge
-    /// that it is in.
+    /// Open vSwitch answered. Holds the recorded bridge, which may not exist yet, and the port, if
+    /// it exists, with the name of the bridge that contains it.
     Reachable(Box<OvsBridge>, Option<(String, OvsPortRow)>),
 }
 
@@ -67,8 +67,8 @@ impl fmt::Display for OvsDrift {
 /// Reads an attachment's host end and its state in Open vSwitch.
 ///
 /// # Errors
-/// A netlink request failed, or a signal arrived. An unreachable Open vSwitch is not an error, but
-/// part of the result.
+/// Fails if a netlink request fails or a signal arrives. An unreachable Open vSwitch is not an
+/// error, but part of the result.
 pub fn read_host_end_and_ovs_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -104,8 +104,11 @@ fn query_ovs_bridge_and_port(
     };
 
     let host_link = links::find(netlink, &record.link)?;
-    let bridge = ovs::resolve_link_spec_as_bridge(netlink, &spec, host_link, &connect_options)?
-        .map_err(|_| Error::conflict(format!("`{}` is not an Open vSwitch bridge", record.link)))?;
+    let bridge =
+        ovs::resolve_link_spec_as_bridge(netlink, &spec, host_link.as_ref(), &connect_options)?
+            .ok_or_else(|| {
+                Error::conflict(format!("`{}` is not an Open vSwitch bridge", record.link))
+            })?;
 
     let mut client = OvsdbClient::connect(&bridge.db, connect_options.interrupt)?;
     let port = ovsdb::find_port_and_bridge(&mut client, name.as_str())?;
@@ -153,7 +156,9 @@ pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState
     let error = port
         .first_interface()
         .and_then(|interface| interface.error.as_ref());
-    if let Some(error) = error.filter(|_| side.link.is_some()) {
+    if side.link.is_some()
+        && let Some(error) = error
+    {
         drifts.push(OvsDrift::Unusable(name.clone(), error.clone()));
     }
     drifts

@@ -1,5 +1,5 @@
-//! NICs that are moved into a target: the checks before the move, saving their state on the host,
-//! and restoring it when they return.
+//! Handles NICs that are moved into a target: checks them before the move, saves their state on the
+//! host, and restores that state when they return.
 
 use std::time::{Duration, Instant};
 
@@ -20,8 +20,8 @@ use netpipe_sys::raw_ip_config::{self, RawAddress, RawRoute};
 use netpipe_sys::sysctl;
 use netpipe_sys::wiphy::Nl80211Socket;
 
-/// How long the kernel may take to return a NIC from a dead namespace. Its worker runs after one or
-/// more RCU grace periods (`cleanup_net`).
+/// How long the kernel may take to return a NIC from a dead namespace. The kernel's `cleanup_net`
+/// worker runs after one or more RCU grace periods.
 const NIC_RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The protocols of routes that the kernel learns again by itself: redirects and router
@@ -188,7 +188,8 @@ fn check_nic_unused_by_other_links(
     // netpipe created on the NIC.
     check_no_other_attachments(ctx, name, owner)?;
 
-    // The ends of a veth pair refer to each other, but that is no dependency.
+    // Skip the NIC's veth peer: the ends of a veth pair refer to each other, but neither is stacked
+    // on the other.
     let is_veth_peer = |link: &Link| nic.peer == Some(link.index) && !nic.peer_in_other_netns;
     let dependents: Vec<_> = links
         .iter()

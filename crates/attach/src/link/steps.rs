@@ -22,8 +22,9 @@ use netpipe_sys::link::Link;
 use netpipe_sys::route::Route;
 use netpipe_sys::sysctl;
 
-/// Returns the current `accept_ra` value for a bridge that is about to be created or is half
-/// created. Returns `None` for any other bridge, whose setting is left alone.
+/// Returns the current `accept_ra` sysctl of a half-created bridge, or the default value for a
+/// bridge that is about to be created. Returns `None` for any other bridge, whose setting is left
+/// alone.
 fn read_accept_ra_if_bridge_is_new(
     record: &AttachmentRecord,
     attach_point: &AttachPoint,
@@ -100,7 +101,7 @@ pub fn plan_attachment(
         netns_state,
     )?);
 
-    // Request leases before the announcement, or last if there is none.
+    // Request leases before the address announcement, or last if there is no announcement.
     let announce_index = find_announce_step_index(&steps).unwrap_or(steps.len());
     let lease_steps =
         lease::dhcp_or_slaac_request_steps(record, &record.leasing.requested_kinds, netns_state);
@@ -147,7 +148,10 @@ pub fn plan_addresses_and_routes(
     };
     let mut steps = addressing::ip_config_steps(&desired, netns_state)?;
 
-    let turns_on_ipv6 = |step: &Step| matches!(step, Step::SetSysctl { setting, .. } if setting.key == LO_DISABLE_IPV6_SYSCTL);
+    let turns_on_ipv6 = |step: &Step| match step {
+        Step::SetSysctl { setting, .. } => setting.key == LO_DISABLE_IPV6_SYSCTL,
+        _ => false,
+    };
     if record.is_host_target() && steps.iter().any(turns_on_ipv6) {
         return Err(Error::conflict("IPv6 is turned off on this host")
             .with_hint("specify only an IPv4 address, or the network's IPv4 subnet as --subnet"));

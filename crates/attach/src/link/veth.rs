@@ -20,7 +20,7 @@ use netpipe_spec::{AttachRequest, IfName};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// Resolves and locks a request's target and, for a veth pair, the peer target. If a target gets a
-/// new namespace while this waits for the locks, it is resolved again.
+/// new namespace during the wait for the locks, the targets are resolved once more.
 pub fn resolve_and_lock_targets(
     ctx: &Context,
     request: &AttachRequest,

@@ -88,7 +88,11 @@ pub fn select_for_link(
     let gets_ports = network.has_outbound_nat() && (gets_services || labelled.services.is_empty());
 
     ServicesAndPorts {
-        services: Vec::from_iter(labelled.services.iter().filter(|_| gets_services).cloned()),
+        services: if gets_services {
+            labelled.services.clone()
+        } else {
+            Vec::new()
+        },
         ports: if gets_ports {
             find_unassigned_services_and_ports(labelled, others).ports
         } else {
@@ -114,8 +118,9 @@ pub fn find_unassigned_services_and_ports(
     unassigned
 }
 
-/// Like [`select_for_link`], for a container's last link. That link also gets everything that no
-/// link can take, so that its network's checks reject the container with the actual reason.
+/// Returns the labelled services and ports for a container's last link: what [`select_for_link`]
+/// selects, and everything that no other link has taken. The network's checks then reject the
+/// container with the actual reason if this link cannot take them either.
 pub fn select_remainder_for_last_link(
     labelled: &ServicesAndPorts,
     network: &NetworkSpec,
@@ -178,7 +183,7 @@ pub fn add_services_and_ports_to_request(
     // Check that the label's ports are free. Podman does this for the ports of `-p` by binding
     // them, but does not know the label's ports.
     let mut label_ports = request.publish[engine_port_count..].to_vec();
-    // Skip fabric ports: the attach checks those itself, unless the service already has them.
+    // Skip fabric ports: the attach checks them later, unless the service has already claimed them.
     label_ports.retain(|port| !port.fabric);
     publish::check_host_ip_and_port_available(
         &ctx.for_origin(RequestOrigin::Netpipe),
@@ -231,7 +236,7 @@ pub fn deregister_other_links_as_backends(
     }
 }
 
-/// Returns the addresses of those `services` that already exist. A new service gets its address
+/// Returns the addresses of the `services` that already exist. A new service gets its address
 /// later, in the network of its first backend.
 pub fn list_service_addresses(
     ctx: &Context,

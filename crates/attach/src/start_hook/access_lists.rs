@@ -41,13 +41,12 @@ pub(super) fn check_enforceable(
     resolved_target: &ResolvedTarget,
     label_lists: &AccessLists,
 ) -> Result<()> {
-    let Some(starting) = ctx
-        .origin
-        .starting_container()
-        .filter(|_| !label_lists.without_image_lists().is_empty())
-    else {
+    let Some(starting) = ctx.origin.starting_container() else {
         return Ok(());
     };
+    if label_lists.without_image_lists().is_empty() {
+        return Ok(());
+    }
 
     let netns = AttachmentFilter::Netns(ctx.boot_id()?, resolved_target.netns.cookie()?);
     let links = ctx.registry()?.find_attachments(&[netns])?;

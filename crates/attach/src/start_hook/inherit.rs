@@ -1,5 +1,5 @@
-//! Takes over records from before this start: the container's own records, or those of an earlier
-//! container with the same name.
+//! Lets a starting container take over existing attachment records: its own records from an earlier
+//! start, or the records of an earlier container with the same name.
 
 use crate::check;
 use crate::link::names;
@@ -12,7 +12,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Target;
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// A record that belonged to another container until this start.
+/// An attachment record that belonged to another container until the current container started.
 pub(super) struct InheritedRecord {
     before: AttachmentRecord,
     after: AttachmentRecord,

@@ -25,7 +25,7 @@ use netpipe_tenants::services::allocate::CreatedServiceIds;
 /// restored if possible, but never block the start.
 ///
 /// # Errors
-/// A requested link could not be created. The container must not start in that case.
+/// Fails if a requested link cannot be created. The container must not start in that case.
 pub fn attach_starting_container(
     ctx: &Context,
     target: &Target,
@@ -108,7 +108,8 @@ fn reject_new_during_outage(
     }
 }
 
-/// Removes the attachments that an earlier start requested and this one does not.
+/// Removes the attachments that an earlier start of the container requested and this start does
+/// not. Returns the remaining records.
 fn remove_no_longer_requested_links(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -168,9 +169,9 @@ fn attach_all_or_roll_back(
     Ok(outcomes)
 }
 
-/// Attaches a link, or recreates it with its previous addresses if its ports, aliases or services
-/// have changed. Those come from separate labels, and a plain `attach` would keep the settings that
-/// the request omits.
+/// Attaches a link, or recreates it if its addresses, ports, aliases or services have changed.
+/// Ports, aliases and services come from separate labels, and a plain `attach` would keep the
+/// settings that the request omits. Addresses from `auto` are kept in the same network.
 fn attach_or_recreate_if_changed(
     ctx: &Context,
     mut request: AttachRequest,

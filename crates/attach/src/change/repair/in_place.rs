@@ -27,8 +27,8 @@ fn build_set_master_step(record: &AttachmentRecord, host: &HostSideState) -> Opt
     })
 }
 
-/// Returns the steps that repair one kind of drift. Empty for drift that is repaired elsewhere,
-/// such as by `plan_ip_config_steps`.
+/// Returns the steps that repair one kind of drift. Returns no steps for drift that is repaired
+/// elsewhere, such as by `plan_ip_config_steps`.
 fn drift_to_repair_steps(
     record: &AttachmentRecord,
     host: &HostSideState,
@@ -241,8 +241,8 @@ fn plan_ip_config_steps(
     let mut steps: Vec<_> = subnets.map(on_link).map(Step::AddRoute).collect();
     for step in needed_steps {
         if let Step::AddRoute(RouteWithIfName { route: new, .. }) = &step {
-            // Delete an existing route with the same destination and metric: its gateway has been
-            // changed.
+            // Delete an existing route with the same destination and metric: that route's gateway
+            // differs from the recorded gateway.
             let mut changed = netns_state.routes.clone();
             changed.retain(|old| {
                 Some(old.link) == index

@@ -36,8 +36,8 @@ use netpipe_spec::LinkKind;
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_tenants::ConvergeScope;
 
-/// If a missing firewall rule is to be restored, warns about other rules that drop the same
-/// packets.
+/// Warns about other firewall rules that drop a bridge's packets, if the repair is about to restore
+/// a missing accept rule for that bridge.
 fn warn_if_firewall_blocks(ctx: &Context, drift: &[Drift]) {
     if let Some(Drift::NoRule(rule)) = drift.iter().find(|item| matches!(item, Drift::NoRule(_))) {
         firewall_check::warn_of_blocking_rules(ctx, |survey| {
@@ -121,7 +121,7 @@ impl NetAdminRepairMode {
 /// updated record, or `None` if there was no drift.
 ///
 /// # Errors
-/// A step failed, and everything was rolled back.
+/// Fails if a step fails, after rolling the repair's steps back.
 pub fn repair_attachment(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -149,8 +149,8 @@ pub fn repair_attachment(
 
     let repaired = loop {
         let outcome = try_repair_once(ctx, open_target, record, records, net_admin_mode);
-        // Reset the flag for the caller: its next steps are a user's request, which applies even in
-        // a self-managed container.
+        // Reset `is_self_managed` for the caller: its next steps are a user's request, which
+        // applies even in a container that manages its own network configuration.
         open_target.netns_state.is_self_managed = false;
         match outcome {
             Err(_) if neighbour_probe::send_queued_address_probes(ctx)? => {}
@@ -242,11 +242,13 @@ fn check_lost_addresses_free(
     record: &AttachmentRecord,
     drift: &[Drift],
 ) -> Result<()> {
-    let lost_ips = drift.iter().filter_map(|item| match item {
-        Drift::NoAddress(ip) | Drift::Duplicate(ip) => Some(ip.ip()),
-        _ => None,
-    });
-    let mut lost_ips = lost_ips.peekable();
+    let mut lost_ips = drift
+        .iter()
+        .filter_map(|item| match item {
+            Drift::NoAddress(ip) | Drift::Duplicate(ip) => Some(ip.ip()),
+            _ => None,
+        })
+        .peekable();
     let no_bridge = drift.iter().any(|item| matches!(item, Drift::NoBridge(_)));
     if lost_ips.peek().is_none() || no_bridge || record.kind == LinkKind::Phys {
         return Ok(());
@@ -310,11 +312,13 @@ fn reacquire_leases(
     record: AttachmentRecord,
     drift: &[Drift],
 ) -> Result<AttachmentRecord> {
-    let kinds = drift.iter().filter_map(|item| match item {
-        Drift::Lease(kind, _) => Some(*kind),
-        _ => None,
-    });
-    let mut kinds: Vec<_> = kinds.collect();
+    let mut kinds: Vec<_> = drift
+        .iter()
+        .filter_map(|item| match item {
+            Drift::Lease(kind, _) => Some(*kind),
+            _ => None,
+        })
+        .collect();
     kinds.dedup();
     if kinds.is_empty() {
         return Ok(record);
@@ -614,11 +618,11 @@ fn build_record_for_current_netns(
         // Change the store id only in a new namespace: in the same namespace, the link may still
         // exist with its old owner mark.
         pending.store = Some(ctx.store_id()?);
-        // The recorded process has exited. The DNS servers are recorded again for the container's
-        // next process.
+        // The process that the DNS settings refer to has exited. The DNS servers are recorded again
+        // for the container's next process.
         pending.dns.take_if(|dns| dns.process.is_some());
-        // The listing belongs to an earlier run or to another container. The agent writes a new
-        // listing.
+        // The record's `listing` describes an earlier run or another container. The agent writes a
+        // new `listing`.
         pending.listing = None;
         health::set_initial_status(ctx, open_target.resolved_target, &mut pending);
     }

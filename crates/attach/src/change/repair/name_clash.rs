@@ -1,8 +1,8 @@
 //! Renames an attachment whose interface name is taken after its target restarted.
 //!
 //! Docker numbers the interfaces of its networks by its own list, ignoring other links in the
-//! namespace (moby, libnetwork/osl/interface_linux.go). So a network that it connects to a stopped
-//! container may get the `eth1` that the container had from netpipe.
+//! namespace (moby, libnetwork/osl/interface_linux.go). So if Docker connects a network to a
+//! stopped container, that network may get the name `eth1` that netpipe's link had.
 
 use crate::link::names;
 use netpipe_base::Result;
