@@ -156,10 +156,11 @@ impl std::error::Error for Error {
 
 /// Converts any error into an [`Error`] with a message that names the failed operation.
 pub trait ResultExt<T>: Sized {
-    /// Turns an error into a [`ErrorKind::Failed`] that says what could not be done.
+    /// Converts an error into an [`ErrorKind::Failed`] error whose `message` says what could not be
+    /// done.
     fn or_fail_with(self, message: impl FnOnce() -> String) -> Result<T>;
 
-    /// Like `or_fail_with`, for an operation on a file. The message is "cannot VERB `PATH`".
+    /// Converts the error of a file operation into an error with the message "cannot VERB `PATH`".
     fn or_file_error(self, verb: &str, path: &std::path::Path) -> Result<T> {
         self.or_fail_with(|| format!("cannot {verb} `{}`", path.display()))
     }

@@ -145,8 +145,8 @@ pub fn write_atomically(
     atomic_file.commit(durability).or_file_error("write", path)
 }
 
-/// Creates or replaces a symbolic link atomically. A link can store a short text that is never seen
-/// half written.
+/// Creates or replaces a symbolic link atomically. A symbolic link's target can store a short text
+/// that readers never see half written.
 pub fn replace_symlink(path: &Path, text: impl AsRef<Path>) -> Result<()> {
     // Threads and processes that replace the same link each need a distinct temporary name.
     static TEMP_NAME_COUNTER: AtomicU64 = AtomicU64::new(0);
@@ -251,7 +251,11 @@ mod tests {
             }
         };
 
-        std::thread::scope(|scope| (0..4).for_each(|byte| drop(scope.spawn(move || write(byte)))));
+        std::thread::scope(|scope| {
+            for byte in 0..4 {
+                scope.spawn(move || write(byte));
+            }
+        });
         assert_eq!(count_files(directory.path()), 1);
     }
 

@@ -5,8 +5,8 @@ use std::io::{self, BufRead, BufReader};
 
 /// Returns the PID that holds a flock(2) lock on the file with `inode`, if `/proc/locks` shows it.
 pub fn find_lock_holder_pid(inode: u64) -> Option<u32> {
-    // A line looks like `1: FLOCK ADVISORY WRITE <pid> <major>:<minor>:<inode> 0
-    // EOF`. A waiting process has `->` as the second field.
+    // A line looks like this, except that a waiting process has `->` as the second field:
+    // `1: FLOCK ADVISORY WRITE <pid> <major>:<minor>:<inode> 0 EOF`
     let parse_holder = |line: String| {
         let [_, "FLOCK", _, _, pid, file_id, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
         else {
