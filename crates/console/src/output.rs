@@ -134,8 +134,8 @@ impl Peaker for WidestColumnPicker {
     }
 }
 
-/// Returns the width that tables must fit: `COLUMNS`, or else the terminal's width. `None` for a
-/// pipe.
+/// Returns the width that tables must fit: `COLUMNS`, or else the terminal's width. Returns `None`
+/// if `COLUMNS` is unset and stdout is not a terminal.
 fn terminal_width() -> Option<usize> {
     let configured = std::env::var("COLUMNS")
         .ok()
@@ -210,8 +210,8 @@ impl ConsolePrinter {
         }
     }
 
-    /// Fails if the reader has closed stdout. Commands that run until they are stopped call this to
-    /// exit where SIGPIPE would end other programs.
+    /// Fails if a write to stdout has failed, usually because the reader closed it. Commands that
+    /// run until they are stopped call this to exit where SIGPIPE would end other programs.
     pub fn check_stdout_open(&self) -> Result<()> {
         match &*self.write_error.borrow() {
             None => Ok(()),
@@ -323,8 +323,8 @@ impl ConsolePrinter {
         self.print_json_or_line(&object, &format!("{word}: {description}"));
     }
 
-    /// Like [`Self::print_change`], for an object that has only a kind and a name, such as
-    /// `bridge br0`.
+    /// Prints whether an object was `made`, `added` or `removed`, like [`Self::print_change`], for
+    /// an object that has only a kind and a name, such as `bridge br0`.
     pub fn print_named_change(&self, verb: &str, changed: bool, kind: &str, name: &str) {
         let object = serde_json::json!({ "name": name });
         self.print_change(verb, changed, object, &format!("{kind} {name}"));
@@ -388,9 +388,9 @@ impl ConsolePrinter {
         table
     }
 
-    /// Like [`Self::print_table_to_fit`], but also limits a pipe to 80 characters, by dropping the
-    /// `optional_columns` and truncating the longest cells. The first column is never truncated, so
-    /// that `grep` works.
+    /// Prints a table like [`Self::print_table_to_fit`], but also limits output to a pipe to 80
+    /// columns, by dropping the `optional_columns` and truncating the longest cells. The first
+    /// column is never truncated, so that `grep` works.
     pub fn print_truncated_table(
         &self,
         header: &str,

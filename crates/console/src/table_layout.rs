@@ -105,7 +105,8 @@ fn split_words(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Wraps the first line of a cell. Further lines are commands, which stay whole so that they can be copied.
+/// Wraps the first line of a cell. Further lines are commands, which stay whole so that they can be
+/// copied.
 fn wrap_cell(cell: &str, width: usize) -> Vec<String> {
     let mut lines = cell.lines();
     let mut wrapped: Vec<String> = Vec::new();
