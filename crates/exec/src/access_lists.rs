@@ -17,12 +17,14 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
     patch: &NftTablePatch,
     stale: &VacatedAndTakenAddresses,
 ) -> Result<()> {
-    // Delete conntrack entries first, or an address's next owner would receive packets as replies.
-    // After the patch, nothing would show that this is still due.
+    // Delete conntrack entries first, or an address's next owner would receive replies meant for
+    // the previous owner. Once the patch is applied, nothing would show that this cleanup is still
+    // due.
     delete_conntrack_flows_of_ips(&stale.vacated)?;
     // Delete the logged refusals of reassigned addresses, which would be attributed to the new
-    // owner. Until reassignment they stay visible, even for a container that has ended. They are
-    // only informational, so a failure must not keep the lists from taking effect.
+    // owner. Until an address is reassigned, its refusals stay visible, even if its container has
+    // ended. They are only informational, so a failure must not keep the access lists from taking
+    // effect.
     let _ = delete_set_elements_for_ips(
         patch.table_name(),
         &stale.pair_sets,

@@ -1,4 +1,4 @@
-//! Resets the TCP connections that are still open when a drain times out.
+//! Resets the TCP connections that are still open when draining a backend times out.
 
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_sys::netns::Netns;

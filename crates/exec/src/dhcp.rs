@@ -93,7 +93,8 @@ impl Executor<'_> {
             .or_fail_with(|| format!("cannot look up the link `{dev}`"))
     }
 
-    /// Requests a lease. Returns whether a server granted one, which a rollback must then release.
+    /// Requests a lease. Returns whether a server or router answered, in which case a rollback must
+    /// release the lease.
     fn request_lease(&mut self, request: &DhcpOrSlaacRequest) -> Result<bool> {
         let deadline = self.wait_for_port_and_get_deadline(request)?;
         self.dhcp_deadline = Some(deadline);
@@ -197,7 +198,7 @@ impl Executor<'_> {
         }
 
         // Do not fall back on the recorded lease after a failed renewal, because the server may
-        // have refused it.
+        // have refused to renew it.
         let has_fallback = has_fallback && previous_address.is_some();
         let lease = self.run_in_client_netns(client, |client_config| {
             dhcp::request_lease(
@@ -258,13 +259,13 @@ impl Executor<'_> {
         })?;
         self.used_sockets.extend(answers.used_sockets);
 
-        // Ignore the client's own MAC: the previous link has the same MAC, and still answers until
-        // its namespace is deleted.
+        // Ignore the client's own MAC: the container's previous link has the same MAC, and still
+        // answers until its namespace is deleted.
         let mut others = answers.macs.into_iter().filter(|mac| *mac != client.mac);
         Ok(others.next())
     }
 
-    /// Declines a DHCPv4 lease, and requests another after `pause`. The deadline of the first
+    /// Declines a DHCPv4 lease, and requests another after `pause`. The deadline of the original
     /// request still applies.
     ///
     /// # Errors
@@ -275,9 +276,9 @@ impl Executor<'_> {
         declined: &Dhcp4Lease,
         pause: Duration,
     ) -> Result<()> {
-        let is_declined = |response: &DhcpOrSlaacResult| matches!(response, DhcpOrSlaacResult::V4(response) if response == declined);
-        self.acquired_leases
-            .retain(|response| !is_declined(response));
+        self.acquired_leases.retain(
+            |response| !matches!(response, DhcpOrSlaacResult::V4(lease) if lease == declined),
+        );
         self.run_in_client_netns(&request.client, |client_config| {
             dhcp::send_decline(client_config, declined)
         })?;
@@ -468,7 +469,7 @@ impl Executor<'_> {
         }
 
         let routes = route::list_main_table(netlink).or_fail_with(error_message)?;
-        // RTPROT_RA in linux/rtnetlink.h.
+        // Protocol 9 is `RTPROT_RA` in linux/rtnetlink.h: a route from a router advertisement.
         let is_from_router = |route: &&route::Route| route.link == index && route.protocol == 9;
         for route in routes.iter().filter(is_from_router) {
             ignore_not_found(route::delete(netlink, route)).or_fail_with(error_message)?;

@@ -42,7 +42,8 @@ pub struct Executor<'a> {
     /// The leases and SLAAC addresses acquired so far.
     pub(super) acquired_leases: Vec<DhcpOrSlaacResult>,
     pub(super) unanswered: Vec<KeptLeaseOrNoReplyError>,
-    /// The deadline for DHCP replies, set by the first DHCP request.
+    /// The deadline for replies to the most recent DHCP request. A retry after a declined lease
+    /// keeps this deadline.
     pub(super) dhcp_deadline: Option<Instant>,
 }
 
@@ -77,8 +78,8 @@ impl<'a> Executor<'a> {
     /// Runs the steps in order, and records how to undo each for [`Executor::roll_back`].
     ///
     /// # Errors
-    /// The error of the first step that fails, or a signal that arrived. Nothing is rolled back
-    /// yet.
+    /// Fails with the error of the first step that fails, or if a signal arrives. Nothing is rolled
+    /// back yet.
     pub fn run_steps(&mut self, steps: &[Step]) -> Result<()> {
         for step in steps {
             self.interrupt.fail_if_interrupted()?;
@@ -166,9 +167,11 @@ impl<'a> Executor<'a> {
     fn apply_port_security(&mut self, port: &SecuredPort) -> Result<()> {
         // Frames that tc sends through an ifb device bypass the port security table
         // (`skb_skip_tc_classify`). CNI's `bandwidth` plugin would set that up, but fails if an
-        // ingress qdisc already exists, so add one. A link that is up drops frames while its qdiscs
-        // change (`dev_deactivate` in `qdisc_graft`, net/sched/sch_api.c), so only a new port gets
-        // the qdisc, and it is never removed.
+        // ingress qdisc already exists, so add an ingress qdisc.
+        //
+        // A link that is up drops frames while its qdiscs change (`dev_deactivate` in
+        // `qdisc_graft`, net/sched/sch_api.c), so only a new port gets the qdisc, and it is never
+        // removed.
         let name = &port.name;
         if port.is_chained
             && !matches!(link::find(self.host, name.as_str()), Ok(Some(link)) if link.up)
@@ -300,8 +303,8 @@ impl<'a> Executor<'a> {
     }
 }
 
-/// Returns the step that undoes `step`, which is about to run. Firewall rules that already exist
-/// are left out, because other attachments rely on them.
+/// Returns the step that undoes `step`, which is about to run. The undo step does not delete
+/// firewall rules that already exist, because other attachments rely on them.
 fn build_undo_step(step: &Step) -> Result<Option<Step>> {
     Ok(match step {
         Step::AddRules(rules) => Some(Step::DelRules(firewall::accept_rules_not_yet_installed(

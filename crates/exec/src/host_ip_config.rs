@@ -204,7 +204,7 @@ fn set_ipv6_prefix_length(
         })
     };
 
-    // Roll back here on failure: the executor undoes only the steps that succeeded.
+    // On failure, restore the old address here: the executor undoes only the steps that succeeded.
     replace_address(before, ip).or_else(|error| replace_address(ip, before).and(Err(error)))
 }
 

@@ -25,8 +25,8 @@ pub(super) fn add_link_vanished_hint(error: Error) -> Error {
     )
 }
 
-/// Returns whether the object was added. An existing object is not an error, and a rollback leaves
-/// it alone.
+/// Returns whether a kernel request added its object. `EEXIST` yields `false` instead of an error,
+/// so that a rollback leaves the existing object alone.
 pub(super) fn ignore_already_exists(outcome: KernelResult<()>) -> KernelResult<bool> {
     match outcome {
         Err(error) if error.is_already_exists() => Ok(false),

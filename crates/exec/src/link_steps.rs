@@ -23,14 +23,14 @@ impl Executor<'_> {
                 mac,
                 mtu,
                 stp,
-                creation_mark: birth,
+                creation_mark,
             } => {
                 let bridge = link::NewBridgeParams {
                     name,
                     mac: *mac,
                     mtu: *mtu,
                     stp: *stp,
-                    future_owner_mark: birth.as_deref(),
+                    future_owner_mark: creation_mark.as_deref(),
                 };
                 link::add_bridge(self.host, &bridge)
             }
@@ -203,8 +203,8 @@ impl Executor<'_> {
 
         let links = link::list(self.host).or_fail_with(error_message)?;
         let addresses = addr::list(self.host).or_fail_with(error_message)?;
-        // Deleting a VLAN link also deletes the links on top of it, in any namespace. Check for
-        // those here, because the plan counted only the containers in its own store.
+        // Deleting a VLAN link also deletes the links stacked on it, in any namespace. Check for
+        // such links here, because the plan counted only the containers in its own store.
         if !is_unused(&candidate, &links, &addresses)
             || candidate.vlan.is_some()
                 && !other_netns::find_upper_links(candidate.index)?.is_empty()

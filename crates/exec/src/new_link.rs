@@ -14,8 +14,8 @@ use netpipe_sys::link::new_link::{self, NewLinkParams};
 use netpipe_sys::netlink::{KernelError, KernelResult};
 use netpipe_sys::signal::Interrupt;
 
-/// How long to retry, which is how long the kernel may take to delete the links of a destroyed
-/// namespace.
+/// How long `retry_on_errno` retries. The kernel may take this long to delete the links of a
+/// destroyed namespace.
 const ERRNO_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Retries `work` while it fails with `errno`, up to a timeout. For example, a macvlan in a

@@ -39,17 +39,13 @@ impl Executor<'_> {
                 let on = matches!(step, NicSubinterfaceStep::Mark { .. });
                 new_link::set_or_clear_owner_mark(self.netlink_for_side(*side)?, name, mark, on)
             }
-            NicSubinterfaceStep::SetMode {
-                name,
-                desired: host_route,
-                ..
-            } => {
+            NicSubinterfaceStep::SetMode { name, desired, .. } => {
                 let netlink = self.netlink_for_side(NetnsSide::Target)?;
                 new_link::change_existing_macvlan_or_ipvlan_mode(
                     netlink,
                     name,
-                    host_route.mode,
-                    &host_route.sources,
+                    desired.mode,
+                    &desired.sources,
                 )
             }
             NicSubinterfaceStep::AddHostRoute(route) => {
@@ -142,12 +138,8 @@ fn format_vlan_or_shim_step_failure(step: &NicSubinterfaceStep) -> String {
         NicSubinterfaceStep::Mark { name, .. } | NicSubinterfaceStep::Unmark { name, .. } => {
             format!("cannot mark `{name}`")
         }
-        NicSubinterfaceStep::SetMode {
-            name,
-            desired: host_route,
-            ..
-        } => {
-            format!("cannot set the mode of `{name}` to `{}`", host_route.mode)
+        NicSubinterfaceStep::SetMode { name, desired, .. } => {
+            format!("cannot set the mode of `{name}` to `{}`", desired.mode)
         }
         NicSubinterfaceStep::AddHostRoute(route) | NicSubinterfaceStep::DelHostRoute(route) => {
             format!("cannot change the host's route to {}", route.ip)

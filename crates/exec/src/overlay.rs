@@ -16,8 +16,9 @@ use netpipe_sys::route::static_route::{self, StaticRoute};
 use netpipe_sys::wireguard::{self, KernelWireguardPeer};
 use netpipe_sys::{link, tunnel};
 
-/// Creates a tunnel link in `netns`. The request is sent from the hub or the host, because the
-/// kernel keeps the tunnel's socket in the namespace that the request comes from.
+/// Creates a tunnel link in `netns`. The netlink request is sent from the underlay, which is the
+/// hub namespace or the host, because the kernel keeps the tunnel's socket in the namespace that
+/// the request comes from.
 pub(super) fn create_tunnel_from_host_or_hub(
     host: &mut NetlinkSocket,
     desired: &DesiredOverlayLink,

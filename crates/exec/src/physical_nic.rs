@@ -270,8 +270,8 @@ fn restore_nic_routes(
     errors
 }
 
-/// Converts a failure into an error. Returns `None` on success, and also if the object already
-/// exists.
+/// Converts the failure of `action` into an error. Returns `None` on success, and also if the
+/// object already exists.
 fn error_unless_eexist(action: &str, outcome: Result<(), KernelError>) -> Option<Error> {
     let error = outcome.err().filter(|error| !error.is_already_exists())?;
     Some(Error::failed(format!("cannot {action}")).with_cause(error))

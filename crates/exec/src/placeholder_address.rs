@@ -31,8 +31,8 @@ impl Executor<'_> {
     }
 
     /// Waits until a new IPv6 address can receive packets, which is when `addrconf_dad_work` in
-    /// net/ipv6/addrconf.c has added its local route. This must poll: with `nodad` no flag shows
-    /// it, and the address event comes before the route.
+    /// net/ipv6/addrconf.c has added its local route. Polling is needed: with `nodad` no flag shows
+    /// this state, and the address event comes before the route.
     fn wait_for_ipv6_address_ready(&mut self, ip: IpAddr) -> Result<()> {
         if ip.is_ipv4() {
             return Ok(());
@@ -51,7 +51,7 @@ impl Executor<'_> {
     }
 }
 
-/// Whether each link that has the IPv6 address also has its local route.
+/// Returns whether each link that has the IPv6 address also has the address's local route.
 fn ipv6_address_has_local_routes(netlink: &mut NetlinkSocket, ip: IpAddr) -> KernelResult<bool> {
     let mut routes = raw_ip_config::list_routes_of_all_links(netlink)?;
     routes.retain(|(_, route)| route.kind == libc::RTN_LOCAL && route.destination.ip() == ip);

@@ -166,7 +166,8 @@ fn apply_step_in_current_netns(
     Ok(true)
 }
 
-/// Writes an nftables table. Returns false if the kernel does not support the table's family.
+/// Writes an nftables table. Returns `false` if the table's family is not `inet` and the kernel
+/// does not support it.
 fn write_nft_table(table: &NftTable) -> Result<bool> {
     match table.create_or_replace() {
         Ok(()) => Ok(true),

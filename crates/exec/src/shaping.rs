@@ -31,7 +31,7 @@ impl Executor<'_> {
         }
 
         if let Err((kind, error)) = update_qdiscs(netlink, index, desired, &current) {
-            // Undo the changes so far.
+            // Restore the previous qdiscs here: the executor undoes only the steps that succeeded.
             let wrapped = qdisc_error(error_message(), kind, error);
             return Err(match restore_qdiscs(netlink, index, &current) {
                 Ok(()) => wrapped,
@@ -79,7 +79,9 @@ fn update_qdiscs(
         ShapingQdiscs::default()
     };
 
-    if let Some(netem) = desired.netem.filter(|_| desired.netem != existing.netem) {
+    if let Some(netem) = desired.netem
+        && desired.netem != existing.netem
+    {
         qdisc::set_netem(netlink, link, &netem).map_err(tag_error("netem"))?;
     }
     match &desired.tbf {

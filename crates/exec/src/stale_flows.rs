@@ -21,8 +21,8 @@ use netpipe_sys::conntrack::{self, ConntrackFlow};
 use netpipe_sys::firewall::{IpFamily, L4Protocol, SetElement};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The flows to delete after a step. Deleting them twice, or without the step, is harmless: the
-/// kernel just translates them again.
+/// The conntrack flows to delete after a step. Deleting them twice, or although the step has not
+/// run, is harmless: the kernel just translates them again.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ConntrackCleanup {
     /// The name of the router's network namespace, or `None` for the host's namespace.

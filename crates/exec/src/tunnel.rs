@@ -17,6 +17,12 @@ use netpipe_sys::route::route_get;
 use netpipe_sys::tunnel::KernelTunnel;
 use netpipe_sys::{fdb, link, route, tunnel};
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    Add,
+    Delete,
+}
+
 impl Executor<'_> {
     pub(super) fn apply_tunnel_step(&mut self, step: &TunnelStep) -> Result<bool> {
         match step {
@@ -56,13 +62,17 @@ impl Executor<'_> {
             TunnelStep::AddRoute {
                 name,
                 to: destination,
-            } => self.add_or_delete_tunnel_route(name, *destination, true),
+            } => self.add_or_delete_tunnel_route(name, *destination, Change::Add),
             TunnelStep::DelRoute {
                 name,
                 to: destination,
-            } => self.add_or_delete_tunnel_route(name, *destination, false),
-            TunnelStep::AddPeer { name, host } => self.add_or_delete_vxlan_peer(name, *host, true),
-            TunnelStep::DelPeer { name, host } => self.add_or_delete_vxlan_peer(name, *host, false),
+            } => self.add_or_delete_tunnel_route(name, *destination, Change::Delete),
+            TunnelStep::AddPeer { name, host } => {
+                self.add_or_delete_vxlan_peer(name, *host, Change::Add)
+            }
+            TunnelStep::DelPeer { name, host } => {
+                self.add_or_delete_vxlan_peer(name, *host, Change::Delete)
+            }
         }
     }
 
@@ -185,11 +195,11 @@ impl Executor<'_> {
         &mut self,
         name: &IfName,
         destination: IpNetwork,
-        add: bool,
+        change: Change,
     ) -> Result<bool> {
         let result = self.with_netlink_and_ifindex(NetnsSide::Host, name, |host, index| {
             let route = route::Route::new(destination, None, index, None);
-            if add {
+            if change == Change::Add {
                 route::add(host, &route).map(|()| true)
             } else {
                 route::delete(host, &route)
@@ -197,7 +207,7 @@ impl Executor<'_> {
         })?;
 
         match result {
-            Err(error) if !add && error.is_not_found() => Ok(false),
+            Err(error) if change == Change::Delete && error.is_not_found() => Ok(false),
             Err(error) if error.is_already_exists() => Err(Error::conflict(format!(
                 "the host already has a route to {destination}"
             ))
@@ -207,9 +217,14 @@ impl Executor<'_> {
         }
     }
 
-    fn add_or_delete_vxlan_peer(&mut self, name: &IfName, host: IpAddr, add: bool) -> Result<bool> {
+    fn add_or_delete_vxlan_peer(
+        &mut self,
+        name: &IfName,
+        host: IpAddr,
+        change: Change,
+    ) -> Result<bool> {
         let result = self.with_netlink_and_ifindex(NetnsSide::Host, name, |netlink, index| {
-            let is_changed = if add {
+            let is_changed = if change == Change::Add {
                 fdb::add_flood_entry(netlink, index, host)?;
                 true
             } else {
@@ -221,9 +236,13 @@ impl Executor<'_> {
         })?;
 
         match result {
-            Err(error) if !add && error.is_not_found() => Ok(false),
+            Err(error) if change == Change::Delete && error.is_not_found() => Ok(false),
             result => result.or_fail_with(|| {
-                let verb = if add { "add" } else { "delete" };
+                let verb = if change == Change::Add {
+                    "add"
+                } else {
+                    "delete"
+                };
                 format!("cannot {verb} the peer {host} of `{name}`")
             }),
         }
@@ -282,8 +301,8 @@ fn move_peer_between_gre_links(
     previous.encap.local = None;
     tunnel::set_remote_ip(netlink, &previous, remote)?;
     tunnel::set_remote_ip(netlink, receiver, remote)?;
-    // Flush the old link's learned MACs: a link that is being deleted stops sending before its
-    // bridge forgets them.
+    // Flush the MACs that the bridge learned on the old link: a link that is being deleted stops
+    // sending before its bridge forgets those MACs.
     fdb::flush_macs_learned_on_port(netlink, previous.link.index)
 }
 

@@ -22,8 +22,8 @@ use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 /// process has changed ports or the table meanwhile.
 const MAX_UPDATE_ATTEMPTS: usize = 16;
 
-/// Returns whether the table is wrong about an existing port. Entries for ports that were deleted
-/// with their container are harmless and ignored.
+/// Returns whether the notrack table is wrong about an existing bridge port. Entries for ports that
+/// were deleted with their container are harmless and ignored.
 pub fn is_nft_table_outdated(snapshot: &VlanBridgeNotrackSnapshot) -> bool {
     let has_link = |name: &String| snapshot.links.iter().any(|link| link.name == *name);
     let exists =
@@ -40,7 +40,8 @@ pub fn is_nft_table_outdated(snapshot: &VlanBridgeNotrackSnapshot) -> bool {
     }
 }
 
-/// Writes the changes that the table needs. Returns `None` if it is already up to date.
+/// Writes the changes that the notrack table needs. Returns `None` if the table is already up to
+/// date.
 fn write_nft_table_changes(snapshot: &VlanBridgeNotrackSnapshot) -> Option<KernelResult<()>> {
     Some(
         match (&snapshot.table, build_notrack_table(&snapshot.bridges)) {
@@ -58,8 +59,8 @@ fn write_nft_table_changes(snapshot: &VlanBridgeNotrackSnapshot) -> Option<Kerne
     )
 }
 
-/// Creates, changes or deletes the table. Each process checks the table again after writing, so the
-/// last of several concurrent writers leaves it correct.
+/// Creates, changes or deletes the notrack table to match the bridges. Each process checks the
+/// table again after writing, so the last of several concurrent writers leaves it correct.
 pub fn sync_nft_table_with_bridges(host: &mut NetlinkSocket) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());
@@ -80,8 +81,8 @@ pub fn sync_nft_table_with_bridges(host: &mut NetlinkSocket) -> Result<()> {
     )))
 }
 
-/// Updates the table if `steps` may have made it outdated. A failure is only logged, because VLANs
-/// work without the table.
+/// Updates the notrack table if `steps` may have made it outdated. A failure is only logged,
+/// because VLANs work without the table.
 pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &[Step]) {
     if steps
         .iter()
@@ -93,7 +94,10 @@ pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &
 }
 
 fn step_may_change_vlan_ports(host: &mut NetlinkSocket, step: &Step) -> bool {
-    let mut has_vlans = |bridge: &IfName| matches!(link::find(host, bridge.as_str()), Ok(Some(link)) if link.vlan_filtering);
+    let mut has_vlans = |bridge: &IfName| {
+        let bridge_link = link::find(host, bridge.as_str());
+        matches!(bridge_link, Ok(Some(link)) if link.vlan_filtering)
+    };
     match step {
         Step::Vlan(_) | Step::Tunnel(TunnelStep::Mark { .. } | TunnelStep::Rename { .. }) => true,
         Step::AddVeth(pair) => pair.bridge.as_ref().is_some_and(has_vlans),

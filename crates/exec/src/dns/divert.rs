@@ -1,4 +1,5 @@
-//! Diverts a container's queries for Docker's DNS server to netpipe's sockets in that container's namespace.
+//! Diverts a container's queries for Docker's DNS server to netpipe's sockets in that container's
+//! namespace.
 //!
 //! The packets bypass connection tracking, so Docker's DNAT skips them. As in
 //! [`crate::dns::port_redirect`], the container's own firewall sees only port 53, and cannot flush

@@ -11,8 +11,9 @@ use netpipe_sys::listeners;
 
 const NO_FALLBACK_TABLE: &str = "netpipe-no-fallback";
 
-/// Blocks Docker's DNS server for the queries that [`divert`]'s table does not take. A NAT chain
-/// does not see untracked packets, and a drop in it makes a query fail immediately.
+/// Blocks Docker's DNS server for the queries that [`divert`]'s table does not redirect. The rule
+/// is in a NAT chain, which does not see the redirected, untracked packets, and in which a drop
+/// makes a query fail immediately.
 pub fn make_embedded_dns_fail_fast() -> Result<()> {
     write_dns_blocking_nft_table(divert::build_query_nat_chain(
         PRIORITY_BEFORE_ENGINE_NAT,
@@ -46,8 +47,9 @@ pub fn unblock_embedded_dns() -> Result<()> {
         .and(restored)
 }
 
-/// Returns the UDP and TCP ports at which netpipe must query Docker's DNS server. `None` means port
-/// 53, which the container's own rules may redirect elsewhere.
+/// Returns the UDP and TCP ports at which netpipe must query Docker's DNS server. First restores
+/// Docker's NAT rules if they were removed but are needed. `None` means port 53, which the
+/// container's own rules may redirect elsewhere.
 pub fn restore_nat_or_find_dns_ports() -> Option<[u16; 2]> {
     match docker_dns::read_nat_removal_state().ok()? {
         DockerDnsNatRemovalState::RemovedButNeeded
@@ -76,7 +78,9 @@ fn find_embedded_dns_ports() -> Option<[u16; 2]> {
 /// Removes Docker's NAT rules for DNS, provided that they can be restored later. This also blocks
 /// Docker's DNS server. A failure only costs speed.
 pub fn remove_docker_nat_rules() {
-    let _ = find_embedded_dns_ports().map(|_| docker_dns::remove_nat_rules(NO_FALLBACK_TABLE));
+    if find_embedded_dns_ports().is_some() {
+        let _ = docker_dns::remove_nat_rules(NO_FALLBACK_TABLE);
+    }
 }
 
 pub fn restore_docker_nat_rules() -> Result<()> {

@@ -128,8 +128,8 @@ pub fn update_docker_dns_reject_table(
     removed: &[&IfName],
     added: Option<&IfName>,
 ) -> Result<bool> {
-    // Never add the table to the host's namespace, where a link is if the host itself is the target
-    // or if Docker has not moved the link yet.
+    // Never add the table to the host's namespace. A link is in that namespace if the host itself
+    // is the target, or if Docker has not moved the link yet.
     if netns.is_current()? {
         return Ok(false);
     }

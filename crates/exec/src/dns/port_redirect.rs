@@ -150,8 +150,8 @@ fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
                     NftExpr::Datagram(probe.to_vec()),
                 ));
             }
-            // Keep these queries from being translated, or `docker run -p 53:53` would capture
-            // them.
+            // Keep the queries for netpipe from being translated, or the DNAT rule of
+            // `docker run -p 53:53` would capture them.
             keep_rules.extend(
                 netpipe_matches.iter().map(|rule| {
                     concat_matches_and_final_expr(rule, NftExpr::KeepDestination(family))

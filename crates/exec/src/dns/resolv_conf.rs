@@ -39,7 +39,8 @@ pub struct NetpipeNameserver {
 pub struct ResolvConf {
     /// netpipe's entry, or `None` if netpipe is not listed.
     pub netpipe_server: Option<NetpipeNameserver>,
-    /// Whether the engine's servers are commented out while netpipe is listed.
+    /// Whether the engine's servers are commented out while netpipe is listed, because of an
+    /// outbound access list.
     pub is_only_server: bool,
     /// Whether the engine's servers are commented out for as long as netpipe's DNS server is in
     /// use. This is needed because musl queries all servers at once.
@@ -188,8 +189,9 @@ pub fn parse_search_domains(text: &str) -> Vec<&str> {
 }
 
 /// Returns the file's search list with [`INTERNAL_DOMAIN`] first, so that a wildcard in another
-/// domain cannot hide a container. Empty if short names are already queried unchanged first.
-/// Setting `ndots:0` would achieve that too, but makes musl ignore the search list.
+/// domain cannot hide a container. Returns an empty list if the file has no search domains or has
+/// `ndots:0`, because short names are then queried unchanged first. netpipe does not set `ndots:0`
+/// itself, because that makes musl ignore the search list.
 pub fn search_list_with_netpipe_domain_first(text: &str) -> Vec<&str> {
     let mut options = parse_directive_args(text, &["options"])
         .into_iter()
