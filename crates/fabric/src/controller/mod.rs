@@ -41,11 +41,13 @@ use netpipe_sys::{watch, watchdog};
 use netpipe_tenants::mesh;
 use request_handler::ControlRequestHandler;
 
-/// The intervals between reconcile rounds: while the managers are changing, after a failure, on a
-/// manager (which times unreachable hosts), and on any other host.
+/// The interval between reconcile rounds while the set of managers is changing.
 const BUSY_ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between reconcile rounds after a failure.
 const FAILURE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between reconcile rounds on a manager, which times unreachable hosts.
 const MANAGER_ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between reconcile rounds on a host that is not a manager.
 const IDLE_ROUND_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Caches of the fabric's records and, on a manager, of the running agents. They are separate,
@@ -268,8 +270,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Asks the hosts that are not in `live`, and so may not use this store, whether the fabric has
-    /// a newer store.
+    /// Queries the hosts that are not in `live`, and so may be using another store, to find out
+    /// whether the fabric has a newer store.
     fn discover_newer_store(
         &mut self,
         membership: &FabricMembership,
@@ -378,8 +380,8 @@ impl Controller {
         let votes = membership.etcd.is_none()
             && node.member.is_some()
             && fabric.managers.contains(&vtep.address);
-        // Detect a member of a superseded store: an earlier release records a later epoch, but
-        // keeps its store member.
+        // Detect a member of a superseded store: an earlier netpipe release records the newer
+        // epoch, but keeps running its old store member.
         let is_stale = fabric.epoch() < membership.fabric.epoch()
             && membership.etcd.is_none()
             && !membership.fabric.managers.contains(&membership.address)
@@ -406,7 +408,8 @@ impl Controller {
             .publish(&cache, membership, member_fails, &reachable_peers, &vtep)?;
 
         let pause = self.reconcile_manager_role(membership, &node, &cache)?;
-        // Check again soon, because the failure report expires after a while.
+        // If the store member is failing, run the next round soon, because the published failure
+        // report expires after a while.
         Ok(if member_fails {
             pause.min(MANAGER_ROUND_INTERVAL)
         } else {
@@ -421,8 +424,8 @@ impl Controller {
         let state_dir = self.state_dir.clone();
         let is_manager =
             membership.etcd.is_none() && FabricFileName::CaKey.path(&state_dir).exists();
-        // Skip the only manager: no other host can have removed it, and it may just be waiting for
-        // its own store member.
+        // Skip this check on the only manager: no other host can have removed it, and it may just
+        // be waiting for its own store member.
         let has_others = membership
             .fabric
             .managers
@@ -497,8 +500,8 @@ impl Controller {
                 // Reset the health, because the next member starts with new data.
                 self.health = member_supervisor::LocalMemberHealth::default();
             } else {
-                // Delete the backups, which contain the CA's key, unless the member failed
-                // recently: that is when they are needed.
+                // Delete the backups, which contain the CA's key. Keep them if the store member
+                // failed recently, because they may then be needed.
                 if !self.health.has_failed_recently() {
                     daily::remove_all(&state_dir, membership)?;
                 }
