@@ -1,4 +1,4 @@
-//! `netpipe kv alarm`
+//! `netpipe kv alarm`: lists and clears the cluster's alarms.
 
 use clap::Subcommand;
 

@@ -1,4 +1,4 @@
-//! `netpipe kv auth`
+//! `netpipe kv auth`: enables and disables authentication, and shows its status.
 
 use clap::Subcommand;
 

@@ -1,4 +1,4 @@
-//! `netpipe kv barrier`
+//! `netpipe kv barrier`: synchronises programs on several hosts through keys in the store.
 
 use std::ffi::OsString;
 
@@ -152,8 +152,8 @@ async fn join_rendezvous_and_wait(
                 return Ok(());
             }
             if let Some(release_txn) = barrier.build_group_release_txn(&snapshot.kvs) {
-                // Another waiter may have released the group already. The next snapshot then shows
-                // that.
+                // Ignore whether the transaction's condition held: another waiter may have released
+                // the group already, which the next snapshot shows.
                 while let Err(error) =
                     call_rpc!(remote.call_with_failover(kv.txn(release_txn.clone())))
                 {

@@ -1,4 +1,4 @@
-//! `netpipe kv check`
+//! `netpipe kv check`: measures whether the cluster keeps up with a fixed rate of writes.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -11,12 +11,13 @@ use super::prelude::*;
 use super::value_format::parse_duration;
 use netpipe_store::types::prefix_range_end;
 
-/// The size of the test keys in bytes, as in etcdctl. The same goes for `VALUE_BYTES`.
+/// The size of the test keys in bytes, without their prefix, as in etcdctl.
 const KEY_BYTES: usize = 256;
+/// The size of the test values in bytes, as in etcdctl.
 const VALUE_BYTES: usize = 1024;
-/// The check fails if any put takes longer than this, or if the standard deviation exceeds
-/// `MAX_STDDEV_SECS`.
+/// The check fails if any put takes longer than this many seconds.
 const MAX_PUT_LATENCY_SECS: f64 = 0.5;
+/// The check fails if the standard deviation of the puts' latencies exceeds this many seconds.
 const MAX_STDDEV_SECS: f64 = 0.1;
 
 /// Check the performance of the cluster
@@ -308,10 +309,6 @@ impl PutResults {
 fn standard_deviation(values: &[f64]) -> f64 {
     let count = values.len().max(1) as f64;
     let mean = values.iter().sum::<f64>() / count;
-    (values
-        .iter()
-        .map(|value| (value - mean).powi(2))
-        .sum::<f64>()
-        / count)
-        .sqrt()
+    let squared_deviations: f64 = values.iter().map(|value| (value - mean).powi(2)).sum();
+    (squared_deviations / count).sqrt()
 }

@@ -67,16 +67,16 @@ impl SpawnedCommand {
     }
 }
 
-/// How long to wait for a new program to install a signal handler. No event reports that, so it is
-/// polled.
+/// How long to wait for a new program to install a signal handler. No event reports the
+/// installation, so `/proc` is polled.
 const SIGNAL_HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
 const SIGNAL_HANDLER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A child program that can be signalled while its caller waits for it to exit, among other events.
 pub struct SignalableChild {
     pid: Pid,
-    /// Whether a SIGINT has already been received. The first is not forwarded on a terminal,
-    /// because the terminal sends it to the program too.
+    /// Whether a SIGINT has already been received. On a terminal, the first SIGINT is not
+    /// forwarded, because the terminal sends it to the program too.
     got_sigint: Cell<bool>,
     exit: Pin<Box<dyn Future<Output = Result<ExitStatus>>>>,
 }
@@ -113,8 +113,8 @@ impl SignalableChild {
         let _ = kill(self.pid, signal);
     }
 
-    /// Returns whether the child has a handler for `signal` (proc(5), `SigCgt`). Also true if the
-    /// child has exited.
+    /// Returns whether the child has a handler for `signal` (proc(5), `SigCgt`). Also returns
+    /// `true` if the child's status cannot be read, as after its exit.
     fn has_signal_handler(&self, signal: Signal) -> bool {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid));
         let status = status.unwrap_or_default();
@@ -128,7 +128,8 @@ impl SignalableChild {
         self.exit.as_mut().await.map(exit_status_to_shell_code)
     }
 
-    /// Like `wait_for_exit`, but waits forever if `program` is `None`.
+    /// Waits for `program` to exit and returns its shell status, or waits forever if `program` is
+    /// `None`.
     pub async fn wait_for_exit_if_started(program: &mut Option<Self>) -> Result<u8> {
         match program {
             Some(program) => program.wait_for_exit().await,

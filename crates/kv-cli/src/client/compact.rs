@@ -1,4 +1,4 @@
-//! `netpipe kv compact`
+//! `netpipe kv compact`: deletes the history of keys before a revision.
 
 use clap::Args;
 

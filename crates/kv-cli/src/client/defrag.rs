@@ -1,4 +1,4 @@
-//! `netpipe kv defrag`
+//! `netpipe kv defrag`: defragments the database of one or all endpoints.
 
 use std::time::Instant;
 
@@ -67,8 +67,8 @@ pub async fn defragment_endpoint(remote: Result<KvServerConnection>) -> Result<(
             .defragment(pb::DefragmentRequest {})
             .await
     };
-    // Apply no default timeout: after a timeout, the next member would stop responding while this
-    // member is still busy.
+    // Apply no default timeout: after a timeout, netpipe would go on to defragment the next member,
+    // and two members would be unresponsive at once.
     remote
         .with_command_timeout_if_set(remote.call_at_most_once(call))
         .await

@@ -1,4 +1,4 @@
-//! `netpipe kv del`
+//! `netpipe kv del`: deletes a key or a range of keys.
 
 use clap::Args;
 

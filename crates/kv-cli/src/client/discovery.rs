@@ -1,4 +1,5 @@
-//! `netpipe kv discovery`
+//! `netpipe kv discovery`: creates a URL through which the members of a new cluster find each
+//! other.
 
 use std::hash::{BuildHasher as _, RandomState};
 

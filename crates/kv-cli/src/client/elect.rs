@@ -1,4 +1,4 @@
-//! `netpipe kv elect`
+//! `netpipe kv elect`: takes part in a leader election, or prints the leader.
 
 use std::ffi::OsString;
 
@@ -106,7 +106,7 @@ async fn print_leader_changes(
             let leader = match leader {
                 Ok(leader) => leader,
                 // Reconnect if the connection broke. Unlike a server's refusal, a transport error
-                // has a source.
+                // has an underlying error as its `source`.
                 Err(status) if status.code() == Code::Unavailable => break,
                 Err(status) if std::error::Error::source(&status).is_some() => break,
                 Err(status) => return Err(remote.status_to_error(&status)),

@@ -1,4 +1,4 @@
-//! `netpipe kv endpoint`
+//! `netpipe kv endpoint`: shows the health, status or key hash of each endpoint.
 
 use std::time::{Duration, Instant};
 
@@ -326,9 +326,9 @@ impl PrintableResponse for Vec<(String, pb::HashKvResponse)> {
     }
 
     fn to_table(&self) -> Option<ResponseTable> {
-        let rows = self.iter();
-        let rows =
-            rows.map(|(endpoint, response)| vec![endpoint.clone(), response.hash.to_string()]);
+        let rows = self
+            .iter()
+            .map(|(endpoint, response)| vec![endpoint.clone(), response.hash.to_string()]);
         Some(("ENDPOINT|HASH", rows.collect()))
     }
 

@@ -1,4 +1,4 @@
-//! `netpipe kv get`
+//! `netpipe kv get`: prints a key or a range of keys.
 
 use clap::{Args, ValueEnum};
 

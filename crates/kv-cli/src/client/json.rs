@@ -135,8 +135,8 @@ pub fn json_with_header(header: Option<ResponseHeader>, fields: OrderedJson) -> 
         .without_default_fields()
 }
 
-/// Like `json_with_header`, for responses about members. With `hex`, the header's ids are
-/// hexadecimal strings.
+/// Builds a response object that starts with its header, for responses about members. With `hex`,
+/// the header's ids are hexadecimal strings.
 pub fn json_with_header_maybe_hex(
     hex: bool,
     header: Option<ResponseHeader>,
@@ -146,7 +146,10 @@ pub fn json_with_header_maybe_hex(
         return json_with_header(header, fields);
     };
 
-    let ids = json_object! { "cluster_id": id_to_hex_json(hex_header.cluster_id), "member_id": id_to_hex_json(hex_header.member_id) };
+    let ids = json_object! {
+        "cluster_id": id_to_hex_json(hex_header.cluster_id),
+        "member_id": id_to_hex_json(hex_header.member_id),
+    };
     let rest = json_object! { "revision": hex_header.revision, "raft_term": hex_header.raft_term }
         .without_default_fields();
     json_object! { "header": ids.with_fields(rest) }

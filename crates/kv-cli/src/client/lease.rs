@@ -1,4 +1,4 @@
-//! `netpipe kv lease`
+//! `netpipe kv lease`: grants, renews, lists and revokes leases.
 
 use std::time::{Duration, Instant};
 
@@ -276,8 +276,10 @@ impl PrintableResponse for TimeToLiveOutput {
         let response = &self.response;
         let lease = lease_id_and_ttl_to_json(response.id, response.ttl)
             .with_fields(json_object! { "granted_ttl": response.granted_ttl });
-        let keys = response.keys.iter();
-        let keys = keys.map(|key| OrderedJson::text_or_base64_field("key", "key_base64", key));
+        let keys = response
+            .keys
+            .iter()
+            .map(|key| OrderedJson::text_or_base64_field("key", "key_base64", key));
         if self.keys {
             lease.with_fields(json_object! { "keys": OrderedJson::from_items(keys) })
         } else {

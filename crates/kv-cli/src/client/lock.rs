@@ -1,4 +1,4 @@
-//! `netpipe kv lock`
+//! `netpipe kv lock`: holds a distributed lock while a command runs, or until a signal arrives.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -89,7 +89,7 @@ fn warn_if_unlock_failed(released: Result<()>, printer: ResponsePrinter<'_>) -> 
     Ok(())
 }
 
-/// Prints the key, and waits for a signal.
+/// Prints the lock's key, and waits for a signal. Fails if the lock is lost.
 async fn print_key_and_wait_for_signal(
     lock_response: &LockResponse,
     remote: &KvServerConnection,
@@ -111,7 +111,7 @@ async fn print_key_and_wait_for_signal(
     }
 }
 
-/// Runs the program, and passes signals on to it.
+/// Runs the program while the lock is held, and forwards signals to it.
 async fn run_command_under_lock(
     program: (&OsString, &[OsString]),
     lock_response: &LockResponse,

@@ -1,4 +1,4 @@
-//! `netpipe kv member`
+//! `netpipe kv member`: adds, removes, changes and lists the members of the cluster.
 
 use clap::Subcommand;
 
@@ -150,8 +150,7 @@ impl MemberAddOutput {
     /// Formats the value of `--initial-cluster` for the new member.
     fn format_initial_cluster(&self) -> String {
         let new_id = self.added_member().id;
-        let members = self.response.members.iter();
-        let entries = members.flat_map(|member| {
+        let entries = self.response.members.iter().flat_map(|member| {
             let name = if member.id == new_id {
                 &self.name
             } else {

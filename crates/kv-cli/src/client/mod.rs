@@ -245,12 +245,12 @@ fn args_with_local_member_endpoint(
     }
 
     let is_taken_over = is_taken_over_by_member(&settings.state_dir);
-    let socket = match is_taken_over {
-        true => local_member::host_store_socket_path(&settings.state_dir),
-        false if is_maintenance => {
-            local_member::custom_data_dir_member_socket_path(&settings.state_dir)
-        }
-        false => return Ok(connect),
+    let socket = if is_taken_over {
+        local_member::host_store_socket_path(&settings.state_dir)
+    } else if is_maintenance {
+        local_member::custom_data_dir_member_socket_path(&settings.state_dir)
+    } else {
+        return Ok(connect);
     };
     let is_running = UnixStream::connect(&socket).is_ok();
     let Some(mut client_config) = local_member::client_config_for_member_socket(&socket)
@@ -259,8 +259,8 @@ fn args_with_local_member_endpoint(
         return Ok(connect);
     };
 
-    // Keep only the local endpoint if it is up, and otherwise drop it, because some subcommands act
-    // on every endpoint.
+    // The first endpoint is the local server. If it is up, keep only that endpoint; if it is down,
+    // drop it, because some subcommands act on every endpoint.
     if is_running || client_config.endpoints.len() == 1 {
         client_config.endpoints.truncate(1);
     } else {

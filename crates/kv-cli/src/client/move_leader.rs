@@ -1,4 +1,4 @@
-//! `netpipe kv move-leader`
+//! `netpipe kv move-leader`: makes another member the leader of the cluster.
 
 use clap::Args;
 

@@ -1,4 +1,4 @@
-//! `netpipe kv put`
+//! `netpipe kv put`: sets the value of a key.
 
 use std::ffi::OsString;
 use std::io;

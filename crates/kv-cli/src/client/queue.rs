@@ -1,4 +1,4 @@
-//! `netpipe kv queue`
+//! `netpipe kv queue`: passes values between hosts through first-in, first-out queues.
 
 use std::ffi::OsString;
 

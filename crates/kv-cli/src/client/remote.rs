@@ -104,7 +104,8 @@ impl KvServerConnector {
             .block_on(async { work(endpoints.await?).await })
     }
 
-    /// Like `run_with_all_endpoints`, for the endpoints with the URLs `names`.
+    /// Connects to each of the endpoint URLs in `names` separately, and runs `work` with the
+    /// results.
     pub fn run_with_endpoint_urls<T, F>(
         self,
         names: Vec<String>,

@@ -1,4 +1,4 @@
-//! `netpipe kv role`
+//! `netpipe kv role`: manages roles and their permissions to read and write keys.
 
 use clap::{Arg, Args, Subcommand, ValueEnum};
 

@@ -1,4 +1,4 @@
-//! `netpipe service`
+//! `netpipe service`: lists the tenants' services, and announces and discovers addresses by name.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -30,7 +30,7 @@ use netpipe_sys::signal::Interrupt;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct AnnouncedAddress {
     service: String,
-    /// `HOST:PORT`
+    /// The announced address, usually as `HOST:PORT`.
     address: String,
 }
 
@@ -546,8 +546,8 @@ async fn claim_least_used_address(
 
         let use_count = |announced: &&AnnouncedAddress| {
             let prefix = format!("{shared_key}/{}/", announced.address);
-            let uses = uses.iter();
-            uses.filter(|kv| kv.key.starts_with(prefix.as_bytes()))
+            uses.iter()
+                .filter(|kv| kv.key.starts_with(prefix.as_bytes()))
                 .count()
         };
         let least_used = addresses.iter().min_by_key(use_count);
@@ -580,8 +580,9 @@ impl PrintableResponse for Vec<AnnouncedAddress> {
     }
 
     fn to_table(&self) -> Option<ResponseTable> {
-        let rows = self.iter();
-        let rows = rows.map(|announced| vec![announced.service.clone(), announced.address.clone()]);
+        let rows = self
+            .iter()
+            .map(|announced| vec![announced.service.clone(), announced.address.clone()]);
         Some(("SERVICE|ADDRESS", rows.collect()))
     }
 

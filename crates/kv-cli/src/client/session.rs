@@ -70,8 +70,8 @@ impl<'a> LeaseSession<'a> {
         })
     }
 
-    /// Like `start`, but retries while the server is unreachable. Used after an earlier session,
-    /// because the cluster behind the address may have just lost its leader.
+    /// Starts a session, and retries while the server is unreachable. Used after an earlier session
+    /// has failed, because the cluster may have just lost its leader.
     async fn start_with_retries(remote: &'a KvServerConnection, ttl: i64) -> Result<Self> {
         loop {
             match Self::start(remote, ttl).await {
@@ -88,8 +88,8 @@ impl<'a> LeaseSession<'a> {
     }
 
     /// Starts a session, and waits until `acquire` gets a lock or leadership with its lease. If the
-    /// member becomes unreachable, tries again with a new lease, because the first member may still
-    /// delete the old lease's key.
+    /// member becomes unreachable, tries again with a new lease, because the unreachable member may
+    /// still delete the old lease's key.
     pub async fn start_and_acquire<T, F>(
         remote: &'a KvServerConnection,
         ttl: i64,

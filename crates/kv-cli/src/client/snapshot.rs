@@ -1,4 +1,4 @@
-//! `netpipe kv snapshot`
+//! `netpipe kv snapshot`: saves, inspects and restores backups of a cluster's data.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -208,9 +208,9 @@ impl SnapshotFileStatus {
                 BucketNameOrKeyValue::Pair(key, value) => {
                     keys += 1;
                     hash = update_crc32c(update_crc32c(hash, key), value);
-                    // A key in this bucket is a revision: the 8-byte main revision, `_`, and the
-                    // sub-revision.
-                    if let Some(main) = key.first_chunk().filter(|_| is_history) {
+                    // In etcd's bucket `key`, each key is a revision: the 8-byte main revision,
+                    // `_`, and the sub-revision.
+                    if is_history && let Some(main) = key.first_chunk() {
                         revision = i64::from_be_bytes(*main);
                     }
                 }

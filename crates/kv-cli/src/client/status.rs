@@ -1,4 +1,4 @@
-//! `netpipe kv status`
+//! `netpipe kv status`: reports the health of the store's members, and suggests fixes.
 
 use std::collections::HashMap;
 
@@ -45,8 +45,8 @@ enum StatusQueryError {
 
 impl From<Error> for StatusQueryError {
     fn from(error: Error) -> Self {
-        // Only a member's own errors have these prefixes. A proxy in front of a dead member causes
-        // other errors.
+        // Only errors that a member itself sends have the prefixes `etcdserver: ` and `auth: `. A
+        // proxy in front of a dead member causes other errors.
         let text = error.to_string();
         let is_answer = ["etcdserver: ", "auth: "]
             .iter()
@@ -124,7 +124,8 @@ impl KvStatusArgs {
     }
 }
 
-/// The cluster's state according to the first member that answers. Available even without a leader.
+/// The cluster's state according to the first member that answers. It is available even without a
+/// leader.
 struct ClusterOverview {
     members: Vec<pb::Member>,
     has_majority: bool,

@@ -1,4 +1,5 @@
-//! `netpipe kv txn`. The grammar of its lines is etcdctl's (`etcdctl/ctlv3/command/txn_command.go`).
+//! `netpipe kv txn`: runs a transaction that is read from stdin. The grammar of its lines is
+//! etcdctl's (`etcdctl/ctlv3/command/txn_command.go`).
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, Read};
@@ -105,8 +106,9 @@ fn pair_response_with_op_names(
 fn responses_with_op_names(
     txn: &pb::TxnResponse,
 ) -> impl Iterator<Item = (&'static str, &'static str, &dyn PrintableResponse)> {
-    let responses = txn.responses.iter();
-    responses.filter_map(|op| op.response.as_ref().map(pair_response_with_op_names))
+    txn.responses
+        .iter()
+        .filter_map(|op| op.response.as_ref().map(pair_response_with_op_names))
 }
 
 impl PrintableResponse for pb::TxnResponse {
@@ -139,8 +141,7 @@ impl PrintableResponse for pb::TxnResponse {
     }
 
     fn to_json(&self) -> OrderedJson {
-        let responses = responses_with_op_names(self);
-        let responses = responses
+        let responses = responses_with_op_names(self)
             .map(|(kind, _, op_response)| OrderedJson::Object(vec![(kind, op_response.to_json())]));
         json_object! {
             "revision": header_revision(self.header), "succeeded": self.succeeded,

@@ -1,4 +1,4 @@
-//! `netpipe kv user`
+//! `netpipe kv user`: manages users, their passwords and their roles.
 
 use clap::{ArgAction, Args, Subcommand};
 
@@ -143,7 +143,8 @@ impl UserSubcommand {
         }
     }
 
-    /// Runs the subcommands that need no password.
+    /// Runs the `delete`, `grant-role`, `revoke-role` and `list` subcommands, which read no
+    /// password.
     async fn run_without_password_input(
         self,
         remote: &KvServerConnection,

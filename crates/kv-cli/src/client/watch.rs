@@ -1,4 +1,5 @@
-//! `netpipe kv watch`
+//! `netpipe kv watch`: prints the changes of keys as they happen, or keeps a file up to date with
+//! their values.
 
 use std::ffi::OsString;
 use std::fs;

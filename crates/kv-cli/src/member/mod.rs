@@ -57,7 +57,8 @@ pub fn exec_member_binary() -> Result<()> {
     let current_exe =
         std::env::current_exe().or_fail_with(|| "cannot find this program's executable".into())?;
     let directory = current_exe.parent().unwrap_or(Path::new("/"));
-    // Debian keeps programs that users do not call by name in a directory of the package.
+    // Also look in `lib/netpipe`, where the Debian package keeps programs that users do not run
+    // directly.
     let candidates = [
         directory.join(MEMBER_BINARY_NAME),
         directory.join("../lib/netpipe").join(MEMBER_BINARY_NAME),
