@@ -30,8 +30,8 @@ impl ExistingOrMissingBridge {
         }
     }
 
-    /// Returns which netfilter families see the bridge's frames. A bridge that is yet to be created
-    /// has none enabled.
+    /// Returns the bridge's `nf_call_*` flags, which say which netfilter families see its frames.
+    /// For a bridge that is yet to be created, all flags are off.
     pub fn nf_call_flags(&self) -> BridgeNfCallFlags {
         match self {
             Self::Existing(link) => link.nf_call,
@@ -129,9 +129,9 @@ pub fn resolve_from_link_spec(
         None => link::find(netlink, name.as_str())
             .or_fail_with(|| format!("cannot look up the link `{name}`"))?,
     };
-    match ovs::resolve_link_spec_as_bridge(netlink, spec, host_link, ovs_options)? {
-        Ok(bridge) => Ok(AttachPoint::Ovs(Box::new(bridge))),
-        Err(host_link) => resolve_non_ovs_link(spec, host_link),
+    match ovs::resolve_link_spec_as_bridge(netlink, spec, host_link.as_ref(), ovs_options)? {
+        Some(bridge) => Ok(AttachPoint::Ovs(Box::new(bridge))),
+        None => resolve_non_ovs_link(spec, host_link),
     }
 }
 

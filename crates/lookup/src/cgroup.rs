@@ -50,7 +50,10 @@ pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netn
             Error::failed(format!("no process is in the control group `{name}`"))
                 .with_hint("start the container"),
         ),
-        1 => Ok(matches.remove(0)).map(|(process, netns, _)| (process, netns)),
+        1 => {
+            let (process, netns, _) = matches.remove(0);
+            Ok((process, netns))
+        }
         _ => {
             let groups = matches.iter().map(|(_, _, group)| group.display());
             let paths = join_with_commas(groups.map(|path| format!("`{path}`")));
@@ -72,8 +75,8 @@ fn is_cgroup_of_named_container(path: &Path, name: &str) -> bool {
 }
 
 /// Returns the first process in a cgroup or its descendants, and its network namespace. Descendants
-/// matter because systemd in a container moves itself into one. A process in netpipe's own
-/// namespace is only a fallback, because the container's manager may be in the same cgroup.
+/// matter because systemd in a container moves itself into a child cgroup. A process in netpipe's
+/// own namespace is only a fallback, because the container's manager may be in the same cgroup.
 fn find_first_process_in_subtree(group: &Path) -> Option<(PinnedProcDir, Netns)> {
     let mut fallback = None;
     for group in cgroup::list_subtree(group) {

@@ -7,7 +7,8 @@ use netpipe_containers::starting;
 use netpipe_sys::capability::{self, Capability};
 use netpipe_sys::netns;
 
-/// Identifies the processes in a container's network namespace, without keeping the namespace alive.
+/// Identifies the processes in a container's network namespace, without keeping the namespace
+/// alive.
 #[derive(Debug, Clone)]
 pub struct NetnsInodeAndMainPid {
     pub netns_inode: u64,
@@ -67,7 +68,7 @@ fn parse_parent_pid(status: &str) -> Option<u32> {
     parent.trim().parse().ok()
 }
 
-/// Whether /proc/PID/status describes process 1 of a nested PID namespace.
+/// Returns whether the text of `/proc/PID/status` describes process 1 of a nested PID namespace.
 fn is_init_of_container(status: &str) -> bool {
     let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
     pids.is_some_and(|pids| pids.split_whitespace().skip(1).last() == Some("1"))

@@ -28,7 +28,8 @@ pub struct NetnsSnapshot {
     pub sysctls: HashMap<String, String>,
     /// The namespace's cookie, which is unique within this boot.
     pub cookie: u64,
-    /// Whether the container manages its own addresses and routes, so that plans must leave them alone.
+    /// Whether the container manages its own addresses and routes, so that plans must leave them
+    /// alone.
     pub is_self_managed: bool,
 }
 
@@ -79,7 +80,8 @@ impl NetnsSnapshot {
     /// are dumped last.
     fn drop_entries_of_missing_links(&mut self) {
         let links: HashSet<u32> = self.links.iter().map(|link| link.index).collect();
-        // Keep index 0: a blackhole route has no interface, and a multipath route names none.
+        // Keep entries with interface index 0: blackhole routes and multipath routes have no single
+        // interface.
         let link_exists = |index: u32| index == 0 || links.contains(&index);
         self.addresses.retain(|address| link_exists(address.link));
         self.routes.retain(|route| link_exists(route.link));
@@ -248,7 +250,10 @@ impl NetnsSnapshot {
 }
 
 fn is_v6_link_local_or_multicast_route(route: &Route) -> bool {
-    matches!(route.destination.ip(), std::net::IpAddr::V6(v6) if v6.is_unicast_link_local() || v6.is_multicast())
+    match route.destination.ip() {
+        std::net::IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.is_multicast(),
+        std::net::IpAddr::V4(_) => false,
+    }
 }
 
 fn is_prefix_route_of_address(route: IpNetwork, address: IpNetwork) -> bool {

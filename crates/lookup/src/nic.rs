@@ -107,7 +107,9 @@ impl ParentNic {
                 None => format_vlan_ifname(&parent_name, *id)?,
             };
             let same_name = links.iter().find(|link| link.name == name.as_str());
-            if let Some(other) = same_name.filter(|_| existing.is_none()) {
+            if existing.is_none()
+                && let Some(other) = same_name
+            {
                 return Err(Error::conflict(format!(
                     "`{name}` is {}, not VLAN {id} ({protocol}) of `{parent_name}`",
                     describe_link_kind(other, &links)
@@ -173,8 +175,8 @@ impl HostShimKernelState {
         let accept_ra =
             sysctl::get("net/ipv6/conf/default/accept_ra").filter(|_| !is_too_small_for_ipv6);
 
-        // Check the parent by index: the NIC may have been renamed, and another NIC may have its
-        // name now.
+        // Compare the shim's parent by interface index: the NIC may have been renamed, and another
+        // NIC may have its name now.
         let is_on_parent = |link: &Link| {
             parent
                 .as_ref()
@@ -204,8 +206,8 @@ impl HostShimKernelState {
         })
     }
 
-    /// Returns whether the shim exists and is fully set up. Its owner mark proves that, because the
-    /// mark is set last.
+    /// Returns whether the shim exists on its NIC and is fully set up. The owner mark proves that
+    /// the setup has finished, because the mark is set last.
     pub fn is_fully_configured(&self) -> bool {
         self.is_fully_configured
     }

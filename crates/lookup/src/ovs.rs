@@ -79,25 +79,25 @@ fn may_be_ovs_bridge(
     }
 }
 
-/// Resolves `spec` to an Open vSwitch bridge. `host_link` is the host's link of that name, and is
-/// returned as the inner error if the name is not an OVS bridge. Open vSwitch is queried only for
-/// names that may belong to it, because it may hang.
+/// Resolves `spec` to an Open vSwitch bridge, or returns `None` if the name does not refer to one.
+/// `host_link` is the host's link of that name. A query to Open vSwitch may hang, so it is sent
+/// only for names that may be Open vSwitch bridges.
 pub fn resolve_link_spec_as_bridge(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,
-    host_link: Option<Link>,
+    host_link: Option<&Link>,
     options: &OvsdbAddressAndInterrupt<'_>,
-) -> Result<Result<OvsBridge, Option<Link>>> {
+) -> Result<Option<OvsBridge>> {
     let LinkSpec { kind, name } = spec;
-    if !may_be_ovs_bridge(spec, host_link.as_ref(), options) {
-        return Ok(Err(host_link));
+    if !may_be_ovs_bridge(spec, host_link, options) {
+        return Ok(None);
     }
 
     let db = resolve_db_address(options.configured_address);
     let mut client = OvsdbClient::connect(&db, options.interrupt)?;
     let facts = ovsdb::query_bridge_and_datapaths(&mut client, name.as_str())?;
 
-    match (&facts.bridge, &host_link) {
+    match (&facts.bridge, host_link) {
         (None, Some(link)) if kind.is_some() => {
             let kind = link.kind.as_deref().unwrap_or("network interface");
             Err(
@@ -105,20 +105,20 @@ pub fn resolve_link_spec_as_bridge(
                     .with_hint("specify an Open vSwitch bridge, or a new name to create one"),
             )
         }
-        (None, Some(_)) => Ok(Err(host_link)),
+        (None, Some(_)) => Ok(None),
         (Some(_), _) | (None, None) => {
-            let mtu = host_link.as_ref().map(|link| link.mtu);
+            let mtu = host_link.map(|link| link.mtu);
             let tunnel_mtu = if facts.tunnels && facts.bridge.is_some() {
                 find_min_tunnel_mtu(netlink, &mut client, name)?
             } else {
                 None
             };
-            Ok(Ok(OvsBridge {
+            Ok(Some(OvsBridge {
                 db,
                 name: name.clone(),
                 datapath_type: resolve_datapath_type(&facts)?,
                 row: facts.bridge,
-                link: host_link,
+                link: host_link.cloned(),
                 mtu: mtu.into_iter().chain(tunnel_mtu).min(),
             }))
         }

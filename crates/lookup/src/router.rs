@@ -22,8 +22,8 @@ pub struct RouterAttachPoint {
     pub addresses: Vec<IpAddr>,
     /// The bridge inside the router, if the network is a layer 2 network.
     pub bridge: Option<IfName>,
-    /// The MTU limit from the fabric or from a default route with a low MTU, in bytes, if there is
-    /// one.
+    /// The MTU limit in bytes that the fabric or a default route with a low MTU imposes, or `None`
+    /// if there is no limit.
     pub mtu: Option<u32>,
 }
 
@@ -82,16 +82,10 @@ impl RouterNetnsHandle {
     /// Reads one link with its bridge, addresses and routes. Returns `None` if that fails.
     pub fn read_link_snapshot(&mut self, index: u32) -> Option<RouterNetlinkDump> {
         let mut get = |index| Some((index, link::get_by_index(&mut self.netlink, index).ok()??));
-        let link_entry = get(index)?;
+        let (index, link) = get(index)?;
+        let bridge_entry = link.master.and_then(get);
         Some(RouterNetlinkDump {
-            links: HashMap::from_iter(
-                link_entry
-                    .1
-                    .master
-                    .and_then(get)
-                    .into_iter()
-                    .chain([link_entry]),
-            ),
+            links: HashMap::from_iter(bridge_entry.into_iter().chain([(index, link)])),
             addresses: addr::list_on_link(&mut self.netlink, index).ok()?,
             routes: BTreeSet::from_iter(
                 static_route::list_on_link(&mut self.netlink, Some(index)).ok()?,

@@ -383,8 +383,8 @@ fn pin_container_process(
 }
 
 /// Rejects a process that is not the container's, because its PID was reused since the engine's
-/// reply. This is detectable only if the cgroup path names another container; with cgroup
-/// namespaces or LXC it names none.
+/// reply. This is detectable only if the process's cgroup path names another container; with cgroup
+/// namespaces or LXC, the path names no container.
 fn reject_reused_pid(process: &PinnedProcDir, container: &Container) -> Result<()> {
     let cgroup = process.read_cgroup_file().unwrap_or_default();
     if cgroup.contains(&container.id) {

@@ -148,8 +148,8 @@ fn find_route_to_remote(
     }
 }
 
-/// Rejects a `--local` address for Geneve that differs from the route's source, because the kernel
-/// always lets the route choose it.
+/// Rejects a `--local` address for Geneve that differs from the route's source address, because the
+/// kernel always sends Geneve packets from the route's source address.
 fn check_geneve_source(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> {
     match (spec.local, source) {
         (Some(local), Some(source)) if spec.kind == TunnelKind::Geneve && local != source => {
@@ -172,7 +172,8 @@ fn was_link_created_for_tunnel(record: &TunnelRecord, link: &Link) -> bool {
     }
 }
 
-/// Reads the kernel's state for each of [`TunnelRecord::per_link_records`].
+/// Reads the kernel's state of each of a tunnel's links, in the order of
+/// [`TunnelRecord::per_link_records`].
 pub fn read_kernel_state_per_tunnel_link(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -305,8 +306,9 @@ pub fn detect_moved_or_lost_source_ip(
     ))
 }
 
-/// Chooses a tunnel's source address. Peers send to the tunnel's original address, so the tunnel
-/// returns to that address when it can, and leaves any other address only when it must.
+/// Chooses a tunnel's source address, among the addresses that the host has. The `original` address
+/// comes first, because peers send to it. Next is the current address `local`, and then the route's
+/// source address, but only if netpipe chose the original address.
 fn decide_source_address_change(
     local: IpAddr,
     original: Option<IpAddr>,

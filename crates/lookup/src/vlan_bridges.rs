@@ -24,7 +24,7 @@ pub enum NotrackAllOrFragments {
     Fragments,
 }
 
-/// A VLAN-filtering bridge that belongs to netpipe or has a port that does.
+/// A VLAN-filtering bridge that belongs to netpipe, or that has a port which belongs to netpipe.
 #[derive(Debug)]
 pub struct VlanFilteringBridge {
     pub link: Link,
@@ -111,7 +111,7 @@ impl VlanFilteringBridge {
     }
 }
 
-/// Whether nft can read this name back from a saved ruleset.
+/// Returns whether `nft` can read this interface name back from a saved ruleset.
 fn is_nft_safe_name(name: &str) -> bool {
     !name.contains(['"', '*', '\\', char::REPLACEMENT_CHARACTER])
 }
