@@ -312,7 +312,7 @@ pub fn dns_socket_path(state_dir: &Path) -> PathBuf {
 const DNS_CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends a request to the DNS server, and returns the connection. Returns `None` if no server is
-/// running.
+/// running or sending fails.
 pub fn connect_and_write_dns_request(
     state_dir: &Path,
     request: &DnsControlRequest,
@@ -323,8 +323,8 @@ pub fn connect_and_write_dns_request(
     stream.shutdown(Shutdown::Write).ok().map(|()| stream)
 }
 
-/// Sends a request to the DNS server, and returns its reply. Returns `None` if no server is
-/// running.
+/// Sends a request to the DNS server, and returns its reply. Returns `None` if no server is running
+/// or the server does not reply in time.
 pub fn call_dns_server(state_dir: &Path, request: &DnsControlRequest) -> Option<Vec<u8>> {
     let mut stream = connect_and_write_dns_request(state_dir, request)?;
     let mut answer = Vec::new();

@@ -116,9 +116,9 @@ impl Context {
         }
     }
 
-    /// Returns a context with the same settings that shares no state with this one, not even locks.
-    /// It keeps the request's origin, which the rollback of a network driver's call needs to find
-    /// its link.
+    /// Returns a context with the same settings that shares no state with this context, not even
+    /// locks. The new context keeps the request's origin, because rolling back a network driver's
+    /// call needs the origin to find its link.
     #[must_use]
     pub fn with_record_store(&self, records: RecordStore, interrupt: Interrupt) -> Self {
         let settings = ResolvedHostOptions {
@@ -153,8 +153,8 @@ impl Context {
         self.warnings.borrow_mut().push(text);
     }
 
-    /// Adds a warning unless the same text has already been added, as several parts of one command
-    /// may do.
+    /// Adds a warning unless the same text has already been added, for example by another part of
+    /// the same command.
     pub fn warn_once(&self, text: String) {
         if !self.warnings.borrow().contains(&text) {
             self.warn(text);
@@ -183,8 +183,8 @@ impl Context {
         outcome
     }
 
-    /// Runs work that an engine would not request again. If the work fails because the store has
-    /// only just become unreachable, repeats it when the store is back.
+    /// Runs work that a container engine would not request again. If the work fails because the
+    /// store has only just become unreachable, repeats it when the store is back.
     pub fn retry_after_store_outage<T>(
         &self,
         mut work: impl FnMut(&Self) -> Result<T>,
@@ -249,8 +249,8 @@ impl Context {
         self.records.store_id()
     }
 
-    /// Fails on a kernel without namespace cookies. There netpipe could not tell a namespace from a
-    /// later one, and every link would look lost.
+    /// Fails on a kernel without namespace cookies. Without them, netpipe could not distinguish a
+    /// namespace from a later namespace, and every link would look lost.
     pub fn require_supported_kernel(&self) -> Result<()> {
         if self.host_cookie == 0 {
             return Err(

@@ -19,8 +19,8 @@ pub type HostLinksByName = BTreeMap<IfName, Option<Link>>;
 
 impl Context {
     /// Locks a target. The lock is reentrant within this process. Locks must be taken in the order
-    /// of their files; one requested out of order fails instead of waiting, so that two processes
-    /// cannot deadlock.
+    /// of their lock files. A request out of order fails if the lock is busy, instead of waiting,
+    /// so that two processes cannot deadlock.
     pub fn lock_target(&self, target: &Target) -> Result<TargetLock> {
         let name = target.to_string();
         let bucket = lock::hash_name_to_lock_bucket(&name);
@@ -158,9 +158,9 @@ impl Context {
         lock::acquire_exclusive(&self.state_dir, "services", "all", &self.interrupt)
     }
 
-    /// Takes the lock that is held throughout a change of a bridge or tunnel, because such a change
-    /// releases the object's own lock while it updates attachments. There is one lock for all
-    /// objects, because a bridge and its tunnels limit the same MTUs.
+    /// Takes the lock that is held throughout a change of a bridge or tunnel. Such a change
+    /// releases the object's own lock while it updates attachments. All bridges and tunnels share
+    /// this lock, because a bridge and its tunnels limit the same MTUs.
     pub fn lock_link_changes(&self) -> Result<FileLock> {
         lock::acquire_exclusive(
             &self.state_dir,
@@ -192,10 +192,11 @@ impl Context {
 /// The maximum depth of stacked links (`MAX_NEST_DEV` in linux/netdevice.h).
 const MAX_LINK_NESTING: usize = 8;
 
-/// Returns the name of a link's lock, and the link if it exists. A NIC and its VLANs, such as
-/// `eth0`, `eth0.10` and `eth0.10.20`, share one lock, because a user of one may have to create or
-/// delete another. A VLAN may have any name, so its NIC is looked up in the kernel; for a missing
-/// VLAN, the NIC is taken from the name.
+/// Returns the name of a link's lock, and the link if it exists.
+///
+/// A NIC and its VLANs, such as `eth0`, `eth0.10` and `eth0.10.20`, share one lock, because using
+/// one of these links may create or delete another. A VLAN may have any name, so its NIC is looked
+/// up in the kernel. For a missing VLAN, the NIC is taken from the name.
 fn find_vlan_base_link(
     netlink: &mut NetlinkSocket,
     name: &IfName,

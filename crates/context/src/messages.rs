@@ -34,7 +34,7 @@ pub fn describe_drift_fixed_by_step(step: &Step) -> String {
             name,
             master: Some(master),
             ..
-        } => format!("`{master}` is not a port of `{master}`"),
+        } => format!("`{name}` is not a port of `{master}`"),
         Step::SetMtu { mtu, before, .. } => format!("its MTU is {before}, not {mtu}"),
         Step::SetUp { name, .. } => format!("`{name}` is down"),
         Step::AddAddress { ip, .. } => format!("address {ip} is missing"),

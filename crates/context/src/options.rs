@@ -353,7 +353,7 @@ impl SharedStoreOptions {
             ("--kv-prefix", self.kv_prefix.is_some()),
             ("--kv-timeout", self.kv_timeout.is_some()),
         ];
-        match options.into_iter().find(|(_, options)| *options) {
+        match options.into_iter().find(|(_, is_set)| *is_set) {
             Some((name, _)) => Err(Error::usage(format!("{name} requires --kv")).with_hint(
                 "pass --kv URL or set NETPIPE_KV, or omit it (see also the environment)",
             )),

@@ -72,9 +72,9 @@ impl RequestOrigin {
         matches!(self, Self::Hook(_) | Self::Driver(_))
     }
 
-    /// Returns whether the request checks and repairs the namespace even of a container with
-    /// `NET_ADMIN`. `check` does, because the user asked for it. An engine's request does, because
-    /// the container's programs have not started.
+    /// Returns whether the request checks and repairs the namespace even if the container has
+    /// `NET_ADMIN`. True for `check`, because the user asked for it, and for an engine's request,
+    /// because the container's programs have not started.
     pub fn forces_netns_repair(&self) -> bool {
         matches!(self, Self::Check) || self.is_from_engine()
     }

@@ -88,10 +88,10 @@ impl HostGlobalOptions {
             membership.shared_store_config(&settings.state_dir, FabricFileName::Certificate)?;
         if membership.etcd.is_none() {
             let state_dir = settings.state_dir.clone();
-            let first = membership.clone();
+            let initial_membership = membership.clone();
             fabric_store.access.member_provider = Some(Arc::new(ManagerUrlsFromMembershipFile {
                 state_dir,
-                initial_membership: first,
+                initial_membership,
             }));
         }
 
@@ -141,9 +141,9 @@ impl ResolvedHostOptions {
         description.trim_end().to_owned()
     }
 
-    /// Returns the cache of the host's records, and starts it on the first call. The cache follows
-    /// the store if a member imports it. Contexts built afterwards from these options, or from
-    /// later clones, read through it.
+    /// Returns the cache of the host's records, and starts it on the first call. The cache keeps
+    /// working if a `kv serve` server imports the store. Contexts built afterwards from these
+    /// options, or from later clones, read through the cache.
     pub fn start_cache(&mut self) -> Result<RecordCache> {
         if let Some(cache) = &self.cache {
             return Ok(cache.clone());

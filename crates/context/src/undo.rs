@@ -36,11 +36,11 @@ pub fn keep_or_roll_back_steps(
 /// Adds hints to an error for everything that its rollback left behind.
 pub fn add_failed_undo_hints(
     error: Error,
-    leftover: FailedSteps,
+    failed_undo_steps: FailedSteps,
     record_result: Result<()>,
 ) -> Error {
     let mut error = error;
-    for (step, cause) in leftover {
+    for (step, cause) in failed_undo_steps {
         error = error.with_hint(format!(
             "not undone: `{}`: {cause}",
             step.to_shell_command("")

@@ -33,8 +33,8 @@ pub fn find_similar_target(ctx: &Context, target: &Target) -> Option<String> {
         }
     });
 
-    // Ignore names of very different length, which are other containers and not typos: `shop-web-1`
-    // may outlive `web`.
+    // Ignore names of very different length: `shop-web-1` is another container, not a typo of
+    // `web`. Also ignore names that differ only in digits.
     let candidates = same_kind.filter(|name| {
         name.len().abs_diff(typed.len()) <= 2 && strip_digits(name) != strip_digits(typed)
     });
@@ -56,7 +56,7 @@ pub fn reject_misspelled_target(ctx: &Context, name: &Target) -> Result<()> {
     }
 }
 
-/// Like [`reject_misspelled_target`], but fails for any target that does not exist.
+/// Works like [`reject_misspelled_target`], but fails for any target that does not exist.
 pub fn reject_unknown_target(ctx: &Context, name: &Target) -> Result<()> {
     reject_misspelled_target(ctx, name)?;
     match ctx.resolve_target(name, None) {

@@ -69,8 +69,8 @@ impl RecordStore {
         reject_if_host_uses_shared_store(&self.config.state_dir)
     }
 
-    /// Saves the host's name in the state directory. Without the saved name, it can be inferred
-    /// only while there are records.
+    /// Saves the host's name in the state directory. An unsaved name can be inferred only while the
+    /// store has records of the host.
     fn save_host_name(&self) {
         if self.config.saves_host_name
             && let Err(error) =
@@ -81,9 +81,9 @@ impl RecordStore {
     }
 }
 
-/// Returns the host name that the embedded store's records use, or else the kernel's host name, and
-/// whether the name is certain enough to be saved. The kernel's name may change, but records and
-/// owner marks keep the first name.
+/// Returns the host name that the embedded store's records use, or else the kernel's host name.
+/// Also returns whether the name is certain enough to be saved. The kernel's name may change, but
+/// records and owner marks keep the first name.
 pub fn resolve_host_name(state_dir: &Path) -> Result<(String, bool)> {
     if let Some(saved) = saved_hostname::read(state_dir) {
         return Ok((saved, true));
@@ -118,9 +118,7 @@ fn reject_if_host_uses_shared_store(state_dir: &Path) -> Result<()> {
     // the embedded store.
     let socket = std::path::absolute(local_member::host_store_socket_path(state_dir)).ok();
     let local_member_url = socket.and_then(|socket| MemberEndpointUrl::from_socket_path(&socket));
-    if local_member_url
-        .is_some_and(|local_member_url| members.contains(&local_member_url.to_string()))
-    {
+    if local_member_url.is_some_and(|url| members.contains(&url.to_string())) {
         return Ok(());
     }
 

@@ -105,8 +105,8 @@ impl RecordStore {
         self.publish_query_and_wait_unless_lost(subject, hosts, interrupt, &|_| false)
     }
 
-    /// Like `publish_query_and_wait`, but stops waiting for a host once `is_lost` returns true for
-    /// it.
+    /// Works like `publish_query_and_wait`, but stops waiting for a host once `is_lost` returns
+    /// true for that host.
     pub fn publish_query_and_wait_unless_lost(
         &self,
         subject: HostQueryKind,

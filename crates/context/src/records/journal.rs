@@ -1,7 +1,7 @@
 //! The journal: this host's records as the host has written them since boot.
 //!
-//! The file is in /run. So restoring a backup of the store or of the state directory does not roll it
-//! back, and a reboot removes it together with the links that it describes. It is never synced.
+//! The file is in /run, so restoring a backup of the store or of the state directory does not roll
+//! it back. A reboot removes it together with the links that it describes. It is never synced.
 //!
 //! The first line is the position: the store revision of the host's last change. The second line is
 //! the [`JournalStoreIdentity`], and each further line is one change.
@@ -72,9 +72,9 @@ pub struct JournalRevisionAndStoreId {
 }
 
 impl JournalRevisionAndStoreId {
-    /// Returns whether the store lacks changes that the journal has. A store that is ahead usually
-    /// just has a change that is not journaled yet; but while revisions are being reused, it may be
-    /// another backup.
+    /// Returns whether the store lacks changes that the journal has. A store that is ahead of the
+    /// journal usually just has a change that is not journaled yet. But up to the position of an
+    /// earlier loss, being ahead may mean that another backup was restored.
     pub fn store_lacks_changes(&self, store: &StoredHostRegistration) -> bool {
         let position = store.position;
         position < self.position
@@ -102,8 +102,8 @@ impl Drop for JournalLockGuard<'_> {
     }
 }
 
-/// Returns the journal's path. It is a digest of the arguments, because several state directories,
-/// host names and host namespaces may share one /run.
+/// Returns the journal's path. The file name is a digest of the arguments, because several state
+/// directories, host names and host namespaces may share one /run.
 pub fn committed_writes_file_path(state_dir: &Path, host: &str, host_cookie: u64) -> PathBuf {
     let state_dir = std::path::absolute(state_dir).unwrap_or_default();
     let state_dir: PathBuf = state_dir.components().collect();
@@ -250,8 +250,8 @@ impl CommittedWritesJournal {
         written.inspect_err(|_| self.truncate())
     }
 
-    /// Empties the journal, so that the next command starts a new one. A journal that lacks a
-    /// change would later undo that change.
+    /// Empties the journal, so that the next command starts a new one. Call this if a change could
+    /// not be appended: an incomplete journal would later undo that change.
     pub fn truncate(&self) {
         let _ = self.0.set_len(0);
     }

@@ -280,8 +280,9 @@ impl LocalStoreCopy {
         }
     }
 
-    /// Rereads the reservations that this process changed, after another process has refreshed the
-    /// copy further without knowing of them. The caller must hold the copy's lock.
+    /// Rereads the address reservations that this process changed. Needed if another process has
+    /// refreshed the copy to a later revision without knowing of those changes. The caller must
+    /// hold the copy's lock.
     fn refresh_touched_addresses(
         &self,
         kv: &LocalKv,
@@ -304,8 +305,8 @@ impl LocalStoreCopy {
         revision: Revision,
         complete_at: Option<Revision>,
     ) -> Result<()> {
-        // Write nothing after the host has left its fabric: a copy whose store no setting names
-        // would make all commands refuse to work.
+        // Write nothing after the host has left its fabric: if the copy belonged to a store that is
+        // not in the settings, all commands would refuse to work.
         if self.source.fabric.is_some()
             && !FabricFileName::Membership.path(&self.state_dir).exists()
         {
@@ -386,8 +387,8 @@ impl LocalCopySnapshot {
             journal.retain(|key, value| self.pairs.contains_key(key) || !is_stopped(key, value));
         }
 
-        // Use only networks and services from a copy that is older than the journal or has offline
-        // changes, which are replayed afterwards.
+        // Use only networks and services from the copy if it is older than the journal, or if it
+        // has offline changes. Offline changes are replayed afterwards.
         if self.revision < position || self.has_offline_changes {
             self.pairs
                 .retain(|key, _| key.starts_with(&networks) || key.starts_with(&services));

@@ -2,12 +2,13 @@
 //! republishes them before any other work.
 //!
 //! The store's position is the revision of this host's last change in it. In a shared store, that
-//! is the revision of the host's marker key, whatever other hosts have written since; in the
+//! is the revision of the host's marker key, whatever other hosts have written since. In the
 //! embedded store, it is the store's own revision. The position never decreases, so a position
-//! below the [journal](super::journal)'s proves a loss. After a reboot, the [local
-//! copy](super::local_copy) of a shared store takes the journal's place. A fabric's restore also
-//! leaves a [record](netpipe_registry::restore_record), so that a host also republishes records
-//! that it had only read.
+//! below the [journal](super::journal)'s proves a loss.
+//!
+//! After a reboot, the [local copy](super::local_copy) of a shared store takes the journal's place.
+//! A fabric's restore also leaves a [record](netpipe_registry::restore_record), so that a host also
+//! republishes records that it had only read.
 
 use std::io;
 use std::path::PathBuf;
@@ -80,8 +81,8 @@ fn add_journal_error_context<T>(result: io::Result<T>) -> Result<T> {
     result.or_fail_with(|| "cannot use the journal in /run/netpipe".into())
 }
 
-/// If the store was restored and this host has not republished its records since, returns the
-/// restore's revision, and whether its backup is outdated.
+/// Returns the revision of a store restore, and whether its backup is outdated. Returns `None` if
+/// the store was not restored, or if this host has republished its records since.
 fn find_unhandled_restore(
     store: &StoredHostRegistration,
     head: Option<&JournalRevisionAndStoreId>,
@@ -138,8 +139,8 @@ impl LossDetector {
     }
 
     /// Republishes what the store has lost, and starts the journal if there is none. `claim_host`
-    /// may reject the host. It may also write to the store, so the loss is recorded in the journal
-    /// first.
+    /// may reject the host or write to the store, so the loss is recorded in the journal before
+    /// that callback runs.
     fn recover_lost_changes(
         &self,
         kv: &dyn Kv,

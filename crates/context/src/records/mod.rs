@@ -62,9 +62,9 @@ pub enum StoreAccessMode {
     Read,
     /// Like `Read`, but uses the local copy during an outage, so that status reports still work.
     Report,
-    /// Restores or removes what this host has recorded. During an outage it uses the local copy,
-    /// which rejects new claims. Without a `timeout`, it waits less if the agent knows of the
-    /// outage; with a zero `timeout`, it uses the copy at once.
+    /// Restores or removes what this host has recorded. During an outage, uses the local copy,
+    /// which rejects new claims. Without a `timeout`, the wait for the store is shorter if the
+    /// agent knows of the outage. With a zero `timeout`, the copy is used at once.
     Restore { timeout: Option<Duration> },
     /// Claims addresses or names. Every read is current, and an outage is an error.
     Claim,

@@ -58,7 +58,7 @@ impl OfflineStore {
             let already_saved = self.copy.get(&saved_key)?;
             let value_in_store = already_saved
                 .as_ref()
-                .map_or(&saved_value, |already_saved| &already_saved.value);
+                .map_or(&saved_value, |pair| &pair.value);
             if !is_key_writable_offline(key, is_put && value_in_store.is_empty()) {
                 return Ok(None);
             }

@@ -18,9 +18,9 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RecordStore {
-    /// Opens the shared store without the journal, for keys that are not records. These writes use
-    /// the agent's marker key: the host's own marker must not advance for changes that the journal
-    /// lacks.
+    /// Opens the shared store without the journal, for keys that are not records. Writes through
+    /// this handle update the agent's marker key, because the host's marker key must not advance
+    /// for changes that the journal lacks.
     pub fn open_unjournaled_store(&self) -> Result<Box<dyn Kv>> {
         let remote = self
             .shared_store_config()
@@ -32,7 +32,7 @@ impl RecordStore {
         Ok(RemovalFence::wrap_store(self.removal_fence(), kv, ""))
     }
 
-    /// Returns those of `hosts` that have not applied the networks of `revision`, after waiting
+    /// Returns the hosts in `hosts` that have not applied the networks of `revision`, after waiting
     /// briefly for the hosts that run an agent.
     pub fn wait_for_hosts_to_apply(
         &self,

@@ -1,6 +1,6 @@
-//! This host's local list of hosts removed from the fabric, and the fence that stops it from
-//! writing to an external etcd once it is removed itself. The fabric's own store rejects a removed
-//! host without this fence.
+//! This host's local list of the hosts that were removed from the fabric. Also has the fence, a
+//! check that stops this host from writing to an external etcd once it is removed itself. The
+//! fabric's own store rejects a removed host without this fence.
 
 use std::path::{Path, PathBuf};
 
@@ -154,8 +154,8 @@ impl Kv for FencedStore {
             return self.kv.txn(txn);
         }
 
-        // Check with a separate read if the condition cannot be added: the failure branch writes,
-        // or there is no room beside the condition that the client adds.
+        // Check for the removal with a separate read if the transaction cannot take another
+        // condition: its failure branch writes, or it has too many conditions already.
         if txn.compares.len() + 2 > MAX_TXN_OPS || !only_reads(&txn.failure) {
             return self
                 .fail_and_save_if_removed()

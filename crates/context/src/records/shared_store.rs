@@ -183,8 +183,8 @@ impl RecordStore {
     }
 
     /// Returns whether an unresponsive fabric store may only be restarting. Writers then wait for
-    /// it: if some wrote to the local copy and others to the store, each would miss the others'
-    /// changes.
+    /// the store: if some wrote to the local copy and others to the store, each would miss the
+    /// others' changes.
     pub fn store_may_be_restarting(&self) -> bool {
         self.config.fabric.is_some()
             && self
@@ -245,15 +245,12 @@ impl RecordStore {
     ) -> Result<Box<dyn Kv>> {
         // A host that was removed from its fabric keeps its containers working from the local copy,
         // as in an outage.
-        match self.is_host_removed() {
-            true if self.access_mode.allows_local_copy() => {
-                return self.open_offline_store(
-                    remote,
-                    removed_hosts::host_removed_error().into_generic_failure(),
-                );
+        if self.is_host_removed() {
+            let error = removed_hosts::host_removed_error().into_generic_failure();
+            if self.access_mode.allows_local_copy() {
+                return self.open_offline_store(remote, error);
             }
-            true => return Err(removed_hosts::host_removed_error().into_generic_failure()),
-            false => {}
+            return Err(error);
         }
 
         if self.access_mode.skips_shared_store()

@@ -36,8 +36,8 @@ pub fn matches_name_or_alias(record: &AttachmentRecord, target: &Target) -> bool
 
 impl Context {
     /// Returns the attachments on all hosts that a name refers to, this host's first. Returns
-    /// nothing if this host has a target with exactly that name, so that all records are read only
-    /// for a name that would otherwise be an error.
+    /// nothing if this host has a target with exactly that name. Reading all records is slow, so it
+    /// is done only for a name that would otherwise be an error.
     pub fn find_by_alias_if_no_target(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let is_absent =
             |error: Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
@@ -67,7 +67,7 @@ impl Context {
         Ok(records)
     }
 
-    /// Returns the targets on this host that a name refers to, or the name itself if it is no
+    /// Returns the targets on this host that a name refers to, or the name itself if it is not an
     /// alias.
     ///
     /// # Errors
