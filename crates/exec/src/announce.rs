@@ -78,26 +78,22 @@ impl Executor<'_> {
             }
 
             match &events {
-                // The port may have changed before the subscription, so check it once more before
-                // waiting.
+                // The link may have changed before the subscription began, so subscribe and then
+                // check the link once more before waiting.
                 None => {
-                    events = Some(
-                        self.subscribe_link_events(side)?
-                            .or_fail_with(error_message)?,
-                    );
+                    let monitor = match (side, &self.target) {
+                        (NetnsSide::Target, Some((netns, _))) => {
+                            netns.run_inside(LinkMonitor::subscribe)?
+                        }
+                        _ => LinkMonitor::subscribe(),
+                    };
+                    events = Some(monitor.or_fail_with(error_message)?);
                 }
                 Some(events) => {
                     LinkMonitor::wait_for_change(events, interrupt, Some(deadline))
                         .or_fail_with(error_message)?;
                 }
             }
-        }
-    }
-
-    fn subscribe_link_events(&self, side: NetnsSide) -> Result<std::io::Result<LinkMonitor>> {
-        match (side, &self.target) {
-            (NetnsSide::Target, Some((netns, _))) => netns.run_inside(LinkMonitor::subscribe),
-            _ => Ok(LinkMonitor::subscribe()),
         }
     }
 

@@ -6,7 +6,7 @@ use netpipe_base::{Error, Result};
 use netpipe_plan::step::nic_subinterface_step::{HostRouteToContainer, NicSubinterfaceStep};
 use netpipe_plan::{NetnsSide, teardown};
 use netpipe_spec::{IfName, Mac, VlanProtocol};
-use netpipe_sys::link::new_link::{self, NewLinkParams};
+use netpipe_sys::link::new_link::{self, MarkChange, NewLinkParams};
 use netpipe_sys::neigh;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::route::{self, Route};
@@ -34,10 +34,13 @@ impl Executor<'_> {
                     new_link::add_macvlan_or_ipvlan(host, &link, parent, shim.mode, &[])
                 })?
             }
-            NicSubinterfaceStep::Mark { side, name, mark }
-            | NicSubinterfaceStep::Unmark { side, name, mark } => {
-                let on = matches!(step, NicSubinterfaceStep::Mark { .. });
-                new_link::set_or_clear_owner_mark(self.netlink_for_side(*side)?, name, mark, on)
+            NicSubinterfaceStep::Mark { side, name, mark } => {
+                let netlink = self.netlink_for_side(*side)?;
+                new_link::set_or_clear_owner_mark(netlink, name, mark, MarkChange::Set)
+            }
+            NicSubinterfaceStep::Unmark { side, name, mark } => {
+                let netlink = self.netlink_for_side(*side)?;
+                new_link::set_or_clear_owner_mark(netlink, name, mark, MarkChange::Clear)
             }
             NicSubinterfaceStep::SetMode { name, desired, .. } => {
                 let netlink = self.netlink_for_side(NetnsSide::Target)?;

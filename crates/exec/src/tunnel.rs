@@ -28,7 +28,7 @@ impl Executor<'_> {
         match step {
             TunnelStep::Add(new) => self.add_tunnel(new).map(|()| true),
             TunnelStep::Mark { name, alias } => {
-                new_link::set_or_clear_owner_mark(self.host, name, alias, true)
+                new_link::set_or_clear_owner_mark(self.host, name, alias, new_link::MarkChange::Set)
                     .or_fail_with(|| format!("cannot mark `{name}`"))
                     .map(|()| true)
             }

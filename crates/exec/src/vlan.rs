@@ -6,7 +6,7 @@ use netpipe_base::{Error, Result};
 use netpipe_plan::NetnsSide;
 use netpipe_plan::step::vlan_step::{PortVlanDiff, VlanStep};
 use netpipe_spec::{IfName, PortVlans};
-use netpipe_sys::bridge_vlan::{self, PortOrBridgeIndex};
+use netpipe_sys::bridge_vlan::{self, PortOrBridgeIndex, Tagging};
 use netpipe_sys::link;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 
@@ -19,11 +19,11 @@ impl Executor<'_> {
             } => bridge_vlan::set_protocol(self.host, bridge, *protocol).map(|()| true),
             VlanStep::SetPortVlans {
                 port,
-                is_bridge_itself: own,
+                is_bridge_itself,
                 desired,
                 ..
             } => self.with_netlink_and_ifindex(NetnsSide::Host, port, |host, index| {
-                let is_bridge = *own;
+                let is_bridge = *is_bridge_itself;
                 set_port_vlans(host, PortOrBridgeIndex { index, is_bridge }, desired)
             })?,
         };
@@ -77,8 +77,20 @@ fn apply_port_vlan_diff(
         to_add: added,
         to_remove: removed,
     } = changes;
-    bridge_vlan::add(netlink, port_index, &added.untagged, true, added.pvid)?;
-    bridge_vlan::add(netlink, port_index, &added.tagged, false, added.pvid)?;
+    bridge_vlan::add(
+        netlink,
+        port_index,
+        &added.untagged,
+        Tagging::Untagged,
+        added.pvid,
+    )?;
+    bridge_vlan::add(
+        netlink,
+        port_index,
+        &added.tagged,
+        Tagging::Tagged,
+        added.pvid,
+    )?;
     bridge_vlan::delete(netlink, port_index, removed)
 }
 
