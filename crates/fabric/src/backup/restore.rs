@@ -164,10 +164,10 @@ impl<'a> RestoreStagingDir<'a> {
             hosts: backup.hosts(),
             removed: backup.removed_hosts(),
         };
-        let local_host_list = host.membership.iter().map(|local_host_list| {
+        let local_host_list = host.membership.iter().map(|membership| {
             (
                 self.host_key_digest(),
-                HostListSnapshot::read(state_dir, local_host_list),
+                HostListSnapshot::read(state_dir, membership),
             )
         });
 
@@ -250,8 +250,8 @@ impl<'a> RestoreStagingDir<'a> {
         })
     }
 
-    /// Builds the membership of a host that is in no fabric. If the backup has a host of its name,
-    /// it takes that host's place.
+    /// Builds the membership of a host that is in no fabric. If the backup has a host with the same
+    /// name, this host takes its place.
     fn build_new_host_membership(
         &self,
         hosts: &FabricHosts,
@@ -592,7 +592,7 @@ fn choose_backup_or_newer_local_ca(
     }
 }
 
-/// Returns a control port whose next two ports are free.
+/// Returns a control port whose next two ports are free, for a store member.
 fn find_free_port_range(local: IpAddr) -> Result<u16> {
     let attempt = || {
         let first = listener::bind_control_port(local, 0).ok()?;
