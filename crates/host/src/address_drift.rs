@@ -57,7 +57,7 @@ pub(super) fn describe_dad_failures(
         return Ok(Vec::new());
     }
 
-    let link_index = links::find(netlink, dev)?.map(|link_index| link_index.index);
+    let link_index = links::find(netlink, dev)?.map(|link| link.index);
     let mut duplicates = links::list_addresses(netlink)?;
     duplicates.retain(|address| {
         address.duplicate && Some(address.link) == link_index && recorded.contains(&address.ip)

@@ -65,9 +65,9 @@ pub fn warn_of_blocking_rules(
     }
 }
 
-/// Warns about each network with NAT if the host has a route to another host's containers. Such a
-/// network accepts connections only at published ports, and opening it for a route would expose it
-/// without the user's request.
+/// Warns that other hosts cannot reach networks with NAT, if this host has a route to another
+/// host's containers. A NAT network accepts connections only at published ports, and netpipe does
+/// not open it further without the user's request.
 pub fn warn_nat_networks_unreachable_by_route(ctx: &Context) {
     let check_and_warn = || -> Result<()> {
         let registry = ctx.registry()?;
@@ -186,7 +186,7 @@ impl<'a> FirewallBlockerCollector<'a> {
 
     pub fn add_findings(&mut self, blockers: Vec<FirewallBlockerAdvice>) {
         for blocker in blockers {
-            if !self.blockers.iter().any(|known| known.fix == blocker.fix) {
+            if !self.blockers.iter().any(|listed| listed.fix == blocker.fix) {
                 let position = self
                     .blockers
                     .iter()
@@ -220,8 +220,8 @@ impl<'a> FirewallBlockerCollector<'a> {
             samples.push(SAMPLE_EXTERNAL_IPV4.into());
         }
 
-        // Check bridged traffic only for a Linux bridge: on Open vSwitch, netfilter does not see
-        // it.
+        // Check bridged traffic only for a Linux bridge: netfilter does not see the traffic that
+        // Open vSwitch bridges.
         if link.as_ref().is_none_or(Link::is_bridge) {
             for sample in samples {
                 self.check_flow(&SimulatedFlow::new_bridged(name, sample, sample))?;
@@ -326,8 +326,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         Ok((link.map(|link| link.name).unwrap_or_default(), route.source))
     }
 
-    /// Checks a tunnel's outer packets to and from each peer. A tunnel without peers has nothing to
-    /// check.
+    /// Checks a tunnel's outer packets to and from its remote address and each of `peers`.
     pub fn check_tunnel(
         &mut self,
         name: &str,
@@ -386,10 +385,12 @@ impl<'a> FirewallBlockerCollector<'a> {
         Ok(())
     }
 
-    /// Checks the fabric's ports to and from one peer, including the managers' port, because any
-    /// host that is not behind NAT may become a manager. If `has_fixed_address`, the suggested
-    /// rules allow only the peer's address, because VXLAN and GRE do not authenticate senders.
-    /// Returns whether the overlay transport itself is blocked.
+    /// Checks the fabric's ports to and from one peer, and returns whether the overlay transport
+    /// itself is blocked.
+    ///
+    /// The managers' port is checked too, because any host that is not behind NAT may become a
+    /// manager. If `has_fixed_address`, the suggested rules allow only the peer's address, because
+    /// VXLAN and GRE do not authenticate senders.
     pub fn check_fabric_peer(&mut self, peer: IpAddr, has_fixed_address: bool) -> Result<bool> {
         let Some(membership) = self
             .ctx

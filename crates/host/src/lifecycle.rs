@@ -15,8 +15,8 @@ use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The record of a port, direct route or tunnel. Callers hold the object's lock for every method
-/// except [`RecordedPortRouteOrTunnel::lock`].
+/// The record of a port, direct route or tunnel. Callers take the object's lock, with
+/// [`RecordedPortRouteOrTunnel::lock`], before they change the object.
 pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// The message that `gc` prints after finishing an interrupted removal.
     const REMOVED_MESSAGE: &'static str;
@@ -45,8 +45,8 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// Plans removing the parts of the object that exist in the kernel.
     fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
-    /// Runs after the steps of [`install_port_route_or_tunnel`]. If this fails, those steps are
-    /// rolled back.
+    /// Completes the installation after the steps of [`install_port_route_or_tunnel`] have run. If
+    /// this method fails, the steps are rolled back.
     fn finish_install(
         &self,
         _ctx: &Context,
@@ -477,7 +477,8 @@ pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     };
 
     let is_leaving = record.lifecycle().phase() == LifecyclePhase::Leaving;
-    // Skip recovery for a record from an earlier boot that is only the template for a new record.
+    // Skip recovery if the record is from an earlier boot and the repair only uses it to build a
+    // new record.
     let recovered =
         if is_leaving || T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, &record)? {
             finish_or_undo_interrupted_record(ctx, &mut netlink, &record)?

@@ -1,9 +1,9 @@
 //! The state file that lists what NAT has changed on links that netpipe does not own, so that the
 //! changes can be undone.
 //!
-//! This does not belong in a record: it depends on the host's original state, and is valid for one
-//! boot only. The file exists as long as this host has NAT, so that other commands can check for
-//! NAT without reading the networks.
+//! The list is not part of a record in the store, because it depends on the host's original state
+//! and is valid for one boot only. The file exists as long as this host has NAT, so that other
+//! commands can check for NAT without reading the networks.
 //!
 //! A sysctl that both NAT and direct routes need is listed here, whichever of the two enabled it.
 //! Removing a route leaves the sysctl unchanged, and it stays listed until neither needs it.

@@ -161,6 +161,8 @@ fn is_owner_running(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     }
 }
 
+/// Returns whether an address's recorded owner keeps the host link `link` from getting the address.
+/// At the `Recorded` stage, frees the address if its attachment no longer exists.
 fn detect_conflict_or_reclaim(
     ctx: &Context,
     conflict: &AddressConflict,

@@ -71,8 +71,8 @@ pub fn find(ctx: &Context, records: &[&AttachmentRecord]) -> Result<Vec<Duplicat
     Ok(duplicates)
 }
 
-/// Collects the owners of this host's recorded addresses. Also includes unrecorded addresses of
-/// host links that an attachment on the same segment has too.
+/// Collects the owners of this host's recorded addresses. A host link's unrecorded address is
+/// included if an attachment on the same segment has that address too.
 fn collect_local_ip_owners_by_segment(
     ctx: &Context,
     records: &[&AttachmentRecord],

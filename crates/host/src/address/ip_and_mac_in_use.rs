@@ -24,7 +24,8 @@ pub fn find_host_link_on_segment<'l>(
     attach_point: &'l AttachPoint,
 ) -> Option<&'l Link> {
     match attach_point.kind() {
-        // The host is not on these segments. A moved NIC, for example, takes its addresses along.
+        // The host has no link on these segments. A NIC that moves into a container, for example,
+        // leaves the host together with its addresses.
         LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth | LinkKind::Routed => None,
         LinkKind::Bridge => attach_point
             .host_link()
@@ -66,8 +67,8 @@ pub(super) fn reject_host_or_gateway_ip(
         return Ok(());
     };
 
-    // If `auto` allocation has already listed the host's addresses and gateways, look up only
-    // addresses in that list.
+    // If `auto` allocation has cached the host's addresses and gateways, skip the route lookup for
+    // addresses that are not in the cache.
     let may_be_host_ip = |ip: &&IpAddr| {
         ctx.probes
             .host_ips
@@ -79,16 +80,15 @@ pub(super) fn reject_host_or_gateway_ip(
         let Ok(route) = route_get::lookup_route_to_ip(netlink, *ip, None) else {
             continue;
         };
-        let owner_description = match route.is_local {
-            true => "of this host itself".to_owned(),
-            // Dump the routes only if the address is routed over this link.
-            false
-                if route.link == segment_link.index
-                    && is_default_gateway(netlink, segment_link, *ip)? =>
-            {
-                format!("of this host's router on `{}`", segment_link.name)
-            }
-            false => continue,
+        // `is_default_gateway` dumps all routes, so first check that the address is on this link.
+        let owner_description = if route.is_local {
+            "of this host itself".to_owned()
+        } else if route.link == segment_link.index
+            && is_default_gateway(netlink, segment_link, *ip)?
+        {
+            format!("of this host's router on `{}`", segment_link.name)
+        } else {
+            continue;
         };
 
         let error = Error::conflict(format!("{ip} is an address {owner_description}"));

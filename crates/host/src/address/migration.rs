@@ -1,5 +1,5 @@
-//! Adds the address entries that are missing because earlier releases recorded the addresses of
-//! bridges, ports and tunnels without them.
+//! Adds missing address entries to the store. Earlier releases recorded the addresses of bridges,
+//! ports and tunnels without such entries.
 //!
 //! Before a host first allocates an address, it adds the missing entries of all hosts, because the
 //! others may be idle or not yet upgraded. The symbolic link `owners` in the state directory names
@@ -37,8 +37,8 @@ pub(super) fn backfill_host_addresses_once(ctx: &Context) -> Result<()> {
     }
 }
 
-/// Adds the address entries that this host's records lack. Every repair calls this, since an
-/// earlier release may have written records in the meantime.
+/// Adds the address entries that this host's records lack, and on the first run those of all hosts.
+/// Every repair calls this, since an earlier release may have written records in the meantime.
 pub fn backfill_host_addresses(ctx: &Context) -> Result<()> {
     let may_write = !ctx.records.purpose().is_read_only() && !dry_run::is_enabled();
     let Some(registry) = ctx.records.up_to_date_registry()?.filter(|_| may_write) else {

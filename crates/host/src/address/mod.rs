@@ -113,8 +113,9 @@ pub fn list_segment_address_spaces(
     Ok(spaces)
 }
 
-/// Fails if one of the addresses is in use. Probes are slow, so they are only queued: the caller
-/// sends them while it holds no lock, and then calls this again.
+/// Fails if one of the addresses is in use, after freeing stale claims on them. Probes are slow, so
+/// they are only queued: the caller sends them while it holds no lock, and then calls this function
+/// again.
 ///
 /// # Errors
 /// Returns a conflict that names the address's owner.
@@ -152,9 +153,8 @@ pub fn reclaim_probe_and_check_free(
     }
 }
 
-/// Fails, in a dry run, where the store transaction of a planned attachment would fail because an
-/// address is in use. `may_be_removed` returns true for owners that earlier changes of the same run
-/// may remove.
+/// Predicts for a dry run whether an attachment would fail because one of its addresses is in use.
+/// `may_be_removed` returns true for owners that earlier changes of the same run may remove.
 pub fn check_attachment_ips_for_dry_run(
     ctx: &Context,
     record: &AttachmentRecord,

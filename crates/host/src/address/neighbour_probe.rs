@@ -25,7 +25,8 @@ use netpipe_sys::{process, route};
 /// The number of probe rounds, 1.2 s in all, if neither a host nor the router answers.
 const MAX_PROBE_ROUNDS: u32 = 4;
 
-/// The number of addresses found in use after which automatic allocation gives up.
+/// The maximum number of probed addresses that may be in use. Above it, automatic allocation gives
+/// up.
 const MAX_IN_USE_ADDRESSES: usize = 512;
 
 /// Sends the queued probes, in one batch per link. Returns whether any were queued.
@@ -56,7 +57,7 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
             router,
         ) {
             Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
-                // For example without CAP_NET_RAW.
+                // Probing fails without CAP_NET_RAW, for example.
                 ctx.warn(format!(
                     "cannot check whether the addresses are in use: {error}"
                 ));
@@ -84,8 +85,8 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
     Ok(had_probes)
 }
 
-/// Probes the addresses together with the router. If not even the router answers, repeats the
-/// probe, since a switch takes a while to enable a port.
+/// Probes the addresses together with the router's. If there is a router and nothing answers,
+/// repeats the probe, since a switch takes a while to enable a port.
 fn probe_with_retries(
     ctx: &Context,
     source: ProbeSourceInterface,
@@ -306,7 +307,7 @@ pub fn has_ports_to_unrecorded_hosts(
 
     let error_message = || format!("cannot look up the ports of `{}`", bridge.name);
     let ports = link::list_bridge_ports(netlink, bridge.index).or_fail_with(error_message)?;
-    let own_store_id = ctx.store_id()?;
+    let local_store_id = ctx.store_id()?;
     let leads_to_recorded_hosts = |port: &Link| {
         let Some(alias) = port
             .alias
@@ -317,7 +318,7 @@ pub fn has_ports_to_unrecorded_hosts(
         };
         // Owner marks of older releases have no store ID, and count as this store's.
         let is_own_store =
-            StoreId::from_owner_mark(alias).is_none_or(|store| store == own_store_id);
+            StoreId::from_owner_mark(alias).is_none_or(|store| store == local_store_id);
         is_own_store && (!tunnel::is_tunnel_mark(alias) || ctx.records.has_other_hosts_records())
     };
 

@@ -70,8 +70,8 @@ pub fn list_current(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
         .collect())
 }
 
-/// Lists a bridge's static addresses, leaving out link-scope ones and those from DHCP or a router
-/// advertisement, which no option can name.
+/// Lists a bridge's static addresses. Omits link-scope addresses and addresses from DHCP or a
+/// router advertisement, because no option of `bridge add` can specify them.
 pub(super) fn list_static(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
     let addresses = read_non_link_local_addresses(ctx, name)?.into_iter();
     Ok(addresses
@@ -192,9 +192,9 @@ pub(crate) fn plan_replacement(
     [steps, additions, removals].concat()
 }
 
-/// Splits off the address removals at the end of [`plan_replacement`]'s steps. They should run
-/// after everything that may fail, because no undo restores the routes that the kernel deletes with
-/// an address.
+/// Splits off the address removals at the end of [`plan_replacement`]'s steps. The removals should
+/// run after everything that may fail, because no undo restores the routes that the kernel deletes
+/// with an address.
 pub(super) fn partition_trailing_removal_steps(steps: &[Step]) -> (&[Step], &[Step]) {
     let is_removal = |step: &&Step| match step {
         Step::SetSysctl { setting, .. } => setting.key.ends_with("/promote_secondaries"),

@@ -133,9 +133,9 @@ pub fn update_recorded_options(
     }
 }
 
-/// Deletes a bridge's record and then the bridge, so that no repair recreates the bridge if this
-/// process is killed. Restores the record on failure. Returns whether the record had options, not
-/// just a topology.
+/// Deletes a bridge's record and then calls `remove` to delete the bridge, so that no repair
+/// recreates the bridge if this process is killed. Restores the record on failure. Returns whether
+/// the record had the bridge's options, and not only an owning topology or port VLANs.
 pub fn delete_record_then_bridge(
     ctx: &Context,
     name: &IfName,
@@ -154,14 +154,14 @@ pub fn delete_record_then_bridge(
     Ok(record.config.is_some())
 }
 
-/// Deletes the record of a bridge that no longer exists. Returns whether the record had options,
-/// not just a topology.
+/// Deletes a bridge's record, but not the bridge. Returns whether the record had the bridge's
+/// options, and not only an owning topology or port VLANs.
 pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     delete_record_then_bridge(ctx, name, || Ok(()))
 }
 
-/// Deletes the record with the port VLANs of an automatic bridge that was removed with its last
-/// user, so that a later bridge of that name does not inherit them.
+/// Deletes the record of an automatic bridge that no longer exists, so that a later bridge of that
+/// name does not inherit the recorded port VLANs.
 pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
     let record = find(ctx, name)?.filter(|record| !record.records_bridge_itself());
     if record.is_some() && links::find(&mut ctx.open_host_netlink()?, name)?.is_none() {
@@ -170,9 +170,10 @@ pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
     Ok(())
 }
 
-/// Updates the claims of the Compose services that created a bridge, so that they refer to the
-/// recreated link. Takes no Compose lock, because that would have to precede all other locks. This
-/// is safe: any process that changes such a record meanwhile has looked at the bridge itself.
+/// Points the records of the Compose services that created a bridge at the bridge's recreated link.
+///
+/// Takes no Compose lock, because that lock would have to precede all other locks. This is safe: a
+/// process that changes a service's record meanwhile has read the bridge's link itself.
 pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<()> {
     for record in ctx
         .registry()?

@@ -90,8 +90,8 @@ pub fn create_or_reconfigure_bridge_then(
             )
         })
         .and_then(|()| change.check_no_bridge_loop(ctx, name));
-    // After a failure keep the bridge's lock, so that no other command builds on changes that are
-    // about to be undone.
+    // Release the bridge's lock only on success. After a failure, no other command may build on
+    // changes that are about to be undone.
     let lock = outcome.is_err().then_some(lock);
     let outcome = outcome
         .and_then(|()| change_steps::update_attachment_mtus(ctx, name, &change.after))
@@ -207,7 +207,8 @@ pub fn reclaim_ips_and_plan_change(
     })
 }
 
-/// Warns about options that the bridge kept because `bridge add` without `--exact` omitted them.
+/// Warns about the options that a bridge keeps although `bridge add` omitted them. Only `--exact`
+/// removes omitted options.
 pub fn warn_of_kept_options(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<()> {
     let Some(recorded) = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.config)
     else {
@@ -255,8 +256,9 @@ pub fn describe_options_not_in_request(
     kept
 }
 
-/// Returns the recorded settings of an existing bridge, with STP marked as on if it runs although
-/// the request omits it. Returns `None` if the bridge is missing or lacks netpipe's owner mark.
+/// Returns the recorded settings of an existing bridge. Sets `stp` in them if the bridge runs STP
+/// although the request omits it. Returns `None` if the bridge is missing or lacks netpipe's owner
+/// mark.
 fn read_recorded_settings_and_stp(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -270,7 +272,7 @@ fn read_recorded_settings_and_stp(
     // Leave a bridge without netpipe's owner mark to `bridge::add`, which rejects a foreign bridge
     // and finishes a half-created one.
     let runs_stp = if desired.ovs {
-        let bridge_row = ovs_bridge::find(ctx, name)?.map(|bridge_row| bridge_row.bridge);
+        let bridge_row = ovs_bridge::find(ctx, name)?.map(|ovs_state| ovs_state.bridge);
         bridge_row
             .filter(super::ovs_port_owner::is_netpipe_bridge)
             .map(|bridge| bridge.stp)
@@ -315,8 +317,9 @@ fn find_settings_lost_by_change(
     });
 
     replaced.addresses.extend(&current.addresses);
-    // Remove unrecorded static addresses too, except in two cases: addresses that the bridge took
-    // over from a NIC are removed with that port, and Compose removes only its own.
+    // Remove unrecorded static addresses too, with two exceptions. Addresses that the bridge took
+    // over from a NIC are removed with that NIC's port, and a Compose service removes only recorded
+    // addresses.
     if !requested.compose && nic_records.iter().all(|record| record.moved.is_none()) {
         replaced
             .addresses

@@ -71,8 +71,8 @@ pub(super) fn plan_bridge_reconfiguration(
         plan_linux_bridge_change(ctx, &target)?
     };
 
-    // Announce the addresses, or neighbours would keep sending to the old MAC, or to an address's
-    // previous owner.
+    // Announce the addresses, because neighbours would otherwise keep sending to the old MAC, or to
+    // an address's previous owner.
     let current_addresses = addresses::list_current(ctx, name)?;
     let ips_with_new_mac = current_addresses
         .iter()

@@ -43,8 +43,8 @@ pub fn configure_host_as_gateway(
 
     let mut conflicting = find_conflicting_addresses(&current, &missing);
     conflicting.retain(|ip| !gateways.contains(ip));
-    if let (Some(other), Some(gateway), false) =
-        (conflicting.first(), missing.first(), replace_conflicting)
+    if !replace_conflicting
+        && let (Some(other), Some(gateway)) = (conflicting.first(), missing.first())
     {
         return Err(Error::conflict(format!(
             "bridge `{name}` has the address {other}, and not the gateway's {gateway}"

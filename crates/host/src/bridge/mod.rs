@@ -176,8 +176,8 @@ pub(crate) fn run_steps_and_restore_port_vlans(
 }
 
 fn warn_of_network_managers(ctx: &Context, desired: &DesiredBridgeConfig, is_new: bool) {
-    // Warn only for a new bridge: an existing bridge may get the host's addresses from the
-    // catch-all file.
+    // Warn only for a new bridge: an existing bridge may rely on a catch-all systemd-networkd file
+    // for the host's addresses.
     if is_new {
         let own_links = [
             (desired.name.as_str(), "bridge"),
@@ -555,17 +555,20 @@ fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
     let tunnel = tunnels
         .iter()
         .find(|record| record.bridge.as_ref() == Some(bridge));
-    tunnel.map_or(Ok(()), |tunnel| {
-        Err(
-            Error::conflict(format!("the tunnel `{}` is its port", tunnel.name)).with_hint(
-                format!("remove that first: netpipe tunnel del {}", tunnel.name),
-            ),
-        )
-    })
+    let Some(tunnel) = tunnel else {
+        return Ok(());
+    };
+
+    Err(
+        Error::conflict(format!("the tunnel `{}` is its port", tunnel.name)).with_hint(format!(
+            "remove that first: netpipe tunnel del {}",
+            tunnel.name
+        )),
+    )
 }
 
-/// Fails if a port of the bridge has another store's owner mark, or leads into a container although
-/// the caller found no attachment record.
+/// Fails if a port of the bridge has another store's owner mark, or has netpipe's mark and leads
+/// into a container. The caller has checked that no recorded attachment uses the bridge.
 fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
     let own_mark_prefix = format_owner_mark(Some(ctx.store_id()?), "");
     let has_port_of_other_store = bridge

@@ -1,7 +1,8 @@
 //! Adjusts the MTU of a bridge and its attachments to the limit set by the bridge's record, NICs
 //! and tunnels.
 //!
-//! Callers must hold no bridge or tunnel lock, because target locks must be taken first.
+//! Callers must hold no bridge or tunnel lock, because the attachments' targets must be locked
+//! first.
 
 use ipnetwork::IpNetwork;
 
@@ -199,8 +200,8 @@ impl BridgeAndPortMtus {
         let bridge_limit = self
             .configured_mtu
             .or_else(|| nics.map(|nic| nic.mtu).min());
-        // Without an MTU or NICs, only a Linux bridge rises to the MTU of its tunnels. Open vSwitch
-        // stays at the default.
+        // If the bridge has no configured MTU and no NIC, a Linux bridge may rise to the MTU of its
+        // tunnels. An Open vSwitch bridge is limited to the default MTU.
         let bridge_limit = bridge_limit.or((!self.link.is_bridge()).then_some(DEFAULT_MTU));
         let tunnel_mtus = self.tunnels.iter().map(|tunnel| tunnel.mtu);
         tunnel_mtus.chain(bridge_limit).min().unwrap_or(DEFAULT_MTU)
@@ -224,8 +225,8 @@ impl BridgeAndPortMtus {
                 old_limit,
                 limit,
             );
-            // The kernel does not report whether an administrator has pinned a foreign bridge at
-            // this port's MTU, so do not raise the port above it.
+            // On a bridge that is not netpipe's, raise only ports that had the old limit: the
+            // kernel does not report whether an administrator has pinned the bridge's MTU.
             let may_exceed_bridge = is_foreign && mtu > record.mtu && record.mtu != old_limit;
             if mtu != record.mtu
                 && !may_exceed_bridge
@@ -439,7 +440,7 @@ fn plan_veth_pair_mtu(
     record: &AttachmentRecord,
     is_increase: bool,
 ) -> Result<Vec<Step>> {
-    // When lowering, keep an end whose MTU someone else has lowered even further.
+    // When lowering the MTU, skip a veth end whose MTU someone else has lowered even further.
     let plan_end = |side, name, mtu: u32, link: &Link| {
         (link.mtu > mtu || is_increase && link.mtu < mtu)
             .then(|| Step::new_set_mtu(side, name, mtu, link.mtu))

@@ -185,8 +185,8 @@ fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfi
     reject_differing_options(&differences)
 }
 
-/// Removes an Open vSwitch bridge. The caller holds its lock and has checked that no attachment
-/// uses it.
+/// Removes an Open vSwitch bridge. The caller holds the bridge's lock and has checked that no
+/// attachment uses the bridge.
 pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     let Some(ovs_state) = find(ctx, name)? else {
         return bridge_record::delete(ctx, name);
@@ -280,7 +280,8 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
     Ok(states.collect())
 }
 
-/// Returns whether Open vSwitch has a bridge with this name. A host link with the name is no proof.
+/// Returns whether Open vSwitch has a bridge with this name. The database decides, because a host
+/// link with the name may be something else.
 pub fn exists(ctx: &Context, name: &IfName) -> Result<bool> {
     if !ctx.has_ovs() {
         return Ok(false);

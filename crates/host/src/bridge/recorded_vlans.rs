@@ -61,11 +61,10 @@ pub(crate) fn plan_port_vlans(
         .into_iter()
         .chain([bridge.link.clone()])
     {
-        let (Ok(port), is_bridge_itself) =
-            (link.name.parse::<IfName>(), link.index == bridge.link.index)
-        else {
+        let Ok(port) = link.name.parse::<IfName>() else {
             continue;
         };
+        let is_bridge_itself = link.index == bridge.link.index;
 
         let membership = memberships.iter().find(|entry| entry.index == link.index);
         let before = membership
@@ -135,7 +134,7 @@ pub(crate) fn apply_port_vlans_and_probe_for_loop(
     }
 }
 
-/// Deletes the recorded VLANs of a port that has left the bridge.
+/// Deletes a port's VLANs from the bridge's record.
 pub(crate) fn delete_recorded_vlans_of_port(
     ctx: &Context,
     bridge: &IfName,

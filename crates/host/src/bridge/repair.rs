@@ -309,8 +309,8 @@ fn plan_linux_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<
     };
 
     let mut steps = Vec::new();
-    // Hide the ports from the check for ports that would be cut off: recorded VLAN filtering
-    // isolates tenants, so it must be restored regardless.
+    // Clear the port list, so that enabling VLAN filtering is not rejected for cutting off a port.
+    // Recorded filtering isolates tenants, so it must be restored regardless.
     existing.ports.clear();
 
     // Adopt an unmarked bridge that holds a NIC's addresses: the host's network manager creates

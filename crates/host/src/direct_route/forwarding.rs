@@ -2,10 +2,11 @@
 //!
 //! The global forwarding sysctl is left to the container engines. Docker sets the policy of FORWARD
 //! to DROP only if it finds that sysctl off (`setupIPv4Forwarding` in moby's bridge driver), and
-//! every engine needs it for as long as it runs. So netpipe sets the sysctls of single interfaces,
-//! which also keeps the host from routing for its other networks. netpipe does not change the
-//! default for new interfaces, and changes the sysctl of a foreign interface only if it has saved
-//! the old value.
+//! every engine needs the sysctl for as long as it runs.
+//!
+//! So netpipe sets the sysctls of single interfaces, which also keeps the host from routing for its
+//! other networks. netpipe does not change the default for new interfaces, and changes the sysctl
+//! of a foreign interface only if it has saved the old value.
 
 use std::collections::BTreeSet;
 
@@ -95,9 +96,9 @@ impl ForwardingPlanner<'_> {
             .map(|setting| setting.value.as_str())
     }
 
-    /// Returns whether the saved per-link values still apply. For IPv4, changing the global sysctl
-    /// overwrites the sysctls of all interfaces, so they apply only if it is unchanged since the
-    /// first route.
+    /// Returns whether the saved per-link values still apply. Changing the global IPv4 sysctl
+    /// overwrites the sysctls of all interfaces, so IPv4 values apply only if the global sysctl is
+    /// unchanged since the first route was added.
     fn are_saved_values_current(&self, saved: &[Sysctl]) -> bool {
         self.ipv6
             || self.is_enabled_globally()
@@ -124,8 +125,8 @@ impl ForwardingPlanner<'_> {
     }
 
     /// Returns whether containers can have their gateway on this netpipe link. A bridge that
-    /// `attach` created has no address at first, and a macvlan or ipvlan shim only leads to the
-    /// host.
+    /// `attach` created has no address at first, and the host's macvlan or ipvlan link only leads
+    /// to the host.
     fn can_be_gateway_link(&self, link: &Link) -> bool {
         let is_permanent_bridge =
             is_linux_or_ovs_bridge(link) && !link.alias.as_deref().is_some_and(is_auto_bridge_mark);
@@ -136,7 +137,8 @@ impl ForwardingPlanner<'_> {
     }
 
     /// Returns the names of the interfaces that must forward for a route. If the global sysctl is
-    /// on, foreign interfaces are left out, because whoever set it has decided about them.
+    /// on, interfaces that are not netpipe's are left to whoever set that sysctl, except for the
+    /// uplink.
     fn links_that_must_forward<'s>(
         &'s self,
         route: RouteUplinkAndSavedSysctls<'s>,
@@ -192,7 +194,7 @@ impl ForwardingPlanner<'_> {
         }
 
         // Save which interfaces act as routers, because turning the global sysctl off again resets
-        // that.
+        // their `forwarding` sysctls.
         let router_keys = self
             .sysctl_link_names()
             .map(link_ipv6_forwarding_sysctl_key)
@@ -203,8 +205,8 @@ impl ForwardingPlanner<'_> {
         keys.filter_map(read).collect()
     }
 
-    /// Returns the sysctl values to save for an additional route: those saved for earlier routes,
-    /// plus the value of an uplink that did not exist then.
+    /// Returns the sysctl values to save for an additional route: the values saved for earlier
+    /// routes, plus the value of an uplink that was created after those routes.
     pub fn saved_sysctls_with_uplink(
         &self,
         earlier_saved: Vec<Sysctl>,
@@ -253,11 +255,13 @@ impl ForwardingPlanner<'_> {
             .collect()
     }
 
-    /// Plans enabling IPv6 forwarding with the global sysctl, the only way before Linux 6.17. That
-    /// sysctl also makes every interface a router, which ignores router advertisements and drops
-    /// the default routes learned from them unless `accept_ra` is 2 (`addrconf_fixup_forwarding` in
-    /// net/ipv6/addrconf.c). So the steps turn the interfaces back into hosts. Docker then finds
-    /// the default off, and sets its policy (`setupIPv6Forwarding`).
+    /// Plans enabling IPv6 forwarding with the global sysctl, the only way before Linux 6.17.
+    ///
+    /// The global sysctl also makes every interface a router. A router ignores router
+    /// advertisements and drops the default routes learned from them, unless `accept_ra` is 2
+    /// (`addrconf_fixup_forwarding` in net/ipv6/addrconf.c). So the steps turn the interfaces back
+    /// into hosts. Docker then finds forwarding off in `default`, and sets its firewall policy
+    /// (`setupIPv6Forwarding`).
     fn plan_enable_ipv6_globally(&self) -> Vec<Step> {
         let host_mode_links: Vec<_> = self
             .sysctl_link_names()
@@ -351,8 +355,8 @@ impl ForwardingPlanner<'_> {
             .collect()
     }
 
-    /// Returns whether a foreign bridge, such as `docker0` or `podman0`, has a gateway address. Its
-    /// engine found the global sysctl on, and relies on it.
+    /// Returns whether a foreign bridge, such as `docker0` or `podman0`, has a gateway address. The
+    /// bridge's container engine then relies on the global forwarding sysctl staying on.
     fn is_needed_by_engine(&self) -> bool {
         self.addresses
             .iter()

@@ -1,6 +1,7 @@
-//! Keeps a container that has an outbound list or a tenant exit from using DNS servers other than
-//! netpipe's. Blocks Docker's embedded server, and hides the other servers in the container's
-//! resolv.conf. This works even while netpipe's server is not running.
+//! Keeps a container whose outbound traffic is restricted (by an outbound list) or routed through a
+//! tenant's exit from using DNS servers other than netpipe's. Blocks Docker's embedded server, and
+//! hides the other servers in the container's resolv.conf. This works even while netpipe's server
+//! is not running.
 
 use std::io::ErrorKind;
 
@@ -98,9 +99,9 @@ pub fn find_docker_dns_block_drift(
     Ok((!table_state.is_correct_for_link(port, is_needed)).then_some(is_needed))
 }
 
-/// Makes the DNS server allow the addresses that it has already resolved for `clients`, for the
-/// domains of an outbound list that is about to apply. Otherwise the new list would end their
-/// connections to those domains.
+/// Asks the DNS server to allow the addresses that it has already resolved for `clients`, if their
+/// domains are in the new outbound list. Otherwise the list would end the clients' connections to
+/// those domains.
 fn preallow_resolved_ips_of_acl_domains(
     ctx: &Context,
     tenant: Option<&TenantName>,
@@ -118,8 +119,9 @@ fn preallow_resolved_ips_of_acl_domains(
     }
 }
 
-/// Applies a recorded change of an attachment's outbound list to DNS, calling `update_router` in
-/// between. Returns once the DNS server has loaded the change.
+/// Applies a recorded change of an attachment's outbound list: prepares the DNS server, calls
+/// `update_router`, and then updates the container's DNS. Returns once the DNS server has loaded
+/// the change.
 pub fn apply_attachment_acl_and_dns_block(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -145,8 +147,9 @@ pub fn apply_attachment_acl_and_dns_block(
     Ok(())
 }
 
-/// Applies a recorded change of a network's outbound list to DNS in this host's containers, calling
-/// `update_router` in between. The agents of other hosts update their own containers.
+/// Applies a recorded change of a network's outbound list: prepares the DNS server, calls
+/// `update_router`, and then updates DNS in this host's containers. The agents of other hosts
+/// update their own containers.
 pub fn apply_network_acl_and_dns_block(
     ctx: &Context,
     name: &NetworkName,

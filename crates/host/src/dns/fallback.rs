@@ -14,8 +14,8 @@ use netpipe_sys::firewall::{NftFamily, NftTableSnapshot};
 use netpipe_sys::netns::other_netns;
 use netpipe_sys::netns::{self, Netns};
 
-/// The directory of symbolic links that track DNS blocks: `COOKIE.net` points to a network
-/// namespace, and `COOKIE.conf` to a resolv.conf.
+/// The directory of symbolic links that track DNS blocks. Each link is named after a network
+/// namespace's cookie: `COOKIE.net` points to the namespace, and `COOKIE.conf` to its resolv.conf.
 #[derive(Clone)]
 pub struct FallbackDnsBlockSymlinkDir(PathBuf);
 
@@ -77,7 +77,7 @@ impl FallbackDnsBlockSymlinkDir {
     }
 
     /// Blocks Docker's DNS server in every namespace where an agent of version 0.4.0 or earlier
-    /// listens. Such an agent lets queries fall back to Docker when it stops.
+    /// listens. When such an old agent stops, it lets queries fall back to Docker.
     pub fn block_docker_dns_for_upgrade(&self) {
         let read_cookie_and_table = || {
             (

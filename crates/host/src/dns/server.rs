@@ -36,9 +36,9 @@ pub fn is_engine_bridge(name: &str) -> bool {
         || name.strip_prefix("br-").is_some_and(is_id)
 }
 
-/// Lists the addresses at which netpipe's DNS server listens, each with its bridge. They are the
-/// addresses of netpipe's bridges, and of other bridges that have attachments or a network and are
-/// not an engine's.
+/// Lists the addresses at which netpipe's DNS server listens, each with its bridge. The server
+/// listens on netpipe's bridges, and on other bridges that have attachments or a network, except a
+/// container engine's.
 pub fn list_listen_addresses(ctx: &Context) -> Result<Vec<(IfName, IpNetwork)>> {
     let registry = ctx.registry()?;
     let networks = registry.networks()?;
@@ -259,8 +259,8 @@ pub fn build_probe_query() -> Vec<u8> {
     packet.build_bytes_vec().unwrap_or_default()
 }
 
-/// How long to wait for the answer to a probe. It is short, because a container's start waits for
-/// it and a local server answers immediately.
+/// How long to wait for the answer to a DNS probe. The timeout is short, because a probe delays a
+/// container's start and a local server answers immediately.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Returns whether netpipe's DNS server answers at an address.

@@ -15,9 +15,11 @@ const SYSTEMD_RESOLV_CONF_FILE: &str = "/run/systemd/resolve/resolv.conf";
 /// The maximum number of bytes to read from a resolv.conf file.
 const MAX_RESOLV_CONF_BYTES: u64 = 1 << 20;
 
-/// glibc's limits for resolv.conf: `MAXNS` here, and `RES_MAXRETRANS` and `RES_MAXRETRY` below.
+/// The maximum number of nameservers that glibc reads from resolv.conf (`MAXNS`).
 const MAX_NAMESERVERS: usize = 3;
+/// glibc's upper limit for the `timeout` option of resolv.conf (`RES_MAXRETRANS`).
 const MAX_TIMEOUT_SECS: u32 = 30;
+/// glibc's upper limit for the `attempts` option of resolv.conf (`RES_MAXRETRY`).
 const MAX_QUERY_ATTEMPTS: u32 = 5;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -39,7 +41,8 @@ impl UpstreamDnsConfig {
     }
 
     /// Reads /etc/resolv.conf, keeping only the servers that can be queried from another network
-    /// namespace. There may be none. systemd-resolved's upstream servers replace its loopback stub.
+    /// namespace. The list may be empty. If the file names a loopback stub, systemd-resolved's
+    /// upstream servers replace the stub.
     pub fn read_non_local_servers() -> Self {
         let mut config = Self::read();
         if config

@@ -15,8 +15,8 @@ const MAX_INCLUDED_FILES: usize = 256;
 
 const INTERFACES_FILE: &str = "/etc/network/interfaces";
 
-/// The stanza options that mean the same on a bridge as on a NIC. resolvconf's `dns-*` options do
-/// too.
+/// The stanza options that mean the same on a bridge as on a NIC, apart from resolvconf's `dns-*`
+/// options, which are matched by prefix.
 const ADDRESSING_OPTIONS: &str = "address netmask network broadcast gateway metric pointopoint scope hostname client vendor \
      leasetime dhcp autoconf accept_ra privext request_prefix preferred-lifetime dad-attempts \
      dad-interval";
@@ -148,8 +148,9 @@ impl IfupdownLinkFiles {
         format!("sed -E -i {} {}", shell_quote(&script), shell_join(paths))
     }
 
-    /// Returns the commands that move the NIC's stanzas to the bridge. They form one subshell, so
-    /// that a remote shell has read them all before the first cuts its connection.
+    /// Returns the commands that move the NIC's stanzas to the bridge. `ifdown` and the later
+    /// commands form one subshell, so that a remote shell has read them all before it loses its
+    /// connection.
     pub(super) fn format_bridge_commands(
         &self,
         bridge_config: &ProposedManagerBridgeConfig<'_>,

@@ -15,7 +15,8 @@ pub use networkd::advice_for_catch_all_network_file;
 
 /// The name pattern and link kind of the host-side ends of netpipe's veth pairs.
 pub const VETH_LINK_PATTERN: (&str, &str) = ("np????????????", "veth");
-/// The name pattern and link kind of netpipe's shims, which connect the host to its containers.
+/// The name pattern and link kind of the macvlan links (shims) that connect the host to its
+/// containers.
 pub const SHIM_LINK_PATTERN: (&str, &str) = ("nh????????????", "macvlan");
 
 /// A problem with a network manager, and the shell commands that fix it.

@@ -13,8 +13,9 @@ use netpipe_sys::link::Link;
 
 const SERVICE_NAME: &str = "systemd-networkd";
 
-/// Returns a path prefix for new `.network` files that sorts before `user_file`, or `None` if there
-/// is none. networkd uses the first file that matches a link, so the user's file need not change.
+/// Returns a path prefix for new `.network` files that sorts before `user_file`, or `None` if no
+/// known prefix does. networkd uses the first file that matches a link, so the user's file need not
+/// change.
 fn path_prefix_sorting_before(user_file: &Path) -> Option<String> {
     let sorts_first =
         |prefix: &&str| format!("{prefix}-~").as_str() < config_files::file_name(user_file);
@@ -229,10 +230,13 @@ fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
             let mut patterns = list.trim_start_matches('!').split_whitespace();
             let is_match =
                 patterns.any(|pattern| glob::matches(pattern.trim_matches(['"', '\'']), value));
-            match list.starts_with('!') {
-                true if is_match => return false,
-                true => {}
-                false => (is_listed, has_list) = (is_listed || is_match, true),
+            let is_negated = list.starts_with('!');
+            if is_negated && is_match {
+                return false;
+            }
+            if !is_negated {
+                has_list = true;
+                is_listed |= is_match;
             }
         }
         is_listed || !has_list

@@ -120,8 +120,8 @@ pub fn import_records(
                 value.len()
             })
         {
-            // Do not guard index entries: renumbering may have given them new keys, which were not
-            // read.
+            // Do not compare the revisions of index entries: renumbering a tenant may have given
+            // them new keys, which were not read.
             let read_entries = batch.iter().filter(|(key, _)| !keys::is_index_key(key));
             let unchanged_guards = read_entries.map(|(key, _)| {
                 Compare::mod_revision_equals(

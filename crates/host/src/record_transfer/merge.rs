@@ -164,7 +164,8 @@ fn merge_network_into_list(
             )));
         }
 
-        // A network without users was added explicitly, and must not be removed with its last user.
+        // A network without `users` was added explicitly. Keep the merged list empty, so that the
+        // network is not removed with its last user.
         if record.users.is_empty() && existing.is_declared_by_docker() {
             existing.users.clear();
         }
@@ -178,8 +179,8 @@ fn merge_network_into_list(
             .retain(|entry| !existing.engine_exclusions.contains(entry));
         existing.engine_exclusions.extend(record.engine_exclusions);
 
-        // Keep the network's original definition, or members recorded by earlier releases that
-        // still use it would never be updated.
+        // Keep the network's original definition. Otherwise, containers that an earlier release
+        // attached under that definition would never be updated.
         existing.original = existing.original.take().or(record.original);
         existing.sharing.permanent |= record.sharing.permanent;
         for topology in record.sharing.topologies {

@@ -9,8 +9,9 @@ use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, decode};
 
-/// Keeps only the host's own records, the services that it has backends of, and the networks that
-/// it uses or had before it joined (`keys_before_join`), with their reservations.
+/// Keeps only the records that a leaving host takes along: its own records, the services for which
+/// it has backends, and the networks that it uses or had before it joined (`keys_before_join`),
+/// with their reservations. With `all_networks`, keeps all networks and services.
 pub fn retain_records_of_leaving_host(
     pairs: &mut KeyValueMap,
     host: &str,

@@ -171,9 +171,9 @@ pub(super) fn read_networks_in_spec(path: &Path) -> Vec<NetworkName> {
         .collect()
 }
 
-/// Returns the text that the CDI file should have, or `None` if it is up to date. The hook's
-/// program and options stay as they were set up; on a host set up by an earlier release, they can
-/// only be read from the file itself.
+/// Returns the text that the CDI file should have, or `None` if the file is up to date or the
+/// hook's command is unknown. The hook's program and options stay as they were set up. On a host
+/// set up by an earlier release, they can only be read from the file itself.
 pub fn render_spec_if_outdated(ctx: &Context, path: &Path) -> Result<Option<String>> {
     let current_text = read_if_exists(path)?;
     let Some((program, options)) = read_hook_command(ctx, current_text.as_deref())? else {

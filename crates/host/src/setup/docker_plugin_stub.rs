@@ -18,7 +18,7 @@ use netpipe_spec::escape_and_truncate;
 const STUB_JSON: &str =
     "{\"Name\": \"netpipe\", \"Addr\": \"netpipe is not set up: this network needs it\"}\n";
 
-/// Docker's network database, which is read while Docker is stopped.
+/// Docker's network database. netpipe reads this file if it cannot query Docker.
 const DOCKER_NETWORK_DB_FILE: &str = "/var/lib/docker/network/files/local-kv.db";
 
 pub(super) fn stub_file_path(paths: &SetupPaths) -> PathBuf {

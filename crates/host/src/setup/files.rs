@@ -15,9 +15,8 @@ pub(super) fn read_if_exists(path: &Path) -> Result<Option<String>> {
     file::none_if_not_found(fs::read_to_string(path)).or_file_error("read", path)
 }
 
-/// Replaces a file atomically and durably, following a symbolic link. The file keeps its
-/// permissions, except that only its owner may write it whatever the umask, because these files
-/// name programs that root runs.
+/// Replaces a file atomically and durably, following a symbolic link. An existing file keeps its
+/// permissions, but only its owner may write it, because these files name programs that root runs.
 pub(super) fn write_atomically(path: &Path, text: impl AsRef<[u8]>) -> Result<()> {
     create_parent_dirs(path).or_file_error("write", path)?;
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());

@@ -99,9 +99,9 @@ impl ManPagesAndCompletions {
     }
 }
 
-/// Writes `text` to a file, or removes the file if `text` is `None`. Keeps a file without `mark`,
-/// which is not netpipe's. Nothing is synced: there are many such files, and the next `setup`
-/// rewrites any that a power failure has emptied.
+/// Writes `text` to a file, or removes the file if `text` is `None`. Keeps a non-empty file that
+/// lacks `mark`, because it is not netpipe's. Nothing is synced: there are many files, and the next
+/// `setup` rewrites any that a power failure has emptied.
 fn write_or_remove_file(
     path: &Path,
     text: Option<&String>,

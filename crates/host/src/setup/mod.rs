@@ -49,7 +49,7 @@ pub enum SetupFileChangeKind {
 pub struct SetupFileStep {
     pub path: PathBuf,
     pub change: SetupFileChangeKind,
-    /// The text to write. Empty if the file is not written.
+    /// The text that the file should have. Empty if the file is removed or kept.
     #[serde(skip)]
     text: String,
 }

@@ -30,7 +30,8 @@ pub struct SetupPlan {
     pub steps: Vec<SetupFileStep>,
     pub paths: SetupPaths,
     is_undo: bool,
-    /// Whether the host runs a member of the built-in store (`kv serve`).
+    /// Whether the host runs a server of the built-in store (`kv serve`). Always true for an undo,
+    /// so that the server's unit is stopped too.
     pub has_member: bool,
     /// Whether the store has networks, for which Podman may need files.
     pub has_networks: bool,
@@ -82,12 +83,10 @@ impl SetupPlan {
 
         // Under another root, pass `--state-dir` to the hooks, because they find the settings
         // through the state directory.
-        let hook_options: Vec<String> = options
-            .state_dir
-            .iter()
-            .filter(|_| !paths.is_host)
-            .flat_map(|dir| ["--state-dir".into(), dir.display().to_string()])
-            .collect();
+        let hook_options: Vec<String> = match &options.state_dir {
+            Some(dir) if !paths.is_host => vec!["--state-dir".into(), dir.display().to_string()],
+            _ => Vec::new(),
+        };
         let program = runc_wrapper::current_exe_path()?;
         let text = settings::render_settings_file(&file, &options, member)?;
         let new_settings = SettingsFile::parse(file.path.clone(), text.clone())?;
@@ -160,8 +159,8 @@ impl SetupPlan {
         })
     }
 
-    /// Plans undoing the setup. Packaged files stay, and so do the settings, which commands still
-    /// need.
+    /// Plans undoing the setup. Packaged files stay. A settings file that has settings stays too,
+    /// because commands still need it.
     pub fn plan_undo(
         cli_options: &HostGlobalOptions,
         paths: SetupPaths,
@@ -303,8 +302,8 @@ impl SetupPlan {
         Ok(units)
     }
 
-    /// Stops netpipe's DNS server. This must happen before systemd is reloaded without the unit's
-    /// file, after which systemd would never close the server's sockets.
+    /// Stops netpipe's DNS server. Call this before systemd is reloaded without the unit's file:
+    /// after that, systemd would never close the server's sockets.
     fn stop_dns_server(&self, stops_unit: bool) {
         if self.paths.is_host {
             fallback::stop_dns_and_unblock_fallbacks(&self.ctx.state_dir);
@@ -348,8 +347,8 @@ impl SetupPlan {
         };
         let Err(error) = result else {
             if use_systemd && !self.has_member && !is_taken_over_by_member(&self.ctx.state_dir) {
-                // Disable an unused member unit, or it would take over the store again at the next
-                // boot, with default options.
+                // Disable the unused unit of the built-in store's server. Otherwise the server
+                // would take over the store again at the next boot, with default options.
                 systemd::disable_if_stopped(MEMBER_UNIT)
                     .unwrap_or_else(|error_cause| self.ctx.warn(error_cause.to_string()));
             }
@@ -357,7 +356,7 @@ impl SetupPlan {
                 let _ = fs::remove_dir(self.paths.root.join("etc/docker/plugins"));
             }
             if self.is_undo {
-                // This fails, as intended, if the directory still has keys or settings.
+                // Removing the directory fails, as intended, if it still has keys or settings.
                 let _ = fs::remove_dir(self.paths.root.join("etc/netpipe"));
                 for drop_in in [
                     self.paths.podman_scopes_drop_in(),
@@ -408,8 +407,8 @@ impl SetupPlan {
         Err(error.with_hint("nothing was changed"))
     }
 
-    /// Takes the host's embedded store back from a member that has just taken it over. Runs
-    /// `kv take-back` as a subprocess, because only the member program can read a member's files.
+    /// Reclaims the host's embedded store from a `kv serve` server that has just taken it over.
+    /// Runs `kv take-back` as a subprocess, because only the server's program can read its files.
     fn reclaim_embedded_store(&self) {
         let mut command = Command::new(runc_wrapper::current_exe_path().unwrap_or_default());
         command
@@ -468,9 +467,9 @@ fn list_networks_for_cdi(
     }
 }
 
-/// Lists the `kv-*` settings that are dropped because the host changes stores. Fails if the prefix
-/// would be dropped implicitly: the store may only have a new address, and without its prefix the
-/// host would use another registry.
+/// Lists the `kv-*` settings that are dropped because the host changes stores. Fails if the key
+/// prefix would be dropped implicitly: the store may only have a new address, and without the
+/// prefix the host would not find its records.
 fn list_dropped_store_settings(
     cli_options: &HostGlobalOptions,
     new: &HostGlobalOptions,
@@ -499,8 +498,8 @@ fn list_dropped_store_settings(
     }
 }
 
-/// Returns a context for the host's new store, and one for its former store if that differs. Adds
-/// the host's name to `options` where it must be saved.
+/// Returns a context for the host's new store, and a second context for its former store if that
+/// differs. Adds the host's name to `options` if the name must be saved.
 fn open_new_and_former_stores(
     options: &mut HostGlobalOptions,
     file: &SettingsFile,
@@ -519,7 +518,8 @@ fn open_new_and_former_stores(
     // Keep the host name that records and links already have, even if the kernel's host name
     // changes later.
     let former = open_former_store(&ctx, options, file);
-    if let Some(former) = former.as_ref().filter(|_| options.host_name.is_none())
+    if options.host_name.is_none()
+        && let Some(former) = &former
         && former
             .records
             .kv()
@@ -543,8 +543,8 @@ fn add_fix_file_hint(error: Error, path: &Path) -> Error {
 }
 
 /// Completes the setup of a host whose agent is running. Writes the settings file if an earlier
-/// release set the host up, and the symbolic link to the CDI file if the settings name a new state
-/// directory.
+/// release set the host up. Creates the symbolic link to the CDI file if the settings name a new
+/// state directory.
 pub fn ensure_settings_file_and_cdi_symlink(
     ctx: &Context,
     cli_options: &HostGlobalOptions,

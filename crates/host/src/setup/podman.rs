@@ -1,4 +1,4 @@
-//! Mirrors each managed network as a Podman network of the same name.
+//! Mirrors each network whose gateway netpipe provides as a Podman network of the same name.
 //!
 //! Podman has no daemon to call, and reads its networks from files at each command
 //! (containers/common, libnetwork/netavark/network.go). These files name no subnet: Podman would
@@ -26,8 +26,9 @@ const PODMAN_BINARY_PATHS: [&str; 3] = ["usr/bin/podman", "usr/local/bin/podman"
 
 /// Podman's default directory for network files (containers.conf(5)).
 const DEFAULT_NETWORK_CONFIG_DIR: &str = "/etc/containers/networks";
-/// Podman's default plugin directories. netpipe puts its symbolic link into the first; the manual
-/// tells users to use the second.
+
+/// Podman's default plugin directories. netpipe puts its symbolic link into the first directory;
+/// netpipe's manual tells users to use the second.
 const DEFAULT_PLUGIN_DIRS: [&str; 4] = [
     "/usr/local/lib/netavark",
     "/usr/local/libexec/netavark",
@@ -44,8 +45,8 @@ pub struct PodmanNetworkDirs {
     networks: PathBuf,
     plugins: Vec<PathBuf>,
     is_installed: bool,
-    /// Whether the root is this host's. Under another root, the plugin needs the state directory to
-    /// find the settings.
+    /// Whether the directories are under this host's own root, `/`. Under another root, the plugin
+    /// needs the state directory to find the settings.
     is_host: bool,
 }
 

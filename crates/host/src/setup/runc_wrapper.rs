@@ -106,7 +106,7 @@ fn add_hook_to_bundle(
     file::write_atomically(config, &text, mode, Durability::Unsynced)
 }
 
-/// The canonical path of this program.
+/// Returns the canonical path of this program.
 pub fn current_exe_path() -> Result<PathBuf> {
     std::env::current_exe().or_fail_with(|| "cannot find this program".into())
 }

@@ -67,8 +67,9 @@ pub(super) fn render_settings_file(
     })
 }
 
-/// Gives a new member a default compaction retention, without which its history fills the store. An
-/// existing member without one keeps its history, which its clients may rely on.
+/// Gives a new store server (`kv serve`) a default compaction retention, without which its history
+/// fills the store. An existing server without a retention keeps its history, which its clients may
+/// rely on.
 fn with_default_compaction_retention(
     mut member: KvServeSettings,
     former: Option<&KvServeSettings>,

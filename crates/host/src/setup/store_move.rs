@@ -38,8 +38,8 @@ pub(super) fn open_former_store(
     options: &HostGlobalOptions,
     file: &SettingsFile,
 ) -> Option<Context> {
-    // Nothing moves if the state directory changes, which means another registry, or in a fabric,
-    // which moves its records itself.
+    // Move no records if the state directory changes, because that means another registry. A host
+    // in a fabric (a cluster of hosts) moves its records when it joins or leaves.
     if ctx.membership.is_some()
         || file.text.is_some()
             && options.state_dir_or_default() != file.options.state_dir_or_default()
@@ -130,7 +130,8 @@ impl StoreMove {
         };
         let stale_records = find_stale_records_from_when_host_left(ctx, kv)?;
 
-        // A failed move also leaves a last-write key, but does not register the machine ID.
+        // A failed move also leaves a last-write key in the new store, so check for the host's
+        // machine ID too, which a failed move does not register.
         let knows_host = last_write.is_some()
             && (boot::hashed_machine_id().is_none()
                 || kv.get(&keys::host_machine_id_key(&former.host))?.is_some());
@@ -326,7 +327,7 @@ impl StoreMove {
     }
 
     fn leave_former_store(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
-        // A member that has just started may have taken the embedded store over.
+        // A `kv serve` server that has just started may have taken the embedded store over.
         let is_taken_over =
             !self.former.records.is_shared() && is_taken_over_by_member(&ctx.state_dir);
         if !is_taken_over && !self.former.records.is_offline() {
@@ -371,8 +372,8 @@ fn describe_network_or_reservation(pair: &KeyValue) -> Option<String> {
     is_reservation.then(|| format!("{ip} in {network}"))
 }
 
-/// Empties the journal and deletes the local copy of the store. A shared store replaces another
-/// store's local copy by itself, so that is kept.
+/// Empties the journal, and deletes the local copy of the store unless the store is shared. A
+/// shared store replaces another store's local copy by itself.
 fn discard_journal_and_local_copy(ctx: &Context) -> Result<()> {
     ctx.records.truncate_journal();
     if !ctx.records.is_shared() {
@@ -426,13 +427,13 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
 }
 
 /// Finds the records that the host left behind when it moved out of this store, followed by the key
-/// that marks the move. Without that key, the host's records there are valid, as after losing its
-/// settings.
+/// that marks the move. Returns nothing if that key is missing: the host's records there are then
+/// still valid, for example after the host lost its settings.
 fn find_stale_records_from_when_host_left(ctx: &Context, kv: &dyn Kv) -> Result<Vec<KeyValue>> {
-    let own_store_id = ctx.store_id()?.to_string();
+    let local_store_id = ctx.store_id()?.to_string();
     let Some(moved_marker) = kv
         .get(&keys::host_moved_to_other_store_key(&ctx.host))?
-        .filter(|pair| pair.value == own_store_id.as_bytes())
+        .filter(|pair| pair.value == local_store_id.as_bytes())
     else {
         return Ok(Vec::new());
     };

@@ -38,8 +38,7 @@ impl UnitStatus {
         let property = |key: &str| {
             let mut pairs = text.lines().filter_map(|line| line.split_once('='));
             let pair = pairs.find(|(name, _)| *name == key);
-            pair.map(|(_, property)| property.to_owned())
-                .unwrap_or_default()
+            pair.map(|(_, value)| value.to_owned()).unwrap_or_default()
         };
 
         let program = fs::read_link(format!("/proc/{}/exe", property("MainPID")));
@@ -137,8 +136,8 @@ pub(super) fn enable_and_start_units(
             )?;
         }
 
-        // Avoid restarting the agent's socket, so that Docker's calls wait in it while the agent
-        // restarts.
+        // Avoid restarting the agent's socket, so that Docker's calls queue in the socket while the
+        // agent restarts.
         let should_restart =
             unit.is_outdated || unit.name != AGENT_SOCKET_UNIT && needs_restart(unit.name);
         let mut arguments = vec![if should_restart { "restart" } else { "start" }];

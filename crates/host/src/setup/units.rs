@@ -27,9 +27,9 @@ pub(super) const UNIT_TEMPLATES: [(&str, &str); 6] = [
     (DRAIN_UNIT, include_str!("netpipe-drain.service")),
 ];
 
-/// The drop-in that orders Quadlet's container units relative to netpipe's, which cannot name them
-/// because their names vary. `Before=network-online.target` would form a cycle where /var is a
-/// network mount.
+/// The drop-in that orders Quadlet's container units relative to netpipe's units. netpipe's units
+/// cannot name the container units, because their names vary. `Before=network-online.target` would
+/// form a cycle where /var is a network mount.
 const QUADLET_DROP_IN: &str = "# Written by `netpipe setup`.\n[Unit]\nAfter=netpipe-agent.service\nBefore=netpipe-drain.service\n";
 
 /// The drop-in that makes systemd drain the host before it stops the scopes of Podman's other
@@ -126,9 +126,9 @@ fn is_customized_by_admin(path: &Path, template: &str) -> Result<bool> {
     Ok(read_if_exists(path)?.is_some_and(|text| is_edited(&text, template)))
 }
 
-/// Returns whether a unit file differs from what `setup` wrote. A file from a release without
-/// checksums has other values and fewer directives, so only an added directive or another
-/// subcommand shows an edit.
+/// Returns whether a unit file differs from what `setup` wrote. Releases without checksums wrote
+/// other values and fewer directives, so in their files only an added directive or another
+/// subcommand counts as an edit.
 fn is_edited(text: &str, template: &str) -> bool {
     fn parse_directives(text: &str) -> impl Iterator<Item = (&str, &str)> {
         text.lines()

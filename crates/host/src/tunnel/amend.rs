@@ -104,9 +104,9 @@ impl PeerAndVlanChange {
             .collect()
     }
 
-    /// Applies the change. Links are deleted before the record is updated and created afterwards,
-    /// so a crash leaves no link without a record. The caller holds the locks of the tunnel and its
-    /// bridge.
+    /// Applies the change. Deletes the removed peers, then updates the record, and then creates the
+    /// new links, so that a crash leaves no link without a record. The caller holds the locks of
+    /// the tunnel and its bridge.
     pub(super) fn apply(
         self,
         ctx: &Context,
@@ -173,7 +173,7 @@ impl PeerAndVlanChange {
     }
 }
 
-/// A callback that writes no firewall guards, for a change that keeps the tunnel's endpoints.
+/// A callback that writes no firewall rules, for a change that keeps the tunnel's endpoints.
 pub(crate) const NO_FIREWALL_GUARD_UPDATE: WriteFirewallGuardsFn = |_| Ok(());
 
 /// Locks a tunnel and applies the change that `plan_change` derives from the tunnel's record.

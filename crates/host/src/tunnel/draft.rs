@@ -77,8 +77,10 @@ pub fn reclaim_ips_and_plan_tunnel(
         reject_name_in_use(ctx, netlink, spec)?;
     }
 
-    let bridge = find_requested_bridge(netlink, spec.bridge.as_ref().filter(|_| !ovs))?;
+    let linux_bridge_name = if ovs { None } else { spec.bridge.as_ref() };
+    let bridge = find_requested_bridge(netlink, linux_bridge_name)?;
     let underlay_interface = underlay::resolve_for_tunnel_spec(netlink, spec)?;
+
     let seed = format!(
         "tunnel {} {} {:?}",
         ctx.host, spec.name, underlay_interface.local
@@ -90,11 +92,15 @@ pub fn reclaim_ips_and_plan_tunnel(
 
     let base_record = TunnelRecord {
         state: RecordState::Pending,
-        chosen_local: underlay_interface.local.filter(|_| spec.local.is_none()),
+        chosen_local: if spec.local.is_none() {
+            underlay_interface.local
+        } else {
+            None
+        },
         dev: spec.dev.clone(),
         mac: (spec.kind.carries_ethernet() && !ovs).then_some(mac),
         ovs,
-        ovs_db: ctx.ovs_db.clone().filter(|_| ovs),
+        ovs_db: if ovs { ctx.ovs_db.clone() } else { None },
         bridge: spec.bridge.clone(),
         vlan: spec.vlan,
         addresses: spec.addresses.iter().map(|address| address.ip).collect(),
@@ -240,8 +246,8 @@ fn format_current_and_requested_value<T: ToString>(
     (setting, format_value(current), format_value(requested))
 }
 
-/// Returns the record with the requested values of those options that repeating `tunnel add` cannot
-/// change, for comparison with the stored record.
+/// Returns a copy of the record with the requested options, for comparison with the stored record.
+/// Covers only the options that a repeated `tunnel add` cannot change.
 fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
     let mut requested = TunnelRecord {
         encap: spec.encap(spec.local.or(record.encap.local)),

@@ -102,8 +102,8 @@ pub fn build_new_record_if_options_differ(
         ovs,
         ExistingTunnelPolicy::Ignore,
     ) {
-        // Drafting needs a route to the peers. Ignore its failure if the tunnel would not change
-        // anyway.
+        // Planning fails without a route to the peers. Ignore a failure if the tunnel would not
+        // change anyway.
         Err(_)
             if !contradicts_record
                 && amend::with_requested_peers_and_vlans(before, &spec) == *before
@@ -143,8 +143,8 @@ pub fn build_new_record_if_options_differ(
     }))
 }
 
-/// Returns the requested record with the existing tunnel's owners, and with its earlier automatic
-/// choices (local address, MAC, peer order, MTU) where they still apply.
+/// Returns the requested record, merged with the existing tunnel's owners. Also keeps netpipe's
+/// earlier choices (local address, MAC, peer order, MTU) where they still apply.
 fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecord) -> TunnelRecord {
     let mut after = TunnelRecord {
         state: before.state,
@@ -286,7 +286,8 @@ impl CheckedTunnelUpdate {
     }
 }
 
-/// Warns about options that the tunnel kept because `tunnel add` without `--exact` omitted them.
+/// Warns about the options that a tunnel keeps although `tunnel add` omitted them. Only `--exact`
+/// removes omitted options.
 pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
     let mut kept = list_omitted_options_that_stay(record, spec);
     if spec.mtu.is_none()

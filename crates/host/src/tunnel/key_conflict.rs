@@ -39,9 +39,9 @@ pub fn reject_key_in_use(
         !is_link_of_tunnel(&other.link.name) && other.encap.conflicts_with(encap)
     };
     if let Some(other) = kernel_tunnels.iter().find(link_conflicts) {
-        let (whose, hint) = describe_tunnel_owner(ctx, other)?;
+        let (owner_description, hint) = describe_tunnel_owner(ctx, other)?;
         return Err(Error::conflict(format!(
-            "{} is already in use by the link `{}`, which is {whose}",
+            "{} is already in use by the link `{}`, which is {owner_description}",
             encap.describe_key_or_vni(),
             other.link.name
         ))
@@ -73,14 +73,14 @@ pub fn reject_key_in_use(
 fn describe_tunnel_owner(ctx: &Context, other: &KernelTunnel) -> Result<(&'static str, String)> {
     let name = &other.link.name;
     let alias = other.link.alias.as_deref();
-    let own_store_id = ctx.store_id()?;
+    let local_store_id = ctx.store_id()?;
 
     Ok(match alias {
         Some(_) if is_tunnel_mark_of_this_host(ctx, alias)? => (
             "a netpipe tunnel",
             format!("specify another, or remove that one: netpipe tunnel del {name}"),
         ),
-        Some(mark) if StoreId::from_owner_mark(mark).is_some_and(|id| id != own_store_id) => (
+        Some(mark) if StoreId::from_owner_mark(mark).is_some_and(|id| id != local_store_id) => (
             "managed by netpipe with another state directory",
             "specify another, or remove it with that --state-dir".into(),
         ),
@@ -114,9 +114,9 @@ pub fn is_own_unrecorded_tunnel(ctx: &Context, kernel_tunnel: &KernelTunnel) -> 
         .any(|record| record.has_link(&kernel_tunnel.link.name)))
 }
 
-/// Adds a hint to the kernel's "exists" error that names the conflicting tunnel in another
-/// namespace. A tunnel that was moved to another namespace still occupies its key or VNI in the
-/// namespace where it was created.
+/// Adds a hint to the kernel's "exists" error. The hint names the conflicting tunnel, if one is
+/// found in another namespace: a moved tunnel still occupies its key or VNI in the namespace where
+/// it was created.
 pub fn add_key_used_in_other_netns_hint(
     ctx: &Context,
     record: &TunnelRecord,

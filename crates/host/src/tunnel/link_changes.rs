@@ -1,4 +1,5 @@
-//! Plans the change of a tunnel's links from one record to another, starting from any state between the two.
+//! Plans changing a tunnel's links from an old record to a new one. The kernel may be in any state
+//! between the two records.
 
 use std::net::IpAddr;
 
@@ -290,8 +291,9 @@ fn plan_kernel_tunnel_link_changes(
     }
     steps.extend(edits);
 
-    // After a killed change, the former first peer may be left with only a spare flood entry, which
-    // looks like a regular one. Treat the entry as missing, so that it is added again.
+    // A killed change may have left only the temporary duplicate of the former first peer's VXLAN
+    // flood entry. The duplicate looks like a regular entry, so treat the peer as missing and add
+    // it again.
     if has_first_remote && let Some(first_link_state) = states.first_mut() {
         first_link_state
             .peers
@@ -359,8 +361,8 @@ fn plan_remote_address_change(
     kernel_state: &mut TunnelKernelState,
     after: &TunnelRecord,
 ) -> Option<Step> {
-    // Changing a Geneve link pauses all links of its UDP port (`geneve_quiesce` in drivers/net/geneve.c). A bridge
-    // port has no routes to lose, so it is recreated instead.
+    // Changing a Geneve link pauses all links of its UDP port (`geneve_quiesce` in
+    // drivers/net/geneve.c). A bridge port has no routes to lose, so it is recreated instead.
     if after.encap.kind == TunnelKind::Geneve && after.bridge.is_some() {
         return None;
     }
@@ -397,13 +399,13 @@ fn plan_mesh_link_rename(link: &mut TunnelLinkState, desired: &TunnelRecord) -> 
     kernel_link.alias = Some(desired.owner_mark());
     kernel_link.mac = desired.mac;
 
-    let wanted = MeshLinkNameAliasMac {
+    let desired_identity = MeshLinkNameAliasMac {
         name: desired.name.clone(),
         alias: desired.owner_mark(),
         mac: desired.mac,
     };
     Some(Step::Tunnel(TunnelStep::Rename {
-        desired: wanted,
+        desired: desired_identity,
         before,
     }))
 }

@@ -1,5 +1,5 @@
-//! Creates, removes and lists tunnels between hosts. Each is recorded, so that a repair can
-//! recreate it after a reboot.
+//! Creates, removes and lists tunnels between hosts. Each tunnel has a record in the store, so that
+//! a repair can recreate the tunnel after a reboot.
 
 pub mod amend;
 mod draft;
@@ -37,7 +37,7 @@ use ovs_tunnel::OvsTunnelPort;
 /// How planning treats a tunnel or link that already has the requested name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExistingTunnelPolicy {
-    /// Plan only what the existing tunnel lacks, and fail if the name is in use otherwise.
+    /// Plan only what the existing tunnel lacks, and fail if another link or port has the name.
     Respect,
     /// Plan as if the name were unused, because the existing tunnel is being replaced.
     Ignore,
@@ -120,7 +120,7 @@ fn cannot_add_tunnel_error_prefix(spec: &TunnelSpec) -> String {
 ///
 /// # Errors
 /// Returns a conflict if the name, key or VNI is in use, or if the existing tunnel has other
-/// options. After any other error nothing has changed.
+/// options. If a step fails, the earlier steps are rolled back.
 pub fn add(
     ctx: &Context,
     spec: &TunnelSpec,
@@ -149,7 +149,8 @@ fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &Tunn
     }
 
     let tunnel_links = [(spec.name.as_str(), record.encap.link_kind())];
-    if let Some(advice) = crate::network_manager::advice_for_catch_all_network_file(&tunnel_links)
+    let advice = crate::network_manager::advice_for_catch_all_network_file(&tunnel_links);
+    if let Some(advice) = advice
         && !record.ovs
     {
         ctx.warn(advice.to_string());
@@ -290,13 +291,12 @@ pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> 
         .tunnel(&spec.name)?
         .and_then(|record| record.vlans.as_trunk());
 
-    match trunk.filter(|trunk| trunk.native().is_none() && spec.vlans.is_empty()) {
-        None => Ok(()),
-        Some(trunk) => Err(Error::conflict(format!(
-            "the tunnel `{}` carries only the VLANs {trunk}",
-            spec.name
-        ))
+    match trunk {
+        Some(trunk) if trunk.native().is_none() && spec.vlans.is_empty() => Err(Error::conflict(
+            format!("the tunnel `{}` carries only the VLANs {trunk}", spec.name),
+        )
         .with_hint("specify the options `vlan` and `trunk`, or another key or VNI")),
+        _ => Ok(()),
     }
 }
 
@@ -318,8 +318,9 @@ pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> 
     )
 }
 
-/// Finishes the part of a killed tunnel change or removal that affects attachments. A repair calls
-/// this before it locks the tunnel, because target locks must be taken first.
+/// Resumes a killed command: finishes a tunnel change, or raises the attachments' MTUs after a
+/// removal. A repair calls this before it locks the tunnel, because the locks of the attachments'
+/// targets must be taken first.
 pub fn resume_interrupted_command(
     ctx: &Context,
     record: &TunnelRecord,
@@ -426,7 +427,8 @@ fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
 pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> {
     let mut kernel_tunnels = tunnel::list(&mut ctx.open_host_netlink()?)
         .or_fail_with(|| "cannot list tunnels".into())?;
-    // Only warn if Open vSwitch is unreachable, so that the kernel's tunnels are still listed.
+    // An unreachable Open vSwitch causes only a warning, so that the kernel's tunnels are still
+    // listed.
     let mut ports = ovs_tunnel::list(ctx).unwrap_or_else(|error| {
         ctx.warn(format!("Open vSwitch tunnels are not listed: {error}"));
         Vec::new()

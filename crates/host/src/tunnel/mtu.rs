@@ -96,21 +96,22 @@ pub(super) fn choose_for_new_tunnel(
 }
 
 /// Lowers the record's MTU if a new VLAN tag needs the room, and returns a warning if one applies.
-/// If the path's MTU was too small even before the change, the tunnel keeps its MTU and fragments
-/// where it can, because the other hosts keep theirs.
+/// If the path's MTU was already too small, a tunnel that can fragment packets keeps its MTU
+/// instead, because the other hosts do not lower their MTU either.
 pub(super) fn fit_record_to_path_mtu(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     before: &TunnelRecord,
     record: &mut TunnelRecord,
 ) -> Result<Option<String>> {
-    let underlay_interface =
-        find_lowest_mtu_path(netlink, record).filter(|_| record.encap.kind.carries_ethernet());
-    let Some(underlay_interface) = underlay_interface
-        .filter(|underlay_interface| record.mtu > max_unfragmented_mtu(record, underlay_interface))
-    else {
+    let Some(underlay_interface) = find_lowest_mtu_path(netlink, record) else {
         return Ok(None);
     };
+    if !record.encap.kind.carries_ethernet()
+        || record.mtu <= max_unfragmented_mtu(record, &underlay_interface)
+    {
+        return Ok(None);
+    }
 
     if before.mtu > max_unfragmented_mtu(before, &underlay_interface)
         && !record.ovs

@@ -22,7 +22,7 @@ use netpipe_spec::{
 use netpipe_sys::ovsdb::{self, OvsPortConfig, OvsPortRow};
 use netpipe_sys::sysctl;
 
-/// The default TTL of both Open vSwitch and netpipe's requests.
+/// The default TTL of a tunnel, in both Open vSwitch and netpipe.
 const DEFAULT_TTL: u8 = 64;
 
 /// The Open vSwitch interface options that are set from the tunnel's record
@@ -230,13 +230,13 @@ pub(super) fn resolve_ovs_bridge_by_name(ctx: &Context, name: &IfName) -> Result
         name: name.clone(),
     };
 
-    ovs::resolve_link_spec_as_bridge(
+    let bridge = ovs::resolve_link_spec_as_bridge(
         &mut netlink,
         &link_spec,
-        existing_link,
+        existing_link.as_ref(),
         &ctx.ovs_connect_options(),
-    )?
-    .map_err(|_| {
+    )?;
+    bridge.ok_or_else(|| {
         Error::conflict(format!("`{name}` is not an Open vSwitch bridge"))
             .with_hint("see `netpipe bridge list`")
     })
@@ -371,7 +371,10 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
                 .iter()
                 .flat_map(TunnelRecord::current_and_replaced)
                 .any(|record| record.has_link(&port.name));
-        let (true, Ok(name)) = (is_unrecorded, port.name.parse()) else {
+        if !is_unrecorded {
+            continue;
+        }
+        let Ok(name) = port.name.parse() else {
             continue;
         };
 

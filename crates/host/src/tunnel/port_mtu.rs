@@ -19,8 +19,8 @@ pub fn list_attachment_host_ends(ctx: &Context, bridge: &IfName) -> Result<Vec<I
 }
 
 /// Lowers and records the MTU of the attachments whose traffic may cross the tunnel. The caller
-/// must hold no bridge or tunnel lock, because target locks must be taken first. A failure is only
-/// a warning, since the tunnel works anyway.
+/// must hold no bridge or tunnel lock, because the attachments' targets must be locked first. A
+/// failure is only a warning, since the tunnel works anyway.
 pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
     let (Some(bridge), vlan, mtu) = (&tunnel.bridge, tunnel.vlan, tunnel.mtu) else {
         return;

@@ -389,8 +389,8 @@ pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRec
     )
 }
 
-/// Returns the record updated for recreating its links: with the current boot ID, the host's
-/// current address, and the bridge's original MTU, which is restored when the tunnel is removed.
+/// Returns a copy of the record with the current boot ID and the host's current address. Also saves
+/// the bridge's original MTU, which is restored when the tunnel is removed.
 pub(super) fn record_with_current_boot_and_local_ip(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

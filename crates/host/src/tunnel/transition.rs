@@ -34,10 +34,11 @@ struct TunnelTransition<'a> {
 enum TransitionMode {
     /// The first attempt, by the command that requested the change.
     First,
-    /// Finishing a change whose command was killed. If a signal interrupts this, the change is left
-    /// to the next repair instead of being undone.
+    /// An attempt to finish a change whose command was killed. If a signal interrupts the attempt,
+    /// the change is left to the next repair instead of being undone.
     Resumed,
-    /// Restoring the old record after a failure. Skips the checks that could reject a new request.
+    /// The rollback to the old record after a failure. Skips the checks that could reject a new
+    /// request.
     Undo,
 }
 
@@ -218,8 +219,8 @@ impl TunnelTransition<'_> {
         }
         let _bridge_locks = self.lock_bridges()?;
 
-        // The firewall guards cover both the old and the new record, so an undo need not rewrite
-        // them.
+        // The firewall rules that `write_guards` writes cover both the old and the new record, so
+        // an undo need not rewrite them.
         if self.mode != TransitionMode::Undo {
             if before.addresses != after.addresses {
                 host_link::free_stale_claims_and_check_link_ips(

@@ -93,7 +93,7 @@ pub fn change_port_vlans(
 
             // Include the named VLANs in the edits to revert, so that they are reset in the kernel
             // even if they were not recorded.
-            edits.added.add(vlans, false);
+            edits.added.add_tagged(vlans);
             Ok(after)
         })
     })
@@ -146,8 +146,8 @@ fn find_tunnel_for_port(
 }
 
 /// Changes a port's VLANs and its record under the required locks. `compute_edits` receives the
-/// recorded edits and returns the new ones. The recorded edits are reverted, including any that
-/// `compute_edits` adds to them.
+/// recorded VLAN edits and returns the new edits. The recorded edits are reverted on the port,
+/// including any that `compute_edits` adds to its argument.
 fn apply_and_record_port_vlan_edits(
     ctx: &Context,
     bridge: &IfName,
@@ -435,8 +435,8 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
     Ok(entries)
 }
 
-/// Lists the VLANs that a reboot would erase, by bridge and port. These are ports that netpipe
-/// restores, with VLANs of which it has no record.
+/// Lists the VLANs that a reboot would erase, by bridge and port: the unrecorded VLANs of the ports
+/// that netpipe restores.
 pub fn list_unrecorded_port_vlans(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>> {
     let registry = ctx.registry()?;
     let netlink = &mut ctx.open_host_netlink()?;

@@ -159,8 +159,8 @@ impl HostSockets {
         tcp.chain(udp).take(MAX_CHECKED_LISTENERS)
     }
 
-    /// Returns the addresses of the clients connected to `host_ip`. They matter because rules often
-    /// allow only some sources, such as the one from which the user is logged in.
+    /// Returns the addresses of the clients connected to `host_ip`. Firewall rules often allow only
+    /// some sources, such as the address from which the user is logged in.
     fn connected_client_ips(&self, host_ip: IpAddr) -> impl Iterator<Item = IpAddr> {
         let ports = find_listening_ports(&self.tcp, host_ip);
         let client_ips: BTreeSet<_> = self

@@ -395,8 +395,8 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
 
         let was_port = match find_record(ctx, bridge, nic)? {
             None => match plan_unrecorded_port_removal(ctx, &mut netlink, bridge, nic) {
-                // The link no longer exists or is in another bridge, so only delete it from the
-                // bridge's record.
+                // The link no longer exists or is in another bridge, so only delete the port from
+                // the bridge's record.
                 Err(_) if remove_from_bridge_record(ctx, bridge, nic)? => return Ok(true),
                 steps => {
                     let steps = steps?;

@@ -19,7 +19,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::raw_ip_config::{self, RawAddress, RawRoute};
 use netpipe_sys::sysctl;
 
-/// The IPv6 sysctls that move to the bridge with the addresses.
+/// The IPv6 sysctls that are copied from a NIC to its bridge when the NIC's addresses move there.
 const COPIED_IPV6_SYSCTLS: [&str; 4] = ["disable_ipv6", "accept_ra", "autoconf", "use_tempaddr"];
 
 pub fn read_bridge_and_nic(
@@ -73,7 +73,9 @@ pub fn build_port_record(
     let bridge = require_bridge(request, snapshot)?;
     let nic = require_usable_nic(request, snapshot)?;
     let was_port = nic.master == Some(bridge.index);
-    if let Some(master) = nic.master.filter(|_| !was_port) {
+    if let Some(master) = nic.master
+        && !was_port
+    {
         let master = link::get_by_index(&mut ctx.open_host_netlink()?, master);
         let name = master.ok().flatten().map_or("?".into(), |link| link.name);
         return Err(
@@ -131,8 +133,9 @@ fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Re
     Ok(())
 }
 
-/// Returns the command that removes an interface from its bridge. For a netpipe bridge this is
-/// netpipe's own command, because only that moves the interface's addresses back.
+/// Returns the command that removes an interface from its bridge. Suggests netpipe's command for a
+/// recorded port or a netpipe bridge, because `ip link` would not move the interface's addresses
+/// back.
 pub fn format_port_removal_command(ctx: &Context, nic: &str) -> String {
     let find_netpipe_bridge = || {
         let mut netlink = ctx.open_host_netlink().ok()?;
