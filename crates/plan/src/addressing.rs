@@ -288,7 +288,7 @@ fn ipv6_and_rp_filter_sysctl_steps(
         // The kernel uses the larger of `all/rp_filter` and the link's value. Strict mode (1) drops
         // packets that arrive on a link other than the reverse route; loose mode (2) does not.
         let all_rp_filter = netns_state.sysctls.get("net/ipv4/conf/all/rp_filter");
-        let all_strict = all_rp_filter.is_some_and(|all_rp_filter| all_rp_filter == "1");
+        let all_strict = all_rp_filter.is_some_and(|value| value == "1");
         set_if(format!("net/ipv4/conf/{dev}/rp_filter"), "2", &|current| {
             current == "1" || (all_strict && current == "0")
         });
@@ -320,9 +320,9 @@ fn disable_accept_ra_step(
             .get(&current_key)
             .filter(|value| *value != "0")?
     } else {
-        // A new link starts with the default, which is 1 in every namespace unless it was changed,
-        // and reading it would cost more than writing 0 regardless. No old value needs restoring,
-        // because an undo deletes the link.
+        // Do not read a new link's value: it is the namespace's default, usually 1, and reading it
+        // costs more than writing 0 regardless. No old value needs restoring, because an undo
+        // deletes the link.
         "0"
     };
     Some(Step::new_set_sysctl(

@@ -1,10 +1,13 @@
-//! Plans making a NIC a port of a bridge, which takes over its addresses and routes, and plans the reverse.
+//! Plans making a NIC a port of a bridge, which takes over the NIC's addresses and routes, and
+//! plans the reverse.
 //!
-//! The order of the steps keeps the host reachable. The bridge gets the addresses before it gets the NIC's frames,
-//! so ARP and neighbour solicitations are always answered. Packets leave by the NIC, even as a port, until the
-//! bridge's routes take precedence. The addresses are removed from the NIC last. This keeps the rollback short, and
-//! each address is always on some interface; otherwise the kernel would delete the routes that have it as their
-//! preferred source (`fib_sync_down_addr` in net/ipv4/fib_semantics.c).
+//! The order of the steps keeps the host reachable. The bridge gets the addresses before it gets
+//! the NIC's frames, so ARP and neighbour solicitations are always answered. Packets leave by the
+//! NIC, even as a port, until the bridge's routes take precedence.
+//!
+//! The addresses are removed from the NIC last. This keeps the rollback short, and each address is
+//! always on some interface. Otherwise the kernel would delete the routes that have the address as
+//! their preferred source (`fib_sync_down_addr` in net/ipv4/fib_semantics.c).
 
 use crate::{HostIpConfigStep, NetnsSide, Step};
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
@@ -228,7 +231,8 @@ fn is_route_expired_or_replaced(
     let has_index =
         |link: &Option<Link>, index| link.as_ref().is_some_and(|link| link.index == index);
     let replaces_route = |(link, other): &(u32, RawRoute)| {
-        // A backup route has another metric, and a route from a router advertisement coexists with any other.
+        // Only a route with the same metric replaces this route. A backup route has another metric,
+        // and a route from a router advertisement coexists with any other.
         let has_same_rank = other.metric == route.metric && !other.is_proto_ra();
         let is_next_lease =
             has_index(&snapshot.bridge, *link) && (route.is_proto_dhcp() || other.is_proto_dhcp());
@@ -662,9 +666,9 @@ fn find_address_renewed_on_nic<'a>(
     (on_nic.lifetime?.1 > valid.saturating_add(LIFETIME_TOLERANCE_SECS)).then_some(on_nic)
 }
 
-/// Returns whether a DHCP client has put a leased address back on the NIC while it is a port.
-/// dhcpcd does so whenever the address is deleted, and without a route the address does no harm
-/// there.
+/// Returns whether a DHCP client has put a leased address back on the NIC while the NIC is a port.
+/// dhcpcd does so whenever the address is deleted. The address has no subnet route there, so it
+/// does no harm.
 fn was_readded_to_nic_by_dhcp(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,

@@ -6,9 +6,9 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::route::Route;
 
-/// The metric of IPv4 default routes in a container, unless the user requests one. The engine adds
-/// its own default route with metric 0 and without replacing, so `docker network connect` would
-/// fail halfway if such a route existed (moby, libnetwork/osl/route_linux.go).
+/// The metric of IPv4 default routes in a container, unless the user requests one. It is not 0,
+/// because Docker adds its own default route with metric 0, and `docker network connect` would fail
+/// halfway if such a route existed (moby, libnetwork/osl/route_linux.go).
 const CONTAINER_METRIC_V4: u32 = 1;
 /// The metric of IPv6 default routes in a container: one below the kernel's default of 1024
 /// (`IP6_RT_PRIO_USER`), which the engine uses.
@@ -37,7 +37,8 @@ pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics 
 }
 
 /// Returns whether `route` occupies the place of a route that this attachment displaced and saved.
-/// Either someone has added it since, or another attachment has displaced the saved route too.
+/// That happens if someone has added `route` since, or if another attachment has displaced the
+/// saved route too.
 pub fn conflicts_with_saved_route(route: &Route, saved: &Route, record: &AttachmentRecord) -> bool {
     let displaces = record.container.is_some()
         && saved.is_default()

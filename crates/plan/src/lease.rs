@@ -33,9 +33,9 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
             .rsplit('/')
             .next()
             .and_then(DhcpHostname::from_text_lossy),
-        Target::Path(path) => path.file_name().and_then(|target_hostname| {
-            DhcpHostname::from_text_lossy(&target_hostname.to_string_lossy())
-        }),
+        Target::Path(path) => path
+            .file_name()
+            .and_then(|name| DhcpHostname::from_text_lossy(&name.to_string_lossy())),
         Target::Pid(_) | Target::Host => None,
     };
 
@@ -55,8 +55,9 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
 }
 
 /// Returns whether an attachment accepts the default routes that servers offer, for IPv4 and for
-/// IPv6. It does if the user requested that, or if the target has no other default route of that
-/// family. An explicit gateway takes precedence.
+/// IPv6. It accepts one if the user requested a default route or a metric, if the target has no
+/// other default route of that family, or if a current lease already provides one. An explicit
+/// gateway takes precedence.
 pub fn accepts_offered_default_routes(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -230,8 +231,8 @@ impl OldAndNewLeases<'_> {
             |leases: &[AddressLease], ip: IpNetwork| leases.iter().any(|lease| lease.address == ip);
         let is_dhcp_lease = |lease: &&AddressLease| lease.kind != LeaseKind::Slaac;
 
-        // Remove the old lease first: the deletion of an address also deletes others of its subnet that
-        // are secondary to it (`__inet_del_ifa` in net/ipv4/devinet.c).
+        // Remove the old leases first: deleting an address also deletes the secondary addresses of
+        // its subnet (`__inet_del_ifa` in net/ipv4/devinet.c).
         let old_leases = self.old.iter().filter(is_dhcp_lease);
         for lease in old_leases.filter(|lease| !has_address(self.new, lease.address)) {
             steps.extend(remove_lease_from_link_steps(

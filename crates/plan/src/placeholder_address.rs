@@ -1,4 +1,5 @@
-//! Temporary addresses and routes that carry a link's traffic while the kernel rebuilds the real ones.
+//! Temporary addresses and routes that carry a link's traffic while the kernel rebuilds the real
+//! ones.
 //!
 //! The kernel can neither reorder IPv4 addresses nor change the prefix length of an IPv6 address.
 //! Also, when the primary IPv4 address of a subnet is deleted, the routes of all others are missing
@@ -25,7 +26,7 @@ pub const PLACEHOLDER_LIFETIME_SECS: u32 = 60;
 /// precedence.
 pub(crate) const PLACEHOLDER_ROUTE_METRIC: u32 = 0x7fff_6e70;
 
-/// `LOOPBACK_IFINDEX` in include/net/flow.h.
+/// The index of the loopback link in every namespace (include/net/flow.h).
 const LOOPBACK_IFINDEX: u32 = 1;
 
 #[derive(Debug, Default)]

@@ -160,9 +160,9 @@ impl SecuredPort {
         for (rules, dhcp_server, dhcp_client) in [(&mut ipv4, 67, 68), (&mut ipv6, 547, 546)] {
             rules.push(vec![Port(Udp, PacketSide::Source, dhcp_server), Drop]);
             rules.push(vec![Port(Udp, PacketSide::Destination, dhcp_client), Drop]);
-            // Accept the rest if a transport header is present: neither rule matches if the frame
-            // ends before it. One rule with an empty mask would do the same, but nft 1.1 cannot
-            // load that from a saved ruleset.
+            // Accept all other packets that have a transport header: these two rules match any
+            // first bit, but not a frame that ends before the header. One rule with an empty mask
+            // would do the same, but nft 1.1 cannot load that from a saved ruleset.
             rules.extend([0, 0x80].map(|bit| vec![Bits(0, vec![0x80], vec![bit]), Accept]));
         }
 
@@ -176,8 +176,8 @@ impl SecuredPort {
     }
 }
 
-/// Fails if port security is requested on Open vSwitch's userspace datapath. That reads frames from
-/// a packet socket, which gets them before any filter.
+/// Fails if port security is requested on Open vSwitch's userspace datapath. That datapath reads
+/// frames from a packet socket, which gets them before any filter.
 pub fn reject_userspace_ovs(record: &AttachmentRecord, bridge: &OvsBridge) -> Result<()> {
     if record.has_port_security() && bridge.is_userspace() {
         let message = "port security cannot be enforced on the userspace datapath of Open vSwitch";

@@ -45,9 +45,11 @@ pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
 }
 
 /// Plans restoring the routes and sysctls that the attachment replaced in the target, after its
-/// link is deleted. Does not restore a route whose link is missing or whose place another route has
-/// taken, a sysctl that has been changed since, or the sysctls in `shared`, which other attachments
-/// rely on.
+/// link is deleted.
+///
+/// Skips a route whose link is missing or down, or whose place another route has taken. Skips a
+/// sysctl that has been changed since, and the sysctls in `shared`, which other attachments rely
+/// on.
 pub fn restore_routes_and_sysctls_steps(
     record: &AttachmentRecord,
     shared: &[String],

@@ -57,32 +57,26 @@ pub fn converge_all_links_steps(
     let sibling_vlans = links
         .iter()
         .find_map(|kernel_state| kernel_state.vlans.as_ref());
-    let steps =
-        record
-            .per_link_records()
-            .into_iter()
-            .zip(links)
-            .flat_map(|(link, kernel_state)| {
-                let default_pvid = bridge_default_pvid(kernel_state);
-                let current_vlans = kernel_state.vlans.as_ref().or(sibling_vlans).cloned();
-                // If the port was an access port, it has no foreign VLANs to keep.
-                let current_vlans = current_vlans
-                    .filter(|_| old_record.vlan.is_none())
-                    .unwrap_or_else(|| PortVlans::from_default_pvid(default_pvid));
-                let edited = record.vlans.applied_to(
-                    old_record.vlans.reverted_from(current_vlans, default_pvid),
-                    default_pvid,
-                );
+    let mut steps = Vec::new();
+    for (link, kernel_state) in record.per_link_records().into_iter().zip(links) {
+        let default_pvid = bridge_default_pvid(kernel_state);
+        // A port that was an access port has no unrecorded VLANs to keep.
+        let current_vlans = match kernel_state.vlans.as_ref().or(sibling_vlans) {
+            Some(vlans) if old_record.vlan.is_none() => vlans.clone(),
+            _ => PortVlans::from_default_pvid(default_pvid),
+        };
+        let unrecorded_vlans = old_record.vlans.reverted_from(current_vlans, default_pvid);
+        let edited_vlans = record.vlans.applied_to(unrecorded_vlans, default_pvid);
 
-                let port = DesiredBridgePort {
-                    is_first: link.name == record.name,
-                    is_isolated: record.is_mesh()
-                        || !old_record.is_mesh() && is_port_currently_isolated(kernel_state),
-                    vlans: record.vlan.map_or(edited, PortVlans::for_access_port),
-                };
-                converge_one_link_steps(&link, kernel_state, &port)
-            });
-    steps.collect()
+        let port = DesiredBridgePort {
+            is_first: link.name == record.name,
+            is_isolated: record.is_mesh()
+                || !old_record.is_mesh() && is_port_currently_isolated(kernel_state),
+            vlans: record.vlan.map_or(edited_vlans, PortVlans::for_access_port),
+        };
+        steps.extend(converge_one_link_steps(&link, kernel_state, &port));
+    }
+    steps
 }
 
 fn bridge_default_pvid(kernel_state: &TunnelKernelState) -> Option<VlanId> {
@@ -249,7 +243,9 @@ fn join_bridge_steps(
     // Set the bridge's MTU only after the link has joined: a bridge whose MTU was never set follows
     // its ports automatically, and should keep doing so (`br_mtu_auto_adjust` in
     // net/bridge/br_if.c).
-    if let Some(before) = bridge_mtu_if_too_large(bridge, record.mtu).filter(|_| port.is_first) {
+    if port.is_first
+        && let Some(before) = bridge_mtu_if_too_large(bridge, record.mtu)
+    {
         steps.push(Step::Tunnel(TunnelStep::BridgeMtu {
             name: record.name.clone(),
             bridge: name.clone(),

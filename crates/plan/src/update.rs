@@ -68,8 +68,9 @@ pub fn find_freed_addresses(before: &AttachmentRecord, after: &AttachmentRecord)
     freed
 }
 
-/// The changes to a container's port on a router, split around the update of its access lists so
-/// that no address is ever reachable without its list.
+/// The changes to a container's port on a router. They are split into the steps before and after
+/// the update of the container's access lists, so that no address is ever reachable without its
+/// list.
 #[derive(Debug, Default)]
 pub struct RouterPortUpdateSteps {
     pub before_lists: Vec<Step>,
@@ -167,11 +168,11 @@ pub fn find_routes_to_delete_first(
             || route.destination.is_ipv4() && loses_all(&IpNetwork::is_ipv4)
     };
 
-    let address = netns_state
+    let link_routes = netns_state
         .routes
         .iter()
         .filter(|route| Some(route.link) == index && !route.is_proto_kernel() && !route.multipath);
-    let mut stale = Vec::from_iter(address.filter(is_stale).map(|route| RouteWithIfName {
+    let mut stale = Vec::from_iter(link_routes.filter(is_stale).map(|route| RouteWithIfName {
         dev: dev.clone(),
         route: route.clone(),
     }));

@@ -83,10 +83,11 @@ fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Re
     Ok(steps)
 }
 
-/// Plans creating the shim, the host's own link on the NIC, if it is missing. The shim gets no
-/// address in the network; its packets use the NIC's addresses. It answers ARP for those addresses
-/// only to containers, whose routes lead to it (`arp_filter`). Otherwise other machines would learn
-/// a MAC for the host that disappears with the last container.
+/// Plans creating the shim, the host's own macvlan or ipvlan link on the NIC, if it is missing.
+///
+/// The shim has no address in the network; its packets use the NIC's addresses. It answers ARP for
+/// those addresses only to containers (`arp_filter`). Otherwise other machines would learn a MAC
+/// for the host that disappears with the last container.
 pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> {
     let name = &shim_state.shim.name;
     let mut steps = Vec::new();
@@ -146,7 +147,8 @@ fn host_shim_sysctl_steps(shim_state: &HostShimKernelState) -> Vec<Step> {
         // forwarding.
         steps.push(sysctl_step("net/ipv6/conf/NAME/forwarding", "1", "0"));
         steps.push(sysctl_step("net/ipv6/conf/NAME/proxy_ndp", "1", "0"));
-        // Without this, the host could not resolve any neighbour during the first seconds.
+        // Disable duplicate address detection, or the host could not resolve any neighbour during
+        // the first seconds.
         steps.push(sysctl_step("net/ipv6/conf/NAME/accept_dad", "0", "1"));
         steps.push(sysctl_step("net/ipv6/neigh/NAME/proxy_delay", "0", "80"));
     }
@@ -175,9 +177,10 @@ pub fn add_host_route_steps(
         .collect()
 }
 
-/// Returns the MAC for a static neighbour entry, which ipvlan needs: the reply to the shim's ARP
-/// request arrives on the NIC, which did not send it (`ipvlan_xmit_mode_l2` in
-/// drivers/net/ipvlan/ipvlan_core.c). With ipvlan, the container's MAC is the NIC's.
+/// Returns the MAC for a static neighbour entry, or `None` for macvlan. ipvlan needs the entry,
+/// because the reply to the host's ARP request arrives on the NIC instead of the requesting link
+/// (`ipvlan_xmit_mode_l2` in drivers/net/ipvlan/ipvlan_core.c). With ipvlan, the container's MAC is
+/// the NIC's.
 fn static_neighbour_mac_if_ipvlan(
     record: &AttachmentRecord,
     shim_state: &HostShimKernelState,

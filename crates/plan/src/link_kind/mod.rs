@@ -53,8 +53,9 @@ pub fn create_link_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     }
 }
 
-/// Returns the MTU for a new link: the requested one, or else that of the host's link. This keeps a
-/// port from lowering its bridge's MTU, and a link from exceeding its parent NIC's.
+/// Returns the MTU for a new link: the requested MTU, or else the MTU of the bridge or NIC that it
+/// attaches to. This keeps a port from lowering its bridge's MTU, and a link from exceeding its
+/// parent NIC's.
 pub fn choose_link_mtu(attach_point: &AttachPoint, requested: Option<u32>) -> u32 {
     requested.or(attach_point.mtu()).unwrap_or(DEFAULT_MTU)
 }

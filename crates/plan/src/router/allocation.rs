@@ -14,8 +14,8 @@ use netpipe_registry::tenant_numbers::{REUSE_DELAY_SECS, UsedOrRetiredTenantNumb
 use netpipe_spec::{NetworkName, NetworkSpec, TenantName, subnets_overlap};
 use netpipe_sys::firewall::IpFamily;
 
-/// The maximum number of networks per tenant. They are removed in one transaction, and etcd allows
-/// 128 operations in one.
+/// The maximum number of networks per tenant. A tenant's networks are removed in one transaction,
+/// and etcd allows 128 operations per transaction.
 const MAX_NETWORKS_PER_TENANT: usize = 100;
 
 /// The prefix length of an automatically chosen IPv4 subnet, which has room for 1,021 containers.
@@ -36,7 +36,11 @@ pub fn find_free_subnet_for_new_network(
     used: &[IpNetwork],
     seed: &str,
 ) -> Option<IpNetwork> {
-    let is_free = |subnet: &IpNetwork| !used.iter().any(|used| subnets_overlap(*used, *subnet));
+    let is_free = |subnet: &IpNetwork| {
+        !used
+            .iter()
+            .any(|used_subnet| subnets_overlap(*used_subnet, *subnet))
+    };
     if ipv6 {
         let derive_subnet = |attempt: u8| {
             let random = u128::from_be_bytes(Md5::digest(format!("{seed} {attempt}")).into());

@@ -101,9 +101,9 @@ fn hashed_network_ifname(stem: &'static str, network: &NetworkName) -> IfName {
     IfName::with_number_suffix(stem, u32::from_be_bytes([a, b, c, d]))
 }
 
-/// Returns the name of the link through which the host is a member of a network. It has the same
-/// length as the host-side names of containers' links, so that a network manager's exception for
-/// those also covers it.
+/// Returns the name of the link through which the host is a member of a network. The name is as
+/// long as the host-side names of containers' links, so that a network manager's pattern for
+/// ignoring those links also matches it.
 pub fn host_member_ifname(network: &NetworkName) -> IfName {
     let digest = u128::from_be_bytes(Md5::digest(network.as_str()).into());
     IfName::with_hex_suffix(HOST_MEMBER_IFNAME_PREFIX, digest >> 84)
@@ -137,7 +137,8 @@ pub fn wireguard_ifname() -> IfName {
     IfName::from_static("npw")
 }
 
-/// Returns the name of the hub's GRE tunnel to the host with this number.
+/// Returns the name of the GRE tunnel to the host with this number. The tunnel is in the hub, the
+/// namespace for the links between a fabric's hosts.
 pub fn gre_to_peer_host_ifname(host: u16) -> IfName {
     IfName::with_number_suffix("npg", host.into())
 }
@@ -167,7 +168,7 @@ pub fn is_bridge_ifname(name: &str) -> bool {
     is_prefix_plus_digits(name, BRIDGE_IFNAME_PREFIX)
 }
 
-/// Returns the name of the hub's namespace in /run/netns.
+/// Returns the name in /run/netns of the hub, the namespace for the links between a fabric's hosts.
 pub fn fabric_hub_netns_name(store: StoreId) -> String {
     format!("netpipe.fabric-{store}")
 }
@@ -188,9 +189,9 @@ pub fn host_overlay_mac(host: u16) -> Mac {
     Mac([0x02, 0x6e, 0x70, 0, high, low])
 }
 
-/// Returns the name of the hub's link for probes. It differs from the routers' link names because
-/// those links are created from the hub, and older kernels reject a name that is in use in the
-/// requesting namespace (`__rtnl_newlink`).
+/// Returns the name of the link on which a fabric's hosts probe each other, in the hub namespace.
+/// It differs from the routers' link names, because their links are created from the hub, and older
+/// kernels reject a name that is in use in the requesting namespace (`__rtnl_newlink`).
 pub fn hub_probe_ifname() -> IfName {
     IfName::from_static("npx0")
 }
@@ -205,7 +206,8 @@ pub fn overlay_next_hop_ip_of_host(host: u16, family: IpFamily) -> IpAddr {
     }
 }
 
-/// Returns a host's address inside the GRE or WireGuard tunnel. Only hubs see this address.
+/// Returns a host's address inside the GRE or WireGuard tunnel. Containers and routers never see
+/// this address.
 pub fn host_inner_tunnel_ip(host: u16) -> IpAddr {
     let [high, low] = host.to_be_bytes();
     Ipv4Addr::new(100, 64, high, low).into()

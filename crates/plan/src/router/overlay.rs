@@ -26,7 +26,8 @@ pub struct LocalOverlayConfig {
     pub transport: FabricTransport,
     /// This host's UDP port. `None` for GRE.
     pub port: Option<u16>,
-    /// The UDP port of the hosts that announce none. It differs from `port` only with WireGuard.
+    /// The UDP port of peer hosts that do not announce a port. It differs from `port` only with
+    /// WireGuard.
     pub fabric_port: Option<u16>,
     /// This host's number in the fabric.
     pub number: u16,
@@ -147,7 +148,7 @@ impl LocalOverlayConfig {
     }
 
     /// Returns the VXLAN link for routed traffic to other hosts, and the objects that set it up and
-    /// give it its address. Tenant 0 is the hub.
+    /// give it its address. Tenant number 0 selects the link on which the hosts probe each other.
     pub fn desired_routed_vxlan(
         &self,
         tenant: u16,

@@ -91,8 +91,8 @@ impl PortForward {
         }
     }
 
-    /// Returns this forward as it was when its tenant had a link-local address. Returns `None` if
-    /// it does not lead to a tenant's private address.
+    /// Returns this port forward with its tenant's former link-local address as the target. Returns
+    /// `None` if the target is not a tenant's private address.
     pub fn with_link_local_target(self) -> Option<Self> {
         let to = SocketAddr::new(
             tenant_snat_range::private_to_link_local(self.to.ip())?,

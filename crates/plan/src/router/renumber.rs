@@ -10,8 +10,8 @@ use netpipe_registry::record::{AttachmentRecord, NetworkRecord, decode, encode};
 use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_spec::{LinkKind, NetworkName};
 
-/// Gives a network tenant and segment numbers that clash with none of `networks`. Keeps its own
-/// numbers where possible.
+/// Returns the network's record with tenant and segment numbers that clash with none of `networks`.
+/// Keeps the record's numbers where possible.
 pub fn with_free_tenant_and_segment_numbers(
     name: &NetworkName,
     mut record: NetworkRecord,

@@ -1,5 +1,5 @@
-//! The IPv4 addresses to which tenants' routers translate their traffic, and so under which the
-//! host sees the tenants.
+//! The IPv4 addresses to which tenants' routers translate their traffic (SNAT). The host sees each
+//! tenant under one of these addresses.
 //!
 //! Firewall and VPN rules meant for containers match the private ranges. So each router translates
 //! to a private address, which the host routes to the router's uplink. No link has that address, so

@@ -50,7 +50,8 @@ pub struct DhcpOrSlaacRequest {
     pub optional: bool,
     /// How many seconds to wait for an answer.
     pub timeout_secs: u32,
-    /// Whether the user set the timeout. If so, it includes the wait for the bridge port.
+    /// Whether the user set the timeout. A user's timeout includes the wait for the bridge port to
+    /// forward.
     pub is_user_timeout: bool,
     /// The bridge port that must be forwarding first, because until then every request is lost.
     pub port: Option<IfName>,
@@ -102,9 +103,9 @@ impl DhcpStep {
             Self::SetAddress(AddressWithLifetimes {
                 dev,
                 ip,
-                replace: kept,
+                replace: false,
                 ..
-            }) if !kept => {
+            }) => {
                 return Some(crate::Step::new_delete_address(
                     crate::NetnsSide::Target,
                     dev,
@@ -138,17 +139,14 @@ impl DhcpStep {
 
 fn format_address_command(address: &AddressWithLifetimes, enter: &str) -> String {
     let AddressWithLifetimes {
-        dev,
-        ip,
-        replace: kept,
-        ..
+        dev, ip, replace, ..
     } = address;
     let format_lifetime = |seconds| match seconds {
         INFINITE_LEASE_SECS => "forever".to_owned(),
         seconds => seconds.to_string(),
     };
 
-    let verb = if *kept { "replace" } else { "add" };
+    let verb = if *replace { "replace" } else { "add" };
     let valid = format_lifetime(address.valid);
     let preferred = format_lifetime(address.preferred);
     let flags = ip_address_add_flags(*ip);

@@ -182,8 +182,8 @@ pub enum Step {
     },
     /// Deletes the security table of a port that continues to exist.
     UnsecurePort(SecuredPort),
-    /// Deletes the security table of a port that does not exist. It runs before a new port is
-    /// created, and is its own inverse.
+    /// Deletes the port security table of a port that does not exist. Runs after a port is deleted,
+    /// or before a new port is created. The step is its own inverse.
     DelUnusedPortTable(IfName),
     /// Waits until a bridge port on the host forwards. With the spanning tree, a port first listens
     /// and learns, and announcements sent meanwhile are lost.

@@ -1,4 +1,5 @@
-//! Steps for links on top of a host NIC: VLANs, macvlan and ipvlan links, and the host's shim.
+//! Steps for links on top of a host NIC: VLANs, macvlan and ipvlan links, and the shim, through
+//! which the host reaches containers on the NIC.
 
 use std::net::{IpAddr, Ipv6Addr};
 

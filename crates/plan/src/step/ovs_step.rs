@@ -10,8 +10,8 @@ use netpipe_sys::ovsdb::{
 /// option.
 pub const DEFAULT_OVSDB_SOCKET: &str = "unix:/var/run/openvswitch/db.sock";
 
-/// One change to Open vSwitch. Each is one database transaction, and ends when the switch has
-/// applied it.
+/// One change to Open vSwitch. Each variant except `DisableChecksumOffload` is one database
+/// transaction, and ends when the switch has applied it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OvsStep {
     AddBridge {

@@ -28,9 +28,9 @@ pub enum HostOrRouterNetns {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RouterStep {
-    /// Creates a veth pair whose other end is on the host or in the target, and is down. An
-    /// existing port with this name is deleted first, because its container's namespace may take a
-    /// while to disappear.
+    /// Creates a veth pair from the router to the host or the target. The end outside the router
+    /// stays down. An existing port with this name is deleted first, because its container's
+    /// namespace may take a while to disappear.
     AddPort {
         port: IfName,
         port_mac: Mac,
@@ -61,7 +61,8 @@ pub enum RouterStep {
     },
     /// Deletes an nftables table, which currently has these set elements.
     DelTable(&'static str, BTreeSet<SetElement>),
-    /// Changes elements of a table's sets in one batch, and deletes the conntrack entries that become stale.
+    /// Changes elements of a table's sets in one batch, and deletes the conntrack entries that
+    /// become stale.
     EditTable {
         name: &'static str,
         edit: SetElementChanges,

@@ -97,8 +97,8 @@ impl TunnelStep {
     /// Returns the step that undoes this one, or `None` if there is nothing to undo.
     pub fn inverse(&self) -> Option<Self> {
         Some(match self.clone() {
-            // This deletes the link only while it is still in its creation group. Once the link is
-            // marked it leaves the group, and the inverse of `Mark` deletes it instead.
+            // Delete the link only if it is still in its creation group. A marked link has left
+            // that group, and the inverse of `Mark` deletes it instead.
             Self::Add(tunnel) => Self::Del {
                 name: tunnel.name,
                 mark: None,

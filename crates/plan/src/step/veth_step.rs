@@ -29,9 +29,9 @@ pub enum VethStep {
         enter: String,
         step: Box<Step>,
     },
-    /// Waits until the peer's end has a carrier. That end came up first, and the kernel reports its
-    /// carrier a moment after the other end comes up (net/core/link_watch.c). Until then it has no
-    /// routes for its IPv6 addresses.
+    /// Waits until the peer's end has a carrier. The kernel reports the carrier a moment after the
+    /// target's end comes up (net/core/link_watch.c). Until then, the peer's end has no routes for
+    /// its IPv6 addresses.
     AwaitCarrier {
         /// The command prefix that runs a program in the peer target, for the commands shown to
         /// users.
