@@ -76,13 +76,14 @@ impl fmt::Display for VlanId {
 }
 
 keyword_enum! {
-    /// How a VLAN's frames are marked (IFLA_BR_VLAN_PROTOCOL, IFLA_VLAN_PROTOCOL), in iproute2's words.
+    /// The protocol of a VLAN tag (`IFLA_BR_VLAN_PROTOCOL`, `IFLA_VLAN_PROTOCOL`), named as in
+    /// iproute2.
     #[derive(Default)]
     VlanProtocol {
-        /// A customer's VLAN, 802.1Q.
+        /// An ordinary (customer) VLAN tag, IEEE 802.1Q.
         #[default]
         Dot1q = "802.1Q",
-        /// A provider's VLAN, 802.1ad, which can have VLANs in it.
+        /// The outer (provider) tag of stacked VLANs, IEEE 802.1ad.
         Dot1ad = "802.1ad",
     }
 }
@@ -280,13 +281,23 @@ impl PortVlans {
     /// Adds the port to the VLANs `ids` as a tagged or untagged member, replacing any earlier
     /// membership in those VLANs.
     pub fn add(&mut self, ids: &VlanSet, untagged: bool) {
-        let (add_to, remove_from) = if untagged {
-            (&mut self.untagged, &mut self.tagged)
+        if untagged {
+            self.add_untagged(ids);
         } else {
-            (&mut self.tagged, &mut self.untagged)
-        };
-        add_to.insert_all(ids);
-        remove_from.remove_all(ids);
+            self.add_tagged(ids);
+        }
+    }
+
+    /// Makes the port a tagged member of the VLANs `ids`, even where it was untagged.
+    pub fn add_tagged(&mut self, ids: &VlanSet) {
+        self.tagged.insert_all(ids);
+        self.untagged.remove_all(ids);
+    }
+
+    /// Makes the port an untagged member of the VLANs `ids`, even where it was tagged.
+    pub fn add_untagged(&mut self, ids: &VlanSet) {
+        self.untagged.insert_all(ids);
+        self.tagged.remove_all(ids);
     }
 
     /// Removes the port from the VLANs `ids`, and clears the PVID if it is among them.

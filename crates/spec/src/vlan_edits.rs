@@ -43,8 +43,8 @@ impl VlanEdits {
         if self.no_default {
             port.remove(&default_pvid.into_iter().collect());
         }
-        port.add(&self.added.tagged, false);
-        port.add(&self.added.untagged, true);
+        port.add_tagged(&self.added.tagged);
+        port.add_untagged(&self.added.untagged);
         port.pvid = self.added.pvid.or(port.pvid);
         port
     }
@@ -52,7 +52,7 @@ impl VlanEdits {
     pub fn reverted_from(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
         port.remove(&self.added.all_vlans());
         if self.no_default || default_pvid.is_some_and(|id| self.added.contains(id)) {
-            port.add(&default_pvid.into_iter().collect(), true);
+            port.add_untagged(&default_pvid.into_iter().collect());
             port.pvid = port.pvid.or(default_pvid);
         }
         port
@@ -115,7 +115,9 @@ mod tests {
                     0 => port.remove(&named_vlans),
                     _ => port.add(&named_vlans, command > 1),
                 }
-                port.pvid = id.filter(|_| command == 3).or(port.pvid);
+                if command == 3 {
+                    port.pvid = id.or(port.pvid);
+                }
 
                 edits = edits.updated_for_vlan_command(&named_vlans, &port, DEFAULT_PVID);
                 let new_port = PortVlans::from_default_pvid(DEFAULT_PVID);
