@@ -89,8 +89,15 @@ pub struct PortOrBridgeIndex {
     pub is_bridge: bool,
 }
 
-/// Adds the port or bridge to the VLANs `ids`, all tagged or all `untagged`. `pvid` selects the
-/// VLAN among them that receives untagged frames. Existing memberships are updated to these flags
+/// Whether a port sends a VLAN's frames with their tag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tagging {
+    Tagged,
+    Untagged,
+}
+
+/// Adds the port or bridge to the VLANs `ids`, all with the same `tagging`. `pvid` selects the VLAN
+/// among them that receives untagged frames. Existing memberships are updated to these flags
 /// (`nbp_vlan_add` in net/bridge/br_vlan.c).
 ///
 /// # Errors
@@ -100,11 +107,11 @@ pub fn add(
     netlink: &mut NetlinkSocket,
     port: PortOrBridgeIndex,
     ids: &VlanSet,
-    untagged: bool,
+    tagging: Tagging,
     pvid: Option<VlanId>,
 ) -> KernelResult<()> {
     let mut flags = Flags::empty();
-    flags.set(Flags::Untagged, untagged);
+    flags.set(Flags::Untagged, tagging == Tagging::Untagged);
 
     // Send the PVID separately: a VLAN range must not have the PVID flag (`br_vlan_valid_range` in
     // net/bridge/br_private.h).

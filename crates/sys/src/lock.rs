@@ -39,7 +39,7 @@ pub fn acquire_exclusive(
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<FileLock> {
-    acquire_shared_or_exclusive(state_dir, class, false, name, interrupt)
+    acquire_shared_or_exclusive(state_dir, class, LockMode::Exclusive, name, interrupt)
 }
 
 /// Takes a shared lock, which excludes only callers of [`acquire_exclusive`].
@@ -49,20 +49,25 @@ pub fn acquire_shared(
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<FileLock> {
-    acquire_shared_or_exclusive(state_dir, class, true, name, interrupt)
+    acquire_shared_or_exclusive(state_dir, class, LockMode::Shared, name, interrupt)
+}
+
+#[derive(Clone, Copy)]
+enum LockMode {
+    Shared,
+    Exclusive,
 }
 
 fn acquire_shared_or_exclusive(
     state_dir: &Path,
     class: &str,
-    is_shared: bool,
+    mode: LockMode,
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<FileLock> {
-    let (nonblocking_mode, blocking_mode) = if is_shared {
-        (FlockArg::LockSharedNonblock, FlockArg::LockShared)
-    } else {
-        (FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive)
+    let (nonblocking_mode, blocking_mode) = match mode {
+        LockMode::Shared => (FlockArg::LockSharedNonblock, FlockArg::LockShared),
+        LockMode::Exclusive => (FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive),
     };
 
     let (file, path) = open_or_create_bucket_lock_file(state_dir, class, name)?;
@@ -237,8 +242,8 @@ fn acquire_with_timeout(
     }
 }
 
-/// The PIDs of lock holders for which a wait has already timed out. Their other locks are not given
-/// the full timeout again.
+/// The PIDs of lock holders for which a wait has already timed out. A later wait for any lock of
+/// these processes fails without waiting for the full timeout.
 static TIMED_OUT_HOLDER_PIDS: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
 /// Prints which process holds the lock, and waits until the lock is acquired or the wait times out.

@@ -27,8 +27,8 @@ const EXPERIMENTAL_ETHERTYPE: u16 = 0x88b5;
 /// first frames.
 const PROBE_ROUND_TIMEOUTS: [Duration; 4] = [Duration::from_millis(60); 4];
 
-/// This many unrelated broadcasts during the probe rounds suggest a broadcast storm, whose queues
-/// delay the probe.
+/// How many unrelated broadcasts during the probe rounds suggest a broadcast storm. A storm fills
+/// the queues, which delays the probe.
 const STORM_THRESHOLD_FRAMES: usize = 12;
 
 /// How long to keep waiting for a probe that a broadcast storm may have delayed.
@@ -55,9 +55,10 @@ impl ProbeLinkAndVlanTag<'_> {
     }
 }
 
-/// Sends a broadcast from each of `outlets`, and returns the index of the first outlet whose link
-/// sees its frame two more times. Seeing it once is not a loop, because two VLANs may be bridged
-/// somewhere. `expects_storm` allows a longer wait on a busy segment.
+/// Checks for a layer 2 loop. Sends a broadcast from each of `outlets`, and returns the index of
+/// the first outlet whose link sees its frame two more times. Seeing the frame once is not a loop,
+/// because two VLANs may be bridged somewhere. `expects_storm` allows a longer wait on a busy
+/// segment.
 pub fn probe_for_broadcast_loop(
     outlets: &[ProbeLinkAndVlanTag<'_>],
     expects_storm: bool,
@@ -69,10 +70,12 @@ pub fn probe_for_broadcast_loop(
         .iter()
         .rev()
         .take(4)
-        .map(|link| open_filtered_packet_socket(*link, EXPERIMENTAL_ETHERTYPE, false))
+        .map(|link| {
+            open_filtered_packet_socket(*link, EXPERIMENTAL_ETHERTYPE, FrameFilter::OtherMulticast)
+        })
         .collect::<Option<Vec<_>>>()
         .filter(|taps| !taps.is_empty())?;
-    let socket = open_filtered_packet_socket(0, EXPERIMENTAL_ETHERTYPE, true)?;
+    let socket = open_filtered_packet_socket(0, EXPERIMENTAL_ETHERTYPE, FrameFilter::Ethertype)?;
 
     let token = crate::dhcp::random_xid().to_be_bytes();
     let seen = RefCell::new(BTreeSet::new());
@@ -80,9 +83,9 @@ pub fn probe_for_broadcast_loop(
         let token_offset = frame.windows(4).position(|bytes| bytes == token)?;
         let [round, high, low] = *frame[token_offset + 4..].first_chunk()?;
         let outlet_index = usize::from(u16::from_be_bytes([high, low]));
-        (outlets.get(outlet_index)?.link.index as usize == link
-            && !seen.borrow_mut().insert((round, outlet_index)))
-        .then_some(outlet_index)
+        let is_on_own_link = outlets.get(outlet_index)?.link.index as usize == link;
+        let is_repeated = is_on_own_link && !seen.borrow_mut().insert((round, outlet_index));
+        is_repeated.then_some(outlet_index)
     };
 
     let looping_outlet = (0..)
@@ -104,17 +107,20 @@ pub fn probe_for_broadcast_loop(
         let is_busy =
             |tap| (0..STORM_THRESHOLD_FRAMES).all(|_| nix::unistd::read(tap, &mut [0]).is_ok());
         let was_seen = !seen.borrow().is_empty();
-        let late_result = (was_seen || expects_storm && taps.iter().any(is_busy))
-            .then(|| wait_for_matching_frame(&socket, LATE_PROBE_TIMEOUT, interrupt, detect_loop));
+        let should_wait = was_seen || (expects_storm && taps.iter().any(is_busy));
+        let late_outlet = if should_wait {
+            wait_for_matching_frame(&socket, LATE_PROBE_TIMEOUT, interrupt, detect_loop)
+        } else {
+            None
+        };
+
         let storm_link = taps
             .iter()
             .find_map(sniff_for_link_with_broadcast_storm)
             .filter(|_| !was_seen);
         let is_on_link =
             |outlet: &ProbeLinkAndVlanTag<'_>| Some(outlet.link.index as usize) == storm_link;
-        late_result
-            .flatten()
-            .or(outlets.iter().position(is_on_link))
+        late_outlet.or(outlets.iter().position(is_on_link))
     });
 
     taps.push(socket);
@@ -135,11 +141,8 @@ fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<usize> {
         let tag_bytes = VlanProtocol::from_ethertype(u16::from_be_bytes([frame[12], frame[13]]))
             .map_or(0, |_| 4);
         let is_outgoing = link_address.pkttype() == libc::PACKET_OUTGOING;
-        if seen.insert(
-            [&frame[..12], &frame[12 + tag_bytes..60 + tag_bytes]].concat(),
-            is_outgoing,
-        ) == Some(!is_outgoing)
-        {
+        let untagged = [&frame[..12], &frame[12 + tag_bytes..60 + tag_bytes]].concat();
+        if seen.insert(untagged, is_outgoing) == Some(!is_outgoing) {
             return Some(link_address.ifindex());
         }
     }
@@ -156,7 +159,8 @@ pub fn probe_for_arp_reply(
 ) -> Option<bool> {
     let link = probes.first()?.0.link;
     let source_mac = link.mac?;
-    let socket = open_filtered_packet_socket(link.index, libc::ETH_P_ARP as u16, true)?;
+    let socket =
+        open_filtered_packet_socket(link.index, libc::ETH_P_ARP as u16, FrameFilter::Ethertype)?;
 
     let match_reply = |frame: &[u8], _| {
         parse_reply_sender(frame).filter(|(sender, _)| probes.iter().any(|(_, ip)| sender == ip))
@@ -177,15 +181,20 @@ pub fn probe_for_arp_reply(
     Some(has_reply)
 }
 
-/// Opens a packet socket for the frames of `ethertype`, tagged or not. If `wants_ethertype` is
-/// false, it receives all other broadcasts and multicasts instead. Link 0 means every link. The
-/// socket uses `ETH_P_ALL`, because only then does it see a port's frames before the bridge
-/// consumes them.
-fn open_filtered_packet_socket(
-    link: u32,
-    ethertype: u16,
-    wants_ethertype: bool,
-) -> Option<OwnedFd> {
+/// The frames that a packet socket receives.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FrameFilter {
+    /// The frames of one EtherType, tagged or not.
+    Ethertype,
+    /// The broadcasts and multicasts of all other EtherTypes.
+    OtherMulticast,
+}
+
+/// Opens a packet socket for the frames that `frames` selects relative to `ethertype`. Link 0 means
+/// every link. The socket uses `ETH_P_ALL`, because only then does it see a port's frames before
+/// the bridge consumes them.
+fn open_filtered_packet_socket(link: u32, ethertype: u16, frames: FrameFilter) -> Option<OwnedFd> {
+    let wants_ethertype = frames == FrameFilter::Ethertype;
     let capture_length = |is_accepted| if is_accepted { 64 } else { 0 };
     let mut filter = [
         bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),

@@ -163,18 +163,24 @@ pub fn add_dummy(netlink: &mut NetlinkSocket, link: &NewLinkParams<'_>) -> Kerne
     link.create_link(netlink, LinkDummy::new(link.name.as_str()))
 }
 
-/// Sets a link's owner mark and removes the link from its creation group, or does the reverse if
-/// `on` is false. Both changes are made in one message, so that a crash cannot separate them.
+/// Whether a link's owner mark is set or cleared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MarkChange {
+    Set,
+    Clear,
+}
+
+/// Sets a link's owner mark and removes the link from its creation group, or does the reverse for
+/// `MarkChange::Clear`. Both changes are made in one message, so that a crash cannot separate them.
 pub fn set_or_clear_owner_mark(
     netlink: &mut NetlinkSocket,
     name: &IfName,
     mark: &str,
-    on: bool,
+    change: MarkChange,
 ) -> KernelResult<()> {
-    let (alias, group) = if on {
-        (mark, 0)
-    } else {
-        ("", link_creation_group_for_owner_mark(mark))
+    let (alias, group) = match change {
+        MarkChange::Set => (mark, 0),
+        MarkChange::Clear => ("", link_creation_group_for_owner_mark(mark)),
     };
 
     let message: LinkMessage = LinkUnspec::new_with_name(name.as_str())

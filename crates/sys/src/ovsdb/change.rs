@@ -135,12 +135,11 @@ impl OvsPortConfig {
 pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<()> {
     let name = bridge.name.as_str();
     let error_context = format!("cannot create the Open vSwitch bridge `{name}`");
-    let cfg_number = commit_and_bump_next_cfg(client, &bridge.build_create_ops())?.map_err(
-        |transaction_error| match transaction_error.operation {
+    let cfg_number = commit_and_bump_next_cfg(client, &bridge.build_create_ops())?
+        .cfg_number_or_else(|transaction_error| match transaction_error.operation {
             0 => Error::conflict(format!("Open vSwitch bridge `{name}` already exists")),
             _ => duplicate_name_or_failure_error(&error_context, transaction_error),
-        },
-    )?;
+        })?;
 
     let hint = "see the log of ovs-vswitchd; if its datapath is missing: modprobe openvswitch, or \
          switch in userspace: --datapath netdev";
@@ -157,15 +156,14 @@ pub fn add_port(client: &mut OvsdbClient, port: &OvsPortConfig) -> Result<()> {
     let name = port.name.as_str();
     let bridge = port.bridge.as_str();
     let error_context = format!("cannot add `{name}` to `{bridge}`");
-    let cfg_number = commit_and_bump_next_cfg(client, &port.build_create_ops())?.map_err(
-        |transaction_error| match transaction_error.operation {
+    let cfg_number = commit_and_bump_next_cfg(client, &port.build_create_ops())?
+        .cfg_number_or_else(|transaction_error| match transaction_error.operation {
             0 => Error::failed(format!("{error_context}: the bridge no longer exists")).with_hint(
                 "another program deleted it while netpipe was working: repeat the command",
             ),
             1 => port_exists_error(client, name),
             _ => duplicate_name_or_failure_error(&error_context, transaction_error),
-        },
-    )?;
+        })?;
 
     let hint = "see the log of ovs-vswitchd";
     wait_applied_and_check_interface(client, cfg_number, name, &error_context, hint).map_err(
@@ -203,9 +201,10 @@ pub fn apply_bridge_setting(
     };
 
     let error_context = format!("cannot change the Open vSwitch bridge `{name}`");
-    let cfg_number = commit_and_bump_next_cfg(client, &[operation_for(setting)])?.map_err(
-        |transaction_error| duplicate_name_or_failure_error(&error_context, transaction_error),
-    )?;
+    let cfg_number = commit_and_bump_next_cfg(client, &[operation_for(setting)])?
+        .cfg_number_or_else(|transaction_error| {
+            duplicate_name_or_failure_error(&error_context, transaction_error)
+        })?;
 
     wait_applied_and_check_interface(
         client,
@@ -243,10 +242,9 @@ pub fn update_port(
     };
 
     let error_context = format!("cannot change the port `{name}`");
-    let cfg_number =
-        commit_and_bump_next_cfg(client, &updates_for(port))?.map_err(|transaction_error| {
-            duplicate_name_or_failure_error(&error_context, transaction_error)
-        })?;
+    let cfg_number = commit_and_bump_next_cfg(client, &updates_for(port))?.cfg_number_or_else(
+        |transaction_error| duplicate_name_or_failure_error(&error_context, transaction_error),
+    )?;
     wait_applied_and_check_interface(
         client,
         cfg_number,
@@ -334,11 +332,31 @@ pub fn set_bridge_owner_mark(client: &mut OvsdbClient, name: &IfName, mark: &str
         .or_fail_with(|| format!("cannot mark the Open vSwitch bridge `{name}`"))
 }
 
-/// Commits `operations` and increments `next_cfg`. Returns the new configuration number.
+/// The database's response to a configuration change.
+enum CommitOutcome {
+    Committed { cfg_number: i64 },
+    Rejected(OvsdbTransactionError),
+}
+
+impl CommitOutcome {
+    /// Returns the new configuration number, or the error that `to_error` builds for a rejection.
+    fn cfg_number_or_else(
+        self,
+        to_error: impl FnOnce(OvsdbTransactionError) -> Error,
+    ) -> Result<i64> {
+        match self {
+            Self::Committed { cfg_number } => Ok(cfg_number),
+            Self::Rejected(transaction_error) => Err(to_error(transaction_error)),
+        }
+    }
+}
+
+/// Commits `operations` and increments `next_cfg`, the configuration number that ovs-vswitchd
+/// reports back once it has applied the change.
 fn commit_and_bump_next_cfg(
     client: &mut OvsdbClient,
     operations: &[Value],
-) -> Result<Result<i64, OvsdbTransactionError>> {
+) -> Result<CommitOutcome> {
     client.ensure_cur_cfg_monitor()?;
     let mut all_operations = operations.to_vec();
     all_operations.push(build_mutate_op(
@@ -352,27 +370,29 @@ fn commit_and_bump_next_cfg(
 
     let results = match client.transact(&all_operations)? {
         Ok(results) => results,
-        Err(transaction_error) => return Ok(Err(transaction_error)),
+        Err(transaction_error) => return Ok(CommitOutcome::Rejected(transaction_error)),
     };
 
     let cfg_number = results
         .last()
         .and_then(|last| last.pointer("/rows/0/next_cfg")?.as_i64());
-    cfg_number.map(Ok).ok_or_else(|| {
-        Error::failed(format!(
+    let Some(cfg_number) = cfg_number else {
+        return Err(Error::failed(format!(
             "the database at `{}` has no row Open_vSwitch",
             client.remote()
         ))
-        .with_hint("initialize it: ovs-vsctl --no-wait init")
-    })
+        .with_hint("initialize it: ovs-vsctl --no-wait init"));
+    };
+    Ok(CommitOutcome::Committed { cfg_number })
 }
 
 /// Commits the rollback of a change. A transaction error counts as a failure, although OVSDB
 /// reports it as a result (RFC 7047 section 4.1.3).
 fn commit_undo(client: &mut OvsdbClient, operations: &[Value]) -> Result<bool> {
-    commit_and_bump_next_cfg(client, operations)?
-        .map(|_| true)
-        .or_fail_with(|| "cannot undo the change".into())
+    commit_and_bump_next_cfg(client, operations)?.cfg_number_or_else(|transaction_error| {
+        Error::failed("cannot undo the change").with_cause(transaction_error)
+    })?;
+    Ok(true)
 }
 
 /// Commits a deletion, and waits briefly for ovs-vswitchd. The deletion is final once it is in the
@@ -383,7 +403,7 @@ fn commit_deletion_and_wait(
     name: &IfName,
 ) -> Result<bool> {
     let cfg_number =
-        commit_and_bump_next_cfg(client, operations)?.map_err(|transaction_error| {
+        commit_and_bump_next_cfg(client, operations)?.cfg_number_or_else(|transaction_error| {
             Error::failed(format!("cannot delete `{name}` from Open vSwitch"))
                 .with_cause(transaction_error)
                 .with_hint("another program changed it in the meantime: repeat the command")

@@ -108,9 +108,8 @@ impl OvsdbClient {
         self.transport.send(&request, deadline)?;
 
         let response = loop {
-            if let Some((_, response)) = self
-                .receive_message(deadline)?
-                .filter(|(response_id, _)| *response_id == id)
+            if let Some((response_id, response)) = self.receive_message(deadline)?
+                && response_id == id
             {
                 break response;
             }
@@ -129,8 +128,9 @@ impl OvsdbClient {
         }
     }
 
-    /// Starts monitoring `cur_cfg`, unless that is already being done. Does not wait for the
-    /// response, which arrives before the response to any later request.
+    /// Starts monitoring `cur_cfg`, the number of the configuration that ovs-vswitchd has applied,
+    /// unless the monitor is already running. Does not wait for the response, which arrives before
+    /// the response to any later request.
     pub(super) fn ensure_cur_cfg_monitor(&mut self) -> Result<()> {
         if self.monitored {
             return Ok(());
