@@ -97,10 +97,8 @@ impl LockedProjectHooks {
             HostObjectRequest::Network(name, mut request) => {
                 // If a second hook sets the network's access lists, keep the current lists, so that
                 // they do not lapse until that hook runs.
-                if let Some(current) = ctx
-                    .registry()?
-                    .network(&name)?
-                    .filter(|_| replaced.len() > 1)
+                if let Some(current) = ctx.registry()?.network(&name)?
+                    && replaced.len() > 1
                 {
                     request.spec.inbound = request.spec.inbound.or(current.inbound);
                     request.spec.outbound = request.spec.outbound.or(current.outbound);
@@ -123,8 +121,9 @@ impl LockedProjectHooks {
         object.apply(ctx).map(drop)
     }
 
-    /// Changes a network to match the request. If its attachments cannot follow the change and all
-    /// come from outdated hooks, they are detached first. The rest of the run attaches them again.
+    /// Changes a network to match the request. If the network's attachments cannot follow the
+    /// change and all come from outdated hooks, they are detached first. Later hooks of the run
+    /// attach them again.
     fn change_network(
         &mut self,
         position: usize,
