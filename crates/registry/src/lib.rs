@@ -46,6 +46,7 @@ mod release;
 mod rename;
 mod reservation;
 pub mod reservation_note;
+mod reservation_outcome;
 pub mod restore_record;
 pub mod segment;
 pub mod service;
@@ -69,6 +70,7 @@ use reservation_note::{DockerContainerReservation, ReservationNote};
 
 pub use guarded_write::prefix_unchanged_since_guard;
 use guarded_write::{DiskSyncMode, RecordGuard};
+pub use reservation_outcome::ReservationOutcome;
 use segment::remaining_txn_compares;
 
 use record::{AddressRecord, AttachmentId, AttachmentRecord, decode, encode};
@@ -432,14 +434,13 @@ impl<'a> Registry<'a> {
     /// the stored record as the caller last read it, or `None` for a new attachment.
     ///
     /// # Errors
-    /// [`AddressConflict`] as the inner error if an address has another owner. The outer error if
-    /// the stored record no longer matches `previous`.
+    /// The stored record no longer matches `previous`.
     pub fn reserve_attachment(
         &self,
         record: &AttachmentRecord,
         previous: Option<&AttachmentRecord>,
         new_ips: &[IpAddr],
-    ) -> Result<Result<(), AddressConflict>> {
+    ) -> Result<ReservationOutcome<()>> {
         let mut reservation = ReservationTxn::default();
         self.append_reservation_ops(record, previous, new_ips, &mut reservation)?;
         if reservation.txn.success.len() > MAX_TXN_OPS {
@@ -467,7 +468,7 @@ impl<'a> Registry<'a> {
             reservation.txn,
             disk_sync_mode_for_attachments(&[record]),
         )? {
-            return Ok(Ok(()));
+            return Ok(ReservationOutcome::Reserved(()));
         }
 
         let Some(network) = &record.network else {
@@ -479,7 +480,8 @@ impl<'a> Registry<'a> {
         }
         for ip in new_ips {
             if let Some(existing) = self.address_record(network, *ip)? {
-                return Ok(Err(self.build_address_conflict(existing, network, *ip)));
+                let conflict = self.build_address_conflict(existing, network, *ip);
+                return Ok(ReservationOutcome::AddressInUse(Box::new(conflict)));
             }
         }
         Err(concurrent_change_error())

@@ -345,6 +345,7 @@ mod tests {
         registry
             .reserve_attachment(&after, Some(&before), &[])
             .unwrap()
+            .into_result()
             .unwrap();
 
         let network = before.network.as_ref().unwrap();
@@ -376,6 +377,7 @@ mod tests {
         registry
             .reserve_attachment(&extended, Some(&first), &new_ips)
             .unwrap()
+            .into_result()
             .unwrap();
 
         registry.delete_attachment(&extended).unwrap();

@@ -15,7 +15,6 @@ use super::{
     dry_run_with_given_networks, replace_attachment, retry_on_address_conflict,
     update_dns_and_restart_renewer, with_locked_recovered_target,
 };
-use crate::change::transaction::ReservationOutcome;
 use crate::change::update_steps;
 use crate::change::{remove, repair, update};
 use crate::inspect::self_managed::is_target_self_managed;
@@ -29,6 +28,7 @@ use netpipe_context::{Context, RequestOrigin};
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::default_routes;
 use netpipe_plan::update::{find_freed_addresses, routes_and_sysctls_still_displaced};
+use netpipe_registry::ReservationOutcome;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IPV6_MIN_MTU, LinkKind};
 use netpipe_tenants::services;

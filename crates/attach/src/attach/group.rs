@@ -10,7 +10,7 @@ use super::draft::{AttachmentDraft, HostLinksAndNetworks};
 use super::open::open_target_for_requests;
 use super::{AttachChangeKind, AttachOutcome};
 use crate::change::transaction::{
-    self, PendingRecordAndNewIps, PerTargetResults, ReservationOutcome, TargetStepsAndReservations,
+    self, PendingRecordAndNewIps, PerTargetResults, TargetStepsAndReservations,
 };
 use crate::change::{recover, remove};
 use crate::dhcp::lease_fallback;
@@ -22,6 +22,7 @@ use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_host::address::{ip_and_mac_in_use, neighbour_probe};
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{NetnsSide, Step, VlanStep};
+use netpipe_registry::ReservationOutcome;
 use netpipe_registry::record::{AttachmentRecord, SavedRoutesAndSysctls};
 use netpipe_registry::reservation_op_count;
 use netpipe_spec::{AttachRequest, Target, escape_and_truncate};

@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use crate::change::transaction::{self, PendingRecordAndNewIps, ReservationOutcome};
+use crate::change::transaction::{self, PendingRecordAndNewIps};
 use crate::change::{recover, remove, repair};
 use crate::inspect::self_managed::has_container_moved_default_route;
 use crate::link::veth;
@@ -50,6 +50,7 @@ use netpipe_host::address::neighbour_probe;
 use netpipe_host::bridge::repair as bridge_repair;
 use netpipe_host::firewall_check;
 use netpipe_lookup::ResolvedTarget;
+use netpipe_registry::ReservationOutcome;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::{AddressConflict, MAX_CAS_ATTEMPTS};
 use netpipe_spec::AttachRequest;

@@ -57,7 +57,7 @@ fn restore_removed_link(
         .registry()?
         .reserve_attachment(&pending, None, &addresses)?;
     // Fail if another attachment has taken one of the link's addresses meanwhile.
-    reservation?;
+    reservation.into_result()?;
 
     super::restore_torn_down_attachment(ctx, resolved_target, record)
 }

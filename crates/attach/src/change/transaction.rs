@@ -17,40 +17,13 @@ use netpipe_host::dns::bypass_guard;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::Step;
 use netpipe_plan::router::names;
-use netpipe_registry::AddressConflict;
+use netpipe_registry::ReservationOutcome;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::NetworkSpec;
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeScope, services};
-
-/// The result of an operation that begins by reserving addresses in the store.
-#[must_use]
-pub enum ReservationOutcome<T> {
-    /// The addresses were reserved, and the operation produced this value.
-    Reserved(T),
-    /// An address is already in use, so nothing has changed. The caller may retry with another
-    /// address.
-    AddressInUse(Box<AddressConflict>),
-}
-
-impl<T> ReservationOutcome<T> {
-    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> ReservationOutcome<U> {
-        match self {
-            Self::Reserved(value) => ReservationOutcome::Reserved(convert(value)),
-            Self::AddressInUse(conflict) => ReservationOutcome::AddressInUse(conflict),
-        }
-    }
-
-    /// Turns an address conflict into an error, for callers that do not retry.
-    pub fn into_result(self) -> Result<T> {
-        match self {
-            Self::Reserved(value) => Ok(value),
-            Self::AddressInUse(conflict) => Err((*conflict).into()),
-        }
-    }
-}
 
 /// The results of a batch, in which each target succeeds or fails independently.
 pub struct PerTargetResults<T> {
@@ -114,8 +87,10 @@ pub fn reserve_apply_and_commit(
     mut bridge_locks: Vec<FileLock>,
 ) -> Result<ReservationOutcome<PerTargetResults<AttachmentRecord>>> {
     ctx.interrupt.fail_if_interrupted()?;
-    if let Some(conflict) = reserve_pending_records_and_ips(ctx, &targets)? {
-        return Ok(ReservationOutcome::AddressInUse(Box::new(conflict)));
+    if let ReservationOutcome::AddressInUse(conflict) =
+        reserve_pending_records_and_ips(ctx, &targets)?
+    {
+        return Ok(ReservationOutcome::AddressInUse(conflict));
     }
 
     let mut transactions: Vec<Result<OpenTransaction<'_>>> = targets
@@ -188,7 +163,7 @@ pub fn extract_only_attachment_result<T>(
 fn reserve_pending_records_and_ips(
     ctx: &Context,
     targets: &[TargetStepsAndReservations<'_, '_>],
-) -> Result<Option<AddressConflict>> {
+) -> Result<ReservationOutcome<()>> {
     let registry = ctx.registry()?;
     let reservations: Vec<_> = targets
         .iter()
@@ -197,12 +172,11 @@ fn reserve_pending_records_and_ips(
     if let [reservation] = reservations.as_slice() {
         let _ports_lock =
             publish::lock_and_check_ports(ctx, reservation.pending, reservation.previous)?;
-        let result = registry.reserve_attachment(
+        return registry.reserve_attachment(
             reservation.pending,
             reservation.previous,
             &reservation.new_ips,
-        )?;
-        return Ok(result.err());
+        );
     }
 
     let records: Vec<_> = reservations
@@ -210,7 +184,7 @@ fn reserve_pending_records_and_ips(
         .map(|reservation| reservation.pending)
         .collect();
     if registry.reserve_attachments(&records)? {
-        Ok(None)
+        Ok(ReservationOutcome::Reserved(()))
     } else {
         Err(Error::conflict("another process changed the record first"))
     }

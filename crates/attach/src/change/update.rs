@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use super::resolv_conf;
-use super::transaction::{self, PendingRecordAndNewIps, ReservationOutcome};
+use super::transaction::{self, PendingRecordAndNewIps};
 use super::update_steps::{self, LinkUpdatePlan};
 use crate::link::{displaced_config, nic};
 use crate::{fabric_port, inspect, publish};
@@ -23,6 +23,7 @@ use netpipe_host::dns::bypass_guard;
 use netpipe_lookup::ResolvedTarget;
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::{NetnsSide, Step, port_security, update};
+use netpipe_registry::ReservationOutcome;
 use netpipe_registry::lifecycle::LifecyclePhase;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{LinkKind, Sysctl};
@@ -112,11 +113,11 @@ fn reserve_and_apply_update(
 ) -> Result<ReservationOutcome<AttachmentRecord>> {
     let new_ips = PendingRecordAndNewIps::new(pending, Some(before)).new_ips;
     let ports_lock = publish::lock_and_check_ports(ctx, pending, Some(before))?;
-    if let Err(conflict) = ctx
-        .registry()?
-        .reserve_attachment(pending, Some(before), &new_ips)?
+    if let ReservationOutcome::AddressInUse(conflict) =
+        ctx.registry()?
+            .reserve_attachment(pending, Some(before), &new_ips)?
     {
-        return Ok(ReservationOutcome::AddressInUse(Box::new(conflict)));
+        return Ok(ReservationOutcome::AddressInUse(conflict));
     }
     drop(ports_lock);
 

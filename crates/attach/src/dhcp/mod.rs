@@ -22,6 +22,7 @@ use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_exec::Executor;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{DhcpStep, Step, lease as plan, lease_dependent_routes, update};
+use netpipe_registry::ReservationOutcome;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord, RecordState};
 use netpipe_spec::{AttachRequest, IfName, Target, join_with_commas};
@@ -232,11 +233,11 @@ pub fn reserve_and_configure_leases(
                     Some(record),
                     &change.new_ips,
                 )?;
-                let Err(conflict) = reserved else {
+                let ReservationOutcome::AddressInUse(conflict) = reserved else {
                     new_ips.extend(&change.new_ips);
                     return change.apply(executor, &host_route_steps);
                 };
-                decline::reason_from_registry_conflict(ctx, conflict)?
+                decline::reason_from_registry_conflict(ctx, *conflict)?
             }
         };
         decline::decline_and_request_another(executor, record, decline_reason, attempt)?;

@@ -182,7 +182,9 @@ pub(super) fn return_records_to_old_container(
             // The record was removed because the new container did not request it.
             None => {
                 let ips: Vec<_> = restored.all_addresses().map(|ip| ip.ip()).collect();
-                registry.reserve_attachment(&restored, None, &ips)??;
+                registry
+                    .reserve_attachment(&restored, None, &ips)?
+                    .into_result()?;
             }
         }
 
