@@ -220,7 +220,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "veth:netns:red",
         ["none", "--peer-ifname", "lo", "--pkey", "0x8001"],
         2,
-        "--pkey is for a child of an InfiniBand interface",
+        "--pkey applies only to a child of an InfiniBand interface",
         ""
     ),
     attach!(
@@ -318,14 +318,14 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "br0",
         ["none", "--pkey", "0x8001"],
         2,
-        "--pkey is for a child of an InfiniBand interface, and `br0` is a bridge",
+        "--pkey applies only to a child of an InfiniBand interface, and `br0` is a bridge",
         ""
     ),
     attach!(
         "br0",
         ["none", "--mode", "datagram"],
         2,
-        "--mode is for a child of an InfiniBand interface",
+        "--mode applies only to a child of an InfiniBand interface",
         ""
     ),
 ];

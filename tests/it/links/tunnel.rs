@@ -276,7 +276,7 @@ fn the_holder_of_a_vni_is_named() {
         .sh("ip link add mine type vxlan id 10 remote 192.0.2.9 dstport 4789");
     site.netpipe(other)
         .status(3)
-        .stderr_has("is already in use by the link `mine`, which is not netpipe's")
+        .stderr_has("is already in use by the link `mine`, which is not managed by netpipe")
         .stderr_has("ip link del mine");
 }
 

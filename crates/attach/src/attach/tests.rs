@@ -137,7 +137,7 @@ fn what_is_not_requested_comes_from_the_owner_and_the_link() {
 #[test]
 fn options_for_another_kind_of_link_are_refused() {
     for (line, expected) in [
-        ("br0 none --pkey=0x8001", "--pkey is for a child"),
+        ("br0 none --pkey=0x8001", "--pkey applies only to a child"),
         ("br0 none --take-default-route", "interface that moves"),
         ("dummy none --host-ifname=end", "has no host-side interface"),
         ("phys:eth0 none --trunk=10,20", "--vlan cannot be used with"),

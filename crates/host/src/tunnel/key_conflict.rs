@@ -89,7 +89,7 @@ fn describe_tunnel_owner(ctx: &Context, other: &KernelTunnel) -> Result<(&'stati
             "specify another, or remove it with that --host-name".into(),
         ),
         _ => (
-            "not netpipe's",
+            "not managed by netpipe",
             format!("specify another, or remove it if nothing needs it: ip link del {name}"),
         ),
     })

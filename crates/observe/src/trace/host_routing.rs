@@ -250,7 +250,7 @@ impl PathWalker<'_> {
             format!("no ARP or NDP reply on `{}` from {next_hop}", link.name)
         } else {
             format!(
-                "packets leave by `{}`, and {to} does not respond this host either",
+                "packets leave by `{}`, and {to} does not respond to this host either",
                 link.name
             )
         };

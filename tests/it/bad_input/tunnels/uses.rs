@@ -176,7 +176,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     add!(
         ["vxlan", "t0", "--remote", "192.0.2.2", "--vni", "77"],
         3,
-        "VNI 77 on UDP port 4789 is already in use by the link `mine`, which is not netpipe's",
+        "VNI 77 on UDP port 4789 is already in use by the link `mine`, which is not managed by netpipe",
         "ip link del mine"
     ),
     bad(
