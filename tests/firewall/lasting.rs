@@ -52,7 +52,7 @@ fn table() -> NftTable {
         vec![
             Link(Source, "in*".into()),
             NftExpr::IsFamily(IpFamily::V4),
-            NftExpr::WrongWay,
+            NftExpr::FailsReversePath,
             Drop,
         ],
     ];
@@ -65,7 +65,7 @@ fn table() -> NftTable {
     ];
     let to_ports = vec![vec![NftExpr::ToLocal, Jump("published")]];
     NftTable {
-        layer: NftFamily::Inet,
+        family: NftFamily::Inet,
         is_patched: false,
         sets: DnatPortMapKind::build_all_nft_maps(),
         elements: some_forwards()
@@ -132,7 +132,10 @@ fn published() -> BTreeSet<PortForward> {
 
 fn edit(gone: &[PortForward], new: &[PortForward]) -> SetElementChanges {
     let [gone, new] = [gone, new].map(|all| all.iter().map(PortForward::nft_map_element).collect());
-    SetElementChanges { gone, new }
+    SetElementChanges {
+        removed: gone,
+        added: new,
+    }
 }
 
 const RELOAD: &str = r#"saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#;
@@ -257,7 +260,7 @@ fn table_of_sets() -> NftTable {
         )],
     ];
     NftTable {
-        layer: NftFamily::Inet,
+        family: NftFamily::Inet,
         is_patched: false,
         name: NAME,
         owner: "netpipe:store".into(),
@@ -356,12 +359,17 @@ fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
         let Some(NftTableDiff::Elements(edit)) = found.diff_against_desired(&after) else {
             panic!("more than elements differs");
         };
-        assert_eq!((edit.gone.len(), edit.new.len()), (1, 1));
+        assert_eq!((edit.removed.len(), edit.added.len()), (1, 1));
         edit.apply(NAME, false).unwrap();
         assert!(is_there(&after));
         assert_pings(&near, &["fd02::2"], false);
-        let (gone, new) = (edit.new, edit.gone);
-        SetElementChanges { gone, new }.apply(NAME, false).unwrap();
+        let (gone, new) = (edit.added, edit.removed);
+        SetElementChanges {
+            removed: gone,
+            added: new,
+        }
+        .apply(NAME, false)
+        .unwrap();
         assert!(is_there(&before));
         assert_pings(&near, &["fd02::2"], true);
         assert_eq!(rules(), counted);
@@ -428,14 +436,17 @@ fn packets_are_translated_and_stopped_and_follow_a_change() {
         edit(&[gone], &[next]).apply(NAME, false).unwrap();
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
         let is_stale = |flow: &ConntrackFlow| {
-            (flow.transport, flow.source, flow.destination, flow.answerer)
-                == (
-                    L4Protocol::Udp,
-                    at("10.2.0.2:4000"),
-                    at("10.2.0.1:5000"),
-                    gone.to,
-                )
-                && !flow.is_source_translated
+            (
+                flow.transport,
+                flow.source,
+                flow.destination,
+                flow.reply_source,
+            ) == (
+                L4Protocol::Udp,
+                at("10.2.0.2:4000"),
+                at("10.2.0.1:5000"),
+                gone.to,
+            ) && !flow.is_source_translated
         };
         assert_eq!(conntrack::delete_matching_tcp_udp_flows(is_stale), Ok(1));
         arrives_at(&new);
