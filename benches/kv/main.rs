@@ -9,6 +9,7 @@
 //! kv reserve DIR COUNT                         reservations in the embedded store
 //! ```
 #![allow(clippy::print_stdout)]
+#![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 mod load;
 mod local;

@@ -7,6 +7,7 @@
     clippy::panic,
     clippy::print_stderr
 )]
+#![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 mod check;
 mod clients;

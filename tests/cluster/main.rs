@@ -1,5 +1,6 @@
 //! The store as a cluster: members as processes, on addresses of the loopback interface.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+#![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 mod differ;
 mod disk;

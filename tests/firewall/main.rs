@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 #![allow(clippy::disallowed_methods, reason = "they are under test")]
+#![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 mod host;
 

@@ -11,6 +11,7 @@
     clippy::panic,
     clippy::print_stderr
 )]
+#![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 mod access;
 mod bad_input;

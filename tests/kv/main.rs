@@ -5,6 +5,7 @@
     clippy::panic,
     clippy::print_stderr
 )]
+#![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 mod answers;
 mod cli;

@@ -8,6 +8,7 @@
     clippy::print_stderr
 )]
 #![allow(clippy::disallowed_methods, reason = "they are under test")]
+#![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 mod divert;
 mod documented;

@@ -18,6 +18,7 @@
     clippy::print_stderr
 )]
 #![allow(clippy::new_without_default, reason = "a new host is no plain value")]
+#![allow(clippy::disallowed_names, reason = "the list is for product code")]
 
 pub mod checkout;
 mod command;
