@@ -476,7 +476,7 @@ impl<'a> Registry<'a> {
         };
         // Check the other address spaces first: an address reserved here may be in use there.
         if let Some(conflict) = self.find_sibling_space_conflict(&[(record, new_ips)])? {
-            return Ok(Err(conflict));
+            return Ok(ReservationOutcome::AddressInUse(Box::new(conflict)));
         }
         for ip in new_ips {
             if let Some(existing) = self.address_record(network, *ip)? {
