@@ -50,7 +50,7 @@ fn events_of(host: &Host, body: String) -> Vec<EngineEvent> {
     let mut all = Vec::new();
     let mut keep = |event| {
         all.push(event);
-        all.last() != Some(&EngineEvent::Gone)
+        all.last() != Some(&EngineEvent::Disconnected)
     };
     watch_events(&path, &mut keep).unwrap();
     all
@@ -73,7 +73,7 @@ fn the_size_of_each_event_is_bounded_and_not_that_of_the_stream() {
             };
             30
         ],
-        vec![EngineEvent::Gone],
+        vec![EngineEvent::Disconnected],
     ];
     assert_eq!(events_of(&Host::new(), body), expected.concat());
 }

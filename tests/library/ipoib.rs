@@ -32,7 +32,7 @@ fn sender() {
         name: &name,
         mtu: Some(2044),
         mac: None,
-        birth: None,
+        future_owner_mark: None,
     };
     let mut netlink = NetlinkSocket::open().unwrap();
     let parent = link::require_index_by_name(&mut netlink, "nic0").unwrap();
