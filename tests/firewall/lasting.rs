@@ -22,7 +22,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 fn chain(name: &'static str, hook: Option<(NfHook, i32)>, rules: Vec<Vec<NftExpr>>) -> NftChain {
     let rule = |terms| NftRule {
-        why: "a reason",
+        description: "a reason",
         terms,
     };
     NftChain {

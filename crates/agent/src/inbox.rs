@@ -63,9 +63,9 @@ pub enum WorkKey {
     /// Retries a cleanup that failed when Docker requested it.
     Cleanup(DockerCleanupTask),
     /// Enqueues the keys of the networks whose Docker mirror is out of sync.
-    KeptNetworks,
+    MirroredNetworks,
     /// Syncs the Docker network that mirrors the managed network of this name.
-    KeptNetwork(NetworkName),
+    MirroredNetwork(NetworkName),
     /// Checks whether each Docker network with the `tenant` option has joined its tenant, and still
     /// exists.
     DeclaredNetworks,
@@ -81,7 +81,7 @@ pub enum WorkKey {
     /// Syncs the addresses that an engine's containers announce with `netpipe.service=NAME:PORT`.
     Services(PathBuf),
     /// Syncs the containers of an engine that request the discovery API.
-    Askers(PathBuf),
+    DiscoveryClients(PathBuf),
     /// Refreshes the discovery data for store outages and for hosts without an agent.
     Discovery,
     /// Checks whether the records still list service backends, or this host as drained, from before
@@ -95,7 +95,7 @@ pub enum WorkKey {
     /// addresses.
     Presence,
     /// Responds to another host's query about this host.
-    Answer(HostQueryKind),
+    HostQuery(HostQueryKind),
 }
 
 impl RankedWorkKey for WorkKey {

@@ -91,7 +91,7 @@ pub enum WorkHealthChange {
     /// Another program keeps undoing the repair of these differences.
     Contested(String),
     /// The key still fails, but for this new reason.
-    Still(String),
+    StillFailing(String),
     Healthy,
 }
 
@@ -369,7 +369,7 @@ impl<K: RankedWorkKey> WorkQueue<K> {
             Some(WorkHealthChange::Failed(reason))
                 if matches!(previous, Some(WorkHealthChange::Failed(_))) =>
             {
-                Some(WorkHealthChange::Still(reason))
+                Some(WorkHealthChange::StillFailing(reason))
             }
             Some(WorkHealthChange::Contested(_))
                 if matches!(previous, Some(WorkHealthChange::Contested(_))) =>

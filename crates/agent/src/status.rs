@@ -110,7 +110,7 @@ impl AgentReporter {
             WorkHealthChange::Healthy => {
                 return drop(lock_ignoring_poison(&self.state).problems.remove(&key));
             }
-            WorkHealthChange::Still(reason) => {
+            WorkHealthChange::StillFailing(reason) => {
                 let updated = problem(reason);
                 let update = |existing: &mut UnrepairedProblemReport| {
                     (existing.detail, existing.hint) = (updated.detail, updated.hint);

@@ -56,7 +56,7 @@ pub(crate) fn match_not_ifname(side: PacketSide, name: &str) -> NftExpr {
 /// Builds an `NftRule` from its comment and its expressions.
 macro_rules! rule {
     ($why:expr => $($term:expr),+) => {
-        netpipe_sys::firewall::NftRule { why: $why, terms: vec![$($term),+] }
+        netpipe_sys::firewall::NftRule { description: $why, terms: vec![$($term),+] }
     };
 }
 pub(crate) use rule;

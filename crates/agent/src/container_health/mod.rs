@@ -186,7 +186,7 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
         let problem = match (&job, change) {
             (
                 HealthJob::Write(id) | HealthJob::Ask(id),
-                WorkHealthChange::Failed(reason) | WorkHealthChange::Still(reason),
+                WorkHealthChange::Failed(reason) | WorkHealthChange::StillFailing(reason),
             ) => {
                 let name = self
                     .attachments
@@ -202,7 +202,7 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
             }
             (
                 HealthJob::Route,
-                WorkHealthChange::Failed(reason) | WorkHealthChange::Still(reason),
+                WorkHealthChange::Failed(reason) | WorkHealthChange::StillFailing(reason),
             ) => {
                 let detail = format!("cannot change the backends of a service: {reason}");
                 Some(UnrepairedProblemReport::new(

@@ -303,7 +303,7 @@ async fn a_new_reason_updates_a_problem() {
     let simulation = QueueSimulation::play_events(work, None, &[event_at(0, WEB_KEY)], 8000).await;
     let expected = [
         WorkHealthChange::Failed("0".into()),
-        WorkHealthChange::Still("1".into()),
+        WorkHealthChange::StillFailing("1".into()),
     ];
     assert_eq!(*simulation.health_changes.borrow(), expected);
 }

@@ -130,13 +130,13 @@ fn queue_work_for_event(
             wants_discovery: true,
             ..
         } => {
-            inbox.add(WorkKey::Askers(socket.into()), Duration::ZERO);
+            inbox.add(WorkKey::DiscoveryClients(socket.into()), Duration::ZERO);
         }
         EngineEvent::NetworkCreated => inbox.add(WorkKey::DeclaredNetworks, Duration::ZERO),
         EngineEvent::NetworkRemoved { name } => {
             inbox.add(WorkKey::DeclaredNetworks, NETWORK_REPLACEMENT_GRACE);
             if let Ok(name) = name.parse() {
-                inbox.add(WorkKey::KeptNetwork(name), NETWORK_REPLACEMENT_GRACE);
+                inbox.add(WorkKey::MirroredNetwork(name), NETWORK_REPLACEMENT_GRACE);
             }
         }
         // These events need no further work here; the kernel reports when a stopped container's

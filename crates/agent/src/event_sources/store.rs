@@ -144,7 +144,7 @@ impl StoreEventSource {
                 if let Some(query) = now.bytes.and_then(|bytes| {
                     host_query::decode_request_sent_to_this_host(&self.host, key, bytes)
                 }) {
-                    self.inbox.add(WorkKey::Answer(query), Duration::ZERO);
+                    self.inbox.add(WorkKey::HostQuery(query), Duration::ZERO);
                 }
             }
         }
@@ -211,7 +211,7 @@ impl StoreEventSource {
         }
 
         self.inbox
-            .add(WorkKey::KeptNetwork(name.clone()), COMMAND_SETTLE_DELAY);
+            .add(WorkKey::MirroredNetwork(name.clone()), COMMAND_SETTLE_DELAY);
     }
 
     fn queue_work_for_key(&self, key: &[u8], is_deleted: bool) {

@@ -351,7 +351,9 @@ pub(super) fn queue_drifted_mirrored_networks(
             names => names?,
         };
         for name in names {
-            shared.inbox.add_in_background(WorkKey::KeptNetwork(name));
+            shared
+                .inbox
+                .add_in_background(WorkKey::MirroredNetwork(name));
         }
     }
     Ok(WorkOutcome::Done)

@@ -112,7 +112,7 @@ fn describe_work_key(key: &WorkKey) -> WorkSubject {
         WorkKey::All | WorkKey::Kind(_) | WorkKey::Store | WorkKey::Presence => {
             WorkSubject::new("store", "store")
         }
-        WorkKey::Answer(_) => WorkSubject::new("store", "answer to another host"),
+        WorkKey::HostQuery(_) => WorkSubject::new("store", "answer to another host"),
         WorkKey::Reboot => WorkSubject::new("store", "backends of the last boot"),
         WorkKey::Discovery => WorkSubject::new("store", "discovery"),
         WorkKey::Connections => WorkSubject::new("router", "open connections"),
@@ -124,7 +124,7 @@ fn describe_work_key(key: &WorkKey) -> WorkSubject {
         WorkKey::Engine(socket)
         | WorkKey::Connected(socket)
         | WorkKey::Services(socket)
-        | WorkKey::Askers(socket)
+        | WorkKey::DiscoveryClients(socket)
         | WorkKey::Labels(socket, _) => {
             WorkSubject::new("engine", format!("engine {}", socket.display()))
         }
@@ -143,8 +143,8 @@ fn describe_work_key(key: &WorkKey) -> WorkSubject {
         }
         WorkKey::UnusedNetworks => WorkSubject::new("store", "unused networks"),
         WorkKey::Ports | WorkKey::UnusedPorts => WorkSubject::new("store", "ports on every host"),
-        WorkKey::KeptNetworks => WorkSubject::new("engine", "Docker's networks"),
-        WorkKey::KeptNetwork(name) => WorkSubject::new("engine", format!("network {name}")),
+        WorkKey::MirroredNetworks => WorkSubject::new("engine", "Docker's networks"),
+        WorkKey::MirroredNetwork(name) => WorkSubject::new("engine", format!("network {name}")),
         WorkKey::Endpoints(_, id) | WorkKey::Removed(_, id) => {
             WorkSubject::new("engine", format!("container {id:.12}"))
         }
@@ -188,18 +188,20 @@ impl AgentSharedResources {
             WorkKey::UnusedNetworks => docker::remove_unused_tenant_networks(self),
             WorkKey::Ports => ports::save_and_bind_published_ports(self),
             WorkKey::UnusedPorts => ports::remove_ports_without_backends(self),
-            WorkKey::KeptNetworks => docker::queue_drifted_mirrored_networks(self),
-            WorkKey::KeptNetwork(name) => docker::sync_mirrored_network(self, name),
+            WorkKey::MirroredNetworks => docker::queue_drifted_mirrored_networks(self),
+            WorkKey::MirroredNetwork(name) => docker::sync_mirrored_network(self, name),
             WorkKey::Services(socket) => {
                 announced_services::rescan_engine_and_queue_publish(self, socket)
             }
-            WorkKey::Askers(socket) => discovery::register_labelled_discovery_clients(self, socket),
+            WorkKey::DiscoveryClients(socket) => {
+                discovery::register_labelled_discovery_clients(self, socket)
+            }
             WorkKey::Discovery => discovery::refresh_store_outage_state(self),
             WorkKey::Reboot => reboot_cleanup::stop_old_backends_if_rebooted(self),
             WorkKey::Connections => object_repair::recheck_open_connections(self),
             WorkKey::StaleFlows => self.delete_stale_flows(),
             WorkKey::Presence => self.renew_heartbeat(),
-            WorkKey::Answer(query) => Ok(self.respond_to_host_query(*query)),
+            WorkKey::HostQuery(query) => Ok(self.respond_to_host_query(*query)),
         };
 
         let outcome = outcome.inspect_err(|error| subject.hint = error.hints().join("; "));
@@ -241,7 +243,7 @@ impl AgentSharedResources {
         let engine_key_builders = [
             |socket: PathBuf| WorkKey::Engine(canonical_socket_path(&socket)),
             WorkKey::Services,
-            WorkKey::Askers,
+            WorkKey::DiscoveryClients,
         ];
         let engines = engines.flat_map(|socket| engine_key_builders.map(|key| key(socket.clone())));
 
@@ -249,7 +251,7 @@ impl AgentSharedResources {
             WorkKey::Settings,
             WorkKey::Store,
             WorkKey::Presence,
-            WorkKey::KeptNetworks,
+            WorkKey::MirroredNetworks,
             WorkKey::DeclaredNetworks,
             WorkKey::UnusedNetworks,
             WorkKey::Reboot,

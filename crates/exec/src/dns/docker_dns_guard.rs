@@ -52,7 +52,7 @@ fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
             ]
             .concat();
             NftRule {
-                why: comment,
+                description: comment,
                 terms,
             }
         };

@@ -55,7 +55,7 @@ impl KvServeArgs {
             let file = global.read_settings_file()?;
             let options = global.with_defaults_from(&file.options);
             flags = merge_flags_over_settings(flags, file.member.unwrap_or_default());
-            FlagDefaultsProfile::Own {
+            FlagDefaultsProfile::Netpipe {
                 state_dir: options.state_dir_or_default(),
                 host: options.host_name.map_or_else(boot::read_hostname, Ok)?,
             }

@@ -163,7 +163,7 @@ impl RawFlagValueParser<'_> {
     /// otherwise any page in a browser on this host could use the store.
     pub(super) fn cors_origins(&self, profile: &FlagDefaultsProfile) -> Vec<String> {
         match (self.explicit_value("cors"), profile) {
-            (None, FlagDefaultsProfile::Own { .. }) => Vec::new(),
+            (None, FlagDefaultsProfile::Netpipe { .. }) => Vec::new(),
             _ => self.parse_list("cors"),
         }
     }
@@ -202,7 +202,7 @@ impl RawFlagValueParser<'_> {
         let name = match (self.explicit_value("name"), profile) {
             (Some(name), _) => name,
             (None, FlagDefaultsProfile::Etcd) => "default",
-            (None, FlagDefaultsProfile::Own { host, .. }) => host,
+            (None, FlagDefaultsProfile::Netpipe { host, .. }) => host,
         };
 
         if name.len() > 253 || name.contains(['=', ',', '/']) || name.contains(char::is_control) {
@@ -219,7 +219,7 @@ impl RawFlagValueParser<'_> {
         match (self.parse_path("data-dir"), profile) {
             (Some(path), _) => path,
             (None, FlagDefaultsProfile::Etcd) => format!("{name}.etcd").into(),
-            (None, FlagDefaultsProfile::Own { state_dir, .. }) => state_dir.join("cluster"),
+            (None, FlagDefaultsProfile::Netpipe { state_dir, .. }) => state_dir.join("cluster"),
         }
     }
 

@@ -25,7 +25,7 @@ pub enum FlagDefaultsProfile {
     Etcd,
     /// Flags that are not set take netpipe's defaults, based on the host's name and state
     /// directory.
-    Own { host: String, state_dir: PathBuf },
+    Netpipe { host: String, state_dir: PathBuf },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -231,7 +231,7 @@ impl MemberConfig {
             log_level: parser.log_level()?,
             as_etcd: *profile == FlagDefaultsProfile::Etcd,
             local_state_dir: match profile {
-                FlagDefaultsProfile::Own { state_dir, .. }
+                FlagDefaultsProfile::Netpipe { state_dir, .. }
                     if parser.parse_path("data-dir").is_none() =>
                 {
                     Some(state_dir.clone())
@@ -239,7 +239,7 @@ impl MemberConfig {
                 _ => None,
             },
             state_dir: match profile {
-                FlagDefaultsProfile::Own { state_dir, .. } => Some(state_dir.clone()),
+                FlagDefaultsProfile::Netpipe { state_dir, .. } => Some(state_dir.clone()),
                 FlagDefaultsProfile::Etcd => None,
             },
             warnings: parser.ignored_flag_warnings(),

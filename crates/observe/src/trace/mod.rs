@@ -275,7 +275,7 @@ pub fn trace_and_probe_path(
     let topology = HostTopology::read(ctx)?;
     let from = endpoint_lookup::resolve_and_open_source_netns(&topology, from)?;
     let tracer = Tracer {
-        wiring: &topology,
+        topology: &topology,
         from: &from,
         port,
     };
@@ -311,7 +311,7 @@ pub fn trace_and_probe_path(
 
 /// The parameters that all traces of one command share.
 struct Tracer<'a> {
-    wiring: &'a HostTopology<'a>,
+    topology: &'a HostTopology<'a>,
     from: &'a TraceEndpointNetns,
     port: Option<u16>,
 }
@@ -320,7 +320,7 @@ impl Tracer<'_> {
     /// Traces to each address of a destination that is not a service.
     fn trace_each_address(&self, to: &TraceEndpointArg) -> Result<Vec<TraceResult>> {
         let Self {
-            wiring: topology,
+            topology,
             from,
             port,
         } = *self;
@@ -370,7 +370,7 @@ impl Tracer<'_> {
         mut destination: endpoint_lookup::TraceDestination,
     ) -> Result<TraceResult> {
         let Self {
-            wiring: topology,
+            topology,
             from,
             port,
         } = *self;

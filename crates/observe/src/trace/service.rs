@@ -26,7 +26,7 @@ impl Tracer<'_> {
     /// Traces to a service's name or address. Returns an empty list if the destination is not a
     /// service of the source's tenants.
     pub(super) fn trace_service(&self, to: &TraceEndpointArg) -> Result<Vec<TraceResult>> {
-        let topology = self.wiring;
+        let topology = self.topology;
         let from = self.from;
         if topology.services.all.is_empty() {
             return Ok(Vec::new());
@@ -56,7 +56,7 @@ impl Tracer<'_> {
 
     fn trace_backends(&self, service: &ServiceView, ip: IpAddr) -> Result<Vec<TraceResult>> {
         let Self {
-            wiring: topology,
+            topology,
             from,
             port,
         } = *self;

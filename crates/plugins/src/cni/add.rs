@@ -358,11 +358,11 @@ impl AddOperation<'_> {
                     self.ctx,
                     &record.link,
                     &gateways,
-                    gateway_options.replaces,
+                    gateway_options.replaces_addresses,
                 );
                 return Ok(configured.map_err(|error| {
                     let error = error.with_prefix("`isGateway`");
-                    if error.kind() == ErrorKind::Conflict && !gateway_options.replaces {
+                    if error.kind() == ErrorKind::Conflict && !gateway_options.replaces_addresses {
                         error.with_hint(
                             "specify another `gateway`, or replace a bridge's own address with \
                              `forceAddress`",

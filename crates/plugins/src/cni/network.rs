@@ -141,7 +141,7 @@ impl<'a> CniNetworkOptions<'a> {
         let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
         match &self.keys.link_selector {
             None => Ok(self.options.build_attach_args(Vec::new(), hint)?.link),
-            Some(UplinkOrSysfsDeviceSelector::OfDevice(key, path)) => {
+            Some(UplinkOrSysfsDeviceSelector::SysfsDevice(key, path)) => {
                 format!("phys:{}", find_ifname_of_sysfs_device(key, path)?).parse()
             }
             Some(UplinkOrSysfsDeviceSelector::OnUplink(kind)) => {

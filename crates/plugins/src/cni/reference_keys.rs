@@ -61,7 +61,7 @@ pub(crate) enum UplinkOrSysfsDeviceSelector {
     OnUplink(LinkKind),
     /// The interface of a device: the configuration key that names the device, and the device's
     /// sysfs directory.
-    OfDevice(&'static str, PathBuf),
+    SysfsDevice(&'static str, PathBuf),
 }
 
 /// Settings for making the host the containers' gateway (`isGateway`).
@@ -70,7 +70,7 @@ pub struct HostGatewayOptions {
     /// Whether containers also get a default route through the host (`isDefaultGateway`).
     pub is_default: bool,
     /// Whether the gateway address replaces the bridge's other addresses (`forceAddress`).
-    pub replaces: bool,
+    pub replaces_addresses: bool,
 }
 
 /// The settings from reference-plugin keys that have no equivalent netpipe option.
@@ -176,13 +176,13 @@ impl ReferencePluginOptions {
 
         // Multus adds `pciBusID` to the configuration of any plugin that has a device.
         let path = take_typed_key(section, "kernelpath")?
-            .map(|path| UplinkOrSysfsDeviceSelector::OfDevice("kernelpath", path));
+            .map(|path| UplinkOrSysfsDeviceSelector::SysfsDevice("kernelpath", path));
         let pci: Option<String> = take_typed_key(section, "pciBusID")?;
         let pci = device
             .map(|id| ("deviceID", id))
             .or(pci.as_deref().map(|id| ("pciBusID", id)));
-        let pci =
-            pci.map(|(key, id)| UplinkOrSysfsDeviceSelector::OfDevice(key, device_sysfs_path(id)));
+        let pci = pci
+            .map(|(key, id)| UplinkOrSysfsDeviceSelector::SysfsDevice(key, device_sysfs_path(id)));
 
         let link = match named_link {
             Some((_, link)) => link,
@@ -216,7 +216,7 @@ impl ReferencePluginOptions {
 
         let gateway = HostGatewayOptions {
             is_default: take_bool_key(section, "isDefaultGateway")?,
-            replaces: take_bool_key(section, "forceAddress")?,
+            replaces_addresses: take_bool_key(section, "forceAddress")?,
         };
         self.gateway =
             (take_bool_key(section, "isGateway")? || gateway.is_default).then_some(gateway);

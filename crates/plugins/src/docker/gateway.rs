@@ -107,7 +107,7 @@ enum FirstSubnetIpUsage {
     /// Nothing is known, so a router is assumed, as in the usual LAN behind a NIC.
     Assumed,
     /// The first addresses of the host's subnets on the link, which still have to be probed.
-    OneOf(Vec<IpAddr>),
+    NeedsProbe(Vec<IpAddr>),
 }
 
 fn infer_first_subnet_ip_usage(
@@ -149,7 +149,7 @@ fn infer_first_subnet_ip_usage(
     };
     let can_probe = !first_ips.is_empty() && resolved_link.vlan.is_none();
     Ok(if can_probe {
-        FirstSubnetIpUsage::OneOf(first_ips)
+        FirstSubnetIpUsage::NeedsProbe(first_ips)
     } else if is_nic {
         FirstSubnetIpUsage::Assumed
     } else {
@@ -167,7 +167,7 @@ fn is_first_subnet_ip_in_use(
     match infer_first_subnet_ip_usage(ctx, resolved_link, is_ipv4)? {
         FirstSubnetIpUsage::IsUsed(is_used) => Ok(is_used),
         FirstSubnetIpUsage::Assumed => Ok(true),
-        FirstSubnetIpUsage::OneOf(first_ips) => {
+        FirstSubnetIpUsage::NeedsProbe(first_ips) => {
             for first in first_ips {
                 if is_address_in_use(ctx, &resolved_link.link.name, first)? {
                     return Ok(true);

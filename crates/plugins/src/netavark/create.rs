@@ -34,7 +34,7 @@ enum LinkChoice {
     /// The link leads to a LAN, like the parent of Podman's macvlan driver.
     Lan,
     /// The network gets its own bridge, as with Podman's bridge driver.
-    Own,
+    OwnBridge,
 }
 
 pub(super) fn validate_and_complete_network(
@@ -95,7 +95,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
         USER_GATEWAYS_KEY.into(),
         join_ips_with_spaces(&user_gateways),
     );
-    if link == LinkChoice::Own && driver == "netpipe" {
+    if link == LinkChoice::OwnBridge && driver == "netpipe" {
         fill_missing_subnets_at_random(ctx, network, has_addresses)?;
     }
 
@@ -116,7 +116,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
         .subnets()
         .filter_map(|entry| entry.gateway)
         .collect();
-    if link == LinkChoice::Own && args.options.vlan.is_none() && !gateways.is_empty() {
+    if link == LinkChoice::OwnBridge && args.options.vlan.is_none() && !gateways.is_empty() {
         ipam_options.insert(BRIDGE_ADDRESSES_KEY.into(), join_ips_with_spaces(&gateways));
     }
     // Move the DNS servers into `ipam_options`: Podman rejects them on a network that has its DNS
@@ -256,9 +256,9 @@ fn fill_default_bridge_or_parent(
                 subnet, &link,
             ));
         }
-        (Some(name), None) => ("bridge", name.clone(), LinkChoice::Own),
+        (Some(name), None) => ("bridge", name.clone(), LinkChoice::OwnBridge),
         (None, None) => match bridge::name_for_network_id(&network.id) {
-            Some(name) => ("bridge", name, LinkChoice::Own),
+            Some(name) => ("bridge", name, LinkChoice::OwnBridge),
             // The later validation of the request reports that no link is named.
             None => return Ok(LinkChoice::Named),
         },
@@ -375,7 +375,7 @@ fn fill_missing_gateways(ctx: &Context, network: &mut NetavarkNetwork) -> Result
 
 /// Warns about features that Podman's built-in drivers would provide, but netpipe does not.
 fn warn_of_missing_nat_dns_or_ipv6(ctx: &Context, network: &NetavarkNetwork, link: LinkChoice) {
-    if link == LinkChoice::Own && !network.internal {
+    if link == LinkChoice::OwnBridge && !network.internal {
         ctx.warn(
             "this network has no NAT: its containers reach each other and the host, but not \
              external networks; `netpipe network add` with --nat or --tenant creates a network \
@@ -383,7 +383,7 @@ fn warn_of_missing_nat_dns_or_ipv6(ctx: &Context, network: &NetavarkNetwork, lin
                 .into(),
         );
     }
-    if link == LinkChoice::Own && network.dns_enabled {
+    if link == LinkChoice::OwnBridge && network.dns_enabled {
         ctx.warn(
             "DNS names of containers resolve in this network only while `netpipe agent` \
              runs"

@@ -9,13 +9,13 @@ use crate::netlink::KernelResult;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NftFeature {
     Tables,
-    Tracking,
-    Routes,
-    Ports,
+    Conntrack,
+    FibLookup,
+    Dnat,
     Masquerade,
-    Connections,
-    Rate,
-    Rewriting,
+    ConnLimit,
+    RateLimit,
+    PayloadRewrite,
     Arp,
     Bridge,
 }
@@ -24,18 +24,18 @@ impl NftFeature {
     /// The features that netpipe requires. All the others depend on the first, `Tables`.
     pub const REQUIRED: [Self; 5] = [
         Self::Tables,
-        Self::Tracking,
-        Self::Routes,
-        Self::Ports,
+        Self::Conntrack,
+        Self::FibLookup,
+        Self::Dnat,
         Self::Masquerade,
     ];
 
     /// The features that tenants can work without, each with a description of what is then lost.
     pub const OPTIONAL: [(Self, &'static str); 5] = [
-        (Self::Connections, "connections are not limited"),
-        (Self::Rate, "a tenant's connections are not limited"),
+        (Self::ConnLimit, "connections are not limited"),
+        (Self::RateLimit, "a tenant's connections are not limited"),
         (
-            Self::Rewriting,
+            Self::PayloadRewrite,
             "tenants reach no published ports of other hosts, and a route by a container may be \
              bypassed",
         ),
@@ -50,13 +50,13 @@ impl NftFeature {
     pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
         match self {
             Self::Tables => ("nf_tables", "CONFIG_NF_TABLES_INET"),
-            Self::Tracking => ("nft_ct", "CONFIG_NFT_CT"),
-            Self::Routes => ("nft_fib_inet", "CONFIG_NFT_FIB_INET"),
-            Self::Ports => ("nft_nat", "CONFIG_NFT_NAT"),
+            Self::Conntrack => ("nft_ct", "CONFIG_NFT_CT"),
+            Self::FibLookup => ("nft_fib_inet", "CONFIG_NFT_FIB_INET"),
+            Self::Dnat => ("nft_nat", "CONFIG_NFT_NAT"),
             Self::Masquerade => ("nft_masq", "CONFIG_NFT_MASQ"),
-            Self::Connections => ("nft_connlimit", "CONFIG_NFT_CONNLIMIT"),
-            Self::Rate => ("nft_limit", "CONFIG_NFT_LIMIT"),
-            Self::Rewriting => ("nf_tables", "CONFIG_NF_TABLES"),
+            Self::ConnLimit => ("nft_connlimit", "CONFIG_NFT_CONNLIMIT"),
+            Self::RateLimit => ("nft_limit", "CONFIG_NFT_LIMIT"),
+            Self::PayloadRewrite => ("nf_tables", "CONFIG_NF_TABLES"),
             Self::Arp => ("nf_tables", "CONFIG_NF_TABLES_ARP"),
             Self::Bridge => ("nf_tables", "CONFIG_NF_TABLES_BRIDGE"),
         }
@@ -77,16 +77,16 @@ impl NftFeature {
 
         let (hook, is_nat, expression) = match self {
             Self::Tables | Self::Arp | Self::Bridge => (NfHook::Input, false, NftExpr::Accept),
-            Self::Connections => (NfHook::Input, false, too_many),
-            Self::Rate => (
+            Self::ConnLimit => (NfHook::Input, false, too_many),
+            Self::RateLimit => (
                 NfHook::Input,
                 false,
                 NftExpr::OverRateLimit { per_minute, burst },
             ),
-            Self::Rewriting => (NfHook::Input, false, NftExpr::SetHops(IpFamily::V4, 1)),
-            Self::Tracking => (NfHook::Input, false, NftExpr::Established),
-            Self::Routes => (NfHook::Prerouting, false, NftExpr::FailsReversePath),
-            Self::Ports => (NfHook::Prerouting, true, dnat),
+            Self::PayloadRewrite => (NfHook::Input, false, NftExpr::SetHops(IpFamily::V4, 1)),
+            Self::Conntrack => (NfHook::Input, false, NftExpr::Established),
+            Self::FibLookup => (NfHook::Prerouting, false, NftExpr::FailsReversePath),
+            Self::Dnat => (NfHook::Prerouting, true, dnat),
             Self::Masquerade => (NfHook::Postrouting, true, NftExpr::Masquerade),
         };
 

@@ -124,7 +124,7 @@ fn rule_for_tunnel_packets(
     };
     let terms = [&packets, extra_terms].concat();
     Some(NftRule {
-        why: comment,
+        description: comment,
         terms,
     })
 }

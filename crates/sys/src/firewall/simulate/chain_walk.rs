@@ -125,7 +125,7 @@ struct ChainOutcome {
     /// If the packet may return from the chain, the `last_drop_rule` of the first rule at which it
     /// may do so. `None` if it cannot return.
     returns: Option<usize>,
-    stop: Option<DropLocation>,
+    drop_location: Option<DropLocation>,
 }
 
 /// The recursion limit for chains. The kernel allows only 16 nested jumps (`NFT_JUMP_STACK_SIZE`),
@@ -161,7 +161,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             (false, Some(last_drop_rule)) => {
                 policy_drops.then(|| DropLocation::new(base, DropCause::Policy, last_drop_rule))
             }
-            (false, None) => outcome.stop,
+            (false, None) => outcome.drop_location,
         })
     }
 
@@ -225,14 +225,14 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
                     outcome.returns = outcome.returns.or(Some(rule.last_drop_rule));
                 }
                 NftVerdict::Drop if rule.has_condition => {
-                    outcome.stop = Some(DropLocation::new(
+                    outcome.drop_location = Some(DropLocation::new(
                         chain,
                         DropCause::Rule,
                         rule.last_drop_rule,
                     ));
                 }
                 NftVerdict::Drop => {
-                    outcome.stop = Some(DropLocation::new(
+                    outcome.drop_location = Some(DropLocation::new(
                         chain,
                         DropCause::LastRule,
                         rule.last_drop_rule,
@@ -242,7 +242,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
                     let mut target_outcome = self.evaluate_chain(target, depth + 1)?;
                     // Put the accept rule in the calling chain: a chain that only logs and drops
                     // may be shared by other rules.
-                    if let Some(drop_location) = &mut target_outcome.stop
+                    if let Some(drop_location) = &mut target_outcome.drop_location
                         && (drop_location.cause, drop_location.accept_position.1)
                             == (DropCause::LastRule, 0)
                     {
@@ -250,7 +250,7 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
                     }
 
                     outcome.may_pass |= target_outcome.may_pass;
-                    outcome.stop = target_outcome.stop.or(outcome.stop);
+                    outcome.drop_location = target_outcome.drop_location.or(outcome.drop_location);
                     match rule.verdict {
                         NftVerdict::Jump(_) => continues |= target_outcome.returns.is_some(),
                         _ => {

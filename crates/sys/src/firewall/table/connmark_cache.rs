@@ -52,10 +52,7 @@ pub fn build_skip_if_allowed_nft_rules(
         ("allowed until the next change", vec![allow]),
     ];
     rules
-        .map(|(description, terms)| NftRule {
-            why: description,
-            terms,
-        })
+        .map(|(description, terms)| NftRule { description, terms })
         .into()
 }
 

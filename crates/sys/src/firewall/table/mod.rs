@@ -91,7 +91,7 @@ pub enum NfHook {
 pub struct NftRule {
     /// The rule's purpose, shown as its comment in `nft list ruleset`. Must be ASCII without double
     /// quotes.
-    pub why: &'static str,
+    pub description: &'static str,
     pub terms: Vec<NftExpr>,
 }
 
@@ -126,7 +126,10 @@ impl NftChain {
         priority: i32,
         rules: Vec<Vec<NftExpr>>,
     ) -> Self {
-        let to_rule = |terms| NftRule { why: "", terms };
+        let to_rule = |terms| NftRule {
+            description: "",
+            terms,
+        };
         Self {
             name,
             hook: Some((hook, priority)),
@@ -196,7 +199,10 @@ impl NftTable {
 
             let hash = Sha256::digest(&encoded.0);
             let digest = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
-            format!("{:.MAX_RULE_COMMENT_CHARS$} #{digest:08x}", rule.why)
+            format!(
+                "{:.MAX_RULE_COMMENT_CHARS$} #{digest:08x}",
+                rule.description
+            )
         };
         rules.iter().map(comment_with_digest).collect()
     }

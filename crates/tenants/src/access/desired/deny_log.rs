@@ -182,7 +182,7 @@ impl UnmatchedPacketAction {
             ] {
                 let terms = [protocol_match.clone(), terms].concat();
                 rules.push(NftRule {
-                    why: comment,
+                    description: comment,
                     terms,
                 });
             }

@@ -186,7 +186,7 @@ fn build_packet_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> NftR
     let mut terms = parts.concat();
     terms.push(NftExpr::Accept);
     NftRule {
-        why: comment,
+        description: comment,
         terms,
     }
 }
@@ -198,7 +198,7 @@ fn build_connection_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> 
     let mut terms = parts.concat();
     terms.push(NftExpr::Verdict(NftVerdict::Return));
     NftRule {
-        why: comment,
+        description: comment,
         terms,
     }
 }

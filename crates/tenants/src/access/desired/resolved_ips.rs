@@ -115,7 +115,7 @@ pub(super) fn build_domain_accept_rules(
         ("connections to a DNS name", &marked),
     ]
     .map(|(comment, tail)| NftRule {
-        why: comment,
+        description: comment,
         terms: [ports, &public_only, tail].concat(),
     })
 }

@@ -111,7 +111,7 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
         );
         terms.push(Accept);
         rules.push(NftRule {
-            why: "the exit",
+            description: "the exit",
             terms,
         });
     }

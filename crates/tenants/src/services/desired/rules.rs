@@ -113,7 +113,7 @@ pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
             vec![SetKeyField::Mark],
         ));
         NftRule {
-            why: "the number of backends",
+            description: "the number of backends",
             terms,
         }
     };
