@@ -38,7 +38,7 @@ impl RunCommand for BatchAttachCommand {
 
         let bar = out.progress_bar(requests.len(), "attaching");
         let outcomes = batch::attach_all(ctx, &requests, |completed| {
-            bar.set_position(completed as u64)
+            bar.set_position(completed as u64);
         });
         bar.finish_and_clear();
 

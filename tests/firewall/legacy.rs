@@ -42,7 +42,9 @@ fn adds_once_at_the_end_and_removes_exactly_that() {
             assert_eq!(chain.lines().last(), Some(ours));
             assert_eq!(chain.matches("netpipe:br0").count(), 1);
         }
-        wanted.iter().for_each(|rule| remove_rule(rule).unwrap());
+        for rule in wanted.iter() {
+            remove_rule(rule).unwrap();
+        }
         assert_eq!(saved(), before);
     });
 }
