@@ -83,7 +83,7 @@ fn a_host_without_its_agent_is_cut_off_from_a_reused_address() {
     // The same container keeps its rights.
     scene.run_until_ok(1, "detach netns:shop-6");
     let back = scene.run_until_ok(1, &format!("attach netns:shop-6 {AT_SIX} --service api"));
-    assert!(!back.err.contains("cut off"), "{back:?}");
+    assert!(!back.err.contains("is unreachable from"), "{back:?}");
     api.assert_reaches(db);
 
     scene.run_until_ok(1, "detach netns:shop-6");

@@ -205,7 +205,7 @@ fn a_damaged_foreign_or_outdated_file_changes_nothing() {
     scene
         .netpipe(4, &*restore)
         .status(3)
-        .stderr_has("another fabric");
+        .stderr_has("a different fabric");
     scene.run_until_ok(1, "fabric rotate-ca");
     scene
         .run_until_ok(2, "fabric status")
