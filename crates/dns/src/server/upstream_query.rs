@@ -159,9 +159,8 @@ impl UpstreamServer<'_> {
 
         write_tcp_message(&mut stream, query.bytes()).await?;
         loop {
-            if let Some(response) =
-                query.validate_response(&read_tcp_message(&mut stream, u16::MAX.into()).await?)
-            {
+            let message = read_tcp_message(&mut stream, u16::MAX.into()).await?;
+            if let Some(response) = query.validate_response(&message) {
                 return Ok(response);
             }
         }
