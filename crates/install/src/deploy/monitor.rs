@@ -92,15 +92,15 @@ impl FabricMonitor<'_> {
             let runs_embedded_store =
                 matches!(&ctx.membership, Some(membership) if membership.etcd.is_none());
 
-            if !status.faults.is_empty() || runs_embedded_store && candidates >= 3 && voters < 3 {
+            let lacks_voters = runs_embedded_store && candidates >= 3 && voters < 3;
+            if !status.faults.is_empty() || lacks_voters {
                 return Err(Error::failed("the fabric is still changing"));
             }
             Ok(status)
         });
         stable_status.or_else(|_| {
-            self.interrupt
-                .fail_if_interrupted()
-                .and_then(|()| self.wait_until_voters_settle())
+            self.interrupt.fail_if_interrupted()?;
+            self.wait_until_voters_settle()
         })
     }
 
@@ -116,12 +116,19 @@ impl FabricMonitor<'_> {
         let mut ok_since = None;
         loop {
             match self.open_context().and_then(|ctx| check(&ctx)) {
-                Ok(value) if ok_since.get_or_insert_with(Instant::now).elapsed() >= stable_for => {
-                    return Ok(value);
+                Ok(value) => {
+                    let ok_for = ok_since.get_or_insert_with(Instant::now).elapsed();
+                    if ok_for >= stable_for {
+                        return Ok(value);
+                    }
+                    self.interrupt.sleep_for(POLL_INTERVAL)?;
                 }
-                Ok(_) => self.interrupt.sleep_for(POLL_INTERVAL)?,
-                Err(error) if !timer.sleep_before_retry()? => return Err(error),
-                Err(_) => ok_since = None,
+                Err(error) => {
+                    if !timer.sleep_before_retry()? {
+                        return Err(error);
+                    }
+                    ok_since = None;
+                }
             }
         }
     }
@@ -173,23 +180,10 @@ impl FabricMonitor<'_> {
             let health =
                 HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::Full);
             let mut findings = health.findings;
-            let mut known_problems = known_problems.to_vec();
             findings.retain(|finding| {
                 finding.host.as_ref().is_none_or(|host| host == name) || finding.subject == name
             });
-            // Several problems may share an id, so each known problem excuses only one finding.
-            findings.retain(|finding| {
-                if !finding.is_problem() {
-                    return false;
-                }
-                match known_problems.iter().position(|id| *id == finding.id()) {
-                    Some(index) => {
-                        known_problems.remove(index);
-                        false
-                    }
-                    None => true,
-                }
-            });
+            retain_new_problems(&mut findings, known_problems);
 
             let faults = health.fabric.ok_or_else(not_in_fabric_error)??.faults;
             let other_problem = (findings.iter())
@@ -217,6 +211,17 @@ impl FabricMonitor<'_> {
             ErrorKind::Interrupted(_) => error,
             _ => error.with_prefix(&format!("it is not healthy after {seconds} seconds")),
         })
+    }
+}
+
+/// Removes the findings that are not problems, or that are among `known_problems`. Several problems
+/// may share an id, so each known problem excuses only one finding.
+fn retain_new_problems(findings: &mut Vec<Finding>, known_problems: &[FindingId]) {
+    findings.retain(Finding::is_problem);
+    for id in known_problems {
+        if let Some(index) = findings.iter().position(|finding| *id == finding.id()) {
+            findings.remove(index);
+        }
     }
 }
 

@@ -116,9 +116,8 @@ impl<R: Read + AsFd> InterruptibleLineReader<R> {
                 return Err(Error::failed("received a line that is too long"));
             }
 
-            while !interrupt
-                .wait_readable(&self.input, timeout.unwrap_or(Duration::from_hours(1)))?
-            {
+            let wait_interval = timeout.unwrap_or(Duration::from_hours(1));
+            while !interrupt.wait_readable(&self.input, wait_interval)? {
                 if timeout.is_some() {
                     return Ok(None);
                 }

@@ -74,11 +74,8 @@ impl PreInstallSnapshot {
     fn remove_new_backups(&self) -> Result<()> {
         let current_backups = list_existing_store_backups(&self.options);
         // Iterate in reverse, because a directory sorts before its entries.
-        for path in current_backups
-            .iter()
-            .rev()
-            .filter(|path| !self.backups.contains(*path))
-        {
+        let entries_first = current_backups.iter().rev();
+        for path in entries_first.filter(|path| !self.backups.contains(*path)) {
             let removed = if path.is_dir() {
                 fs::remove_dir_all(path)
             } else {
