@@ -17,8 +17,9 @@ macro_rules! define_etcd_errors {
         /// An error that a member returns to a client. The codes and messages match etcd 3.5's
         /// `api/v3rpc/rpctypes/error.go`, because clients compare them.
         ///
-        /// Errors are serialised, both to other members and with a request's result, so add new
-        /// variants at the end of the list.
+        /// Errors are serialised by variant index, both to other members and with a request's
+        /// result. A new variant must therefore come after `Other`: even appending to the macro's
+        /// list would renumber `Other`.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         pub enum EtcdError {
             $($name,)*

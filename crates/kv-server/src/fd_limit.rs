@@ -22,13 +22,14 @@ pub fn raise_fd_limit_for_clients() -> Result<usize> {
         soft
     };
 
-    match usize::try_from(limit.saturating_sub(RESERVED_FDS)) {
-        Ok(0) => Err(Error::failed(format!(
+    let client_fds = limit.saturating_sub(RESERVED_FDS);
+    if client_fds == 0 {
+        return Err(Error::failed(format!(
             "this process may open {limit} files, and a member needs more than {RESERVED_FDS}"
         ))
-        .with_hint("raise the limit with `ulimit -n`, or with LimitNOFILE= in the systemd unit")),
-        available => Ok(available.map_or(Semaphore::MAX_PERMITS, |count| {
-            count.min(Semaphore::MAX_PERMITS)
-        })),
+        .with_hint("raise the limit with `ulimit -n`, or with LimitNOFILE= in the systemd unit"));
     }
+
+    let max_connections = usize::try_from(client_fds).unwrap_or(usize::MAX);
+    Ok(max_connections.min(Semaphore::MAX_PERMITS))
 }

@@ -34,7 +34,8 @@ pub struct DecrementOnDrop(&'static AtomicCounter);
 
 impl Drop for DecrementOnDrop {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Relaxed);
+        let Self(AtomicCounter(count)) = self;
+        count.fetch_sub(1, Relaxed);
     }
 }
 
@@ -62,8 +63,10 @@ impl LatencyHistogram {
     }
 
     pub fn observe(&self, duration: Duration) {
-        for (_, count) in self.buckets().filter(|(bound, _)| duration <= *bound) {
-            count.fetch_add(1, Relaxed);
+        for (bound, count) in self.buckets() {
+            if duration <= bound {
+                count.fetch_add(1, Relaxed);
+            }
         }
 
         self.total_count.fetch_add(1, Relaxed);
@@ -110,21 +113,29 @@ pub static TXN_COUNT: AtomicCounter = AtomicCounter::new();
 /// Counts the operations of a request. A request with several operations also counts as a
 /// transaction.
 pub fn count_txn_and_its_ops(responses: &[OpResponse]) {
-    TXN_COUNT.add(u64::from(increment_op_counters(responses) > 1));
+    if increment_op_counters(responses) > 1 {
+        TXN_COUNT.add(1);
+    }
 }
 
+/// Increments the counter of each operation, also in nested transactions. Returns the number of
+/// operations.
 fn increment_op_counters(responses: &[OpResponse]) -> usize {
-    let op_counts = responses.iter().map(|response| {
+    let mut op_count = 0;
+    for response in responses {
         let counter = match response {
             OpResponse::Put(_) => &PUT_COUNT,
             OpResponse::Delete(_) => &DELETE_COUNT,
             OpResponse::Range(_) => &RANGE_COUNT,
-            OpResponse::Txn(inner) => return increment_op_counters(&inner.responses),
+            OpResponse::Txn(nested) => {
+                op_count += increment_op_counters(&nested.responses);
+                continue;
+            }
         };
         counter.add(1);
-        1
-    });
-    op_counts.sum()
+        op_count += 1;
+    }
+    op_count
 }
 
 /// A histogram of round-trip times for each of the other cluster members.

@@ -27,7 +27,8 @@ impl AuthState {
     /// Returns whether `user` exists and has not been revoked. A role whose name is `revocation`
     /// marks the user as revoked. Always true while authentication is off.
     pub fn has_unrevoked_user(&self, user: &str, revocation: &str) -> bool {
-        !self.enabled || self.users.contains_key(user) && !self.roles.contains_key(revocation)
+        let is_revoked = self.roles.contains_key(revocation);
+        !self.enabled || (self.users.contains_key(user) && !is_revoked)
     }
 
     /// Checks that `identity` is an administrator, that is, a user with the role `root`.
@@ -79,16 +80,16 @@ impl AuthState {
             return Ok(());
         }
 
-        let permissions = self.permitted_ranges.get(&identity.user);
-        let allowed = permissions.is_some_and(|permissions| {
-            (!access.includes_read() || permissions.read.contains_range(key, range_end))
-                && (!access.includes_write() || permissions.write.contains_range(key, range_end))
-        });
-        if allowed {
-            Ok(())
-        } else {
-            Err(EtcdError::PermissionDenied)
+        let Some(permitted) = self.permitted_ranges.get(&identity.user) else {
+            return Err(EtcdError::PermissionDenied);
+        };
+        if access.includes_read() && !permitted.read.contains_range(key, range_end) {
+            return Err(EtcdError::PermissionDenied);
         }
+        if access.includes_write() && !permitted.write.contains_range(key, range_end) {
+            return Err(EtcdError::PermissionDenied);
+        }
+        Ok(())
     }
 
     /// Checks that no user or role has changed since `identity` was authenticated. Callers repeat
@@ -148,20 +149,10 @@ impl AuthState {
     /// Checks a delete. The user needs write access to the range, and read access if `prev_kv` is
     /// set.
     pub fn check_delete(&self, identity: &UserIdentity, delete: &DeleteRequest) -> EtcdResult {
-        self.check_range(
-            identity,
-            &delete.key,
-            &delete.range_end,
-            PermissionType::Write,
-        )?;
-
+        let DeleteRequest { key, range_end, .. } = delete;
+        self.check_range(identity, key, range_end, PermissionType::Write)?;
         if delete.prev_kv {
-            self.check_range(
-                identity,
-                &delete.key,
-                &delete.range_end,
-                PermissionType::Read,
-            )?;
+            self.check_range(identity, key, range_end, PermissionType::Read)?;
         }
         Ok(())
     }

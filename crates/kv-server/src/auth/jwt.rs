@@ -51,37 +51,27 @@ struct JwtClaims {
     iat: Option<f64>,
 }
 
+impl JwtClaims {
+    /// Returns whether the token has been issued, has become valid, and has not expired at `now`.
+    fn is_valid_at(&self, now: f64) -> bool {
+        self.iat.is_none_or(|issued| issued <= now)
+            && self.nbf.is_none_or(|start| start <= now)
+            && self.exp.is_none_or(|expiry| now < expiry)
+    }
+}
+
 impl JwtTokenProvider {
     /// Parses `--auth-token`. Returns `None` for `simple`, and a signer for `jwt` and its options,
     /// as in `jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=5m`.
     pub fn from_auth_token_flag(text: &str) -> Result<Option<Arc<Self>>> {
         let mut parts = text.split(',');
         let kind = parts.next().unwrap_or_default();
-        let usage_error = |reason: String| {
-            Error::usage(format!("--auth-token: {reason}"))
-                .with_hint("use simple, or jwt,sign-method=RS256,priv-key=FILE")
-        };
-
-        let mut options = BTreeMap::new();
-        for part in parts {
-            let option = part
-                .split_once('=')
-                .filter(|(_, value)| !value.contains('='));
-            let (name, value) = option.ok_or_else(|| {
-                usage_error(format!("unknown option `{}`", escape_and_truncate(part)))
-            })?;
-            if options.insert(name, value).is_some() {
-                return Err(usage_error(format!(
-                    "`{}` is given twice",
-                    escape_and_truncate(name)
-                )));
-            }
-        }
+        let options = parse_flag_options(parts)?;
 
         match kind {
             "simple" => Ok(None),
-            "jwt" => Self::new(&options).map(|signer| Some(Arc::new(signer))),
-            _ => Err(usage_error(format!(
+            "jwt" => Ok(Some(Arc::new(Self::new(&options)?))),
+            _ => Err(flag_error(&format!(
                 "unknown token type `{}`",
                 escape_and_truncate(kind)
             ))),
@@ -89,14 +79,7 @@ impl JwtTokenProvider {
     }
 
     fn new(options: &BTreeMap<&str, &str>) -> Result<Self> {
-        let option = |name: &str| options.get(name).filter(|value| !value.is_empty());
-        let read_key_file = |name: &str| {
-            let Some(path) = option(name) else {
-                return Ok(None);
-            };
-            let bytes = fs::read(path).or_fail_with(|| format!("cannot read `{path}`"))?;
-            Ok::<_, Error>(Some(netpipe_base::strip_bom(bytes)))
-        };
+        let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
 
         let ttl = match option("ttl") {
             None => DEFAULT_JWT_TTL,
@@ -105,13 +88,12 @@ impl JwtTokenProvider {
                 Error::usage(format!("--auth-token: the ttl `{text}` is not a duration"))
             })?,
         };
-        let method = option("sign-method").copied().unwrap_or_default();
-        let key = JwtKey::new(
-            method,
-            read_key_file("priv-key")?.as_deref(),
-            read_key_file("pub-key")?.as_deref(),
-        )
-        .map_err(|error| error.with_prefix("--auth-token"))?;
+
+        let method = option("sign-method").unwrap_or_default();
+        let private_key = option("priv-key").map(read_key_file).transpose()?;
+        let public_key = option("pub-key").map(read_key_file).transpose()?;
+        let key = JwtKey::new(method, private_key.as_deref(), public_key.as_deref())
+            .map_err(|error| error.with_prefix("--auth-token"))?;
 
         Ok(Self {
             method: method.to_owned(),
@@ -162,21 +144,51 @@ impl JwtTokenProvider {
         }
 
         let claims: JwtClaims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
-        let now = unix_now_secs() as f64;
-        let started = [claims.nbf, claims.iat]
-            .into_iter()
-            .flatten()
-            .all(|start| start <= now);
+        if !claims.is_valid_at(unix_now_secs() as f64) {
+            return None;
+        }
+
         let identity = UserIdentity {
             user: claims.username,
             auth_revision: claims.revision,
         };
-        let in_validity_period = started && claims.exp.is_none_or(|expiry| now < expiry);
-
         // No token may claim the server's internal identity.
-        (in_validity_period && !identity.user.is_empty() && !identity.is_internal())
-            .then_some(identity)
+        if identity.user.is_empty() || identity.is_internal() {
+            return None;
+        }
+        Some(identity)
     }
+}
+
+/// Parses the `NAME=VALUE` options of `--auth-token`.
+fn parse_flag_options<'a>(
+    parts: impl Iterator<Item = &'a str>,
+) -> Result<BTreeMap<&'a str, &'a str>> {
+    let mut options = BTreeMap::new();
+    for part in parts {
+        let option = part
+            .split_once('=')
+            .filter(|(_, value)| !value.contains('='));
+        let Some((name, value)) = option else {
+            let part = escape_and_truncate(part);
+            return Err(flag_error(&format!("unknown option `{part}`")));
+        };
+        if options.insert(name, value).is_some() {
+            let name = escape_and_truncate(name);
+            return Err(flag_error(&format!("`{name}` is given twice")));
+        }
+    }
+    Ok(options)
+}
+
+fn flag_error(reason: &str) -> Error {
+    Error::usage(format!("--auth-token: {reason}"))
+        .with_hint("use simple, or jwt,sign-method=RS256,priv-key=FILE")
+}
+
+fn read_key_file(path: &str) -> Result<Vec<u8>> {
+    let bytes = fs::read(path).or_fail_with(|| format!("cannot read `{path}`"))?;
+    Ok(netpipe_base::strip_bom(bytes))
 }
 
 fn encode_base64url_json(value: &impl Serialize) -> EtcdResult<String> {

@@ -10,6 +10,11 @@ use yasna::models::ObjectIdentifier;
 
 use netpipe_base::{Error, Result, escape_and_truncate};
 
+/// The OID `rsaEncryption` (RFC 3279, section 2.3.1).
+const RSA_KEY_OID: &[u64] = &[1, 2, 840, 113_549, 1, 1, 1];
+/// The OID `id-ecPublicKey` (RFC 5480, section 2.1.1).
+const EC_KEY_OID: &[u64] = &[1, 2, 840, 10_045, 2, 1];
+
 /// A signing key, bound to one algorithm.
 #[derive(Debug)]
 pub(super) enum JwtKey {
@@ -131,19 +136,17 @@ impl SignatureAlgorithm {
         let public = derived_public
             .or(public)
             .ok_or_else(|| missing_key_error("priv-key or pub-key"))?;
-        Ok(JwtKey::Pair(
-            private,
-            match self {
-                Self::Rsa(_, verification) => UnparsedPublicKey::new(verification, public),
-                Self::Ecdsa(_, verification) => UnparsedPublicKey::new(verification, public),
-            },
-        ))
+        let public = match self {
+            Self::Rsa(_, verification) => UnparsedPublicKey::new(verification, public),
+            Self::Ecdsa(_, verification) => UnparsedPublicKey::new(verification, public),
+        };
+        Ok(JwtKey::Pair(private, public))
     }
 
     fn parse_public_key(&self, pem: &[u8]) -> Result<Vec<u8>> {
-        let expected_oid: &[u64] = match self {
-            Self::Rsa(..) => &[1, 2, 840, 113_549, 1, 1, 1],
-            Self::Ecdsa(..) => &[1, 2, 840, 10_045, 2, 1],
+        let expected_oid = match self {
+            Self::Rsa(..) => RSA_KEY_OID,
+            Self::Ecdsa(..) => EC_KEY_OID,
         };
 
         parse_public_key_info(pem)
@@ -194,33 +197,36 @@ fn parse_public_key_info(pem: &[u8]) -> Option<(ObjectIdentifier, Vec<u8>)> {
         Err(_) => SubjectPublicKeyInfoDer::from_pem_slice(pem).ok()?,
     };
 
-    let key = yasna::parse_der(&info, |info| {
-        info.read_sequence(|info| {
-            let algorithm = info.next().read_sequence(|algorithm| {
+    let oid_and_key = yasna::parse_der(&info, |reader| {
+        reader.read_sequence(|fields| {
+            let oid = fields.next().read_sequence(|algorithm| {
                 let oid = algorithm.next().read_oid()?;
-                algorithm.read_optional(|options| options.read_der())?;
+                let _parameters = algorithm.read_optional(|parameters| parameters.read_der())?;
                 Ok(oid)
             })?;
-            Ok((algorithm, info.next().read_bitvec_bytes()?.0))
+            let (key, _bit_count) = fields.next().read_bitvec_bytes()?;
+            Ok((oid, key))
         })
     });
-    key.ok()
+    oid_and_key.ok()
 }
 
 /// Returns the private and public key from a SEC1 key, OpenSSL's older format for elliptic curves
 /// (RFC 5915).
 fn parse_sec1_key(der: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
-    let keys = yasna::parse_der(der, |key| {
-        key.read_sequence(|key| {
-            key.next().read_u8()?;
-            let private = key.next().read_bytes()?;
-            key.read_optional(|curve| {
-                curve.read_tagged(yasna::Tag::context(0), |parameters| parameters.read_der())
-            })?;
-            let public = key
+    let curve_tag = yasna::Tag::context(0);
+    let public_key_tag = yasna::Tag::context(1);
+
+    let keys = yasna::parse_der(der, |reader| {
+        reader.read_sequence(|fields| {
+            let _version = fields.next().read_u8()?;
+            let private = fields.next().read_bytes()?;
+            let _curve = fields
+                .read_optional(|field| field.read_tagged(curve_tag, |curve| curve.read_der()))?;
+            let (public, _bit_count) = fields
                 .next()
-                .read_tagged(yasna::Tag::context(1), |public| public.read_bitvec_bytes())?;
-            Ok((private, public.0))
+                .read_tagged(public_key_tag, |public| public.read_bitvec_bytes())?;
+            Ok((private, public))
         })
     });
     keys.ok()

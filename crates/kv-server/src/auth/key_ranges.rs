@@ -26,7 +26,9 @@ fn compare_bounds_empty_as_infinity(left: &[u8], right: &[u8]) -> Ordering {
 /// unbounded.
 fn key_range_to_interval(key: &[u8], range_end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let end = match range_end {
+        // A single key ends at the next possible key.
         [] => [key, &[0]].concat(),
+        // A zero byte means all keys from `key` on.
         [0] => Vec::new(),
         end => end.to_vec(),
     };
@@ -50,11 +52,12 @@ impl KeyRangeSet {
             .into_iter()
             .map(|(key, end)| key_range_to_interval(key, end))
             .collect();
-        sorted.sort_by(|left, right| compare_bounds_empty_as_infinity(&left.0, &right.0));
+        sorted.sort_by(|(left, _), (right, _)| compare_bounds_empty_as_infinity(left, right));
 
         let mut merged: Vec<(KeyBound, KeyBound)> = Vec::new();
         for (begin, end) in sorted {
             match merged.last_mut() {
+                // The range overlaps or touches the previous range, so extend the previous range.
                 Some((_, last_end)) if last_end.compare(&begin).is_ge() => {
                     if last_end.compare(&end).is_lt() {
                         *last_end = KeyBound(end);
@@ -70,12 +73,12 @@ impl KeyRangeSet {
     /// Returns whether every key of the range is in the set. For an empty range, whose end is not
     /// after `key`, returns whether `key` is in the set (etcd: `IntervalTree.Contains`).
     pub(super) fn contains_range(&self, key: &[u8], range_end: &[u8]) -> bool {
+        let Self(ranges) = self;
         let (begin, end) = key_range_to_interval(key, range_end);
+
         // Only the last range that starts at or before `begin` can contain the request.
-        let candidates = self
-            .0
-            .partition_point(|(start, _)| start.compare(&begin).is_le());
-        let Some((_, set_end)) = candidates.checked_sub(1).map(|index| &self.0[index]) else {
+        let candidate_count = ranges.partition_point(|(start, _)| start.compare(&begin).is_le());
+        let Some((_, set_end)) = ranges[..candidate_count].last() else {
             return false;
         };
         set_end.compare(&begin).is_gt() && set_end.compare(&end).is_ge()

@@ -189,15 +189,14 @@ impl AuthStore {
             return Ok(UserIdentity::anonymous());
         }
 
+        if let (Some(token), Some(signer)) = (&credentials.token, &self.signer) {
+            return signer
+                .verify_token(token)
+                .ok_or(EtcdError::InvalidAuthToken);
+        }
+
         let user = match (&credentials.token, &credentials.common_name) {
-            (Some(token), _) => match &self.signer {
-                Some(signer) => {
-                    return signer
-                        .verify_token(token)
-                        .ok_or(EtcdError::InvalidAuthToken);
-                }
-                None => self.resolve_and_renew_token(token).await?,
-            },
+            (Some(token), _) => self.resolve_and_renew_token(token).await?,
             (None, Some(name)) if self.client_cert_auth => name.clone(),
             (None, _) => return Ok(UserIdentity::anonymous()),
         };
@@ -208,6 +207,8 @@ impl AuthStore {
         })
     }
 
+    /// Returns the user of a simple token, and renews the token. If the token is unknown, first
+    /// waits until this member has applied the log entry that issued it.
     async fn resolve_and_renew_token(&self, token: &str) -> EtcdResult<String> {
         let index =
             simple_token::parse_token_raft_index(token).ok_or(EtcdError::InvalidAuthToken)?;

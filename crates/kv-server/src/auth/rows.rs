@@ -59,13 +59,31 @@ pub(super) fn encode_role_row(state: &AuthState, name: &str) -> RowUpdate {
     ([ROLE_KEY_PREFIX, name.as_bytes()].concat(), value)
 }
 
+fn decode_user(value: &[u8]) -> Option<AuthUser> {
+    let user = authpb::User::decode(value).ok()?;
+    Some(AuthUser {
+        hash: user.password,
+        no_password: user.options.is_some_and(|options| options.no_password),
+        roles: user.roles,
+    })
+}
+
+fn decode_role_permissions(value: &[u8]) -> Option<Vec<Permission>> {
+    let role = authpb::Role::decode(value).ok()?;
+    role.key_permission
+        .into_iter()
+        .map(|permission| permission.try_into().ok())
+        .collect()
+}
+
 impl AuthState {
     /// Returns all rows, sorted by key, which [`AuthState::from_rows`] reads back.
     pub fn to_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let users = self.users.keys().map(|name| encode_user_row(self, name));
         let roles = self.roles.keys().map(|name| encode_role_row(self, name));
+        let settings = encode_enabled_and_revision_row(self);
+        let users = self.users.keys().map(|name| encode_user_row(self, name));
         roles
-            .chain([encode_enabled_and_revision_row(self)])
+            .chain([settings])
             .chain(users)
             .filter_map(|(key, value)| Some((key, value?)))
             .collect()
@@ -80,13 +98,10 @@ impl AuthState {
     {
         let mut state = Self::default();
         for (key, value) in rows {
-            state
-                .load_row(key.as_ref(), value.as_ref())
-                .ok_or_else(|| {
-                    KvError::from_storage_error(damaged_store_error(
-                        "a row of a user or role is damaged",
-                    ))
-                })?;
+            if state.load_row(key.as_ref(), value.as_ref()).is_none() {
+                let error = damaged_store_error("a row of a user or role is damaged");
+                return Err(KvError::from_storage_error(error));
+            }
         }
 
         let names: Vec<_> = state.users.keys().cloned().collect();
@@ -96,31 +111,19 @@ impl AuthState {
         Ok(state)
     }
 
+    /// Adds one row to the state. Returns `None` if the row is damaged.
     fn load_row(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         if key == SETTINGS_KEY {
             let (enabled, revision) = value.split_first()?;
             self.enabled = *enabled == 1;
             self.revision = u64::from_be_bytes(revision.try_into().ok()?);
         } else if let Some(name) = key.strip_prefix(USER_KEY_PREFIX) {
-            let user = authpb::User::decode(value).ok()?;
             let name = String::from_utf8(name.to_vec()).ok()?;
-            self.users.insert(
-                name,
-                AuthUser {
-                    hash: user.password,
-                    no_password: user.options.is_some_and(|options| options.no_password),
-                    roles: user.roles,
-                },
-            );
+            self.users.insert(name, decode_user(value)?);
         } else {
-            let role = authpb::Role::decode(value).ok()?;
-            let name = String::from_utf8(key.strip_prefix(ROLE_KEY_PREFIX)?.to_vec()).ok()?;
-            let permissions: Result<_, _> = role
-                .key_permission
-                .into_iter()
-                .map(TryInto::try_into)
-                .collect();
-            self.roles.insert(name, permissions.ok()?);
+            let name = key.strip_prefix(ROLE_KEY_PREFIX)?;
+            let name = String::from_utf8(name.to_vec()).ok()?;
+            self.roles.insert(name, decode_role_permissions(value)?);
         }
 
         Some(())

@@ -11,6 +11,12 @@ use netpipe_base::{Error, Result};
 /// The length of a token's random prefix. 16 letters from an alphabet of 52 give 91 random bits.
 const TOKEN_PREFIX_LEN: usize = 16;
 
+const TOKEN_ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+
+/// The largest multiple of the alphabet's size that fits in a byte. Random bytes from this value up
+/// are discarded, because they would make some letters likelier than others.
+const UNBIASED_BYTE_LIMIT: usize = 4 * TOKEN_ALPHABET.len();
+
 /// The maximum number of tokens checked for expiry each time a token is added.
 const MAX_TOKENS_PER_SWEEP: usize = 64;
 
@@ -70,13 +76,16 @@ impl SimpleTokens {
             };
             match self.users.get(&token) {
                 Some((_, expiry)) if *expiry > now => self.order.push_back(token),
-                Some(_) => drop(self.users.remove(&token)),
+                Some(_) => {
+                    self.users.remove(&token);
+                }
                 None => {}
             }
         }
     }
 }
 
+/// Generates the random letters with which a token starts.
 pub fn generate_token_prefix() -> Result<String> {
     let provider: CryptoProvider = ring::default_provider();
     let mut prefix = String::with_capacity(TOKEN_PREFIX_LEN);
@@ -87,18 +96,12 @@ pub fn generate_token_prefix() -> Result<String> {
             .secure_random
             .fill(&mut bytes)
             .map_err(|_| Error::failed("cannot get random bytes from the kernel"))?;
-        // Discard bytes from 208 (4 × 52) up, which would make some letters likelier than others.
         let letters = bytes
-            .iter()
-            .filter(|byte| **byte < 208)
-            .map(|byte| byte % 52);
-        prefix.extend(letters.take(TOKEN_PREFIX_LEN - prefix.len()).map(|letter| {
-            char::from(if letter < 26 {
-                b'a' + letter
-            } else {
-                b'A' + letter - 26
-            })
-        }));
+            .into_iter()
+            .map(usize::from)
+            .filter(|byte| *byte < UNBIASED_BYTE_LIMIT)
+            .map(|byte| char::from(TOKEN_ALPHABET[byte % TOKEN_ALPHABET.len()]));
+        prefix.extend(letters.take(TOKEN_PREFIX_LEN - prefix.len()));
     }
 
     Ok(prefix)

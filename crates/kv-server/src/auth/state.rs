@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::command::{AuthCommand, IssuedTokenAndAuthRowUpdates, Permission, UserIdentity};
+use super::command::{
+    AuthCommand, IssuedTokenAndAuthRowUpdates, Permission, PermissionType, UserIdentity,
+};
 use super::key_ranges::{KeyRangeSet, is_valid_permission_range};
 use super::rows;
 use crate::error::{EtcdError, EtcdResult};
@@ -258,9 +260,8 @@ impl AuthState {
         let permissions = self.role_mut(role)?;
         let size_of_range =
             |permission: &Permission| permission.key.len() + permission.range_end.len();
-        if permissions.iter().map(size_of_range).sum::<usize>() + size_of_range(permission)
-            > MAX_ROLE_PERMISSION_BYTES
-        {
+        let used_bytes: usize = permissions.iter().map(size_of_range).sum();
+        if used_bytes + size_of_range(permission) > MAX_ROLE_PERMISSION_BYTES {
             return Err(EtcdError::RequestTooLarge);
         }
 
@@ -339,30 +340,33 @@ impl AuthState {
         }
     }
 
+    /// Recomputes the user's entry in `permitted_ranges`, or removes it if the user was deleted.
     pub(super) fn rebuild_user_permissions(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else {
             self.permitted_ranges.remove(name);
             return;
         };
 
-        let permissions = || {
-            user.roles
-                .iter()
-                .filter_map(|role| self.roles.get(role))
-                .flatten()
-        };
-        let ranges_with = |allows: fn(&Permission) -> bool| {
-            KeyRangeSet::union(
-                permissions()
-                    .filter(|permission| allows(permission))
-                    .map(|permission| (permission.key.as_slice(), permission.range_end.as_slice())),
-            )
-        };
-
         let ranges = UserPermittedRanges {
-            read: ranges_with(|permission| permission.access.includes_read()),
-            write: ranges_with(|permission| permission.access.includes_write()),
+            read: self.merge_permitted_ranges(user, PermissionType::includes_read),
+            write: self.merge_permitted_ranges(user, PermissionType::includes_write),
         };
         self.permitted_ranges.insert(name.to_owned(), ranges);
+    }
+
+    /// Merges the ranges of those permissions of the user's roles whose access satisfies `allows`.
+    fn merge_permitted_ranges(
+        &self,
+        user: &AuthUser,
+        allows: fn(PermissionType) -> bool,
+    ) -> KeyRangeSet {
+        let ranges = user
+            .roles
+            .iter()
+            .filter_map(|role| self.roles.get(role))
+            .flatten()
+            .filter(|permission| allows(permission.access))
+            .map(|permission| (permission.key.as_slice(), permission.range_end.as_slice()));
+        KeyRangeSet::union(ranges)
     }
 }

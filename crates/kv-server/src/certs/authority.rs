@@ -45,23 +45,24 @@ pub(super) struct ClusterCa {
 
 impl ClusterCa {
     pub(super) fn load_or_create(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
-        let cert = directory.cert_path(CA_FILE_STEM);
-        let key = directory.key_path(CA_FILE_STEM);
+        let cert_path = directory.cert_path(CA_FILE_STEM);
+        let key_path = directory.key_path(CA_FILE_STEM);
 
-        let files_exist = [&cert, &key].map(|path| path.symlink_metadata().is_ok());
-        match files_exist {
-            [true, true] => Self::load(directory),
-            [false, false] => Self::create(directory),
-            [true, false] => Err(Error::conflict(format!(
+        let has_cert = cert_path.symlink_metadata().is_ok();
+        let has_key = key_path.symlink_metadata().is_ok();
+        match (has_cert, has_key) {
+            (true, true) => Self::load(directory),
+            (false, false) => Self::create(directory),
+            (true, false) => Err(Error::conflict(format!(
                 "there is a CA, {}, but not its key, {}",
-                cert.display(),
-                key.display()
+                cert_path.display(),
+                key_path.display()
             ))
             .with_hint("create certificates where the CA was created, and copy them")),
-            [false, true] => Err(Error::conflict(format!(
+            (false, true) => Err(Error::conflict(format!(
                 "there is the key of a CA, {}, but not the CA, {}",
-                key.display(),
-                cert.display()
+                key_path.display(),
+                cert_path.display()
             ))),
         }
     }
@@ -90,23 +91,26 @@ impl ClusterCa {
     }
 
     fn load(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
-        let path = directory.cert_path(CA_FILE_STEM);
-        let key = directory.key_path(CA_FILE_STEM);
+        let cert_path = directory.cert_path(CA_FILE_STEM);
+        let key_path = directory.key_path(CA_FILE_STEM);
         let unusable_error = |path: &std::path::Path, cause: anyhow::Error| {
             Error::failed(format!("cannot use {}", path.display())).with_cause(cause)
         };
-        let cert = CertificateDer::from_pem_slice(CertDirectory::read_pem_file(&path)?.as_bytes())
-            .map_err(|cause| unusable_error(&path, cause.into()))?;
-        let pair = KeyPair::from_pem(&CertDirectory::read_pem_file(&key)?)
-            .map_err(|cause| unusable_error(&key, cause.into()))?;
 
-        let subject =
-            EndEntityCert::try_from(&cert).map_err(|cause| unusable_error(&path, cause.into()))?;
+        let cert_pem = CertDirectory::read_pem_file(&cert_path)?;
+        let cert = CertificateDer::from_pem_slice(cert_pem.as_bytes())
+            .map_err(|cause| unusable_error(&cert_path, cause.into()))?;
+        let key_pem = CertDirectory::read_pem_file(&key_path)?;
+        let pair =
+            KeyPair::from_pem(&key_pem).map_err(|cause| unusable_error(&key_path, cause.into()))?;
+
+        let subject = EndEntityCert::try_from(&cert)
+            .map_err(|cause| unusable_error(&cert_path, cause.into()))?;
         if subject.subject_public_key_info().as_ref() != pair.subject_public_key_info() {
             return Err(Error::failed(format!(
                 "{} is not the key of {}",
-                key.display(),
-                path.display()
+                key_path.display(),
+                cert_path.display()
             )));
         }
 

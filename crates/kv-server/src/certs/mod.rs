@@ -63,9 +63,12 @@ pub struct CertSummary {
     pub until: Option<String>,
 }
 
+/// A certificate that the CA is to sign.
 struct LeafCertSpec {
     purpose: CertPurpose,
+    /// The name of the certificate's files, without the extension.
     file: String,
+    /// The certificate's common name.
     name: String,
 }
 
@@ -90,16 +93,7 @@ pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSu
     }
 
     let directory = CertDirectory::open_or_create(&options.directory)?;
-    let existing_file = leaves
-        .iter()
-        .flat_map(|leaf| {
-            [
-                directory.cert_path(&leaf.file),
-                directory.key_path(&leaf.file),
-            ]
-        })
-        .find(|path| path.symlink_metadata().is_ok());
-    if let Some(path) = existing_file {
+    if let Some(path) = find_existing_file(&directory, &leaves) {
         check_overwrite_allowed(options, &path)?;
     }
 
@@ -109,6 +103,19 @@ pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSu
         summaries.push(leaf.issue_and_write(&directory, &authority, &hosts, options.days)?);
     }
     Ok(summaries)
+}
+
+/// Returns the first certificate or key file of `leaves` that already exists.
+fn find_existing_file(directory: &CertDirectory, leaves: &[LeafCertSpec]) -> Option<PathBuf> {
+    leaves
+        .iter()
+        .flat_map(|leaf| {
+            [
+                directory.cert_path(&leaf.file),
+                directory.key_path(&leaf.file),
+            ]
+        })
+        .find(|path| path.symlink_metadata().is_ok())
 }
 
 /// Fails unless the existing file `path` may be overwritten. Overwriting requires `force`. Server
@@ -146,24 +153,26 @@ fn build_leaf_specs(users: &[String]) -> Result<Vec<LeafCertSpec>> {
 
     users
         .iter()
-        .map(|user| {
-            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
-            if user.is_empty() || user.len() > MAX_COMMON_NAME_LEN || !user.chars().all(is_allowed)
-            {
-                return Err(Error::usage(format!(
-                    "cannot create a certificate for the user `{}`",
-                    escape_and_truncate(user)
-                ))
-                .with_hint("a name has at most 64 letters, digits, `.`, `_`, `-` and `@`"));
-            }
-
-            Ok(LeafCertSpec {
-                purpose: CertPurpose::Client,
-                file: format!("client-{user}"),
-                name: user.clone(),
-            })
-        })
+        .map(|user| build_client_leaf_spec(user))
         .collect()
+}
+
+fn build_client_leaf_spec(user: &str) -> Result<LeafCertSpec> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
+    let has_valid_length = (1..=MAX_COMMON_NAME_LEN).contains(&user.len());
+    if !has_valid_length || !user.chars().all(is_allowed) {
+        let user = escape_and_truncate(user);
+        return Err(
+            Error::usage(format!("cannot create a certificate for the user `{user}`"))
+                .with_hint("a name has at most 64 letters, digits, `.`, `_`, `-` and `@`"),
+        );
+    }
+
+    Ok(LeafCertSpec {
+        purpose: CertPurpose::Client,
+        file: format!("client-{user}"),
+        name: user.to_owned(),
+    })
 }
 
 /// Returns the subject alternative names for server and peer certificates: `hosts`, `localhost` and
@@ -280,26 +289,26 @@ pub fn ensure_self_signed(
 ) -> Result<(PathBuf, PathBuf)> {
     const CERT_FILE_STEM: &str = "cert";
     let directory = CertDirectory::open_or_create(directory)?;
-    let cert = directory.cert_path(CERT_FILE_STEM);
-    let key = directory.key_path(CERT_FILE_STEM);
-    if cert.exists() && key.exists() {
-        return Ok((cert, key));
+    let cert_path = directory.cert_path(CERT_FILE_STEM);
+    let key_path = directory.key_path(CERT_FILE_STEM);
+    if cert_path.exists() && key_path.exists() {
+        return Ok((cert_path, key_path));
     }
 
     let creation_error =
         |cause: rcgen::Error| Error::failed("cannot create a certificate").with_cause(cause);
-    let pair = KeyPair::generate().map_err(creation_error)?;
+    let key_pair = KeyPair::generate().map_err(creation_error)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = build_distinguished_name("netpipe");
-    params.subject_alt_names = self::build_subject_alt_names(hosts)?;
+    params.subject_alt_names = build_subject_alt_names(hosts)?;
     authority::set_cert_validity_period(&mut params, days);
     params.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
 
-    let certificate = params.self_signed(&pair).map_err(creation_error)?;
-    directory.write_key(CERT_FILE_STEM, &pair.serialize_pem())?;
+    let certificate = params.self_signed(&key_pair).map_err(creation_error)?;
+    directory.write_key(CERT_FILE_STEM, &key_pair.serialize_pem())?;
     directory.write_cert(CERT_FILE_STEM, &certificate.pem())?;
-    Ok((cert, key))
+    Ok((cert_path, key_path))
 }

@@ -17,6 +17,7 @@ fn sample_cert_options(directory: &Path) -> CertGenerationOptions {
     }
 }
 
+/// Runs `openssl`, and returns whether it succeeded and everything that it printed.
 fn run_openssl(arguments: &[&str]) -> (bool, String) {
     let output = Command::new("openssl").args(arguments).output().unwrap();
     let text = [output.stdout, output.stderr].concat();
@@ -104,10 +105,13 @@ fn openssl_agrees() {
         );
     }
 
+    // A client certificate is invalid for a server, and a server certificate for another address.
     let client = root.path().join("client.crt");
-    assert!(!verify_with_openssl(&client, &["-purpose", "sslserver"]).0);
+    let (client_is_server, _) = verify_with_openssl(&client, &["-purpose", "sslserver"]);
+    assert!(!client_is_server);
     let server = root.path().join("server.crt");
-    assert!(!verify_with_openssl(&server, &["-verify_ip", "10.0.0.2"]).0);
+    let (matches_other_ip, _) = verify_with_openssl(&server, &["-verify_ip", "10.0.0.2"]);
+    assert!(!matches_other_ip);
 }
 
 #[test]
@@ -129,15 +133,9 @@ fn they_are_good_for_so_many_days() {
 
     let expires_within = |cert: &Path, days: u32| {
         let seconds = (days * 24 * 60 * 60).to_string();
-        !run_openssl(&[
-            "x509",
-            "-noout",
-            "-checkend",
-            &seconds,
-            "-in",
-            cert.to_str().unwrap(),
-        ])
-        .0
+        let cert = cert.to_str().unwrap();
+        let (still_valid, _) = run_openssl(&["x509", "-noout", "-checkend", &seconds, "-in", cert]);
+        !still_valid
     };
 
     let ca = root.path().join("ca.crt");
@@ -166,6 +164,7 @@ fn nothing_is_overwritten_unasked_and_the_ca_never() {
     let error = create_certificates(&sample_cert_options(directory)).unwrap_err();
     assert!(error.to_string().contains("server.key"), "{error}");
 
+    // Renewing the server certificate requires the hosts to be given again.
     let forced = CertGenerationOptions {
         force: true,
         ..sample_cert_options(directory)
@@ -176,6 +175,7 @@ fn nothing_is_overwritten_unasked_and_the_ca_never() {
     };
     assert_eq!(create_certificates(&no_hosts).unwrap_err().exit_code(), 2);
 
+    // Renewing keeps the CA's two files, and replaces the other three.
     create_certificates(&forced).unwrap();
     let after = read();
     assert!(after[..2] == before[..2]);

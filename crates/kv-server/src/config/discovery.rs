@@ -31,6 +31,8 @@ pub fn cluster_size_key(token: &str) -> String {
     format!("{}/_config/size", cluster_key_prefix(token))
 }
 
+const MAX_TOKEN_LEN: usize = 64;
+
 /// The delay before retrying when the discovery store is unreachable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -49,9 +51,8 @@ impl RawFlagValueParser<'_> {
     ) -> Result<Option<PeerUrlsByName>> {
         let domain = self.value_or_default("discovery-srv");
         let discovery_store = self.parse_discovery_flags()?;
-        if domain.is_empty() && discovery_store.is_none()
-            || MemberBootstrapRecord::read(data_dir)?.is_some()
-        {
+        let is_configured = !domain.is_empty() || discovery_store.is_some();
+        if !is_configured || MemberBootstrapRecord::read(data_dir)?.is_some() {
             return Ok(None);
         }
 
@@ -83,7 +84,7 @@ impl RawFlagValueParser<'_> {
         }
 
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
-        if token.is_empty() || token.len() > 64 || !token.chars().all(is_allowed) {
+        if token.is_empty() || token.len() > MAX_TOKEN_LEN || !token.chars().all(is_allowed) {
             return Err(Error::usage("--discovery has no token")
                 .with_hint("`netpipe kv discovery new --size 3` prints the value to use"));
         }
@@ -172,37 +173,53 @@ impl ClusterDiscoveryClient {
 
     /// Registers this member in the discovery store, and waits until all founding members have
     /// registered.
-    #[allow(clippy::print_stderr)]
     fn register_and_wait_for_members(
         &self,
         name: &str,
         own_urls: &[MemberUrl],
     ) -> Result<PeerUrlsByName> {
         let size = self.read_cluster_size()?;
+        let prefix = format!("{}/members/", cluster_key_prefix(&self.token));
+        let key = self.register(&prefix, name, own_urls)?;
+        self.wait_for_founders(&prefix, &key, size)
+    }
+
+    /// Writes this member's name and URLs under `prefix`, unless they are already there. Returns the
+    /// key of the registration.
+    fn register(&self, prefix: &str, name: &str, own_urls: &[MemberUrl]) -> Result<String> {
         let registration = own_urls
             .iter()
             .map(|url| format!("{name}={url}"))
             .collect::<Vec<_>>()
             .join(",");
-        let prefix = format!("{}/members/", cluster_key_prefix(&self.token));
         let key = format!("{prefix}{:x}", xxh3_64(registration.as_bytes()));
 
-        let list_members = RangeRequest::for_prefix(prefix.clone());
-        let registered = self.kv.range(&list_members)?.kvs;
+        let registered = self
+            .kv
+            .range(&RangeRequest::for_prefix(prefix.to_owned()))?
+            .kvs;
         let name_prefix = format!("{name}=");
         let is_other_member = |kv: &KeyValue| kv.key != key.as_bytes();
-        if registered
+        let is_name_taken = registered
             .iter()
-            .any(|kv| is_other_member(kv) && kv.value.starts_with(name_prefix.as_bytes()))
-        {
+            .any(|kv| is_other_member(kv) && kv.value.starts_with(name_prefix.as_bytes()));
+        if is_name_taken {
             let text = format!("another member of the new cluster is called {name}");
             return Err(Error::conflict(text).with_hint("pass another --name to this member"));
         }
+
         if registered.iter().all(is_other_member) {
             self.kv.put(key.as_bytes(), registration.as_bytes())?;
         }
+        Ok(key)
+    }
 
-        let list_members = list_members.sorted_by(SortTarget::Create, SortOrder::Ascend);
+    /// Waits until `size` members have registered under `prefix`, and returns them. Fails if this
+    /// member, which registered as `key`, is not among them.
+    #[allow(clippy::print_stderr)]
+    fn wait_for_founders(&self, prefix: &str, key: &str, size: usize) -> Result<PeerUrlsByName> {
+        let list_members = RangeRequest::for_prefix(prefix.to_owned())
+            .sorted_by(SortTarget::Create, SortOrder::Ascend);
         loop {
             let response = match self.kv.range(&list_members).map_err(Error::from) {
                 Err(error) if error.kind() == ErrorKind::Unreachable => {
@@ -230,7 +247,7 @@ impl ClusterDiscoveryClient {
                 "{} of {size} members have registered; waiting for the others",
                 response.kvs.len()
             );
-            self.wait_for_registration(&prefix, response.revision)?;
+            self.wait_for_registration(prefix, response.revision)?;
         }
     }
 
@@ -244,16 +261,15 @@ impl ClusterDiscoveryClient {
 
         runtime.block_on(async {
             let connection = self.client_config.connect().await;
-            let changed = match &connection {
+            let watch_failed = match &connection {
                 Ok(connection) => {
-                    let changed = wait_for_prefix_event(connection, prefix, revision);
-                    tokio::time::timeout(WATCH_IDLE_TIMEOUT, changed)
-                        .await
-                        .unwrap_or(true)
+                    let event = wait_for_prefix_event(connection, prefix, revision);
+                    let result = tokio::time::timeout(WATCH_IDLE_TIMEOUT, event).await;
+                    result.is_ok_and(|got_event| !got_event)
                 }
-                Err(_) => false,
+                Err(_) => true,
             };
-            if !changed {
+            if watch_failed {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         });
@@ -261,6 +277,8 @@ impl ClusterDiscoveryClient {
     }
 }
 
+/// Waits for a change under `prefix` after `revision`. Returns false if the watch fails or is
+/// cancelled first.
 async fn wait_for_prefix_event(connection: &EtcdConnection, prefix: &str, revision: i64) -> bool {
     let create = pb::WatchCreateRequest {
         key: prefix.into(),

@@ -41,6 +41,7 @@ struct ConfigFileParser {
     flags: RawFlags,
     /// The names of the open YAML mappings; the top level has the empty name.
     sections: Vec<String>,
+    /// The key whose value comes next; `None` if the next scalar is a key.
     key: Option<String>,
     /// The items so far of the YAML sequence being parsed; `None` outside a sequence.
     list: Option<Vec<String>>,
@@ -59,7 +60,9 @@ impl ConfigFileParser {
                 }
                 self.sections.push(section);
             }
-            Event::MappingEnd => drop(self.sections.pop()),
+            Event::MappingEnd => {
+                self.sections.pop();
+            }
             Event::SequenceStart(..) => self.list = Some(Vec::new()),
             Event::SequenceEnd => {
                 let list = self.list.take().unwrap_or_default();
@@ -76,41 +79,41 @@ impl ConfigFileParser {
         Ok(())
     }
 
+    /// Sets the flag that corresponds to the pending key.
     fn set_flag_value(&mut self, value: &str) -> Result<()> {
         let key = self.key.take().unwrap_or_default();
         let section = self.sections.last().map_or("", String::as_str);
-        let name = match (section, key.as_str()) {
-            ("client-transport-security", "allowed-hostname") => {
-                "client-cert-allowed-hostname".into()
-            }
-            ("peer-transport-security", "allowed-cn" | "allowed-hostname") => {
-                format!("peer-cert-{key}")
-            }
-            ("peer-transport-security", _) => format!("peer-{key}"),
-            ("" | "client-transport-security", _) => key.clone(),
-            _ => return Err(unknown_key_error(section)),
-        };
+        let name = key_to_flag_name(section, &key)?;
         let flag =
             server_flags::find_flag_definition(&name).ok_or_else(|| unknown_key_error(&key))?;
 
+        let is_switch = flag.kind == FlagValueKind::Switch;
+        let is_bare_duration = DURATION_KEYS.contains(&flag.name) && value.parse::<u64>().is_ok();
         let value = match value {
             "~" | "null" => "",
-            value if DURATION_KEYS.contains(&flag.name) && value.parse::<u64>().is_ok() => {
-                &format!("{value}ns")
-            }
+            _ if is_bare_duration => &format!("{value}ns"),
             // etcd's parser also accepts these YAML 1.1 spellings of booleans.
-            "yes" | "Yes" | "YES" | "on" | "On" | "ON" if flag.kind == FlagValueKind::Switch => {
-                "true"
-            }
-            "no" | "No" | "NO" | "off" | "Off" | "OFF" if flag.kind == FlagValueKind::Switch => {
-                "false"
-            }
-            value => value,
+            "yes" | "Yes" | "YES" | "on" | "On" | "ON" if is_switch => "true",
+            "no" | "No" | "NO" | "off" | "Off" | "OFF" if is_switch => "false",
+            _ => value,
         };
 
         self.flags.insert(flag.name, value.to_owned());
         Ok(())
     }
+}
+
+/// Returns the name of the flag that `key` in `section` sets. The top level is the section `""`.
+fn key_to_flag_name(section: &str, key: &str) -> Result<String> {
+    Ok(match (section, key) {
+        ("client-transport-security", "allowed-hostname") => "client-cert-allowed-hostname".into(),
+        ("peer-transport-security", "allowed-cn" | "allowed-hostname") => {
+            format!("peer-cert-{key}")
+        }
+        ("peer-transport-security", _) => format!("peer-{key}"),
+        ("" | "client-transport-security", _) => key.to_owned(),
+        _ => return Err(unknown_key_error(section)),
+    })
 }
 
 fn unknown_key_error(key: &str) -> Error {

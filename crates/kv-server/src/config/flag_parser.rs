@@ -92,13 +92,15 @@ impl RawFlagValueParser<'_> {
             return url::parse_tcp_and_unix_urls(urls, tls.is_enabled());
         }
 
-        let mut urls = listen_urls.to_vec();
-        urls.retain(|url| url.socket_path().is_none());
-        Ok(if urls.is_empty() {
-            listen_urls.to_vec()
-        } else {
-            urls
-        })
+        let tcp_urls: Vec<_> = listen_urls
+            .iter()
+            .filter(|url| url.socket_path().is_none())
+            .cloned()
+            .collect();
+        if tcp_urls.is_empty() {
+            return Ok(listen_urls.to_vec());
+        }
+        Ok(tcp_urls)
     }
 
     pub(super) fn parse_path(&self, name: &str) -> Option<PathBuf> {
@@ -168,6 +170,7 @@ impl RawFlagValueParser<'_> {
         }
     }
 
+    /// Parses the TLS flags for clients (`flag_prefix` is empty) or for peers (`peer-`).
     pub(super) fn parse_tls_config(
         &self,
         flag_prefix: &str,
@@ -205,7 +208,10 @@ impl RawFlagValueParser<'_> {
             (None, FlagDefaultsProfile::Netpipe { host, .. }) => host,
         };
 
-        if name.len() > 253 || name.contains(['=', ',', '/']) || name.contains(char::is_control) {
+        if name.len() > url::MAX_HOST_NAME_LEN
+            || name.contains(['=', ',', '/'])
+            || name.contains(char::is_control)
+        {
             return Err(Self::invalid_value_error(
                 "name",
                 name,
@@ -283,13 +289,11 @@ impl RawFlagValueParser<'_> {
         match self.value_or_default("auto-compaction-mode") {
             "periodic" => {
                 // A number without a unit means hours.
-                let hours = retention.parse::<u32>().ok();
-                let retention = hours
-                    .map(|hours| Duration::from_hours(hours.into()))
-                    .or_else(|| duration::parse(retention));
-                Ok(AutoCompactionPolicy::Periodic(
-                    retention.ok_or_else(invalid_retention_error)?,
-                ))
+                let period = match retention.parse::<u32>() {
+                    Ok(hours) => Duration::from_hours(hours.into()),
+                    Err(_) => duration::parse(retention).ok_or_else(invalid_retention_error)?,
+                };
+                Ok(AutoCompactionPolicy::Periodic(period))
             }
             "revision" => Ok(AutoCompactionPolicy::Revisions(
                 retention.parse().map_err(|_| invalid_retention_error())?,

@@ -145,6 +145,10 @@ pub struct MemberConfig {
 /// copies of a request in memory.
 const MAX_REQUEST_LIMIT_BYTES: usize = 16 << 20;
 
+/// etcd's bounds on the election timeout (`Config.Validate`).
+const MIN_HEARTBEATS_PER_ELECTION_TIMEOUT: u128 = 5;
+const MAX_ELECTION_TIMEOUT_MILLIS: u128 = 50_000;
+
 /// The unparsed flag values, keyed by etcd's flag names.
 pub type RawFlags = BTreeMap<&'static str, String>;
 
@@ -178,20 +182,31 @@ impl MemberConfig {
         let name = parser.member_name(profile)?;
         let advertise_peer =
             parser.advertised_urls("initial-advertise-peer-urls", &listen_peer, &peer_tls)?;
+        let data_dir = parser.data_dir(&name, profile);
+        let state_dir = match profile {
+            FlagDefaultsProfile::Netpipe { state_dir, .. } => Some(state_dir.clone()),
+            FlagDefaultsProfile::Etcd => None,
+        };
+        let has_custom_data_dir = parser.parse_path("data-dir").is_some();
+        let local_state_dir = if has_custom_data_dir {
+            None
+        } else {
+            state_dir.clone()
+        };
 
-        let config = Self {
-            data_dir: parser.data_dir(&name, profile),
-            log_dir: parser.parse_path("wal-dir"),
-            advertise_client: parser.advertised_client_urls(&listen_client, &client_tls)?,
-            discovered_by_srv: !parser.value_or_default("discovery-srv").is_empty(),
-            initial_cluster: match parser.register_and_discover_members(
-                &name,
-                &advertise_peer,
-                &parser.data_dir(&name, profile),
-            )? {
+        let advertise_client = parser.advertised_client_urls(&listen_client, &client_tls)?;
+        let initial_cluster =
+            match parser.register_and_discover_members(&name, &advertise_peer, &data_dir)? {
                 Some(members) => members,
                 None => parser.parse_initial_cluster(&name, &advertise_peer)?,
-            },
+            };
+
+        let config = Self {
+            data_dir,
+            log_dir: parser.parse_path("wal-dir"),
+            advertise_client,
+            discovered_by_srv: !parser.value_or_default("discovery-srv").is_empty(),
+            initial_cluster,
             listen_metrics: parser.parse_urls("listen-metrics-urls", client_tls.is_enabled())?,
             listen_client,
             listen_peer,
@@ -230,18 +245,8 @@ impl MemberConfig {
             max_segment: parser.parse_number("max-segment-size")?,
             log_level: parser.log_level()?,
             as_etcd: *profile == FlagDefaultsProfile::Etcd,
-            local_state_dir: match profile {
-                FlagDefaultsProfile::Netpipe { state_dir, .. }
-                    if parser.parse_path("data-dir").is_none() =>
-                {
-                    Some(state_dir.clone())
-                }
-                _ => None,
-            },
-            state_dir: match profile {
-                FlagDefaultsProfile::Netpipe { state_dir, .. } => Some(state_dir.clone()),
-                FlagDefaultsProfile::Etcd => None,
-            },
+            local_state_dir,
+            state_dir,
             warnings: parser.ignored_flag_warnings(),
         };
 
@@ -251,27 +256,18 @@ impl MemberConfig {
     /// Replaces port 0 in the advertised URLs, and in this member's `initial_cluster` entry, with
     /// the ports that the kernel chose for the listeners.
     pub(super) fn fill_in_bound_ports(&mut self) {
-        let fill_in_ports = |urls: &mut [MemberUrl], listen_urls: &[MemberUrl]| {
-            for (url, listen_url) in urls.iter_mut().zip(listen_urls) {
-                if url.port == 0 {
-                    url.port = listen_url.port;
-                }
-            }
-        };
-
-        fill_in_ports(&mut self.advertise_client, &self.listen_client);
-        fill_in_ports(&mut self.advertise_peer, &self.listen_peer);
+        fill_in_zero_ports(&mut self.advertise_client, &self.listen_client);
+        fill_in_zero_ports(&mut self.advertise_peer, &self.listen_peer);
         if let Some(own_urls) = self.initial_cluster.get_mut(&self.name) {
-            fill_in_ports(own_urls, &self.listen_peer);
+            fill_in_zero_ports(own_urls, &self.listen_peer);
         }
     }
 
     fn validate(self) -> Result<Self> {
         let heartbeat = self.heartbeat_interval.as_millis();
         let election = self.election_timeout.as_millis();
-        // These bounds are etcd's (`Config.Validate`): the election timeout must span five
-        // heartbeats.
-        if heartbeat == 0 || election < 5 * heartbeat || election > 50_000 {
+        let min_election = MIN_HEARTBEATS_PER_ELECTION_TIMEOUT * heartbeat;
+        if heartbeat == 0 || !(min_election..=MAX_ELECTION_TIMEOUT_MILLIS).contains(&election) {
             return Err(Error::usage(format!(
                 "--election-timeout[{election}ms] should be at least as 5 times as \
                  --heartbeat-interval[{heartbeat}ms], which is not 0, and at most 50000ms"
@@ -294,6 +290,15 @@ impl MemberConfig {
         }
 
         Ok(self)
+    }
+}
+
+/// Replaces each port 0 in `urls` with the port of the listen URL at the same position.
+fn fill_in_zero_ports(urls: &mut [MemberUrl], listen_urls: &[MemberUrl]) {
+    for (url, listen_url) in urls.iter_mut().zip(listen_urls) {
+        if url.port == 0 {
+            url.port = listen_url.port;
+        }
     }
 }
 

@@ -23,6 +23,9 @@ const UNIX_SCHEME: &str = "unix://";
 /// The maximum length of a Unix socket's path (unix(7)).
 const MAX_SOCKET_PATH_BYTES: usize = 107;
 
+/// The maximum length of a host name (RFC 1035).
+pub(super) const MAX_HOST_NAME_LEN: usize = 253;
+
 impl MemberUrl {
     /// Returns the socket's path, or `None` for a TCP URL.
     pub fn socket_path(&self) -> Option<&Path> {
@@ -87,12 +90,8 @@ impl FromStr for MemberUrl {
             None => host,
         };
 
-        let valid_host = !host.is_empty()
-            && host.len() <= 253
-            && host
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || ".-_:%".contains(c));
-        if !valid_host {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".-_:%".contains(c);
+        if host.is_empty() || host.len() > MAX_HOST_NAME_LEN || !host.chars().all(is_allowed) {
             return Err(invalid_url_error());
         }
 
@@ -111,29 +110,33 @@ pub fn parse_tcp_and_unix_urls(text: &str, tls: bool) -> Result<Vec<MemberUrl>, 
         .map(str::trim)
         .partition(|url| url.starts_with(UNIX_SCHEME));
 
-    let parse_socket = |url: &str| {
-        let path = url.get(UNIX_SCHEME.len()..).unwrap_or_default();
-        if !path.starts_with('/')
-            || path.len() > MAX_SOCKET_PATH_BYTES
-            || path.contains(char::is_control)
-        {
-            let message = format!("`{}` is not the URL of a socket", escape_and_truncate(url));
-            return Err(
-                Error::usage(message).with_hint("write unix:///PATH, as in unix:///run/etcd.sock")
-            );
-        }
-
-        Ok(MemberUrl {
-            tls: false,
-            host: path.into(),
-            port: 0,
-        })
-    };
     let sockets: Vec<MemberUrl> = sockets
         .into_iter()
-        .map(parse_socket)
+        .map(parse_socket_url)
         .collect::<Result<_, _>>()?;
-    Ok([parse_url_list(&tcp_urls.join(","), tls)?, sockets].concat())
+    let mut urls = parse_url_list(&tcp_urls.join(","), tls)?;
+    urls.extend(sockets);
+    Ok(urls)
+}
+
+/// Parses a URL that starts with `unix://`.
+fn parse_socket_url(url: &str) -> Result<MemberUrl, Error> {
+    let path = url.get(UNIX_SCHEME.len()..).unwrap_or_default();
+    let is_valid_path = path.starts_with('/')
+        && path.len() <= MAX_SOCKET_PATH_BYTES
+        && !path.contains(char::is_control);
+    if !is_valid_path {
+        let message = format!("`{}` is not the URL of a socket", escape_and_truncate(url));
+        return Err(
+            Error::usage(message).with_hint("write unix:///PATH, as in unix:///run/etcd.sock")
+        );
+    }
+
+    Ok(MemberUrl {
+        tls: false,
+        host: path.into(),
+        port: 0,
+    })
 }
 
 /// Parses a comma-separated list of URLs. A bare `HOST:PORT` becomes `https://` if `tls` is set,

@@ -15,6 +15,8 @@ use super::{ClusterAndMemberId, LogMetadata};
 const METADATA_RESERVE_BYTES: u64 = 1024;
 /// The maximum size of the metadata record that starts each segment.
 const MAX_METADATA_RECORD_BYTES: u64 = 256;
+/// The bytes of a new segment that its header and its metadata record may take.
+const SEGMENT_OVERHEAD_BYTES: u64 = FIRST_RECORD_OFFSET + MAX_METADATA_RECORD_BYTES;
 
 /// Bytes to write contiguously to one segment.
 #[derive(Debug)]
@@ -89,20 +91,18 @@ impl Appender {
         let mut spare_sizes: Vec<u64> = self.spares.iter().map(|spare| spare.size).collect();
 
         for len in lens {
-            let len = len as u64 + segment_tail_reserve_bytes(kind);
-            if free_bytes < len {
-                let fits =
-                    |size: &u64| FIRST_RECORD_OFFSET + MAX_METADATA_RECORD_BYTES + len <= *size;
-                let Some(index) = spare_sizes.iter().position(fits) else {
-                    return Some(
-                        self.segment_size
-                            .max(FIRST_RECORD_OFFSET + MAX_METADATA_RECORD_BYTES + len),
-                    );
+            let record_bytes = len as u64;
+            let needed_bytes = record_bytes + segment_tail_reserve_bytes(kind);
+
+            // Move on to a spare, as `queue_record` would.
+            if free_bytes < needed_bytes {
+                let min_size = SEGMENT_OVERHEAD_BYTES + needed_bytes;
+                let Some(index) = spare_sizes.iter().position(|size| *size >= min_size) else {
+                    return Some(self.segment_size.max(min_size));
                 };
-                free_bytes =
-                    spare_sizes.remove(index) - FIRST_RECORD_OFFSET - MAX_METADATA_RECORD_BYTES;
+                free_bytes = spare_sizes.remove(index) - SEGMENT_OVERHEAD_BYTES;
             }
-            free_bytes -= len - segment_tail_reserve_bytes(kind);
+            free_bytes -= record_bytes;
         }
 
         None
@@ -134,12 +134,11 @@ impl Appender {
     /// Returns the buffer of the current segment's queued write, and queues an empty write if
     /// needed.
     fn ensure_write_buffer(&mut self) -> &mut Vec<u8> {
-        let number = self.current.number;
-        if self
+        let is_queued = self
             .queue
             .last()
-            .is_none_or(|write| write.segment.number != number)
-        {
+            .is_some_and(|write| write.segment.number == self.current.number);
+        if !is_queued {
             self.queue.push(SegmentWrite {
                 segment: self.current.clone(),
                 offset: self.tail,
@@ -154,13 +153,11 @@ impl Appender {
 
     /// Switches to a spare segment that has space for a record of `len` bytes.
     fn start_next_segment(&mut self, len: u64, metadata: &LogMetadata) -> io::Result<()> {
-        let fits = |spare: &PreallocatedSegment| {
-            FIRST_RECORD_OFFSET + MAX_METADATA_RECORD_BYTES + len <= spare.size
-        };
+        let min_size = SEGMENT_OVERHEAD_BYTES + len;
         let index = self
             .spares
             .iter()
-            .position(fits)
+            .position(|spare| spare.size >= min_size)
             .ok_or(io::ErrorKind::StorageFull)?;
 
         // Queue a write for the old segment, even if empty, so that it is synced before the new
@@ -304,16 +301,17 @@ impl LogWriteBatch {
     /// Zeroes the batch's first record header after a failed write, so that recovery does not
     /// replay the batch. Errors are ignored.
     pub(super) fn zero_first_record_header(&self) {
-        let extends_existing_segment =
-            |write: &&SegmentWrite| write.spare_name.is_none() && !write.bytes.is_empty();
-        if let Some(write) = self.writes.first().filter(extends_existing_segment) {
-            let result = write
-                .segment
-                .disk
-                .write(write.offset, &[0; record::HEADER_BYTES]);
-            if result.is_ok() {
-                let _ = write.segment.disk.sync();
-            }
+        let Some(write) = self.writes.first() else {
+            return;
+        };
+        let extends_existing_segment = write.spare_name.is_none() && !write.bytes.is_empty();
+        if !extends_existing_segment {
+            return;
+        }
+
+        let disk = &write.segment.disk;
+        if disk.write(write.offset, &[0; record::HEADER_BYTES]).is_ok() {
+            let _ = disk.sync();
         }
     }
 }
@@ -336,7 +334,8 @@ impl SegmentWrite {
                 seed,
             )
             .ok_or_else(|| io::Error::other("a record of the Raft log is cut short"))?;
-            (previous_checksum, offset) = (checksum, offset + len as u64);
+            previous_checksum = checksum;
+            offset += len as u64;
             rest = rest.get_mut(len..).unwrap_or_default();
         }
         Ok(previous_checksum)

@@ -58,11 +58,10 @@ impl EntryIndex {
 
     /// Returns whether an entry with `index` may be appended next.
     pub(super) fn is_next_index(&self, index: u64, purged: Option<LogId>) -> bool {
-        match purged {
-            _ if !self.locations.is_empty() => index == self.next_index(),
-            Some(purged) => index == purged.index + 1,
-            None => true,
+        if !self.locations.is_empty() {
+            return index == self.next_index();
         }
+        purged.is_none_or(|purged| index == purged.index + 1)
     }
 
     /// Appends an entry's location. `entry` is `None` during recovery, when the entry is already on
@@ -90,7 +89,9 @@ impl EntryIndex {
 
     /// Removes the entries from index `end` on. `last` is the id of the last remaining entry.
     pub(super) fn truncate(&mut self, end: u64, last: Option<LogId>) {
-        while self.next_index() > end && self.pop().is_some() {}
+        while self.next_index() > end && !self.locations.is_empty() {
+            self.remove_last();
+        }
         self.last_log_id = if self.locations.is_empty() {
             None
         } else {
@@ -102,12 +103,10 @@ impl EntryIndex {
     /// any. The caller must then set the last log id.
     pub(super) fn truncate_from_position(&mut self, position: u64) -> bool {
         let len_before = self.locations.len();
-        while self
-            .locations
-            .back()
-            .is_some_and(|location| location.position() >= position)
+        while let Some(last) = self.locations.back()
+            && last.position() >= position
         {
-            self.pop();
+            self.remove_last();
         }
         self.locations.len() < len_before
     }
@@ -116,12 +115,13 @@ impl EntryIndex {
         self.last_log_id = last;
     }
 
-    fn pop(&mut self) -> Option<RecordLocation> {
-        let location = self.locations.pop_back()?;
+    fn remove_last(&mut self) {
+        let Some(location) = self.locations.pop_back() else {
+            return;
+        };
         if self.cache.pop_back().is_some() {
             self.cached_bytes -= u64::from(location.len);
         }
-        Some(location)
     }
 
     pub(super) fn purge(&mut self, until: LogId) {
@@ -142,19 +142,23 @@ impl EntryIndex {
         }
     }
 
-    fn evict_oldest_cached(&mut self) -> Option<()> {
-        let location = self
-            .locations
-            .get(self.locations.len() - self.cache.len())?;
-        self.cached_bytes -= u64::from(location.len);
-        self.cache.pop_front().map(drop)
+    fn oldest_cached_location(&self) -> Option<RecordLocation> {
+        let uncached_count = self.locations.len() - self.cache.len();
+        self.locations.get(uncached_count).copied()
+    }
+
+    fn evict_oldest_cached(&mut self) {
+        if let Some(location) = self.oldest_cached_location() {
+            self.cached_bytes -= u64::from(location.len);
+            self.cache.pop_front();
+        }
     }
 
     /// Evicts the oldest entries until the cache fits `budget` bytes. Entries at or after the
     /// position `written` stay, because they are not on disk yet.
     pub(super) fn shrink_cache(&mut self, budget: u64, written: u64) {
         while self.cached_bytes > budget {
-            let oldest = self.locations.get(self.locations.len() - self.cache.len());
+            let oldest = self.oldest_cached_location();
             if oldest.is_none_or(|location| location.position() >= written) {
                 return;
             }
@@ -178,17 +182,11 @@ impl EntryIndex {
 
         let slot = |index: u64| usize::try_from(index - self.first_index).unwrap_or(usize::MAX);
         if limit < u64::MAX {
-            let mut bytes = 0;
-            let within_limit =
-                self.locations
-                    .range(slot(start)..slot(end))
-                    .take_while(|location| {
-                        bytes += u64::from(location.len);
-                        bytes <= limit
-                    });
-            end = start + (within_limit.count() as u64).max(1);
+            let fitting_count = self.count_within_limit(slot(start)..slot(end), limit);
+            end = start + fitting_count.max(1);
         }
 
+        // Entries before `split` are only on disk; entries from `split` on are cached.
         let cached_from = self.next_index() - self.cache.len() as u64;
         let split = cached_from.clamp(start, end);
         let locations = self
@@ -200,6 +198,20 @@ impl EntryIndex {
         let cached_count = usize::try_from(end - split).unwrap_or(usize::MAX);
         let cached = self.cache.iter().skip(skipped).take(cached_count);
         (locations, cached.cloned().collect())
+    }
+
+    /// Returns how many of the first records at `slots` in `locations` fit in `limit` bytes.
+    fn count_within_limit(&self, slots: Range<usize>, limit: u64) -> u64 {
+        let mut bytes = 0;
+        let mut count = 0;
+        for location in self.locations.range(slots) {
+            bytes += u64::from(location.len);
+            if bytes > limit {
+                break;
+            }
+            count += 1;
+        }
+        count
     }
 
     pub(super) fn last_cached_log_id(&self) -> Option<LogId> {

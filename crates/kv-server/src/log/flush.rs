@@ -61,23 +61,25 @@ impl RaftLog {
             let needed_size = {
                 let mut state = self.0.lock_state();
                 state.check_not_failed()?;
-                let needed_size = state.appender.needed_preallocation_size(
-                    LogRecordKind::Metadata,
-                    [MAX_NON_ENTRY_RECORD_BYTES, MAX_NON_ENTRY_RECORD_BYTES],
-                );
-                if needed_size.is_none() {
-                    if change(&mut state)? {
+                let record_lens = [MAX_NON_ENTRY_RECORD_BYTES; 2];
+                match state
+                    .appender
+                    .needed_preallocation_size(LogRecordKind::Metadata, record_lens)
+                {
+                    Some(size) => size,
+                    None => {
+                        let needs_flush = change(&mut state)?;
                         drop(state);
-                        self.0.schedule_flush();
+                        if needs_flush {
+                            self.0.schedule_flush();
+                        }
+                        return Ok(());
                     }
-                    return Ok(());
                 }
-                needed_size
             };
 
-            self.0
-                .preallocate_with_retries(needed_size.unwrap_or_default())
-                .await?;
+            // The records do not fit. Allocate a segment without holding the lock, and try again.
+            self.0.preallocate_with_retries(needed_size).await?;
         }
     }
 }
@@ -102,7 +104,10 @@ impl RaftLogInner {
     }
 
     fn flush_on_drop_guard(self: &Arc<Self>) -> RunOnDrop {
-        RunOnDrop(self.clone(), Self::flush_all_blocking)
+        RunOnDrop {
+            log: self.clone(),
+            action: Self::flush_all_blocking,
+        }
     }
 
     /// Returns whether flushing inline is cheaper than handing the flush to another thread.
@@ -148,9 +153,8 @@ impl RaftLogInner {
                 flush.batch.zero_first_record_header();
                 let error = self.cannot_write_error(&error);
                 tracing::error!("{error}");
-                waiters
-                    .0
-                    .extend(self.lock_state().mark_failed_and_roll_back(&error).0);
+                let later_waiters = self.lock_state().mark_failed_and_roll_back(&error);
+                waiters.0.extend(later_waiters.0);
                 self.reload_last_log_id();
                 Err(error)
             }
@@ -164,15 +168,17 @@ impl RaftLogInner {
 
     /// Reads the last entry's id from disk, if a rollback left the index without it.
     fn reload_last_log_id(&self) {
-        let end = {
-            let state = self.lock_state();
-            let is_missing = state.entries.last_log_id().is_none() && state.entries.len() > 0;
-            is_missing.then(|| state.entries.next_index())
-        };
+        let state = self.lock_state();
+        let is_missing = state.entries.last_log_id().is_none() && state.entries.len() > 0;
+        if !is_missing {
+            return;
+        }
+        let end = state.entries.next_index();
+        drop(state);
 
-        let last_entry =
-            end.and_then(|end| self.read_entries(&(end - 1..end), u64::MAX).ok()?.pop());
-        if let Some(last_entry) = last_entry {
+        if let Ok(entries) = self.read_entries(&(end - 1..end), u64::MAX)
+            && let Some(last_entry) = entries.last()
+        {
             self.lock_state()
                 .entries
                 .set_last_log_id(Some(last_entry.log_id()));
@@ -201,9 +207,11 @@ impl RaftLogInner {
     /// Starts a timer that writes the commit hint (a record with the committed index), unless
     /// another flush writes the hint first.
     pub(super) fn schedule_commit_hint(self: &Arc<Self>) {
-        if self.settings.run_inline
-            || std::mem::replace(&mut self.lock_state().commit_hint_timer_running, true)
-        {
+        if self.settings.run_inline {
+            return;
+        }
+        let was_running = std::mem::replace(&mut self.lock_state().commit_hint_timer_running, true);
+        if was_running {
             return;
         }
 
@@ -230,7 +238,8 @@ impl RaftLogInner {
         }
 
         // Write the commit hint without a sync: losing it in a power cut is acceptable.
-        if self.flush_once(false) {
+        let has_more = self.flush_once(false);
+        if has_more {
             self.flush_all_blocking();
         }
         true
@@ -239,14 +248,14 @@ impl RaftLogInner {
 
 /// A guard that runs a function on the log when dropped, so that the work is done even if the
 /// runtime shuts down before the task runs.
-pub(super) struct RunOnDrop(
-    pub(super) Arc<RaftLogInner>,
-    pub(super) fn(&Arc<RaftLogInner>),
-);
+pub(super) struct RunOnDrop {
+    pub(super) log: Arc<RaftLogInner>,
+    pub(super) action: fn(&Arc<RaftLogInner>),
+}
 
 impl Drop for RunOnDrop {
     fn drop(&mut self) {
-        (self.1)(&self.0);
+        (self.action)(&self.log);
     }
 }
 
@@ -257,7 +266,7 @@ async fn yield_then_flush(flush_guard: RunOnDrop) {
         tokio::task::yield_now().await;
     }
 
-    if flush_guard.0.can_flush_inline() {
+    if flush_guard.log.can_flush_inline() {
         drop(flush_guard);
     } else {
         tokio::task::spawn_blocking(move || drop(flush_guard));
@@ -267,7 +276,10 @@ async fn yield_then_flush(flush_guard: RunOnDrop) {
 async fn write_commit_hint_after_delay(log: Weak<RaftLogInner>) {
     loop {
         tokio::time::sleep(COMMIT_HINT_DELAY).await;
-        if log.upgrade().is_none_or(|log| log.try_write_commit_hint()) {
+        let Some(log) = log.upgrade() else {
+            return;
+        };
+        if log.try_write_commit_hint() {
             return;
         }
     }

@@ -86,16 +86,17 @@ impl RaftLogInner {
                 .retired
                 .front()
                 .is_some_and(|(position, _)| *position <= durable);
-            if state.maintenance_running
-                || !(has_retired || state.appender.needs_preallocation())
-                || state.failed.is_some()
-            {
+            let is_due = has_retired || state.appender.needs_preallocation();
+            if !is_due || state.maintenance_running || state.failed.is_some() {
                 return;
             }
             state.maintenance_running = true;
         }
 
-        let maintenance_guard = RunOnDrop(self.clone(), Self::recycle_and_preallocate);
+        let maintenance_guard = RunOnDrop {
+            log: self.clone(),
+            action: Self::recycle_and_preallocate,
+        };
         match Handle::try_current() {
             Ok(handle) if !self.settings.run_inline => {
                 handle.spawn_blocking(move || drop(maintenance_guard));
@@ -135,6 +136,7 @@ impl RaftLogInner {
         self.lock_state().maintenance_running = false;
     }
 
+    /// Removes and returns the oldest purged segment, if the record of its purge is durable.
     fn pop_retired_segment(&self) -> Option<Arc<LogSegment>> {
         let mut state = self.lock_state();
         let durable = state.appender.durable_position;
@@ -149,25 +151,34 @@ impl RaftLogInner {
     /// that the remaining segments are always a suffix of the log.
     fn recycle_or_delete_segment(&self, segment: Arc<LogSegment>) -> io::Result<()> {
         let name = LogSegment::file_name(segment.number);
-        let spare = {
-            let mut state = self.lock_state();
-            let is_reusable =
-                state.appender.spares.is_empty() && segment.size == state.appender.segment_size();
-            state.last_spare_number += u64::from(is_reusable);
-            is_reusable.then(|| preallocated_file_name(state.last_spare_number))
-        };
-
-        let recyclable = spare.and_then(|name| Some((name, Arc::into_inner(segment)?)));
-        let Some((spare, LogSegment { size, disk, .. })) = recyclable else {
+        let spare_name = self.reserve_spare_name(segment.size);
+        let unshared_segment = Arc::into_inner(segment);
+        let recyclable = spare_name.zip(unshared_segment);
+        let Some((spare_name, LogSegment { size, disk, .. })) = recyclable else {
             self.files.remove(&name)?;
             return self.files.sync();
         };
 
-        self.files.rename(&name, &spare)?;
+        self.files.rename(&name, &spare_name)?;
         self.files.sync()?;
-        let name = spare;
-        self.lock_state()
-            .add_preallocated_segment(PreallocatedSegment { name, size, disk });
+        let spare = PreallocatedSegment {
+            name: spare_name,
+            size,
+            disk,
+        };
+        self.lock_state().add_preallocated_segment(spare);
         Ok(())
+    }
+
+    /// Returns a new name for a spare, or `None` if a file of `size` bytes is not wanted as a spare.
+    fn reserve_spare_name(&self, size: u64) -> Option<String> {
+        let mut state = self.lock_state();
+        let is_reusable = state.appender.spares.is_empty() && size == state.appender.segment_size();
+        if !is_reusable {
+            return None;
+        }
+
+        state.last_spare_number += 1;
+        Some(preallocated_file_name(state.last_spare_number))
     }
 }

@@ -15,6 +15,7 @@ use super::{Entry, RaftLogInner};
 /// The maximum size of one read that covers several records.
 const MAX_READ_BYTES: u32 = 256 << 10;
 
+/// Nearby records of one segment, which are loaded with one read.
 struct SegmentReadSpan {
     segment: Arc<LogSegment>,
     locations: Vec<RecordLocation>,
@@ -23,23 +24,16 @@ struct SegmentReadSpan {
 impl RaftLogInner {
     /// Returns the existing entries in `range`, cut to `limit` bytes but at least one entry.
     pub(super) fn read_entries(&self, range: &Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
-        let (spans, mut cached, first_index) = {
-            let state = self.lock_state();
-            let (locations, cached) = state.entries.lookup_range(range, limit);
-            if locations.is_empty() {
-                return Ok(cached);
-            }
-            let first_index = state
-                .entries
-                .first_index()
-                .unwrap_or_default()
-                .max(range.start);
-            (
-                group_into_read_spans(&locations, |number| state.appender.find_segment(number))?,
-                cached,
-                first_index,
-            )
-        };
+        let state = self.lock_state();
+        let (locations, mut cached) = state.entries.lookup_range(range, limit);
+        if locations.is_empty() {
+            return Ok(cached);
+        }
+        let oldest_index = state.entries.first_index().unwrap_or_default();
+        let first_index = oldest_index.max(range.start);
+        let spans =
+            group_into_read_spans(&locations, |number| state.appender.find_segment(number))?;
+        drop(state);
 
         let mut entries = Vec::with_capacity(spans.iter().map(|span| span.locations.len()).sum());
         for span in &spans {
@@ -65,33 +59,34 @@ fn group_into_read_spans(
     locations: &[RecordLocation],
     find_segment: impl Fn(u32) -> Option<Arc<LogSegment>>,
 ) -> io::Result<Vec<SegmentReadSpan>> {
-    let fits_in_span = |first: &RecordLocation, location: &RecordLocation| {
-        location.segment == first.segment
-            && location.offset - first.offset + location.len <= MAX_READ_BYTES
-    };
-
     let mut spans: Vec<SegmentReadSpan> = Vec::new();
     for location in locations {
-        match spans.last_mut() {
-            Some(span)
-                if span
-                    .locations
-                    .first()
-                    .is_some_and(|first| fits_in_span(first, location)) =>
-            {
-                span.locations.push(*location);
-            }
-            _ => spans.push(SegmentReadSpan {
-                segment: find_segment(location.segment)
-                    .ok_or_else(|| io::Error::other("a segment of the Raft log is missing"))?,
-                locations: vec![*location],
-            }),
+        if let Some(span) = spans.last_mut()
+            && span.can_include(*location)
+        {
+            span.locations.push(*location);
+            continue;
         }
+
+        let segment = find_segment(location.segment)
+            .ok_or_else(|| io::Error::other("a segment of the Raft log is missing"))?;
+        spans.push(SegmentReadSpan {
+            segment,
+            locations: vec![*location],
+        });
     }
     Ok(spans)
 }
 
 impl SegmentReadSpan {
+    /// Returns whether one read can cover both this span and the later record at `location`.
+    fn can_include(&self, location: RecordLocation) -> bool {
+        self.locations.first().is_some_and(|first| {
+            location.segment == first.segment
+                && location.offset - first.offset + location.len <= MAX_READ_BYTES
+        })
+    }
+
     fn read_entries(&self, files: &dyn LogFileSystem, entries: &mut Vec<Entry>) -> io::Result<()> {
         let (Some(first), Some(last)) = (self.locations.first(), self.locations.last()) else {
             return Ok(());

@@ -18,6 +18,21 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(super) const HEADER_BYTES: usize = 32;
+pub(super) const RECORD_ALIGNMENT: usize = 8;
+
+// The offsets of the header's fields.
+const CHECKSUM_OFFSET: usize = 0;
+const PREVIOUS_CHECKSUM_OFFSET: usize = 8;
+const DURABLE_POSITION_OFFSET: usize = 16;
+const SEGMENT_NUMBER_OFFSET: usize = 24;
+const KIND_AND_LEN_OFFSET: usize = 28;
+
+/// The offset at which the checksummed bytes start: right after the checksum.
+const CHECKSUMMED_OFFSET: usize = PREVIOUS_CHECKSUM_OFFSET;
+
+/// The number of low bits that hold the body's length in the field "kind and body length".
+const BODY_LEN_BITS: u32 = 28;
+const BODY_LEN_MASK: u32 = (1 << BODY_LEN_BITS) - 1;
 /// The maximum size of a record's body. The length field has 28 bits, and real entries are far
 /// smaller.
 const MAX_BODY_BYTES: usize = 128 << 20;
@@ -86,11 +101,9 @@ pub(super) fn encode_without_checksum(
         return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
 
-    let kind_and_len = (kind as u32) << 28 | body_len as u32;
-    if let Some(field) = bytes.get_mut(HEADER_BYTES - 4..HEADER_BYTES) {
-        field.copy_from_slice(&kind_and_len.to_be_bytes());
-    }
-    bytes.resize(bytes.len().next_multiple_of(8), 0);
+    let kind_and_len = (kind as u32) << BODY_LEN_BITS | body_len as u32;
+    bytes[KIND_AND_LEN_OFFSET..HEADER_BYTES].copy_from_slice(&kind_and_len.to_be_bytes());
+    bytes.resize(bytes.len().next_multiple_of(RECORD_ALIGNMENT), 0);
     Ok(bytes)
 }
 
@@ -106,19 +119,16 @@ pub(super) fn fill_header_and_checksum(
     let (_, len) = parse_kind_and_len(bytes)?;
     let record = bytes.get_mut(..len)?;
 
-    for (offset, number) in [(8, previous_checksum), (16, durable)] {
-        record
-            .get_mut(offset..offset + 8)?
-            .copy_from_slice(&number.to_be_bytes());
-    }
-    record
-        .get_mut(24..28)?
-        .copy_from_slice(&segment.to_be_bytes());
+    write_field(
+        record,
+        PREVIOUS_CHECKSUM_OFFSET,
+        previous_checksum.to_be_bytes(),
+    )?;
+    write_field(record, DURABLE_POSITION_OFFSET, durable.to_be_bytes())?;
+    write_field(record, SEGMENT_NUMBER_OFFSET, segment.to_be_bytes())?;
 
-    let checksum = xxh3_64_with_seed(record.get(8..)?, seed);
-    record
-        .get_mut(..8)?
-        .copy_from_slice(&checksum.to_be_bytes());
+    let checksum = xxh3_64_with_seed(record.get(CHECKSUMMED_OFFSET..)?, seed);
+    write_field(record, CHECKSUM_OFFSET, checksum.to_be_bytes())?;
     Some((checksum, len))
 }
 
@@ -129,35 +139,46 @@ pub(super) fn parse_and_verify_checksum(
     segment: u32,
     seed: u64,
 ) -> Option<LogRecord<'_>> {
-    if *bytes.get(24..)?.first_chunk()? != segment.to_be_bytes() {
+    if u32::from_be_bytes(read_field(bytes, SEGMENT_NUMBER_OFFSET)?) != segment {
         return None;
     }
 
     let (kind, len) = parse_kind_and_len(bytes)?;
     let record = bytes.get(..len)?;
-    let read_u64 = |offset: usize| Some(u64::from_be_bytes(*record.get(offset..)?.first_chunk()?));
-    let checksum = read_u64(0)?;
-    if xxh3_64_with_seed(record.get(8..)?, seed) != checksum {
+    let checksum = u64::from_be_bytes(read_field(record, CHECKSUM_OFFSET)?);
+    if xxh3_64_with_seed(record.get(CHECKSUMMED_OFFSET..)?, seed) != checksum {
         return None;
     }
 
     Some(LogRecord {
         checksum,
-        previous_checksum: read_u64(8)?,
-        durable_position: read_u64(16)?,
+        previous_checksum: u64::from_be_bytes(read_field(record, PREVIOUS_CHECKSUM_OFFSET)?),
+        durable_position: u64::from_be_bytes(read_field(record, DURABLE_POSITION_OFFSET)?),
         kind,
         body: record.get(HEADER_BYTES..)?,
         len,
     })
 }
 
+/// Returns the kind and the total length, with header and padding, of the record at the start of
+/// `bytes`.
 fn parse_kind_and_len(bytes: &[u8]) -> Option<(LogRecordKind, usize)> {
-    let kind_and_len = u32::from_be_bytes(*bytes.get(HEADER_BYTES - 4..)?.first_chunk()?);
-    let body_len = usize::try_from(kind_and_len & 0x0fff_ffff).ok()?;
+    let kind_and_len = u32::from_be_bytes(read_field(bytes, KIND_AND_LEN_OFFSET)?);
+    let kind = LogRecordKind::from_number(kind_and_len >> BODY_LEN_BITS)?;
+    let body_len = usize::try_from(kind_and_len & BODY_LEN_MASK).ok()?;
     Some((
-        LogRecordKind::from_number(kind_and_len >> 28)?,
-        (HEADER_BYTES + body_len).next_multiple_of(8),
+        kind,
+        (HEADER_BYTES + body_len).next_multiple_of(RECORD_ALIGNMENT),
     ))
+}
+
+fn read_field<const N: usize>(record: &[u8], offset: usize) -> Option<[u8; N]> {
+    record.get(offset..)?.first_chunk().copied()
+}
+
+fn write_field<const N: usize>(record: &mut [u8], offset: usize, value: [u8; N]) -> Option<()> {
+    *record.get_mut(offset..)?.first_chunk_mut()? = value;
+    Some(())
 }
 
 #[cfg(test)]
@@ -194,6 +215,7 @@ mod tests {
             "of another place"
         );
 
+        // Any flipped bit and any truncation invalidate the record.
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);

@@ -17,6 +17,9 @@ use super::state::RaftLogState;
 use super::{LogId, LogMetadata, RaftLogSizeConfig};
 use netpipe_base::Error;
 
+const FIRST_SEGMENT_NUMBER: u32 = 1;
+
+/// Replays the log in `files`, and returns its state. Creates an empty log if there is none.
 pub(super) fn replay_or_create_log(
     files: &dyn LogFileSystem,
     settings: &RaftLogSizeConfig,
@@ -37,13 +40,10 @@ pub(super) fn replay_or_create_log(
         .unwrap_or(0);
     if numbers.is_empty() {
         spare_number += 1;
-        create_first_segment(
-            files,
-            preallocated_file_name(spare_number),
-            settings.first_segment_bytes,
-        )
-        .map_err(|error| cannot_write_error(files, error))?;
-        numbers.push(1);
+        let spare_name = preallocated_file_name(spare_number);
+        create_first_segment(files, &spare_name, settings.first_segment_bytes)
+            .map_err(|error| cannot_write_error(files, error))?;
+        numbers.push(FIRST_SEGMENT_NUMBER);
     }
 
     let mut replay = ReplayState::new(files);
@@ -53,55 +53,55 @@ pub(super) fn replay_or_create_log(
     let mut state = replay.verify_sync_and_finish(settings.segment_bytes, spare_number)?;
     state.appender.spares = reuse_or_delete_preallocated(files, &names, settings.segment_bytes);
 
-    // Queue a metadata record with a new salt, so that stale records beyond the log's end, which
-    // may have valid checksums, can never chain onto new records.
-    let write_error = |error| cannot_write_error(files, error);
-    let bytes =
-        record::encode_without_checksum(LogRecordKind::Metadata, &state.metadata.with_new_salt())
-            .map_err(write_error)?;
-    if let Some(size) = state
-        .appender
-        .needed_preallocation_size(LogRecordKind::Metadata, [bytes.len()])
-    {
-        state.last_spare_number += 1;
-        let spare = PreallocatedSegment::create(
-            files,
-            preallocated_file_name(state.last_spare_number),
-            size,
-        )
-        .map_err(write_error)?;
-        state.appender.spares.push(spare);
-    }
-    state
-        .appender
-        .queue_record(LogRecordKind::Metadata, &bytes, &state.metadata)
-        .map_err(write_error)?;
-
+    queue_newly_salted_metadata(files, &mut state)
+        .map_err(|error| cannot_write_error(files, error))?;
     state.retire_unused_segments();
     Ok(state)
 }
 
-fn create_first_segment(files: &dyn LogFileSystem, spare: String, size: u64) -> io::Result<()> {
-    let name = spare.clone();
-    let segment =
-        LogSegment::from_preallocated(PreallocatedSegment::create(files, spare, size)?, 1);
-    let mut metadata_record = record::encode_without_checksum(
-        LogRecordKind::Metadata,
-        &LogMetadata::default().with_new_salt(),
-    )?;
+/// Queues a metadata record with a new salt. Stale records beyond the log's end may have valid
+/// checksums, and the new salt keeps them from chaining onto new records.
+fn queue_newly_salted_metadata(
+    files: &dyn LogFileSystem,
+    state: &mut RaftLogState,
+) -> io::Result<()> {
+    let kind = LogRecordKind::Metadata;
+    let bytes = record::encode_without_checksum(kind, &state.metadata.with_new_salt())?;
 
+    if let Some(size) = state
+        .appender
+        .needed_preallocation_size(kind, [bytes.len()])
+    {
+        state.last_spare_number += 1;
+        let name = preallocated_file_name(state.last_spare_number);
+        let spare = PreallocatedSegment::create(files, name, size)?;
+        state.appender.spares.push(spare);
+    }
+
+    state.appender.queue_record(kind, &bytes, &state.metadata)?;
+    Ok(())
+}
+
+/// Writes the first segment as the file `spare_name`, and renames it once it is durable.
+fn create_first_segment(files: &dyn LogFileSystem, spare_name: &str, size: u64) -> io::Result<()> {
+    let spare = PreallocatedSegment::create(files, spare_name.to_owned(), size)?;
+    let segment = LogSegment::from_preallocated(spare, FIRST_SEGMENT_NUMBER);
+
+    let metadata = LogMetadata::default().with_new_salt();
+    let mut metadata_record = record::encode_without_checksum(LogRecordKind::Metadata, &metadata)?;
+    let (previous_checksum, durable_position) = (0, 0);
     record::fill_header_and_checksum(
         &mut metadata_record,
-        0,
-        0,
-        1,
+        previous_checksum,
+        durable_position,
+        segment.number,
         segment.checksum_seed(FIRST_RECORD_OFFSET),
     );
 
     segment.write_header(None)?;
     segment.disk.write(FIRST_RECORD_OFFSET, &metadata_record)?;
     segment.disk.sync()?;
-    files.rename(&name, &LogSegment::file_name(1))?;
+    files.rename(spare_name, &LogSegment::file_name(segment.number))?;
     files.sync()
 }
 
@@ -128,18 +128,22 @@ fn reuse_or_delete_preallocated(
     size: u64,
 ) -> Vec<PreallocatedSegment> {
     let mut spares = Vec::new();
-    for name in names
-        .iter()
-        .filter(|name| parse_preallocated_file_name(name).is_some())
-    {
-        let candidate = files.open(name).ok().filter(|_| spares.is_empty());
-        match candidate.filter(|disk| disk.len().is_ok_and(|len| len == size)) {
-            Some(disk) => spares.push(PreallocatedSegment {
+    for name in names {
+        if parse_preallocated_file_name(name).is_none() {
+            continue;
+        }
+
+        if let Ok(disk) = files.open(name)
+            && spares.is_empty()
+            && disk.len().is_ok_and(|len| len == size)
+        {
+            spares.push(PreallocatedSegment {
                 name: name.clone(),
                 size,
                 disk,
-            }),
-            None => drop(files.remove(name)),
+            });
+        } else {
+            let _ = files.remove(name);
         }
     }
     spares
@@ -183,7 +187,9 @@ impl<'f> ReplayState<'f> {
 
     fn replay_segment(&mut self, number: u32) -> netpipe_base::Result<()> {
         let previous = self.segments.keys().next_back().copied();
-        if let Some(previous) = previous.filter(|previous| previous + 1 != number) {
+        if let Some(previous) = previous
+            && previous + 1 != number
+        {
             return Err(self.corrupt_log_error(previous + 1, 0, "the file is missing"));
         }
 
@@ -241,9 +247,14 @@ impl<'f> ReplayState<'f> {
                     self.tail,
                 ));
             }
-            self.apply_record(&record, location).ok_or_else(|| {
-                self.corrupt_log_error(segment.number, self.tail, "a record is invalid there")
-            })?;
+            if self.apply_record(&record, location).is_none() {
+                return Err(self.corrupt_log_error(
+                    segment.number,
+                    self.tail,
+                    "a record is invalid there",
+                ));
+            }
+
             self.last_checksum = Some(record.checksum);
             self.tail += record.len;
         }
@@ -296,7 +307,7 @@ impl<'f> ReplayState<'f> {
         spare_number: u64,
     ) -> netpipe_base::Result<RaftLogState> {
         let Some((&number, last_segment)) = self.segments.last_key_value() else {
-            return Err(self.corrupt_log_error(1, 0, "the file is missing"));
+            return Err(self.corrupt_log_error(FIRST_SEGMENT_NUMBER, 0, "the file is missing"));
         };
 
         if was_synced_beyond_offset(&self.bytes, last_segment, self.tail) {
@@ -336,11 +347,17 @@ impl<'f> ReplayState<'f> {
         ))
     }
 
+    /// Fails if the oldest entries are missing although they were never purged.
     fn check_first_segment_present(&self) -> netpipe_base::Result<()> {
         let expected = self.metadata.purged.map_or(0, |id| id.index + 1);
-        let oldest = self.segments.keys().next().copied().unwrap_or(1);
+        let oldest = self
+            .segments
+            .keys()
+            .next()
+            .copied()
+            .unwrap_or(FIRST_SEGMENT_NUMBER);
         let first_index = self.entries.first_index().unwrap_or(expected);
-        if first_index > expected && oldest > 1 {
+        if first_index > expected && oldest > FIRST_SEGMENT_NUMBER {
             return Err(self.corrupt_log_error(oldest - 1, 0, "the file is missing"));
         }
         Ok(())
@@ -364,19 +381,27 @@ fn parse_record_at<'b>(
 /// Returns whether a valid record after `offset` proves that the log was once durable beyond
 /// `offset`.
 fn was_synced_beyond_offset(bytes: &[u8], segment: &LogSegment, offset: usize) -> bool {
-    let end = pack_segment_and_offset(segment.number, offset as u64);
-    let blocks = bytes
-        .chunks(ZERO_BLOCK.len())
-        .zip((0..).step_by(ZERO_BLOCK.len()));
-    blocks
-        .filter(|(block, start)| {
-            start + block.len() > offset && *block != &ZERO_BLOCK[..block.len()]
-        })
-        .flat_map(|(block, start)| {
-            (start.max(offset.next_multiple_of(8))..start + block.len()).step_by(8)
-        })
-        .filter_map(|start| parse_record_at(bytes, segment, start))
-        .any(|record| record.durable_position > end)
+    let position = pack_segment_and_offset(segment.number, offset as u64);
+    let scan_start = offset.next_multiple_of(record::RECORD_ALIGNMENT);
+
+    for (index, block) in bytes.chunks(ZERO_BLOCK.len()).enumerate() {
+        // Skip blocks before `offset`, and blocks that were never written.
+        let block_start = index * ZERO_BLOCK.len();
+        let block_end = block_start + block.len();
+        if block_end <= offset || block == &ZERO_BLOCK[..block.len()] {
+            continue;
+        }
+
+        // A record may start at any aligned offset.
+        for start in (block_start.max(scan_start)..block_end).step_by(record::RECORD_ALIGNMENT) {
+            if let Some(record) = parse_record_at(bytes, segment, start)
+                && record.durable_position > position
+            {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 static ZERO_BLOCK: [u8; 4096] = [0; 4096];

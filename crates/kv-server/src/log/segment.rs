@@ -26,6 +26,13 @@ pub(super) const FIRST_RECORD_OFFSET: u64 = 512;
 const MAGIC: &[u8; 8] = b"netplog\n";
 const HEADER_BYTES: usize = 56;
 
+// The offsets of the header's fields.
+const VERSION_OFFSET: usize = 8;
+const NUMBER_OFFSET: usize = 12;
+const SIZE_OFFSET: usize = 16;
+const SALT_OFFSET: usize = 24;
+const CHECKSUM_OFFSET: usize = 48;
+
 #[derive(Debug)]
 pub(super) struct LogSegment {
     /// The segment's sequence number; consecutive segments have consecutive numbers.
@@ -113,25 +120,22 @@ impl LogSegment {
         }
         disk.read(0, &mut header).map_err(read_error)?;
 
-        let four_bytes_at = |at: usize| header.get(at..).and_then(|rest| rest.first_chunk());
-        let read_u32 = |at| four_bytes_at(at).map_or(0, |bytes| u32::from_be_bytes(*bytes));
-        let read_u64 = |at: usize| {
-            let bytes = header.get(at..).and_then(|rest| rest.first_chunk());
-            bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes))
-        };
-
         if !header.starts_with(MAGIC) {
             return corrupt(0, "the file does not start as a segment does");
         }
-        let checksum_is_valid = xxh3_64(&header[..HEADER_BYTES - 8]) == read_u64(HEADER_BYTES - 8);
-        if read_u32(8) > FORMAT_VERSION && checksum_is_valid {
-            return Err(newer_format_error(files, &name, read_u32(8)));
+
+        let checksum = u64::from_be_bytes(header_field(&header, CHECKSUM_OFFSET));
+        let checksum_is_valid = xxh3_64(&header[..CHECKSUM_OFFSET]) == checksum;
+        let version = u32::from_be_bytes(header_field(&header, VERSION_OFFSET));
+        if checksum_is_valid && version > FORMAT_VERSION {
+            return Err(newer_format_error(files, &name, version));
         }
-        if !checksum_is_valid || read_u32(12) != number {
+        let stored_number = u32::from_be_bytes(header_field(&header, NUMBER_OFFSET));
+        if !checksum_is_valid || stored_number != number {
             return corrupt(0, "the checksum of the head is wrong");
         }
 
-        let size = read_u64(16);
+        let size = u64::from_be_bytes(header_field(&header, SIZE_OFFSET));
         if len < size {
             return corrupt(len, "the file is cut off");
         }
@@ -139,10 +143,15 @@ impl LogSegment {
         Ok(Self {
             number,
             size,
-            salt: read_u64(24),
+            salt: u64::from_be_bytes(header_field(&header, SALT_OFFSET)),
             disk,
         })
     }
+}
+
+/// Returns the `N` bytes of `header` at `offset`.
+fn header_field<const N: usize>(header: &[u8; HEADER_BYTES], offset: usize) -> [u8; N] {
+    std::array::from_fn(|index| header[offset + index])
 }
 
 /// Returns an unpredictable number.

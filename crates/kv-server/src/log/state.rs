@@ -212,23 +212,25 @@ impl RaftLogState {
             .extend(retired.into_iter().map(|segment| (end, segment)));
     }
 
+    /// Queues a record with the committed index, if it fits. Otherwise the hint is skipped, because
+    /// the next segment's metadata record includes the committed index.
+    fn queue_commit_hint(&mut self) {
+        let kind = LogRecordKind::Committed;
+        let Ok(bytes) = record::encode_without_checksum(kind, &self.metadata.committed) else {
+            return;
+        };
+        let needed_size = self.appender.needed_preallocation_size(kind, [bytes.len()]);
+        if needed_size.is_none() {
+            let _ = self.appender.queue_record(kind, &bytes, &self.metadata);
+        }
+    }
+
     /// Takes the queued records and their waiters for a flush, and adds the commit hint if it is
     /// pending.
     pub(super) fn take_pending_flush(&mut self) -> FlushBatchWithWaiters {
-        if std::mem::take(&mut self.commit_hint_pending) {
-            let committed = self.metadata.committed;
-            if let Ok(bytes) = record::encode_without_checksum(LogRecordKind::Committed, &committed)
-                && self
-                    .appender
-                    .needed_preallocation_size(LogRecordKind::Committed, [bytes.len()])
-                    .is_none()
-            {
-                // Without space the hint is skipped: the next segment's metadata record includes
-                // the committed index.
-                let _ =
-                    self.appender
-                        .queue_record(LogRecordKind::Committed, &bytes, &self.metadata);
-            }
+        if self.commit_hint_pending {
+            self.commit_hint_pending = false;
+            self.queue_commit_hint();
         }
 
         self.dirty = false;
@@ -257,14 +259,18 @@ impl RaftLogState {
         let Some(sync_duration) = sync_duration else {
             return;
         };
+
+        // The latest sync has a weight of one eighth in the moving average.
         self.average_sync_time = (self.average_sync_time * 7 + sync_duration) / 8;
         self.syncs.count += 1;
         self.syncs.entries += flush.entry_count;
         self.syncs.time += sync_duration;
 
-        let bucket = (0..14).find(|power| sync_duration <= Duration::from_millis(1 << power));
-        if let Some(bucket) = bucket.and_then(|index| self.syncs.buckets.get_mut(index)) {
-            *bucket += 1;
+        for (power, count) in self.syncs.buckets.iter_mut().enumerate() {
+            if sync_duration <= Duration::from_millis(1 << power) {
+                *count += 1;
+                break;
+            }
         }
     }
 

@@ -95,24 +95,25 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             })
             .collect::<io::Result<Vec<_>>>()?;
 
+        // Queue the entries. If they do not fit, first allocate a segment without holding the lock.
         loop {
             let needed_size = {
                 let mut state = self.0.lock_state();
                 state.check_not_failed()?;
                 let lens = entries.iter().map(|(_, bytes)| bytes.len());
-                let needed_size = state
+                match state
                     .appender
-                    .needed_preallocation_size(LogRecordKind::Entry, lens);
-                if needed_size.is_none() {
-                    state.queue_entries(entries)?;
-                    state.waiters.0.push(callback);
-                    break;
+                    .needed_preallocation_size(LogRecordKind::Entry, lens)
+                {
+                    Some(size) => size,
+                    None => {
+                        state.queue_entries(entries)?;
+                        state.waiters.0.push(callback);
+                        break;
+                    }
                 }
-                needed_size
             };
-            self.0
-                .preallocate_with_retries(needed_size.unwrap_or_default())
-                .await?;
+            self.0.preallocate_with_retries(needed_size).await?;
         }
 
         self.0.schedule_flush();

@@ -41,17 +41,17 @@ impl RaftNode {
                 continue;
             };
 
-            let due_revision = history.record_and_get_due_revision(Instant::now(), revision);
-            let Some(due_revision) =
-                due_revision.filter(|due_revision| *due_revision > compacted && self.is_leader())
+            let Some(due_revision) = history.record_and_get_due_revision(Instant::now(), revision)
             else {
                 continue;
             };
+            if due_revision <= compacted || !self.is_leader() {
+                continue;
+            }
 
+            let compact = StateMachineOperation::Compact(due_revision);
             let result = self
-                .propose(RaftCommand::with_internal_identity(
-                    StateMachineOperation::Compact(due_revision),
-                ))
+                .propose(RaftCommand::with_internal_identity(compact))
                 .await;
             match result.and_then(|outcome| outcome.result) {
                 Ok(_) | Err(EtcdError::Compacted) => {
@@ -105,23 +105,25 @@ impl RevisionHistory {
         let retention = match self.policy {
             AutoCompactionPolicy::Off => return None,
             AutoCompactionPolicy::Revisions(count) => {
-                return Some(revision - count).filter(|due_revision| *due_revision > 0);
+                let due_revision = revision - count;
+                return (due_revision > 0).then_some(due_revision);
             }
             AutoCompactionPolicy::Periodic(retention) => retention,
         };
 
+        // Of the samples that are older than the retention, keep only the newest.
         self.samples.push_back((now, revision));
-        let is_old = |(time, _): &(Instant, Revision)| now.duration_since(*time) >= retention;
-        while self.samples.get(1).is_some_and(is_old) {
+        let is_old = |time: Instant| now.duration_since(time) >= retention;
+        while self.samples.get(1).is_some_and(|(time, _)| is_old(*time)) {
             self.samples.pop_front();
         }
 
-        let interval_elapsed =
-            |time| now.duration_since(time) >= retention.min(MAX_COMPACTION_INTERVAL);
-        let oldest = self.samples.front().filter(|sample| is_old(sample))?;
-        self.last_compaction
-            .is_none_or(interval_elapsed)
-            .then_some(oldest.1)
+        let &(sample_time, sampled_revision) = self.samples.front()?;
+        let interval = retention.min(MAX_COMPACTION_INTERVAL);
+        let has_interval_elapsed = self
+            .last_compaction
+            .is_none_or(|time| now.duration_since(time) >= interval);
+        (is_old(sample_time) && has_interval_elapsed).then_some(sampled_revision)
     }
 }
 

@@ -53,8 +53,11 @@ impl RaftNode {
         }
     }
 
+    /// Follows Raft's state until Raft fails: publishes the current leader, and runs the lease
+    /// timers while this member leads.
     async fn track_leader_changes(self) {
         let mut metrics = self.inner.raft.server_metrics();
+        // The term in which this member leads, or 0 while it does not.
         let mut leader_term = 0;
         loop {
             let (state, leader, term) = {
@@ -71,18 +74,11 @@ impl RaftNode {
             }
 
             let is_leader = state == ServerState::Leader;
-            let leader = if is_leader && !self.has_recent_quorum_ack() {
+            let live_leader = if is_leader && !self.has_recent_quorum_ack() {
                 None
             } else {
-                leader
+                leader.filter(|id| self.is_leader_in_contact(*id))
             };
-            // openraft keeps reporting the last known leader, so also require recent contact.
-            let leader = leader.filter(|id| {
-                *id == self.inner.id
-                    || self.has_heard_leader_within(
-                        MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election_timeout,
-                    )
-            });
 
             if is_leader && leader_term != term {
                 // Lease timers start only after all earlier entries are applied.
@@ -94,12 +90,7 @@ impl RaftNode {
                 self.inner.state_machine.stop_lease_timers();
             }
 
-            self.inner.leader.send_if_modified(|published| {
-                let changed = *published != leader;
-                stats::LEADER_CHANGES.add(u64::from(changed && leader.is_some()));
-                *published = leader;
-                changed
-            });
+            self.publish_leader(live_leader);
 
             let _ = tokio::time::timeout(POLL_INTERVAL, metrics.changed()).await;
             if let Err(fatal) = &self.inner.raft.metrics().borrow_watched().running_state {
@@ -107,6 +98,27 @@ impl RaftNode {
                 return;
             }
         }
+    }
+
+    /// Returns whether the leader `id` is this member or has recently been in contact. openraft
+    /// itself keeps reporting the last known leader, however long it has been silent.
+    fn is_leader_in_contact(&self, id: MemberId) -> bool {
+        let max_silence = MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election_timeout;
+        id == self.inner.id || self.has_heard_leader_within(max_silence)
+    }
+
+    /// Stores the current leader, and wakes its watchers if it has changed.
+    fn publish_leader(&self, leader: Option<MemberId>) {
+        self.inner.leader.send_if_modified(|published| {
+            if *published == leader {
+                return false;
+            }
+            if leader.is_some() {
+                stats::LEADER_CHANGES.add(1);
+            }
+            *published = leader;
+            true
+        });
     }
 
     /// Returns whether a majority has recently acknowledged this leader.
@@ -182,12 +194,11 @@ impl RaftNode {
                 last_seen_leader = tokio::time::Instant::now();
             }
 
-            let rejected_by_peers = !self
+            let rejecting_peers = self
                 .inner
                 .peers
-                .recently_rejecting_peers(REMOVAL_CHECK_DELAY)
-                .is_empty()
-                && !self.is_leader();
+                .recently_rejecting_peers(REMOVAL_CHECK_DELAY);
+            let rejected_by_peers = !rejecting_peers.is_empty() && !self.is_leader();
             // Also check after a long time without a leader: a removed leader first becomes a
             // learner, and may never receive the entry that completes its removal.
             if rejected_by_peers || last_seen_leader.elapsed() > REMOVAL_CHECK_DELAY {
@@ -220,27 +231,33 @@ impl RaftNode {
             if id == self.inner.id {
                 continue;
             }
-            for url in member.peer_urls.iter().filter_map(|url| url.parse().ok()) {
-                if let Ok(PeerResponse::Members(cluster, members)) =
-                    fetch_member_list(&self.inner.connector, &url).await
-                    && cluster == self.inner.cluster_id
-                    // A peer that is still bootstrapping has an empty member list.
-                    && !members.is_empty()
-                {
-                    let is_listed = members.iter().any(|(id, _)| *id == self.inner.id);
-                    if is_listed {
-                        peers_with_us += 1;
-                    } else {
-                        peers_without_us += 1;
-                    }
-                    break;
-                }
+            match self.peer_lists_this_member(&member).await {
+                Some(true) => peers_with_us += 1,
+                Some(false) => peers_without_us += 1,
+                None => {}
             }
         }
 
         if peers_without_us > peers_with_us {
             self.signal_stop(NodeStopReason::Removed);
         }
+    }
+
+    /// Returns whether this member is in the member list of `peer`, or `None` if none of the peer's
+    /// URLs responds with a list for this cluster.
+    async fn peer_lists_this_member(&self, peer: &crate::RaftMember) -> Option<bool> {
+        for url in peer.peer_urls.iter().filter_map(|url| url.parse().ok()) {
+            let response = fetch_member_list(&self.inner.connector, &url).await;
+            let Ok(PeerResponse::Members(cluster, members)) = response else {
+                continue;
+            };
+
+            // A peer that is still bootstrapping has an empty member list.
+            if cluster == self.inner.cluster_id && !members.is_empty() {
+                return Some(members.iter().any(|(id, _)| *id == self.inner.id));
+            }
+        }
+        None
     }
 
     /// Notifies a removed member of its removal. The member would not find out otherwise, because

@@ -20,7 +20,11 @@ impl RaftNode {
     /// raises an alarm for each member that differs. The alarm blocks writes until it is disarmed.
     pub(super) async fn run_corruption_checks(self) {
         let interval = self.inner.config.corrupt_check;
-        while !interval.is_zero() {
+        if interval.is_zero() {
+            return;
+        }
+
+        loop {
             tokio::time::sleep(interval).await;
             if !self.is_leader() {
                 continue;
@@ -37,9 +41,9 @@ impl RaftNode {
         let own_id = self.inner.id;
         let revision = machine.revision();
 
-        for member in
-            find_hash_mismatches(machine, peers, own_id, revision, self.request_timeout()).await?
-        {
+        let mismatches =
+            find_hash_mismatches(machine, peers, own_id, revision, self.request_timeout()).await?;
+        for member in mismatches {
             let alarm = MemberAlarm {
                 kind: AlarmKind::Corrupt,
                 member,
@@ -96,13 +100,16 @@ async fn find_hash_mismatches(
     let mut mismatches = Vec::new();
     for (&id, member) in machine.applied_position().membership.nodes() {
         peers.set_peer_urls(id, &member.peer_urls);
-        if id != own_id
-            && let Ok(PeerResponse::Hash(hash, compacted)) = peers
-                .send_request(id, &PeerRequest::Hash(revision), timeout)
-                .await
-            && compacted == local_hash.compacted
-            && hash != local_hash.hash
-        {
+        if id == own_id {
+            continue;
+        }
+
+        let request = PeerRequest::Hash(revision);
+        let response = peers.send_request(id, &request, timeout).await;
+        let Ok(PeerResponse::Hash(hash, compacted)) = response else {
+            continue;
+        };
+        if compacted == local_hash.compacted && hash != local_hash.hash {
             mismatches.push(id);
         }
     }

@@ -36,6 +36,7 @@ pub(super) fn migrate_store_to_first_member(
     let swap_path = migrated_dir.join("note");
     let store_path = migrated_dir.join(STORE_FILE_NAME);
 
+    // Move the store aside. Each step is skipped if an interrupted earlier start has done it.
     if !is_taken_over_by_member(state_dir) {
         let is_sole_founder =
             config.bootstrap == InitialClusterState::New && identity.initial_members.len() == 1;
@@ -139,6 +140,7 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
         );
     }
 
+    // Export into a temporary directory, so that the store appears atomically.
     file::none_if_not_found(fs::remove_dir_all(&export_dir)).or_fail_with(error_message)?;
     fs::create_dir_all(&export_dir).or_fail_with(error_message)?;
     state_machine::export_to_embedded_store(data_dir, &export_dir)?;
@@ -146,6 +148,7 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
         .and_then(|()| sync_dir(state_dir))
         .or_fail_with(error_message)?;
 
+    // Retire the member's data, and delete the leftovers of both migrations.
     rename_member_data_dir_to_old(data_dir)
         .and_then(|()| fs::remove_dir_all(&export_dir))
         .or_fail_with(error_message)?;

@@ -39,7 +39,8 @@ impl RaftNode {
     pub(super) fn check_disk_space(&self, change: &StateMachineOperation) -> EtcdResult {
         let disk_full = self.inner.log.bytes_left_if_disk_full().is_some()
             || self.inner.state_machine.is_disk_full();
-        if disk_full && needs_storage_space(change) || self.is_log_full() {
+        let lacks_space = disk_full && needs_storage_space(change);
+        if lacks_space || self.is_log_full() {
             return Err(EtcdError::NoSpace);
         }
         Ok(())
@@ -72,16 +73,24 @@ impl RaftNode {
     async fn compact_or_raise_quota_alarm(&self, checked_revision: &mut Revision) {
         let machine = &self.inner.state_machine;
         let revision = machine.last_growth_revision();
-        if revision != *checked_revision {
-            *checked_revision = revision;
-            self.compact_if_over_quota(0).await;
-            let is_no_space = |alarm: &MemberAlarm| alarm.kind == AlarmKind::NoSpace;
-            if !machine.fits_quota(0) && !machine.alarms().iter().any(is_no_space) {
-                // If raising the alarm fails, the next write causes another attempt.
-                let _ =
-                    tokio::time::timeout(DISK_SPACE_CHECK_INTERVAL, self.raise_no_space_alarm())
-                        .await;
-            }
+        if revision == *checked_revision {
+            return;
+        }
+        *checked_revision = revision;
+
+        self.compact_if_over_quota(0).await;
+        if machine.fits_quota(0) {
+            return;
+        }
+
+        let has_alarm = machine
+            .alarms()
+            .iter()
+            .any(|alarm| alarm.kind == AlarmKind::NoSpace);
+        if !has_alarm {
+            // If raising the alarm fails, the next write causes another attempt.
+            let _ =
+                tokio::time::timeout(DISK_SPACE_CHECK_INTERVAL, self.raise_no_space_alarm()).await;
         }
     }
 
@@ -97,47 +106,52 @@ impl RaftNode {
             tokio::time::sleep(POLL_INTERVAL).await;
             self.compact_or_raise_quota_alarm(&mut checked_revision)
                 .await;
-            if self.inner.log.bytes_left_if_disk_full().is_some()
-                && last_space_check.elapsed() >= DISK_SPACE_CHECK_INTERVAL
-            {
+
+            // Find out whether a full disk has space again.
+            let is_disk_full = self.inner.log.bytes_left_if_disk_full().is_some();
+            if is_disk_full && last_space_check.elapsed() >= DISK_SPACE_CHECK_INTERVAL {
                 last_space_check = Instant::now();
                 self.inner.log.retry_preallocation();
             }
 
-            let (applied, snapshot_index) = {
-                let metrics = self.inner.raft.metrics();
-                let metrics = metrics.borrow_watched();
-                let index_of =
-                    |id: Option<openraft::alias::LogIdOf<TypeConfig>>| id.map_or(0, |id| id.index);
-                (index_of(metrics.last_applied), index_of(metrics.snapshot))
-            };
+            let (applied, snapshot_index) = self.applied_and_snapshot_index();
             let trigger = self.inner.raft.trigger();
             let log_status = self.inner.log.status();
-            let catch_up = &self.inner.peers.catch_up;
-            let urgent = log_status.bytes > LOG_HARD_LIMIT_BYTES || log_status.full.is_some();
+            let is_urgent = log_status.bytes > LOG_HARD_LIMIT_BYTES || log_status.full.is_some();
+            let is_log_large = is_urgent || log_status.bytes > LOG_SOFT_LIMIT_BYTES;
 
-            if catch_up.is_sending_snapshot() && !urgent {
+            // Members that are catching up keep the entries they need, unless space is running out.
+            let catch_up = &self.inner.peers.catch_up;
+            if catch_up.is_sending_snapshot() && !is_urgent {
                 continue;
             }
-            if urgent && snapshot_index == purged_index {
+            if is_urgent && snapshot_index == purged_index {
                 catch_up.force_snapshot_below(snapshot_index);
             }
 
-            let log_is_large = log_status.bytes > LOG_SOFT_LIMIT_BYTES || urgent;
-            if log_is_large && snapshot_index > purged_index {
+            // Shrink a large log by purging everything that the snapshot covers.
+            if is_log_large && snapshot_index > purged_index {
                 purged_index = snapshot_index;
                 let _ = trigger.purge_log(snapshot_index).await;
             }
 
-            let enough_entries =
-                applied.saturating_sub(snapshot_index) >= self.inner.config.snapshot_count;
-            if applied > snapshot_index
-                && (log_is_large
-                    || enough_entries && last_snapshot.elapsed() >= MIN_SNAPSHOT_INTERVAL)
-            {
+            // Take a new snapshot, so that further entries can be purged.
+            let new_entries = applied.saturating_sub(snapshot_index);
+            let is_snapshot_due = new_entries >= self.inner.config.snapshot_count
+                && last_snapshot.elapsed() >= MIN_SNAPSHOT_INTERVAL;
+            if new_entries > 0 && (is_log_large || is_snapshot_due) {
                 last_snapshot = Instant::now();
                 let _ = trigger.snapshot().await;
             }
         }
+    }
+
+    /// Returns the log indexes of the last applied entry and of the latest snapshot; 0 for none.
+    fn applied_and_snapshot_index(&self) -> (u64, u64) {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let index_of =
+            |id: Option<openraft::alias::LogIdOf<TypeConfig>>| id.map_or(0, |id| id.index);
+        (index_of(metrics.last_applied), index_of(metrics.snapshot))
     }
 }

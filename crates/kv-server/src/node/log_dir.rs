@@ -39,9 +39,9 @@ pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
     }
 
     let owner_file = external_dir.with_file_name(LOG_OWNER_FILE);
-    if fs::read(&owner_file).ok().as_deref()
-        != Some(canonicalize_dir(data_dir)?.as_os_str().as_bytes())
-    {
+    let recorded_owner = fs::read(&owner_file).ok();
+    let expected_owner = canonicalize_dir(data_dir)?;
+    if recorded_owner.as_deref() != Some(expected_owner.as_os_str().as_bytes()) {
         return Err(Error::conflict(format!(
             "the log in {external_path} does not belong to {}, but to the data from which that \
              was copied",
@@ -63,15 +63,12 @@ pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
 /// `external_dir` holds another log.
 pub(super) fn ensure_external_log_dir(data_dir: &Path, external_dir: &Path) -> Result<()> {
     let error_message = || format!("cannot keep the log in {}", external_dir.display());
-    let current_log = resolve_log_dir(data_dir)?;
-    let current_log = current_log.canonicalize().ok();
-    let create_dir = || {
-        create_private_dir(external_dir)?;
-        external_dir.canonicalize()
-    };
+    let current_log = resolve_log_dir(data_dir)?.canonicalize().ok();
 
-    let external_dir = create_dir().or_fail_with(error_message)?;
+    create_private_dir(external_dir).or_fail_with(error_message)?;
+    let external_dir = external_dir.canonicalize().or_fail_with(error_message)?;
     let log = external_dir.join(LOG_DIR_NAME);
+
     if let Some(current_log) = current_log {
         if current_log == log {
             return Ok(());

@@ -20,6 +20,9 @@ const LEARNER_READY_RATIO: f64 = 0.9;
 /// The maximum number of entries by which a newly added voter may lag when it starts to vote.
 const MAX_NEW_VOTER_LAG_ENTRIES: u64 = 1000;
 
+/// The maximum number of peer URLs of one member.
+const MAX_PEER_URLS: usize = 16;
+
 type MemberList = Vec<(MemberId, RaftMember)>;
 
 impl RaftNode {
@@ -68,17 +71,8 @@ impl RaftNode {
         let members = self.members();
 
         if self.inner.config.strict_reconfig {
-            let voters = non_learner_members(&members);
-            let started = count_started_members(&voters);
-            let is_single_member = started == 1 && voters.len() == 1;
-            if !learner && !is_single_member && started < voters.len().div_ceil(2) + 1 {
-                return Err(EtcdError::MemberNotEnoughStarted);
-            }
-            if self.count_connected(&voters) < voters.len() {
-                return Err(EtcdError::Unhealthy);
-            }
+            self.check_addition_keeps_quorum(&members, learner)?;
         }
-
         if is_peer_url_in_use(&members, None, &peer_urls) {
             return Err(EtcdError::PeerUrlExists);
         }
@@ -107,6 +101,22 @@ impl RaftNode {
             .map_err(|error| raft_error_to_etcd_error(&error))
     }
 
+    /// Fails if too few members have started for a quorum of the enlarged cluster, or if a voter is
+    /// disconnected. A learner, and the second member of a cluster, need only the latter check.
+    fn check_addition_keeps_quorum(&self, members: &MemberList, learner: bool) -> EtcdResult {
+        let voters = non_learner_members(members);
+        let started = count_started_members(&voters);
+        let is_single_member = started == 1 && voters.len() == 1;
+        if !learner && !is_single_member && started < quorum_size(voters.len() + 1) {
+            return Err(EtcdError::MemberNotEnoughStarted);
+        }
+
+        if self.count_connected(&voters) < voters.len() {
+            return Err(EtcdError::Unhealthy);
+        }
+        Ok(())
+    }
+
     async fn promote_learner(&self, id: MemberId) -> EtcdResult<MemberId> {
         let members = self.members();
         let member = find_member_or_fail(&members, id)?;
@@ -122,7 +132,7 @@ impl RaftNode {
 
         if self.inner.config.strict_reconfig {
             let voters = non_learner_members(&members);
-            if count_started_members(&voters) + 1 < voters.len().div_ceil(2) + 1 {
+            if count_started_members(&voters) + 1 < quorum_size(voters.len() + 1) {
                 return Err(EtcdError::MemberNotEnoughStarted);
             }
         }
@@ -136,7 +146,7 @@ impl RaftNode {
             ChangeMembers::SetNodes(BTreeMap::from([(id, member)])),
             ChangeMembers::AddVoterIds(BTreeSet::from([id])),
         ]);
-        self.commit_membership_change(changes, true).await?;
+        self.commit_membership_change(changes).await?;
         Ok(id)
     }
 
@@ -164,7 +174,7 @@ impl RaftNode {
         } else {
             ChangeMembers::RemoveNodes(ids)
         };
-        self.commit_membership_change(change, false).await?;
+        self.commit_membership_change(change).await?;
 
         if id == self.inner.id {
             self.spawn_removal_check();
@@ -183,16 +193,17 @@ impl RaftNode {
             .filter(|(voter, _)| *voter != id)
             .cloned()
             .collect();
-        if count_started_members(&remaining_voters) < remaining_voters.len() / 2 + 1 {
+        if count_started_members(&remaining_voters) < quorum_size(remaining_voters.len()) {
             return Err(EtcdError::MemberNotEnoughStarted);
         }
 
+        // Removing a member that is down loses no working voter.
         if id != self.inner.id && !self.is_connected(id) {
             return Ok(());
         }
 
         let remaining_connected = self.count_connected(&voters).saturating_sub(1);
-        if remaining_connected < 1 + (voters.len() - 1) / 2 {
+        if remaining_connected < quorum_size(voters.len() - 1) {
             return Err(EtcdError::Unhealthy);
         }
         Ok(())
@@ -206,18 +217,21 @@ impl RaftNode {
         let mut member = find_member_or_fail(&self.members(), id)?;
         change(&mut member);
         let nodes = BTreeMap::from([(id, member)]);
-        self.commit_membership_change(ChangeMembers::SetNodes(nodes), true)
+        self.commit_membership_change(ChangeMembers::SetNodes(nodes))
             .await?;
         Ok(id)
     }
 
-    /// Commits a membership change through Raft. If `retain` is set, a member that loses its vote
-    /// stays as a learner; otherwise it leaves the cluster.
+    /// Commits a membership change through Raft.
     async fn commit_membership_change(
         &self,
         change: ChangeMembers<MemberId, RaftMember>,
-        retain: bool,
     ) -> EtcdResult {
+        // A removed voter leaves the cluster, instead of staying as a learner.
+        let retain = !matches!(
+            change,
+            ChangeMembers::RemoveVoters(_) | ChangeMembers::RemoveNodes(_)
+        );
         self.inner
             .raft
             .change_membership(change, retain)
@@ -233,21 +247,18 @@ impl RaftNode {
             let awaits_promotion =
                 !voters.contains(&id) && !member.learner && !member.name.is_empty();
             let (matched_index, last_index) = self.replication_progress(id);
-            if awaits_promotion
-                && self.is_connected(id)
-                && matched_index + MAX_NEW_VOTER_LAG_ENTRIES >= last_index
-            {
-                let _guard = self.inner.membership_change_lock.lock().await;
-                // The member may have been changed or removed while this task waited for the lock.
-                let current = self
-                    .members()
-                    .into_iter()
-                    .find(|(member_id, _)| *member_id == id);
-                if let Some((id, member)) = current
-                    && let Err(error) = self.add_to_voters(id, member).await
-                {
-                    tracing::warn!("cannot make member {id:x} a voter yet: {error}");
-                }
+            let has_caught_up = matched_index + MAX_NEW_VOTER_LAG_ENTRIES >= last_index;
+            if !awaits_promotion || !has_caught_up || !self.is_connected(id) {
+                continue;
+            }
+
+            let _guard = self.inner.membership_change_lock.lock().await;
+            // The member may have been changed or removed while this task waited for the lock.
+            let Ok(member) = find_member_or_fail(&self.members(), id) else {
+                continue;
+            };
+            if let Err(error) = self.add_to_voters(id, member).await {
+                tracing::warn!("cannot make member {id:x} a voter yet: {error}");
             }
         }
     }
@@ -302,6 +313,11 @@ impl RaftNode {
     }
 }
 
+/// Returns how many of `voter_count` voters form a majority.
+fn quorum_size(voter_count: usize) -> usize {
+    voter_count / 2 + 1
+}
+
 fn non_learner_members(members: &MemberList) -> MemberList {
     members
         .iter()
@@ -336,7 +352,7 @@ fn is_peer_url_in_use(members: &MemberList, except: Option<MemberId>, urls: &[St
 fn normalize_peer_urls(urls: &[String]) -> EtcdResult<Vec<String>> {
     let parsed: Result<Vec<MemberUrl>, _> = urls.iter().map(|url| url.parse()).collect();
     let parsed = parsed.map_err(|_| EtcdError::MemberBadUrls)?;
-    if parsed.is_empty() || parsed.len() > 16 {
+    if parsed.is_empty() || parsed.len() > MAX_PEER_URLS {
         return Err(EtcdError::MemberBadUrls);
     }
 

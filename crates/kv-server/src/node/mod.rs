@@ -117,18 +117,17 @@ impl RaftNode {
     pub async fn propose(&self, command: RaftCommand) -> EtcdResult<ApplyOutcome> {
         let _pending = stats::PENDING_PROPOSALS.increment_until_drop();
 
-        let result = async {
-            match self.send_to_leader(PeerRequest::Propose(command)).await? {
-                PeerResponse::Proposed(index, outcome) => {
-                    self.wait_until_applied(index).await?;
-                    Ok(outcome)
-                }
-                _ => Err(unexpected_peer_response_error()),
+        let result = match self.send_to_leader(PeerRequest::Propose(command)).await {
+            Ok(PeerResponse::Proposed(index, outcome)) => {
+                self.wait_until_applied(index).await.map(|()| outcome)
             }
-        }
-        .await;
+            Ok(_) => Err(unexpected_peer_response_error()),
+            Err(error) => Err(error),
+        };
 
-        stats::FAILED_PROPOSALS.add(u64::from(result.is_err()));
+        if result.is_err() {
+            stats::FAILED_PROPOSALS.add(1);
+        }
         result
     }
 
@@ -314,20 +313,13 @@ impl RaftNode {
                         // The old leader may never respond, so retry with the new leader at once.
                         Ok(()) = leader_changes.changed(), if request.is_idempotent() => continue,
                     };
-                    match response {
-                        Err(PeerCallError::NotSent(_)) => PeerResponse::NotLeader,
-                        // Do not pass on the leader's `Stopped` error: the client would think that
-                        // this member has stopped.
-                        Err(_) | Ok(PeerResponse::Refused(EtcdError::Stopped)) => {
-                            retry_response_only_if_idempotent(&request)
-                        }
-                        Ok(response) => response,
-                    }
+                    forwarded_response(&request, response)
                 }
                 None => PeerResponse::NotLeader,
             };
             drop(in_flight);
 
+            // `NotLeader` means that the request should be sent again.
             match response {
                 PeerResponse::NotLeader => {}
                 PeerResponse::Refused(error) => return Err(error),
@@ -385,12 +377,23 @@ fn unexpected_peer_response_error() -> EtcdError {
     EtcdError::internal("a member sent a response of the wrong type")
 }
 
-/// Returns the response for a request that may have reached the leader but got no reply:
-/// `NotLeader`, which causes a retry, if the request is idempotent, and otherwise an error.
-fn retry_response_only_if_idempotent(request: &PeerRequest) -> PeerResponse {
-    if request.is_idempotent() {
-        PeerResponse::NotLeader
-    } else {
-        PeerResponse::Refused(EtcdError::TimeoutConnectionLost)
+/// Converts the result of forwarding `request` to the leader into a response. Returns `NotLeader`
+/// if it is safe to send the request again.
+fn forwarded_response(
+    request: &PeerRequest,
+    result: Result<PeerResponse, PeerCallError>,
+) -> PeerResponse {
+    match result {
+        Err(PeerCallError::NotSent(_)) => PeerResponse::NotLeader,
+        // The request may have reached the leader. Do not pass on the leader's `Stopped` error: the
+        // client would think that this member has stopped.
+        Err(_) | Ok(PeerResponse::Refused(EtcdError::Stopped)) => {
+            if request.is_idempotent() {
+                PeerResponse::NotLeader
+            } else {
+                PeerResponse::Refused(EtcdError::TimeoutConnectionLost)
+            }
+        }
+        Ok(response) => response,
     }
 }

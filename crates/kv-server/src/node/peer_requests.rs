@@ -38,7 +38,12 @@ impl PeerRequestHandler for RaftNode {
         // An unknown peer may be a newly added leader, so reject it only while another leader is
         // active.
         let is_leader = self.leader() == Some(self.inner.id);
-        is_known || !(is_leader || self.has_heard_leader_within(self.inner.config.election_timeout))
+        if is_known {
+            return true;
+        }
+        let has_active_leader =
+            is_leader || self.has_heard_leader_within(self.inner.config.election_timeout);
+        !has_active_leader
     }
 
     fn has_log_space(&self) -> bool {

@@ -61,17 +61,20 @@ impl RaftNode {
             let oldest = revision - (revision - compacted) / divisor;
             // An inner `Compacted` error is ignored: another member compacted first, which frees
             // the space too.
+            let compact = StateMachineOperation::Compact(oldest);
             let result = self
-                .propose(RaftCommand::with_internal_identity(
-                    StateMachineOperation::Compact(oldest),
-                ))
+                .propose(RaftCommand::with_internal_identity(compact))
                 .await;
-            if result.is_err() || machine.delete_compacted_rows().await.is_err() {
+            if result.is_err() {
+                return;
+            }
+            if machine.delete_compacted_rows().await.is_err() {
                 return;
             }
 
             tracing::info!("compacted up to revision {oldest} to stay within the quota");
-            if machine.fits_quota(bytes) && machine.count_used_bytes() <= machine.quota() / 4 * 3 {
+            let target_bytes = machine.quota() / 4 * 3;
+            if machine.fits_quota(bytes) && machine.count_used_bytes() <= target_bytes {
                 break;
             }
         }

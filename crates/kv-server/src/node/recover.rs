@@ -40,7 +40,8 @@ pub fn restore_member_from_snapshot(
     require_unused_data_dir(directory)?;
 
     let database = BoltReader::open(file)?;
-    if !bolt::verify_snapshot_sha256_if_present(file)? && !skip_hash_check {
+    let has_checksum = bolt::verify_snapshot_sha256_if_present(file)?;
+    if !has_checksum && !skip_hash_check {
         return Err(
             Error::failed(format!("`{}` has no checksum at its end", file.display())).with_hint(
                 "if it is a copy of a database that no server had open: pass --skip-hash-check",
@@ -56,21 +57,7 @@ pub fn restore_member_from_snapshot(
     require_unused_data_dir(directory)?;
     delete_files_except_lock(directory);
 
-    let result = state_machine::restore_from_snapshot(
-        &database,
-        directory,
-        &initial_applied_position(&members),
-    )
-    .map_err(|error| error.with_prefix(&file.display().to_string()))
-    .and_then(|revision| {
-        let cluster = super::super::ids::hash_member_ids_to_cluster_id(members.keys().copied());
-        MemberBootstrapRecord::new(cluster, own_id, config, members).write(directory)?;
-        if let Some(external_dir) = &config.log_dir {
-            log_dir::ensure_external_log_dir(directory, external_dir)?;
-        }
-        Ok(revision)
-    });
-
+    let result = write_restored_member(&database, file, config, own_id, members);
     if result.is_err() {
         delete_files_except_lock(directory);
         let _ = fs::remove_file(directory.join(DataDirLock::FILE_NAME));
@@ -79,6 +66,28 @@ pub fn restore_member_from_snapshot(
         }
     }
     result
+}
+
+/// Writes the state from the snapshot `file` and the member's identity into the data directory.
+/// Returns the snapshot's revision.
+fn write_restored_member(
+    database: &BoltReader,
+    file: &Path,
+    config: &MemberConfig,
+    own_id: MemberId,
+    members: BTreeMap<MemberId, RaftMember>,
+) -> Result<Revision> {
+    let directory = &config.data_dir;
+    let position = initial_applied_position(&members);
+    let revision = state_machine::restore_from_snapshot(database, directory, &position)
+        .map_err(|error| error.with_prefix(&file.display().to_string()))?;
+
+    let cluster = crate::ids::hash_member_ids_to_cluster_id(members.keys().copied());
+    MemberBootstrapRecord::new(cluster, own_id, config, members).write(directory)?;
+    if let Some(external_dir) = &config.log_dir {
+        log_dir::ensure_external_log_dir(directory, external_dir)?;
+    }
+    Ok(revision)
 }
 
 /// Fails unless the directory is empty, or has only the leftovers of an interrupted restore. A
@@ -193,9 +202,8 @@ pub(super) async fn apply_remaining_log_entries(
             return Ok(machine.applied_position().applied);
         }
 
-        let entries = log
-            .try_get_log_entries(next_index..=last_index.min(next_index + REPLAY_BATCH_ENTRIES))
-            .await?;
+        let batch_end = last_index.min(next_index + REPLAY_BATCH_ENTRIES);
+        let entries = log.try_get_log_entries(next_index..=batch_end).await?;
         if entries.is_empty() {
             return Err(io::Error::other(format!("there is no entry {next_index}")));
         }

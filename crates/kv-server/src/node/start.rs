@@ -27,6 +27,10 @@ use netpipe_base::{Error, Result};
 
 /// How long a joining member keeps asking the existing members for the member list.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often a starting member checks whether it is ready.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The maximum number of entries in one replication message. The log separately limits their total
 /// bytes.
@@ -119,11 +123,9 @@ impl RaftNode {
 
         if is_initialized && raft.voter_ids().eq([self.inner.id]) {
             // The only voter need not wait for an election timeout.
-            return raft
-                .trigger()
-                .elect(false)
-                .await
-                .map_err(|error| start_failed_error(&error));
+            let pre_vote = false;
+            let result = raft.trigger().elect(pre_vote).await;
+            return result.map_err(|error| start_failed_error(&error));
         }
         if is_initialized || members.is_empty() {
             return Ok(());
@@ -156,8 +158,13 @@ impl RaftNode {
         loop {
             tokio::time::sleep(self.inner.config.heartbeat_interval).await;
             let vote = raft.with_raft_state(|state| *state.vote_ref()).await;
-            let is_split = vote.is_ok_and(|vote| vote.leader_id.term == 1 && !vote.committed);
-            if !is_split || raft.trigger().elect(true).await.is_err() {
+            let is_split_vote = vote.is_ok_and(|vote| vote.leader_id.term == 1 && !vote.committed);
+            if !is_split_vote {
+                return;
+            }
+
+            let pre_vote = true;
+            if raft.trigger().elect(pre_vote).await.is_err() {
                 return;
             }
         }
@@ -171,12 +178,15 @@ impl RaftNode {
                 ready = self.wait_for_linearizable_state() => ready.is_ok(),
                 reason = self.wait_until_stopped() => return Err(reason),
             };
-            // Publishing the client URLs marks this member as started, which
-            // `reject_repeated_bootstrap` relies on.
-            if ready && self.publish_name_and_urls().await && self.has_intended_raft_role() {
-                return Ok(());
+            if ready {
+                // Publishing the client URLs marks this member as started, which
+                // `reject_repeated_bootstrap` relies on.
+                let is_published = self.publish_name_and_urls().await;
+                if is_published && self.has_intended_raft_role() {
+                    return Ok(());
+                }
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
     }
 }
@@ -201,6 +211,8 @@ async fn load_identity_or_init_data_dir(
     Ok(identity)
 }
 
+/// Determines the identity of a member on its first start: asks the cluster if the member joins,
+/// and otherwise derives the ids from the flags.
 async fn resolve_new_identity(
     config: &MemberConfig,
     connector: &PeerConnector,
@@ -212,6 +224,8 @@ async fn resolve_new_identity(
     }
 
     let cluster = ids::hash_member_ids_to_cluster_id(members.keys().copied());
+
+    // Answer the other founders while querying them, because they run the same check.
     let mut responders: FuturesUnordered<_> = listeners
         .iter()
         .map(|listener| peer::tell_joining_peers_no_members_yet(own_id, cluster, listener))
@@ -261,23 +275,28 @@ pub(super) fn own_id_and_initial_members(
 }
 
 fn build_initial_members(config: &MemberConfig) -> BTreeMap<MemberId, RaftMember> {
-    let to_member = |(name, urls): (&String, &Vec<MemberUrl>)| {
+    let mut members = BTreeMap::new();
+    for (name, urls) in &config.initial_cluster {
         let peer_urls = urls_to_sorted_strings(urls);
         let id = ids::derive_initial_member_id(peer_urls.iter().map(String::as_str), &config.token);
-        let member = RaftMember {
-            // All founding members must start from an identical member list, but DNS SRV records do
-            // not have the members' names. Each member publishes its name later.
-            name: if config.discovered_by_srv {
-                String::new()
-            } else {
-                name.clone()
-            },
-            peer_urls,
-            ..RaftMember::default()
+
+        // All founding members must start from an identical member list, but DNS SRV records do not
+        // have the members' names. Each member publishes its name later.
+        let name = if config.discovered_by_srv {
+            String::new()
+        } else {
+            name.clone()
         };
-        (id, member)
-    };
-    config.initial_cluster.iter().map(to_member).collect()
+        members.insert(
+            id,
+            RaftMember {
+                name,
+                peer_urls,
+                ..RaftMember::default()
+            },
+        );
+    }
+    members
 }
 
 fn urls_to_sorted_strings(urls: &[MemberUrl]) -> Vec<String> {
@@ -323,7 +342,9 @@ async fn reject_repeated_bootstrap(
             continue;
         }
         let own_entry = members.iter().find(|(id, _)| *id == own_id);
-        if own_entry.is_none_or(|(_, member)| !member.client_urls.is_empty()) {
+        let is_listed_as_unstarted =
+            own_entry.is_some_and(|(_, member)| member.client_urls.is_empty());
+        if !is_listed_as_unstarted {
             return Err(already_bootstrapped_error(own_id, url));
         }
         return Ok(());
@@ -379,7 +400,7 @@ async fn fetch_identity_from_peers(
         if Instant::now() >= deadline {
             return Err(last_error);
         }
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
     }
 }
 

@@ -42,10 +42,11 @@ impl RaftNode {
         let deadline = Instant::now() + self.request_timeout();
         while Instant::now() < deadline {
             let _ = self.inner.raft.trigger().transfer_leader(target).await;
-            if self
-                .wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, |id| id == target)
-                .await
-            {
+            let is_target = |id| id == target;
+            let transferred = self
+                .wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, is_target)
+                .await;
+            if transferred {
                 return PeerResponse::Done;
             }
         }
@@ -61,6 +62,7 @@ impl RaftNode {
         metrics.membership_config.voter_ids().collect()
     }
 
+    /// Waits for a leader whose id satisfies `matches`. Returns false if `timeout` passes first.
     async fn wait_for_matching_leader(
         &self,
         timeout: Duration,
@@ -77,22 +79,20 @@ impl RaftNode {
     /// another member now leads.
     async fn transfer_leadership_to_any(&self) -> bool {
         let candidates = self.leader_candidates();
-        // Give up after an election timeout, when a normal election would be as fast.
-        let deadline = Instant::now()
-            + self
-                .inner
-                .config
-                .election_timeout
-                .min(SHUTDOWN_HANDOVER_TIMEOUT);
+        // Try each candidate at least once. Then give up after an election timeout, when a normal
+        // election would be as fast.
+        let election_timeout = self.inner.config.election_timeout;
+        let deadline = Instant::now() + election_timeout.min(SHUTDOWN_HANDOVER_TIMEOUT);
         for (attempt, candidate) in candidates.iter().cycle().enumerate() {
             if attempt >= candidates.len() && Instant::now() >= deadline {
                 break;
             }
             let _ = self.inner.raft.trigger().transfer_leader(*candidate).await;
-            if self
-                .wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, |id| id != self.inner.id)
-                .await
-            {
+            let is_other_member = |id| id != self.inner.id;
+            let transferred = self
+                .wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, is_other_member)
+                .await;
+            if transferred {
                 return true;
             }
         }
@@ -102,17 +102,13 @@ impl RaftNode {
     /// Responds to the stopping leader `leaving` once this member follows another leader and its
     /// own requests in flight have finished. Each of the two waits has a timeout.
     pub(super) async fn drain_requests_to_old_leader(&self, leaving: MemberId) -> PeerResponse {
-        if self
+        let has_new_leader = self
             .wait_for_matching_leader(SHUTDOWN_HANDOVER_TIMEOUT, |id| id != leaving)
-            .await
-        {
-            drop(
-                tokio::time::timeout(
-                    SHUTDOWN_HANDOVER_TIMEOUT,
-                    self.inner.requests_in_flight.write(),
-                )
-                .await,
-            );
+            .await;
+        if has_new_leader {
+            // The write lock becomes available once no request is in flight. Release it at once.
+            let all_finished = self.inner.requests_in_flight.write();
+            drop(tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, all_finished).await);
         }
         PeerResponse::Done
     }
@@ -122,23 +118,34 @@ impl RaftNode {
     /// not retry them.
     pub async fn stop(&self) {
         if self.is_leader() {
-            let mut connected_peers: Vec<_> =
-                self.members().into_iter().map(|(id, _)| id).collect();
-            connected_peers.retain(|id| *id != self.inner.id && self.is_connected(*id));
-            if self.transfer_leadership_to_any().await {
-                let peers = &self.inner.peers;
-                let leaving = PeerRequest::Leaving;
-                let requests = connected_peers
-                    .iter()
-                    .map(|id| peers.send_request(*id, &leaving, SHUTDOWN_HANDOVER_TIMEOUT));
-                let _ = tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, join_all(requests)).await;
-            }
+            self.hand_over_leadership().await;
         }
 
         // Writes that wait for disk space would block the shutdown.
         self.inner.log.stop_waiting_for_space();
         self.inner.state_machine.stop_waiting_for_space();
         let _ = self.inner.raft.shutdown().await;
+    }
+
+    /// Transfers leadership, and then waits until the connected peers have no requests in flight to
+    /// this member.
+    async fn hand_over_leadership(&self) {
+        let connected_peers: Vec<MemberId> = self
+            .members()
+            .into_iter()
+            .map(|(id, _)| id)
+            .filter(|id| *id != self.inner.id && self.is_connected(*id))
+            .collect();
+        if !self.transfer_leadership_to_any().await {
+            return;
+        }
+
+        let peers = &self.inner.peers;
+        let leaving = PeerRequest::Leaving;
+        let requests = connected_peers
+            .iter()
+            .map(|id| peers.send_request(*id, &leaving, SHUTDOWN_HANDOVER_TIMEOUT));
+        let _ = tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, join_all(requests)).await;
     }
 
     /// Returns the other connected voters, ordered from the longest log to the shortest.

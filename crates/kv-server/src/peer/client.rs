@@ -34,11 +34,13 @@ const STALE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MAX_QUEUED_FRAMES: usize = 64;
 
+/// A connection to one member, on which many requests and streams can be in flight at once.
 #[derive(Debug)]
 pub(super) struct PeerConnection {
     outgoing: mpsc::Sender<Vec<u8>>,
     pending: Arc<PendingResponses>,
     next_id: AtomicU32,
+    /// The tasks that send and receive frames.
     tasks: [AbortHandle; 2],
 }
 
@@ -63,7 +65,9 @@ struct PendingResponses {
 
 #[derive(Debug)]
 enum ResponseSender {
+    /// For a request, which has one response.
     Once(oneshot::Sender<PeerFrame>),
+    /// For a stream, which has any number of responses.
     Many(mpsc::UnboundedSender<PeerFrame>),
 }
 
@@ -153,11 +157,10 @@ impl PeerConnection {
         url: &MemberUrl,
         hello: &PeerHello,
     ) -> Result<Self, ConnectError> {
-        let connect_error = |error: String| ConnectError::Failed(error);
         let stream = connector
             .connect(&url.host, url.port)
             .await
-            .map_err(|error| connect_error(error.to_string()))?;
+            .map_err(|error| ConnectError::Failed(error.to_string()))?;
 
         let (mut reader, writer) = tokio::io::split(stream);
         let (out, frames) = mpsc::channel(MAX_QUEUED_FRAMES);
@@ -168,18 +171,10 @@ impl PeerConnection {
             pending_for_sender.close();
         });
 
-        let bytes = frame::encode(PeerFrameKind::Hello, 0, hello)
-            .map_err(|error| connect_error(error.to_string()))?;
-        let _ = out.send(bytes).await;
-        let hello_response = frame::receive(&mut reader, frame::MAX_HANDSHAKE_BODY_BYTES)
-            .await
-            .map_err(|error| connect_error(format!("{url}: {error}")))?
-            .ok_or_else(|| connect_error(format!("{url} closed the connection")))?;
-        match hello_response.decode_body() {
-            Ok(PeerHelloResponse::Yes(_)) => {}
-            Ok(PeerHelloResponse::No(reason)) => return Err(ConnectError::Refused(reason)),
-            Err(error) => return Err(connect_error(format!("{url}: {error}"))),
-        }
+        let hello_frame = frame::encode(PeerFrameKind::Hello, 0, hello)
+            .map_err(|error| ConnectError::Failed(error.to_string()))?;
+        let _ = out.send(hello_frame).await;
+        receive_hello_response(&mut reader, url).await?;
 
         let receive_task = tokio::spawn(dispatch_incoming_frames(reader, Arc::clone(&pending)));
         Ok(Self {
@@ -206,6 +201,8 @@ impl PeerConnection {
         }
     }
 
+    /// Allocates a request id whose responses go to `sender`. If the connection is dead, drops all
+    /// senders instead, so that their callers fail at once.
     fn register_response_sender(&self, sender: ResponseSender) -> u32 {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         lock_ignoring_poison(&self.pending.senders).insert(id, sender);
@@ -228,22 +225,39 @@ impl PeerConnection {
         self.pending.start_stale_timer();
 
         let exchange = async {
-            let connection_lost = || PeerCallError::Unknown("the connection was lost".into());
-            if let Err(unsent) = self.outgoing.send(bytes).await {
-                drop(unsent);
+            if self.outgoing.send(bytes).await.is_err() {
                 return Err(PeerCallError::NotSent("the connection was lost".into()));
             }
-            let frame = receiver.await.map_err(|_| connection_lost())?;
+            let Ok(frame) = receiver.await else {
+                return Err(PeerCallError::Unknown("the connection was lost".into()));
+            };
             decode_response(&frame).map_err(|error| PeerCallError::Failed(error.to_string()))
         };
 
-        let result = timeout(limit, exchange).await;
-        result.unwrap_or_else(|_| {
+        let Ok(result) = timeout(limit, exchange).await else {
             lock_ignoring_poison(&self.pending.senders).remove(&id);
-            Err(PeerCallError::Unknown(format!(
+            return Err(PeerCallError::Unknown(format!(
                 "no response within {limit:?}"
-            )))
-        })
+            )));
+        };
+        result
+    }
+}
+
+/// Receives the response to the handshake, and fails unless the member at `url` has accepted.
+async fn receive_hello_response(
+    reader: &mut (impl AsyncRead + Unpin),
+    url: &MemberUrl,
+) -> Result<(), ConnectError> {
+    let read_error = |error: io::Error| ConnectError::Failed(format!("{url}: {error}"));
+    let response = frame::receive(reader, frame::MAX_HANDSHAKE_BODY_BYTES)
+        .await
+        .map_err(read_error)?
+        .ok_or_else(|| ConnectError::Failed(format!("{url} closed the connection")))?;
+
+    match response.decode_body().map_err(read_error)? {
+        PeerHelloResponse::Yes(_) => Ok(()),
+        PeerHelloResponse::No(reason) => Err(ConnectError::Refused(reason)),
     }
 }
 
@@ -384,27 +398,34 @@ impl PeerConnectionPool {
         }
 
         let pool = Arc::clone(self);
-        let connect_task = tokio::spawn(async move {
-            let mut slot = slot_mutex.lock().await;
-            if let Some(connection) = slot.live_connection() {
-                return Ok(connection);
-            }
-
-            let recent_failure = slot
-                .last_failure
-                .as_ref()
-                .filter(|(time, _)| time.elapsed() < RECONNECT_DELAY);
-            if let Some((_, error)) = recent_failure {
-                return Err(PeerCallError::NotSent(error.to_string()));
-            }
-            let result = pool.connect_to_member(to).await;
-            slot.store_connect_result(result)
-        });
+        let connect_task =
+            tokio::spawn(async move { pool.connect_if_needed(to, &slot_mutex).await });
         connect_task
             .await
             .unwrap_or_else(|error| Err(PeerCallError::NotSent(error.to_string())))
     }
 
+    /// Returns the slot's connection, and opens a new one unless an attempt has just failed.
+    async fn connect_if_needed(
+        &self,
+        to: MemberId,
+        slot_mutex: &ConnectionSlotMutex,
+    ) -> Result<Arc<PeerConnection>, PeerCallError> {
+        let mut slot = slot_mutex.lock().await;
+        if let Some(connection) = slot.live_connection() {
+            return Ok(connection);
+        }
+        if let Some((failed_at, error)) = &slot.last_failure
+            && failed_at.elapsed() < RECONNECT_DELAY
+        {
+            return Err(PeerCallError::NotSent(error.to_string()));
+        }
+
+        let result = self.connect_to_member(to).await;
+        slot.store_connect_result(result)
+    }
+
+    /// Tries the member's peer URLs in order, and records whether the member rejects this one.
     async fn connect_to_member(&self, to: MemberId) -> Result<PeerConnection, ConnectError> {
         let urls = {
             let peer_urls = lock_ignoring_poison(&self.peer_urls);
@@ -474,7 +495,9 @@ pub(in super::super) async fn fetch_member_list(
     connector: &PeerConnector,
     url: &MemberUrl,
 ) -> Result<super::PeerResponse, PeerCallError> {
-    let connection = connect_with_timeout(connector, url, &PeerHello::new(0, 0, 0))
+    // The ids are all 0: the sender is not a member, and any member may respond.
+    let anonymous_hello = PeerHello::new(0, 0, 0);
+    let connection = connect_with_timeout(connector, url, &anonymous_hello)
         .await
         .map_err(|error| PeerCallError::NotSent(error.to_string()))?;
     connection

@@ -29,6 +29,12 @@ const MAX_PREALLOCATED_BODY_BYTES: usize = 64 << 10;
 
 const HEADER_BYTES: usize = 16;
 
+// The offsets of the header's fields.
+const LENGTH_OFFSET: usize = 0;
+const KIND_OFFSET: usize = 4;
+const ID_OFFSET: usize = 8;
+const CHECKSUM_OFFSET: usize = 12;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum PeerFrameKind {
@@ -110,11 +116,21 @@ fn fill_header(kind: PeerFrameKind, id: u32, mut frame: Vec<u8>) -> io::Result<V
     }
 
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
-    header[0..4].copy_from_slice(&length.to_le_bytes());
-    header[4] = kind as u8;
-    header[8..12].copy_from_slice(&id.to_le_bytes());
-    header[12..16].copy_from_slice(&compute_xxh3_checksum(kind as u8, id, body).to_le_bytes());
+    let checksum = compute_xxh3_checksum(kind as u8, id, body);
+    write_u32(header, LENGTH_OFFSET, length);
+    header[KIND_OFFSET] = kind as u8;
+    write_u32(header, ID_OFFSET, id);
+    write_u32(header, CHECKSUM_OFFSET, checksum);
     Ok(frame)
+}
+
+fn write_u32(header: &mut [u8], offset: usize, value: u32) {
+    header[offset..offset + size_of::<u32>()].copy_from_slice(&value.to_le_bytes());
+}
+
+fn read_u32(header: &[u8], offset: usize) -> u32 {
+    let bytes = header[offset..].first_chunk().copied();
+    u32::from_le_bytes(bytes.unwrap_or_default())
 }
 
 fn compute_xxh3_checksum(kind: u8, id: u32, body: &[u8]) -> u32 {
@@ -134,16 +150,12 @@ pub(super) async fn receive(
     }
     reader.read_exact(&mut header[1..]).await?;
 
-    let read_u32 = |offset: usize| {
-        let bytes = header[offset..offset + 4].first_chunk().copied();
-        u32::from_le_bytes(bytes.unwrap_or_default())
-    };
-    let length = read_u32(0) as usize;
-    let id = read_u32(8);
-    let checksum = read_u32(12);
+    let length = read_u32(&header, LENGTH_OFFSET) as usize;
+    let id = read_u32(&header, ID_OFFSET);
+    let checksum = read_u32(&header, CHECKSUM_OFFSET);
 
     let invalid_data = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
-    let kind = PeerFrameKind::from_byte(header[4])
+    let kind = PeerFrameKind::from_byte(header[KIND_OFFSET])
         .ok_or_else(|| invalid_data("not a frame of netpipe's members"))?;
     if length > max_body_bytes {
         return Err(invalid_data("a frame is too long"));
@@ -167,11 +179,10 @@ pub(super) async fn send_queued_frames(
     mut frames: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
     while let Some(mut bytes) = frames.recv().await {
-        while bytes.len() < WRITE_BATCH_BYTES {
-            match frames.try_recv() {
-                Ok(frame) => bytes.extend_from_slice(&frame),
-                Err(_) => break,
-            }
+        while bytes.len() < WRITE_BATCH_BYTES
+            && let Ok(frame) = frames.try_recv()
+        {
+            bytes.extend_from_slice(&frame);
         }
         writer.write_all(&bytes).await?;
         writer.flush().await?;
@@ -205,7 +216,7 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            let in_padding = (5..8).contains(&(bit / 8));
+            let in_padding = (KIND_OFFSET + 1..ID_OFFSET).contains(&(bit / 8));
             assert_eq!(
                 receive_from_bytes(&flipped).await.is_ok(),
                 in_padding,

@@ -98,6 +98,7 @@ type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>
 /// A pipelined stream of append requests to one member.
 struct AppendPipeline<S> {
     peers: Arc<PeerConnectionPool>,
+    /// The requests that are still to be sent; `None` once there are no more.
     requests: Option<S>,
     stream: MultiplexedRequestStream,
     in_flight: usize,
@@ -113,43 +114,61 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
     async fn send_until_next_response(&mut self) -> Option<AppendResult> {
         loop {
             let can_send = self.requests.is_some() && self.in_flight < MAX_IN_FLIGHT_APPENDS;
-            if self.requests.is_none() && self.in_flight == 0 {
+            let awaits_response = self.in_flight > 0;
+            if self.requests.is_none() && !awaits_response {
                 return None;
             }
 
+            let deadline = self.last_progress + APPEND_RESPONSE_TIMEOUT;
             tokio::select! {
                 biased;
-                response = self.stream.receive(), if self.in_flight > 0 => {
-                    if let Some(peer) = self.heartbeat_peer && response.is_ok() {
-                        stats::record_peer_round_trip(peer, self.last_progress.elapsed());
-                    }
-                    self.in_flight -= 1;
-                    self.last_progress = Instant::now();
-                    return Some(response.map_err(|error| io_error_to_rpc_error(&error)));
+                response = self.stream.receive(), if awaits_response => {
+                    return Some(self.record_response(response));
                 }
-                request = next_from_optional_stream(&mut self.requests), if can_send => match request {
-                    Some(request) => {
-                        if self.in_flight == 0 {
-                            self.last_progress = Instant::now();
-                        }
-                        self.in_flight += 1;
-                        let prev_index = request.prev_log_id.as_ref().map_or(0, |id| id.index);
-                        // Heartbeats, which have no entries, are still sent to a member that needs
-                        // a snapshot.
-                        if !request.entries.is_empty() && self.peers.catch_up.needs_snapshot(prev_index) {
-                            return Some(Err(io_error_to_rpc_error(&io::ErrorKind::TimedOut.into())));
-                        }
-                        if let Err(error) = self.stream.send(PeerFrameKind::Append, &request).await {
-                            return Some(Err(io_error_to_rpc_error(&error)));
-                        }
+                request = next_from_optional_stream(&mut self.requests), if can_send => {
+                    let Some(request) = request else {
+                        self.requests = None;
+                        continue;
+                    };
+                    if let Err(error) = self.send_request(request).await {
+                        return Some(Err(io_error_to_rpc_error(&error)));
                     }
-                    None => self.requests = None,
-                },
-                () = tokio::time::sleep_until(self.last_progress + APPEND_RESPONSE_TIMEOUT), if self.in_flight > 0 => {
+                }
+                () = tokio::time::sleep_until(deadline), if awaits_response => {
                     return Some(Err(io_error_to_rpc_error(&io::ErrorKind::TimedOut.into())));
                 }
             }
         }
+    }
+
+    /// Counts a request as answered, and converts its response for openraft.
+    fn record_response(
+        &mut self,
+        response: io::Result<StreamAppendResult<TypeConfig>>,
+    ) -> AppendResult {
+        if let Some(peer) = self.heartbeat_peer
+            && response.is_ok()
+        {
+            stats::record_peer_round_trip(peer, self.last_progress.elapsed());
+        }
+        self.in_flight -= 1;
+        self.last_progress = Instant::now();
+        response.map_err(|error| io_error_to_rpc_error(&error))
+    }
+
+    /// Sends a request. Fails with a timeout instead if the member must get a snapshot.
+    async fn send_request(&mut self, request: AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+        if self.in_flight == 0 {
+            self.last_progress = Instant::now();
+        }
+        self.in_flight += 1;
+
+        // Heartbeats, which have no entries, are still sent to a member that needs a snapshot.
+        let prev_index = request.prev_log_id.as_ref().map_or(0, |id| id.index);
+        if !request.entries.is_empty() && self.peers.catch_up.needs_snapshot(prev_index) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        self.stream.send(PeerFrameKind::Append, &request).await
     }
 }
 

@@ -99,13 +99,12 @@ pub(in super::super) async fn tell_joining_peers_no_members_yet(
     listener: &ConnectionListener,
 ) {
     loop {
-        match listener.accept_one().await {
-            Some(connection) => drop(tokio::spawn(timeout(
-                HANDSHAKE_TIMEOUT,
-                tell_joining_peer_no_members_yet(own_id, cluster, connection),
-            ))),
-            None => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
-        }
+        let Some(connection) = listener.accept_one().await else {
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+        let responder = tell_joining_peer_no_members_yet(own_id, cluster, connection);
+        tokio::spawn(timeout(HANDSHAKE_TIMEOUT, responder));
     }
 }
 
@@ -121,22 +120,19 @@ async fn tell_joining_peer_no_members_yet(
     };
     let (mut reader, writer) = tokio::io::split(connection);
     let hello = receive_hello(&mut reader).await?;
-    if hello.is_none_or(|hello| hello.cluster != 0) {
+    let is_joining = hello.is_some_and(|hello| hello.cluster == 0);
+    if !is_joining {
         return Ok(());
     }
 
     let (out, frames) = mpsc::channel(MAX_QUEUED_FRAMES);
     let writer_task = tokio::spawn(frame::send_queued_frames(writer, frames));
-    queue_frame(
-        &out,
-        frame::encode(PeerFrameKind::Hello, 0, &PeerHelloResponse::Yes(own_id))?,
-    )
-    .await?;
+    queue_hello_response(&out, &PeerHelloResponse::Yes(own_id)).await?;
 
     while let Some(frame) = frame::receive(&mut reader, frame::MAX_HANDSHAKE_BODY_BYTES).await? {
-        if frame.kind != PeerFrameKind::Request
-            || !matches!(frame.decode_body()?, PeerRequest::ListMembers)
-        {
+        let is_list_request = frame.kind == PeerFrameKind::Request
+            && matches!(frame.decode_body()?, PeerRequest::ListMembers);
+        if !is_list_request {
             break;
         }
         let empty_list = PeerResponse::Members(cluster, Vec::new());
@@ -167,15 +163,12 @@ async fn serve_connection(
     } else {
         find_handshake_rejection(&handler, &hello)
     };
+    let (own_id, _) = handler.member_and_cluster_id();
     let hello_response = match &rejection {
         Some(rejection) => PeerHelloResponse::No(rejection.clone()),
-        None => PeerHelloResponse::Yes(handler.member_and_cluster_id().0),
+        None => PeerHelloResponse::Yes(own_id),
     };
-    queue_frame(
-        &out,
-        frame::encode(PeerFrameKind::Hello, 0, &hello_response)?,
-    )
-    .await?;
+    queue_hello_response(&out, &hello_response).await?;
 
     let result = match rejection {
         Some(rejection) => {
@@ -202,6 +195,7 @@ async fn serve_connection(
         }
     };
 
+    // Give the writer time to send the frames that are still queued.
     let _ = timeout(HANDSHAKE_TIMEOUT, writer_task).await;
     result
 }
@@ -218,7 +212,7 @@ async fn receive_hello(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Opti
         return Ok(None);
     };
     let hello: PeerHello = frame.decode_body()?;
-    Ok(Some(hello).filter(|hello| hello.magic == MAGIC))
+    Ok((hello.magic == MAGIC).then_some(hello))
 }
 
 fn find_handshake_rejection(
@@ -230,6 +224,7 @@ fn find_handshake_rejection(
         return Some(HandshakeRejectionReason::Version(PROTOCOL_VERSION));
     }
     if hello.cluster == 0 {
+        // The sender is not a member yet. Its session only allows listing the members.
         return None;
     }
     if hello.cluster != cluster {
@@ -244,12 +239,17 @@ fn find_handshake_rejection(
     None
 }
 
-async fn queue_frame(out: &mpsc::Sender<Vec<u8>>, frame: Vec<u8>) -> io::Result<()> {
+async fn queue_hello_response(
+    out: &mpsc::Sender<Vec<u8>>,
+    response: &PeerHelloResponse,
+) -> io::Result<()> {
+    let frame = frame::encode(PeerFrameKind::Hello, 0, response)?;
     out.send(frame)
         .await
         .map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
 
+/// The state of one accepted connection.
 struct PeerSession<D> {
     handler: D,
     peer_id: MemberId,
@@ -276,8 +276,7 @@ impl<D: PeerRequestHandler> PeerSession<D> {
                     self.incoming_snapshot = Some((frame.id, frame.decode_body()?, incoming));
                 }
                 PeerFrameKind::Chunk => self.handle_snapshot_chunk(&frame)?,
-                PeerFrameKind::Vote => self.handle_vote(&frame, false).await?,
-                PeerFrameKind::PreVote => self.handle_vote(&frame, true).await?,
+                PeerFrameKind::Vote | PeerFrameKind::PreVote => self.handle_vote(&frame).await?,
                 PeerFrameKind::Transfer => self.handle_leader_transfer(&frame).await?,
                 PeerFrameKind::Request => self.handle_request(&frame).await?,
                 PeerFrameKind::Hello | PeerFrameKind::Response | PeerFrameKind::Failed => {
@@ -318,7 +317,8 @@ impl<D: PeerRequestHandler> PeerSession<D> {
         Ok(())
     }
 
-    async fn handle_vote(&self, frame: &PeerFrame, is_pre_vote: bool) -> io::Result<()> {
+    async fn handle_vote(&self, frame: &PeerFrame) -> io::Result<()> {
+        let is_pre_vote = frame.kind == PeerFrameKind::PreVote;
         let request: VoteRequest<TypeConfig> = frame.decode_body()?;
         let raft = self.handler.raft().clone();
         self.spawn_and_respond(frame.id, async move {
@@ -367,17 +367,9 @@ impl<D: PeerRequestHandler> PeerSession<D> {
         let stream = match &self.append_stream {
             Some((id, stream)) if *id == frame.id => stream,
             _ => {
-                let (sender, receiver) = mpsc::channel(MAX_QUEUED_APPENDS);
-                let responses = self
-                    .handler
-                    .raft()
-                    .stream_append(ReceiverStream::new(receiver));
-                tokio::spawn(send_append_responses(
-                    Box::pin(responses),
-                    frame.id,
-                    self.outgoing.clone(),
-                ));
-                &self.append_stream.insert((frame.id, sender)).1
+                let sender = self.start_append_stream(frame.id);
+                let (_, stream) = &*self.append_stream.insert((frame.id, sender));
+                stream
             }
         };
 
@@ -387,6 +379,23 @@ impl<D: PeerRequestHandler> PeerSession<D> {
         Ok(())
     }
 
+    /// Opens an append stream to Raft, and spawns a task that sends its responses to the peer.
+    /// Returns the sender for the stream's requests.
+    fn start_append_stream(&self, id: u32) -> mpsc::Sender<AppendEntriesRequest<TypeConfig>> {
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_APPENDS);
+        let responses = self
+            .handler
+            .raft()
+            .stream_append(ReceiverStream::new(receiver));
+        tokio::spawn(send_append_responses(
+            Box::pin(responses),
+            id,
+            self.outgoing.clone(),
+        ));
+        sender
+    }
+
+    /// Stores a chunk of the incoming snapshot. The empty last chunk starts the installation.
     fn handle_snapshot_chunk(&mut self, frame: &PeerFrame) -> io::Result<()> {
         let no_snapshot_error =
             || io::Error::new(io::ErrorKind::InvalidData, "a fragment without a snapshot");

@@ -19,6 +19,24 @@ pub struct ProxyClusterService {
 }
 
 impl ProxyClusterService {
+    /// Returns the proxies that are registered in the store. An error gives an empty list, so that
+    /// the client still learns of this proxy, which it can evidently reach.
+    async fn list_registered_proxies(&self) -> Vec<pb::Member> {
+        let Some(resolver) = &self.resolver else {
+            return Vec::new();
+        };
+        match resolver
+            .list_registered_proxies(&self.forwarder.members)
+            .await
+        {
+            Ok(proxies) => proxies,
+            Err(status) => {
+                tracing::warn!("cannot list the other proxies: {}", status.message());
+                Vec::new()
+            }
+        }
+    }
+
     fn upstream_client(&self) -> ClusterClient<RequestForwarder> {
         ClusterClient::new(self.forwarder.clone())
     }
@@ -60,21 +78,11 @@ impl Cluster for ProxyClusterService {
     ) -> GrpcResult<pb::MemberListResponse> {
         let mut response = self.upstream_client().member_list(request).await?;
 
-        let mut proxies = match &self.resolver {
-            // On an error, still list this proxy, which the client can evidently reach.
-            Some(resolver) => resolver
-                .list_registered_proxies(&self.forwarder.members)
-                .await
-                .unwrap_or_else(|status| {
-                    tracing::warn!("cannot list the other proxies: {}", status.message());
-                    Vec::new()
-                }),
-            None => Vec::new(),
-        };
-        if proxies
+        let mut proxies = self.list_registered_proxies().await;
+        let is_self_listed = proxies
             .iter()
-            .all(|proxy| proxy.client_ur_ls != self.own_member.client_ur_ls)
-        {
+            .any(|proxy| proxy.client_ur_ls == self.own_member.client_ur_ls);
+        if !is_self_listed {
             proxies.push(self.own_member.clone());
         }
 

@@ -22,6 +22,9 @@ use netpipe_store::etcd::{
 };
 use netpipe_store::proto::etcdserverpb::RangeRequest;
 
+/// The length of the prefix of a gRPC message: the compression flag (1) and the length (4).
+const GRPC_PREFIX_BYTES: usize = 5;
+
 const RANGE_METHOD: &str = "/etcdserverpb.KV/Range";
 
 /// The only client-streaming call besides watches. Its whole stream goes to one member.
@@ -101,6 +104,8 @@ impl RequestForwarder {
         }
     }
 
+    /// Sends a buffered request to one member after another, until it succeeds or a retry is
+    /// unsafe.
     async fn send_with_failover(
         &self,
         head: &http::request::Parts,
@@ -108,12 +113,12 @@ impl RequestForwarder {
     ) -> Result<RouterHttpResponse, Status> {
         let path = head.uri.path();
         let is_read = RETRYABLE_READ_METHODS.contains(&path);
-        let policy = match is_read {
-            true if path == RANGE_METHOD && is_serializable_range(body) => {
-                MemberSelectionPolicy::Sticky
-            }
-            true => MemberSelectionPolicy::IdleLeader,
-            false => MemberSelectionPolicy::Leader,
+        let policy = if !is_read {
+            MemberSelectionPolicy::Leader
+        } else if path == RANGE_METHOD && is_serializable_range(body) {
+            MemberSelectionPolicy::Sticky
+        } else {
+            MemberSelectionPolicy::IdleLeader
         };
 
         let mut tried = Vec::new();
@@ -123,11 +128,7 @@ impl RequestForwarder {
             let request = http::Request::from_parts(head.clone(), body);
             last_result = self.send_to_member(&member, request, is_read).await;
 
-            let failure = match &last_result {
-                Ok(response) => Status::from_header_map(response.headers()),
-                Err(status) => Some(status.clone()),
-            };
-            let Some(failure) = failure.filter(|status| status.code() != Code::Ok) else {
+            let Some(failure) = failure_status(&last_result) else {
                 break;
             };
             if is_member_failure(&failure) {
@@ -143,16 +144,7 @@ impl RequestForwarder {
             tried.push(member);
         }
 
-        last_result.map_err(|status| {
-            if was_not_sent(&status) {
-                let reason = status.message();
-                Status::unavailable(format!(
-                    "no member of the store behind this proxy responds: {reason}"
-                ))
-            } else {
-                status
-            }
-        })
+        last_result.map_err(explain_if_not_sent)
     }
 
     async fn send_to_member(
@@ -180,15 +172,14 @@ impl RequestForwarder {
             return exchange.await;
         }
 
+        // A read can be repeated elsewhere, so wait only while the member answers probes.
         loop {
-            match timeout(SLOW_MEMBER_TIMEOUT, &mut exchange).await {
-                Ok(response) => return response,
-                Err(_) => {
-                    member.probe_and_update_health().await;
-                    if member.is_unreachable() {
-                        return Err(Status::unavailable("the member does not respond"));
-                    }
-                }
+            if let Ok(response) = timeout(SLOW_MEMBER_TIMEOUT, &mut exchange).await {
+                return response;
+            }
+            member.probe_and_update_health().await;
+            if member.is_unreachable() {
+                return Err(Status::unavailable("the member does not respond"));
             }
         }
     }
@@ -215,6 +206,26 @@ impl RequestForwarder {
     }
 }
 
+/// Returns the error of a call, whether it came from the transport or in the response's headers.
+fn failure_status(result: &Result<RouterHttpResponse, Status>) -> Option<Status> {
+    let status = match result {
+        Ok(response) => Status::from_header_map(response.headers())?,
+        Err(status) => status.clone(),
+    };
+    (status.code() != Code::Ok).then_some(status)
+}
+
+/// Rewords a connection error, so that the client sees that the members are down and not the proxy.
+fn explain_if_not_sent(status: Status) -> Status {
+    if !was_not_sent(&status) {
+        return status;
+    }
+    let reason = status.message();
+    Status::unavailable(format!(
+        "no member of the store behind this proxy responds: {reason}"
+    ))
+}
+
 /// Marks the request as proxied, so that members do not take the proxy's TLS certificate as the
 /// client's identity (etcd: `AuthInfoFromTLS`).
 pub fn add_header_disabling_cert_auth(headers: &mut http::HeaderMap) {
@@ -233,9 +244,9 @@ fn is_member_failure(status: &Status) -> bool {
 /// serializable. Serializable reads stay with one member, because another member could return older
 /// data.
 fn is_serializable_range(body: &[u8]) -> bool {
-    // Skip gRPC's 5-byte prefix: the compression flag and the length.
-    let message = body.get(5..).unwrap_or_default();
-    body.first() != Some(&0) || RangeRequest::decode(message).is_ok_and(|read| read.serializable)
+    let is_compressed = body.first() != Some(&0);
+    let message = body.get(GRPC_PREFIX_BYTES..).unwrap_or_default();
+    is_compressed || RangeRequest::decode(message).is_ok_and(|read| read.serializable)
 }
 
 impl Service<http::Request<Body>> for RequestForwarder {

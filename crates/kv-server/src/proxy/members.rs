@@ -107,6 +107,10 @@ impl UpstreamMember {
         Arc::clone(&self.in_flight)
     }
 
+    fn id(&self) -> u64 {
+        self.id.load(Ordering::Relaxed)
+    }
+
     fn is_idle(&self) -> bool {
         Arc::strong_count(&self.in_flight) == 1
     }
@@ -135,7 +139,8 @@ impl UpstreamMember {
         // A member that rejects the request, for example for lack of permission, is still
         // reachable.
         let is_unreachable = matches!(&response, Err(status) if is_member_unavailable(status));
-        if self.unreachable.swap(is_unreachable, Ordering::Relaxed) != is_unreachable {
+        let was_unreachable = self.unreachable.swap(is_unreachable, Ordering::Relaxed);
+        if was_unreachable != is_unreachable {
             if is_unreachable {
                 tracing::warn!("the store at {} does not respond", self.url);
             } else {
@@ -209,9 +214,7 @@ impl UpstreamMemberPool {
         };
 
         let leader = self.leader.load(Ordering::Relaxed);
-        let is_leader = |member: &&Arc<UpstreamMember>| {
-            leader != 0 && member.id.load(Ordering::Relaxed) == leader
-        };
+        let is_leader = |member: &&Arc<UpstreamMember>| leader != 0 && member.id() == leader;
         let preferred = match policy {
             MemberSelectionPolicy::RoundRobin => None,
             MemberSelectionPolicy::IdleLeader => candidates
@@ -274,55 +277,66 @@ impl UpstreamMemberPool {
         let call = member.call_with_reauth(|connection| async move {
             connection.maintenance().status(pb::StatusRequest {}).await
         });
-        let status = timeout(SLOW_MEMBER_TIMEOUT, call).await;
-        let leader = status.map_or(0, |status| {
-            status.map_or(0, |status| status.into_inner().leader)
-        });
+        let leader = match timeout(SLOW_MEMBER_TIMEOUT, call).await {
+            Ok(Ok(status)) => status.into_inner().leader,
+            _ => 0,
+        };
         self.leader.store(leader, Ordering::Relaxed);
     }
 
     /// Adds newly listed members to the pool, and drops discovered members that are no longer
-    /// listed. A client URL may be valid only on another host, so a URL is used only if the
-    /// expected member responds there.
+    /// listed.
     async fn apply_member_list(&self, response: &pb::MemberListResponse) {
-        let cluster_id =
-            |list: &pb::MemberListResponse| list.header.as_ref().map(|header| header.cluster_id);
-        let is_in_pool = |id| {
-            self.read_members()
-                .iter()
-                .any(|member| member.id.load(Ordering::Relaxed) == id)
-        };
-
         let mut discovered = Vec::new();
-        for member in response
-            .members
-            .iter()
-            .filter(|member| !member.is_learner && !is_in_pool(member.id))
-        {
-            for url in member
-                .client_ur_ls
-                .iter()
-                .filter_map(|url| url.parse().ok())
+        for listed in &response.members {
+            if listed.is_learner || self.has_member(listed.id) {
+                continue;
+            }
+            if let Some(member) = self
+                .connect_to_listed_member(listed, cluster_id(response))
+                .await
             {
-                let Ok(candidate) = UpstreamMember::new(&self.client_config, &url, false) else {
-                    continue;
-                };
-                let same_cluster = candidate
-                    .probe_and_update_health()
-                    .await
-                    .is_some_and(|member_list| cluster_id(&member_list) == cluster_id(response));
-                if same_cluster && candidate.id.load(Ordering::Relaxed) == member.id {
-                    tracing::info!("{url} is a member, too");
-                    discovered.push(Arc::new(candidate));
-                    break;
-                }
+                discovered.push(Arc::new(member));
             }
         }
 
-        let is_member = |id| response.members.iter().any(|member| member.id == id);
+        let is_listed = |id| response.members.iter().any(|listed| listed.id == id);
         let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
-        members
-            .retain(|member| member.is_configured || is_member(member.id.load(Ordering::Relaxed)));
+        members.retain(|member| member.is_configured || is_listed(member.id()));
         members.extend(discovered);
     }
+
+    fn has_member(&self, id: u64) -> bool {
+        self.read_members().iter().any(|member| member.id() == id)
+    }
+
+    /// Connects to the first client URL at which the member `listed` responds. Each URL is probed,
+    /// because it may be valid only on another host.
+    async fn connect_to_listed_member(
+        &self,
+        listed: &pb::Member,
+        expected_cluster: Option<u64>,
+    ) -> Option<UpstreamMember> {
+        for url in listed
+            .client_ur_ls
+            .iter()
+            .filter_map(|url| url.parse().ok())
+        {
+            let Ok(candidate) = UpstreamMember::new(&self.client_config, &url, false) else {
+                continue;
+            };
+            let Some(member_list) = candidate.probe_and_update_health().await else {
+                continue;
+            };
+            if cluster_id(&member_list) == expected_cluster && candidate.id() == listed.id {
+                tracing::info!("{url} is a member, too");
+                return Some(candidate);
+            }
+        }
+        None
+    }
+}
+
+fn cluster_id(member_list: &pb::MemberListResponse) -> Option<u64> {
+    member_list.header.as_ref().map(|header| header.cluster_id)
 }

@@ -70,14 +70,19 @@ pub struct ProxyConfig {
     pub keepalive: (Duration, Duration),
 }
 
+struct ProxyListeners {
+    clients: Vec<ConnectionListener>,
+    /// The listeners that serve only health checks and metrics.
+    metrics: Vec<ConnectionListener>,
+}
+
 /// Parses the comma-separated listen addresses of the flag `flag`.
 pub fn parse_listen_addresses(
     flag: &str,
     text: &str,
     tls: &MemberTlsConfig,
 ) -> Result<Vec<MemberUrl>> {
-    let is_encrypted = tls.cert.is_some() || tls.self_signed_days.is_some();
-    let urls = parse_tcp_and_unix_urls(text, is_encrypted).ok();
+    let urls = parse_tcp_and_unix_urls(text, tls.is_enabled()).ok();
     urls.filter(|urls| !urls.is_empty()).ok_or_else(|| {
         Error::usage(format!(
             "{flag}: `{}` is not an address",
@@ -100,7 +105,7 @@ impl ProxyConfig {
 
     /// Binds and returns the listeners for clients, and the listeners for health checks and
     /// metrics.
-    async fn bind_listeners(&mut self) -> Result<[Vec<ConnectionListener>; 2]> {
+    async fn bind_listeners(&mut self) -> Result<ProxyListeners> {
         let hosts: Vec<_> = self
             .listen
             .iter()
@@ -120,10 +125,11 @@ impl ProxyConfig {
             bind_listeners("--listen-addr", &mut self.listen, tls.clone(), insecure).await?;
         let metrics_listeners =
             bind_listeners("--metrics-addr", &mut self.listen_metrics, tls, insecure).await?;
-        Ok([
-            with_shared_connection_limit(client_listeners, fd_limit::raise_fd_limit_for_clients()?),
-            with_shared_connection_limit(metrics_listeners, MAX_METRICS_CONNECTIONS),
-        ])
+        let max_clients = fd_limit::raise_fd_limit_for_clients()?;
+        Ok(ProxyListeners {
+            clients: with_shared_connection_limit(client_listeners, max_clients),
+            metrics: with_shared_connection_limit(metrics_listeners, MAX_METRICS_CONNECTIONS),
+        })
     }
 
     fn build_grpc_server(&self) -> Server {
@@ -149,15 +155,15 @@ impl ProxyConfig {
 
 /// Runs a proxy until it receives a shutdown signal.
 pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
-    let [client_listeners, metrics_listeners] = config.bind_listeners().await?;
+    let listeners = config.bind_listeners().await?;
     let shutdown = install_shutdown_signals()?;
     let members = UpstreamMemberPool::new(&config.client_config)?;
     let dispatcher = ProxyServiceDispatcher::new(&members, &config)?;
 
     let mut servers = JoinSet::new();
     for (dispatcher, listeners) in [
-        (dispatcher.clone_for_metrics_port(), metrics_listeners),
-        (dispatcher, client_listeners),
+        (dispatcher.clone_for_metrics_port(), listeners.metrics),
+        (dispatcher, listeners.clients),
     ] {
         for listener in listeners {
             let server = config.build_grpc_server();

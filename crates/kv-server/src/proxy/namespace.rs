@@ -74,11 +74,15 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         // An invalid request in the stream ends the call with its error.
         let (error_sender, errors) = mpsc::channel(1);
         let requests = if self.method.is_client_streaming() {
-            let report_error = move |status| drop(error_sender.try_send(status));
-            let next = move |message: Result<_, _>| {
-                message.and_then(&add_prefix).map_err(&report_error).ok()
+            let prefix_or_report = move |message: Result<_, _>| match message.and_then(&add_prefix)
+            {
+                Ok(message) => Some(message),
+                Err(status) => {
+                    let _ = error_sender.try_send(status);
+                    None
+                }
             };
-            tokio_stream::StreamExt::map_while(requests, next).boxed()
+            tokio_stream::StreamExt::map_while(requests, prefix_or_report).boxed()
         } else {
             let message = requests.message().await?.map(add_prefix).transpose()?;
             futures_util::stream::iter(message).boxed()
@@ -152,6 +156,7 @@ fn prefix_request_keys(
             set_bytes("range_end", end);
         }
     }
+
     for child in child_protobuf_messages_mut(message) {
         prefix_request_keys(namespace, child)?;
     }
@@ -160,24 +165,28 @@ fn prefix_request_keys(
 
 /// Strips the prefix from all keys in a response. A lease's keys outside the prefix are omitted.
 fn strip_key_prefix(prefix: &[u8], message: &mut DynamicMessage) {
-    let strip = |value: &mut Value| {
-        let Some(key) = value.as_bytes_mut().filter(|key| key.starts_with(prefix)) else {
-            return false;
-        };
-        *key = key.slice(prefix.len()..);
-        true
-    };
-
     for (field, value) in message.fields_mut() {
         match (field.name(), value) {
-            ("keys", Value::List(keys)) => keys.retain_mut(strip),
-            ("key" | "name", value) => drop(strip(value)),
+            ("keys", Value::List(keys)) => keys.retain_mut(|key| strip_value_prefix(prefix, key)),
+            ("key" | "name", value) => {
+                strip_value_prefix(prefix, value);
+            }
             _ => {}
         }
     }
+
     for child in child_protobuf_messages_mut(message) {
         strip_key_prefix(prefix, child);
     }
+}
+
+/// Strips `prefix` from a bytes value. Returns false if the value does not start with `prefix`.
+fn strip_value_prefix(prefix: &[u8], value: &mut Value) -> bool {
+    let Some(key) = value.as_bytes_mut().filter(|key| key.starts_with(prefix)) else {
+        return false;
+    };
+    *key = key.slice(prefix.len()..);
+    true
 }
 
 /// Returns the messages nested directly in `message`, including list elements.

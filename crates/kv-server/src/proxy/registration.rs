@@ -39,16 +39,14 @@ impl ProxyRegistrar {
         let renew_interval = Duration::from_secs(self.ttl.into()) / 3;
         let mut lease = 0;
         loop {
-            let result = self.register(members, own_member, &mut lease).await;
-            if let Err(status) = &result {
-                tracing::warn!("cannot register the proxy: {}", status.message());
-            }
-            sleep(if result.is_ok() {
-                renew_interval
-            } else {
-                renew_interval.min(SLOW_MEMBER_TIMEOUT)
-            })
-            .await;
+            let delay = match self.register(members, own_member, &mut lease).await {
+                Ok(()) => renew_interval,
+                Err(status) => {
+                    tracing::warn!("cannot register the proxy: {}", status.message());
+                    renew_interval.min(SLOW_MEMBER_TIMEOUT)
+                }
+            };
+            sleep(delay).await;
         }
     }
 
@@ -91,16 +89,21 @@ impl ProxyRegistrar {
         put_call.await.map(drop)
     }
 
+    /// Renews the lease `id` and returns it. Grants a new lease if `id` is 0 or has expired.
     async fn renew_or_grant_lease(
         &self,
         member: &EtcdConnection,
         id: LeaseId,
     ) -> Result<LeaseId, Status> {
-        let renewal = member.call_with_reauth(|connection| async move {
-            connection.renew_lease(id, SLOW_MEMBER_TIMEOUT).await
-        });
-        if id != 0 && renewal.await?.get_ref().ttl > 0 {
-            return Ok(id);
+        if id != 0 {
+            let renewal = member
+                .call_with_reauth(|connection| async move {
+                    connection.renew_lease(id, SLOW_MEMBER_TIMEOUT).await
+                })
+                .await?;
+            if renewal.get_ref().ttl > 0 {
+                return Ok(id);
+            }
         }
 
         let ttl = self.ttl.into();

@@ -215,12 +215,14 @@ impl Service<http::Request<Body>> for ProxyServiceDispatcher {
 
         let services = &*self.services;
         let path = request.uri().path();
-        match &services.cluster {
-            _ if path.starts_with("/etcdserverpb.Watch/") => services.watch.clone().call(request),
-            Some(cluster) if path.starts_with("/etcdserverpb.Cluster/") => {
-                cluster.clone().call(request)
-            }
-            _ => services.forwarder.clone().call(request),
+        if path.starts_with("/etcdserverpb.Watch/") {
+            return services.watch.clone().call(request);
         }
+        if let Some(cluster) = &services.cluster
+            && path.starts_with("/etcdserverpb.Cluster/")
+        {
+            return cluster.clone().call(request);
+        }
+        services.forwarder.clone().call(request)
     }
 }

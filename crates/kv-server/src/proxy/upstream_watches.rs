@@ -83,6 +83,16 @@ pub enum UpstreamWatchUpdate {
     Lost,
 }
 
+/// How far an upstream watch has got.
+#[derive(Clone, Copy)]
+struct WatchPosition {
+    /// The first revision that has not been sent to the subscribers.
+    next_revision: Revision,
+    /// Whether the watch has caught up with the current revision.
+    is_live: bool,
+}
+
+/// One watch at a member, with the subscribers that share it.
 struct UpstreamWatch {
     id: u64,
     /// The first revision that has not been sent to the subscribers.
@@ -93,6 +103,24 @@ struct UpstreamWatch {
     subscribers: Vec<(u64, mpsc::Sender<UpstreamWatchUpdate>)>,
     progress_requested: Arc<Notify>,
     task: AbortHandle,
+}
+
+impl UpstreamWatch {
+    fn advance_to(&mut self, position: WatchPosition) {
+        self.next_revision = self.next_revision.max(position.next_revision);
+        if position.is_live {
+            self.is_live = true;
+        }
+    }
+
+    /// Takes over the subscribers of `other`, which has reached the same revision.
+    fn absorb(&mut self, mut other: Self) {
+        if other.is_live {
+            self.is_live = true;
+        }
+        self.subscribers.append(&mut other.subscribers);
+        self.progress_requested.notify_one();
+    }
 }
 
 pub struct SharedUpstreamWatches {
@@ -199,7 +227,7 @@ impl SharedUpstreamWatches {
         let mut watches_by_spec = lock_ignoring_poison(&self.watches);
         let watches = watches_by_spec.entry(Arc::clone(spec)).or_default();
         let can_join = |watch: &&mut UpstreamWatch| {
-            watch.next_revision == start || watch.is_live && watch.next_revision <= start
+            watch.next_revision == start || (watch.is_live && watch.next_revision <= start)
         };
         let latest = watches
             .iter_mut()
@@ -233,32 +261,18 @@ impl SharedUpstreamWatches {
         let mut delay = MIN_RECONNECT_DELAY;
         let mut failures = ConsecutiveFailures::default();
         loop {
-            let position = lock_ignoring_poison(&self.watches)
-                .get(&spec)
-                .and_then(|watches| {
-                    let watch = watches.iter().find(|candidate| candidate.id == id)?;
-                    Some((
-                        watch.next_revision,
-                        watch.is_live,
-                        Arc::clone(&watch.progress_requested),
-                    ))
-                });
-            let Some(position) = position else {
+            let Some((position, progress_requested)) = self.find_watch_state(&spec, id) else {
                 return;
             };
 
-            let status = match self
-                .watch_one_member(&spec, id, position, &mut failures)
-                .await
-            {
+            let end_reason = self
+                .watch_one_member(&spec, id, position, &progress_requested, &mut failures)
+                .await;
+            let status = match end_reason {
                 WatchEndReason::Unwanted => return,
                 WatchEndReason::Refused(response) => {
-                    self.broadcast_and_coalesce(
-                        &spec,
-                        id,
-                        &UpstreamWatchUpdate::Refused(Arc::new(response)),
-                        None,
-                    );
+                    let update = UpstreamWatchUpdate::Refused(Arc::new(response));
+                    self.broadcast_and_coalesce(&spec, id, &update, None);
                     return;
                 }
                 WatchEndReason::Lost(status) => status,
@@ -270,12 +284,14 @@ impl SharedUpstreamWatches {
             }
             failures.count += 1;
             let since = failures.since.get_or_insert_with(Instant::now);
-            let timed_out = since.elapsed() > NO_LEADER_TIMEOUT;
 
-            if timed_out
-                && !self.broadcast_and_coalesce(&spec, id, &UpstreamWatchUpdate::Lost, None)
-            {
-                return;
+            // Tell the subscribers once no member has responded for a while.
+            if since.elapsed() > NO_LEADER_TIMEOUT {
+                let is_wanted =
+                    self.broadcast_and_coalesce(&spec, id, &UpstreamWatchUpdate::Lost, None);
+                if !is_wanted {
+                    return;
+                }
             }
 
             sleep(delay).await;
@@ -283,12 +299,32 @@ impl SharedUpstreamWatches {
         }
     }
 
+    /// Returns the position of the upstream watch `id` and its signal for progress requests, or
+    /// `None` if the watch has been removed.
+    fn find_watch_state(
+        &self,
+        spec: &UpstreamWatchSpec,
+        id: u64,
+    ) -> Option<(WatchPosition, Arc<Notify>)> {
+        let watches_by_spec = lock_ignoring_poison(&self.watches);
+        let watch = watches_by_spec
+            .get(spec)?
+            .iter()
+            .find(|watch| watch.id == id)?;
+        let position = WatchPosition {
+            next_revision: watch.next_revision,
+            is_live: watch.is_live,
+        };
+        Some((position, Arc::clone(&watch.progress_requested)))
+    }
+
     /// Runs an upstream watch at one member, until it fails, is cancelled, or is no longer needed.
     async fn watch_one_member(
         &self,
         spec: &UpstreamWatchSpec,
         id: u64,
-        (next_revision, is_live, progress_requested): (Revision, bool, Arc<Notify>),
+        position: WatchPosition,
+        progress_requested: &Notify,
         failures: &mut ConsecutiveFailures,
     ) -> WatchEndReason {
         let Some(member) = self
@@ -303,21 +339,11 @@ impl SharedUpstreamWatches {
             WatchEndReason::Lost(status)
         };
 
-        // A watch that starts at a future revision gets no progress notifications. So start a live
-        // watch at 0 ("now"), and reopen it at `next_revision` if that would skip events.
-        let mut start = if is_live { 0 } else { next_revision };
-        let (requests, mut responses, mut response) = loop {
-            match timeout(SLOW_MEMBER_TIMEOUT, open_watch_stream(&member, spec, start)).await {
-                Ok(Ok((.., first_response)))
-                    if start == 0 && response_revision(&first_response) >= next_revision =>
-                {
-                    start = next_revision;
-                }
-                Ok(Ok(stream)) => break stream,
-                Ok(Err(status)) => return member_failed(status),
-                Err(_) => return member_failed(Status::unavailable("the member does not respond")),
-            }
-        };
+        let (requests, mut responses, mut response) =
+            match open_watch_at_position(&member, spec, position).await {
+                Ok(stream) => stream,
+                Err(status) => return member_failed(status),
+            };
 
         if response.canceled
             && is_canceled_for_auth_token(&response)
@@ -338,25 +364,21 @@ impl SharedUpstreamWatches {
             if response.canceled {
                 return WatchEndReason::Refused(response);
             }
-            if !response.created && !self.broadcast_response(spec, id, response) {
-                return WatchEndReason::Unwanted;
-            }
-            response = loop {
-                tokio::select! {
-                    response = responses.message() => match response {
-                        Ok(Some(response)) => break response,
-                        Ok(None) => return member_failed(Status::unavailable("the member ended the watch")),
-                        Err(status) => return member_failed(status),
-                    },
-                    () = progress_requested.notified() => {
-                        let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                        let _ = requests.send(wrap_oneof_in_watch_request(request)).await;
-                    }
+            if !response.created {
+                let is_wanted = self.broadcast_response(spec, id, response);
+                if !is_wanted {
+                    return WatchEndReason::Unwanted;
                 }
+            }
+
+            response = match receive_response(&mut responses, &requests, progress_requested).await {
+                Ok(response) => response,
+                Err(status) => return member_failed(status),
             };
         }
     }
 
+    /// Sends a member's response to the subscribers, and returns whether the watch should continue.
     fn broadcast_response(
         &self,
         spec: &UpstreamWatchSpec,
@@ -372,14 +394,20 @@ impl SharedUpstreamWatches {
             .max();
         let (position, update) = match last_revision {
             Some(revision) => (
-                Some((revision + 1, revision == header.revision)),
+                Some(WatchPosition {
+                    next_revision: revision + 1,
+                    is_live: revision == header.revision,
+                }),
                 UpstreamWatchUpdate::Events(Arc::new(response)),
             ),
             // Do not advance the watch's revision on a requested progress notification: some etcd
             // releases send the notification before they have sent all events.
             None if response.watch_id < 0 => (None, UpstreamWatchUpdate::Progress(header, true)),
             None => (
-                Some((header.revision + 1, true)),
+                Some(WatchPosition {
+                    next_revision: header.revision + 1,
+                    is_live: true,
+                }),
                 UpstreamWatchUpdate::Progress(header, false),
             ),
         };
@@ -389,14 +417,14 @@ impl SharedUpstreamWatches {
     /// Sends `update` to the subscribers of the upstream watch `id`, and returns whether that watch
     /// should continue.
     ///
-    /// `next`, if set, is the watch's next revision and whether it has caught up. The watch is then
-    /// merged into any other watch that has reached the same revision.
+    /// If `position` is set, the watch advances to it. The watch is then merged into any other
+    /// watch that has reached the same revision.
     fn broadcast_and_coalesce(
         &self,
         spec: &UpstreamWatchSpec,
         id: u64,
         update: &UpstreamWatchUpdate,
-        next: Option<(Revision, bool)>,
+        position: Option<WatchPosition>,
     ) -> bool {
         let mut watches_by_spec = lock_ignoring_poison(&self.watches);
         let Some(watches) = watches_by_spec.get_mut(spec) else {
@@ -414,28 +442,26 @@ impl SharedUpstreamWatches {
 
         let is_over =
             matches!(update, UpstreamWatchUpdate::Refused(_)) || watch.subscribers.is_empty();
-        if let Some((next, is_live)) = next {
-            watch.next_revision = watch.next_revision.max(next);
-            watch.is_live |= is_live;
-            if let Some(same_revision_watch) = watches
+
+        if let Some(position) = position {
+            watch.advance_to(position);
+            let same_revision_watch = watches
                 .iter_mut()
-                .find(|other| other.next_revision == watch.next_revision)
-            {
-                same_revision_watch.is_live |= watch.is_live;
-                same_revision_watch
-                    .subscribers
-                    .append(&mut watch.subscribers);
-                same_revision_watch.progress_requested.notify_one();
+                .find(|other| other.next_revision == watch.next_revision);
+            if let Some(other) = same_revision_watch {
+                other.absorb(watch);
                 return false;
             }
         }
 
-        if !is_over {
-            watches.push(watch);
-        } else if watches.is_empty() {
-            watches_by_spec.remove(spec);
+        if is_over {
+            if watches.is_empty() {
+                watches_by_spec.remove(spec);
+            }
+            return false;
         }
-        !is_over
+        watches.push(watch);
+        true
     }
 }
 
@@ -465,6 +491,52 @@ type OpenWatchStream = (
     Streaming<pb::WatchResponse>,
     pb::WatchResponse,
 );
+
+/// Opens a watch at `member` that continues from `position`.
+async fn open_watch_at_position(
+    member: &UpstreamMember,
+    spec: &UpstreamWatchSpec,
+    position: WatchPosition,
+) -> Result<OpenWatchStream, Status> {
+    // A watch that starts at a future revision gets no progress notifications. So start a live
+    // watch at 0 ("now"), and reopen it at `next_revision` if that would skip events.
+    let mut start = if position.is_live {
+        0
+    } else {
+        position.next_revision
+    };
+    loop {
+        let stream = timeout(SLOW_MEMBER_TIMEOUT, open_watch_stream(member, spec, start))
+            .await
+            .map_err(|_| Status::unavailable("the member does not respond"))??;
+        let (_, _, first_response) = &stream;
+        let skips_events =
+            start == 0 && response_revision(first_response) >= position.next_revision;
+        if !skips_events {
+            return Ok(stream);
+        }
+        start = position.next_revision;
+    }
+}
+
+/// Waits for the member's next response, and meanwhile passes progress requests on to the member.
+async fn receive_response(
+    responses: &mut Streaming<pb::WatchResponse>,
+    requests: &mpsc::Sender<pb::WatchRequest>,
+    progress_requested: &Notify,
+) -> Result<pb::WatchResponse, Status> {
+    loop {
+        tokio::select! {
+            response = responses.message() => {
+                return response?.ok_or_else(|| Status::unavailable("the member ended the watch"));
+            }
+            () = progress_requested.notified() => {
+                let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+                let _ = requests.send(wrap_oneof_in_watch_request(request)).await;
+            }
+        }
+    }
+}
 
 /// Opens a watch at a member, with `hasleader` set, so that the watch ends if the member loses its
 /// leader.

@@ -89,6 +89,13 @@ impl Watch for ProxyWatchService {
     }
 }
 
+/// The handles to the task that serves one watch.
+struct WatchTask {
+    abort_handle: AbortHandle,
+    /// The signal that asks the task to report its progress.
+    progress_requested: Arc<Notify>,
+}
+
 /// A client's stream of watches.
 struct ClientWatchStream {
     upstream_watches: Arc<SharedUpstreamWatches>,
@@ -96,9 +103,8 @@ struct ClientWatchStream {
     auth: AuthHeaders,
     needs_leader: bool,
     responses: ResponseSender,
-    /// The stream's watches by id. Each has the handle that aborts its task, and the signal that
-    /// asks it to report its progress.
-    watches: HashMap<i64, (AbortHandle, Arc<Notify>)>,
+    /// The stream's watches by id.
+    watches: HashMap<i64, WatchTask>,
     next_id: i64,
     tasks: JoinSet<i64>,
     pending_progress: Arc<Mutex<PendingProgressRequest>>,
@@ -159,11 +165,8 @@ impl ClientWatchStream {
                     Err(status) => Err(status),
                 },
                 Some(ended) = self.tasks.join_next_with_id() => {
-                    // Compare task ids: a cancelled watch's id may have been reused by a new watch.
-                    if let Ok((task, id)) = ended
-                        && self.watches.get(&id).is_some_and(|(handle, _)| handle.id() == task)
-                    {
-                        self.remove_watch(id).await;
+                    if let Ok((task_id, watch_id)) = ended {
+                        self.remove_ended_watch(task_id, watch_id).await;
                     }
                     Ok(())
                 }
@@ -175,34 +178,51 @@ impl ClientWatchStream {
         }
     }
 
+    async fn remove_ended_watch(&mut self, task_id: tokio::task::Id, watch_id: i64) {
+        // Compare task ids: a cancelled watch's id may have been reused by a new watch.
+        let is_same_watch = self
+            .watches
+            .get(&watch_id)
+            .is_some_and(|task| task.abort_handle.id() == task_id);
+        if is_same_watch {
+            self.remove_watch(watch_id).await;
+        }
+    }
+
     async fn handle_request(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
         match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => return self.create_watch(create).await,
-            Some(RequestUnion::CancelRequest(cancel)) => {
-                let Some((task, _)) = self.watches.get(&cancel.watch_id) else {
-                    return Ok(());
-                };
-                task.abort();
-                self.remove_watch(cancel.watch_id).await;
-                self.send_response(pb::WatchResponse {
-                    watch_id: cancel.watch_id,
-                    canceled: true,
-                    ..pb::WatchResponse::default()
-                })
-                .await;
-            }
-            Some(RequestUnion::ProgressRequest(_)) => {
-                *lock_ignoring_poison(&self.pending_progress) = PendingProgressRequest {
-                    waiting_for: self.watches.keys().copied().collect(),
-                    lowest_header: None,
-                };
-                for (_, progress_requested) in self.watches.values() {
-                    progress_requested.notify_one();
-                }
-            }
+            Some(RequestUnion::CreateRequest(create)) => self.create_watch(create).await?,
+            Some(RequestUnion::CancelRequest(cancel)) => self.cancel_watch(cancel.watch_id).await,
+            Some(RequestUnion::ProgressRequest(_)) => self.request_progress(),
             None => {}
         }
         Ok(())
+    }
+
+    async fn cancel_watch(&mut self, watch_id: i64) {
+        let Some(task) = self.watches.get(&watch_id) else {
+            return;
+        };
+        task.abort_handle.abort();
+        self.remove_watch(watch_id).await;
+
+        let response = pb::WatchResponse {
+            watch_id,
+            canceled: true,
+            ..pb::WatchResponse::default()
+        };
+        self.send_response(response).await;
+    }
+
+    /// Asks every watch for its progress. The last watch to report sends the response.
+    fn request_progress(&self) {
+        *lock_ignoring_poison(&self.pending_progress) = PendingProgressRequest {
+            waiting_for: self.watches.keys().copied().collect(),
+            lowest_header: None,
+        };
+        for task in self.watches.values() {
+            task.progress_requested.notify_one();
+        }
     }
 
     async fn remove_watch(&mut self, id: i64) {
@@ -306,16 +326,26 @@ impl ClientWatchStream {
             pending_progress: Arc::clone(&self.pending_progress),
         };
 
-        let task = self.tasks.spawn(watcher.forward_updates());
+        let abort_handle = self.tasks.spawn(watcher.forward_updates());
+
+        // If a progress request is pending, it must wait for the new watch too.
         let mut pending_progress = lock_ignoring_poison(&self.pending_progress);
         if !pending_progress.waiting_for.is_empty() {
             pending_progress.waiting_for.insert(id);
             progress_requested.notify_one();
         }
         drop(pending_progress);
-        self.watches.insert(id, (task, progress_requested));
+
+        self.watches.insert(
+            id,
+            WatchTask {
+                abort_handle,
+                progress_requested,
+            },
+        );
     }
 
+    /// Returns `requested_id`, or the next free id if it is 0. Returns `None` if the id is in use.
     fn allocate_watch_id(&mut self, requested_id: i64) -> Option<i64> {
         if requested_id != 0 {
             return (!self.watches.contains_key(&requested_id)).then_some(requested_id);
@@ -324,8 +354,9 @@ impl ClientWatchStream {
         while self.watches.contains_key(&self.next_id) {
             self.next_id += 1;
         }
+        let id = self.next_id;
         self.next_id += 1;
-        Some(self.next_id - 1)
+        Some(id)
     }
 
     /// Reads the watched range with the client's credentials, and returns the response header,
@@ -339,21 +370,21 @@ impl ClientWatchStream {
         &self,
         spec: &UpstreamWatchSpec,
     ) -> Result<Result<pb::ResponseHeader, Status>, Status> {
-        let first_key = |key: &[u8]| {
-            if key.is_empty() {
-                vec![0]
-            } else {
-                key.to_vec()
-            }
+        // A watch with an empty key starts at the lowest key.
+        let key = if spec.key.is_empty() {
+            vec![0]
+        } else {
+            spec.key.clone()
+        };
+        // An anonymous client may read either all keys or none, so reading one key is enough.
+        let range_end = if self.auth.is_anonymous() {
+            Vec::new()
+        } else {
+            spec.range_end.clone()
         };
         let request = pb::RangeRequest {
-            key: first_key(&spec.key),
-            // An anonymous client may read either all keys or none, so reading one key is enough.
-            range_end: if self.auth.is_anonymous() {
-                Vec::new()
-            } else {
-                spec.range_end.clone()
-            },
+            key,
+            range_end,
             limit: 1,
             keys_only: true,
             ..pb::RangeRequest::default()
@@ -407,27 +438,30 @@ impl ClientWatcher {
                 }
             };
 
+            // This watch fell behind, and the upstream watch has dropped it.
             let Some(update) = update else {
                 subscription = self.subscribe_upstream(progress_pending);
                 continue;
             };
-            progress_pending &= !matches!(update, UpstreamWatchUpdate::Progress(_, true));
-            let is_over = match &update {
-                // The shared upstream watch was cancelled because another client's start revision
-                // has been compacted. This client's revision still exists, so subscribe again.
-                UpstreamWatchUpdate::Refused(response)
-                    if (1..self.next_revision).contains(&response.compact_revision) =>
-                {
-                    subscription = self.subscribe_upstream(progress_pending);
-                    continue;
-                }
-                UpstreamWatchUpdate::Refused(_) => true,
-                _ => false,
-            };
+            if matches!(update, UpstreamWatchUpdate::Progress(_, true)) {
+                progress_pending = false;
+            }
 
+            // The shared upstream watch may be cancelled because another client's start revision has
+            // been compacted. If this client's revision still exists, subscribe again.
+            if let UpstreamWatchUpdate::Refused(response) = &update
+                && (1..self.next_revision).contains(&response.compact_revision)
+            {
+                subscription = self.subscribe_upstream(progress_pending);
+                continue;
+            }
+
+            let is_over = matches!(update, UpstreamWatchUpdate::Refused(_));
             let responses = self.advance_and_build_responses(update);
-            if !responses.is_empty() && self.responses.send(responses).await.is_err() {
-                return self.id;
+            if !responses.is_empty() {
+                let Ok(()) = self.responses.send(responses).await else {
+                    return self.id;
+                };
             }
             if is_over {
                 return self.id;
@@ -492,6 +526,8 @@ impl ClientWatcher {
         response.into_iter().map(Ok).collect()
     }
 
+    /// Returns the responses with the events of `upstream` that the client lacks, and advances the
+    /// watch past them.
     fn take_unsent_events(&mut self, upstream: &pb::WatchResponse) -> Vec<pb::WatchResponse> {
         let revision_of = |event: &netpipe_store::proto::mvccpb::Event| {
             event.kv.as_ref().map_or(0, |kv| kv.mod_revision)

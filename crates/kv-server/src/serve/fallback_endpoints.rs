@@ -1,7 +1,7 @@
 //! Saves the other members' client URLs, so that netpipe on this host can use them while the local
 //! member is stopped.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::config::{MemberTlsConfig, MemberUrl};
 use crate::{RaftMember, RaftNode};
@@ -12,26 +12,24 @@ use netpipe_store::local_member;
 pub(super) async fn keep_endpoints_file_updated(node: RaftNode, socket: PathBuf) {
     let config = node.config();
     let tls = select_outgoing_tls_files(&config.client_tls, &config.peer_tls);
-    let save_endpoints = || {
-        let mut members = node.members();
-        if members.is_empty() {
-            return;
-        }
+    node.on_each_membership_change(|| save_endpoints(&node, &socket, &tls))
+        .await;
+}
 
-        members.retain(|(id, _)| *id != node.id());
-        let urls = members
-            .iter()
-            .flat_map(|(_, member)| dialable_client_urls(member, &tls));
-        if let Err(error) =
-            local_member::save_member_urls_and_tls_paths(&socket, &urls.collect::<Vec<_>>(), &tls)
-        {
-            tracing::warn!(
-                "this host cannot use the other members while this member is down: {error}"
-            );
-        }
-    };
+fn save_endpoints(node: &RaftNode, socket: &Path, tls: &ClientTlsFiles) {
+    let members = node.members();
+    if members.is_empty() {
+        return;
+    }
 
-    node.on_each_membership_change(save_endpoints).await;
+    let urls: Vec<_> = members
+        .iter()
+        .filter(|(id, _)| *id != node.id())
+        .flat_map(|(_, member)| dialable_client_urls(member, tls))
+        .collect();
+    if let Err(error) = local_member::save_member_urls_and_tls_paths(socket, &urls, tls) {
+        tracing::warn!("this host cannot use the other members while this member is down: {error}");
+    }
 }
 
 /// Chooses the certificate that netpipe on this host presents to other members. The peer
@@ -66,11 +64,8 @@ fn dialable_client_urls(member: &RaftMember, tls: &ClientTlsFiles) -> Vec<String
         .client_urls
         .iter()
         .filter_map(parse_url)
-        .filter(|url| {
-            url.tls == tls.is_configured()
-                && !is_wildcard(url)
-                && (is_on_this_host || !url.is_loopback())
-        })
+        .filter(|url| url.tls == tls.is_configured() && !is_wildcard(url))
+        .filter(|url| is_on_this_host || !url.is_loopback())
         .map(|url| url.to_string())
         .collect()
 }

@@ -39,51 +39,51 @@ const STARTUP_QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
 /// The TCP listen backlog. The kernel caps it at `net.core.somaxconn` (listen(2)).
 const LISTEN_BACKLOG: u32 = 4096;
 
+/// The exit statuses after a second signal: 128 plus the signal's number, as in a shell.
+const SIGTERM_EXIT_STATUS: i32 = 143;
+const SIGINT_EXIT_STATUS: i32 = 130;
+
+struct MemberListeners {
+    clients: Vec<ConnectionListener>,
+    /// The listeners that serve only health checks and metrics.
+    metrics: Vec<ConnectionListener>,
+    peers: Vec<ConnectionListener>,
+}
+
 /// Runs a member until it receives a shutdown signal, is removed from the cluster, or fails.
 pub async fn run_member(mut config: MemberConfig) -> Result<()> {
     let client_tls = load_or_create_tls(&config, TlsListenerKind::Client)?;
     let peer_tls = load_or_create_tls(&config, TlsListenerKind::Peer)?;
-    let [client_listeners, metrics_listeners, peer_listeners] =
-        bind_all_listeners(&mut config, client_tls, peer_tls.clone()).await?;
+    let listeners = bind_all_listeners(&mut config, client_tls, peer_tls.clone()).await?;
     config.fill_in_bound_ports();
     let mut shutdown = install_shutdown_signals()?;
 
+    // Start the member and wait until it is ready, unless a signal arrives first.
     let startup = async {
-        let node = RaftNode::start(&config, PeerConnector::new(peer_tls), peer_listeners).await?;
+        let node = RaftNode::start(&config, PeerConnector::new(peer_tls), listeners.peers).await?;
         let host_socket = bind_unix_socket_and_sync_members_file(&node)?;
-
-        let mut ready = pin!(node.publish_and_wait_ready());
-        let early_result = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await;
-        // When running as etcd, keep systemd waiting for the quorum, as etcd's units expect.
-        let notified_early = early_result.is_err() && !config.as_etcd;
-        if notified_early {
-            sd_notify::send_ready();
-        }
-        let ready = match early_result {
-            Ok(ready) => ready,
-            Err(_) => ready.await,
-        };
-        Ok::<_, Error>((node.clone(), host_socket, ready, notified_early))
+        let readiness = wait_until_ready(&node).await;
+        Ok::<_, Error>((node, host_socket, readiness))
     };
-
-    let (node, host_socket, ready, notified_early) = tokio::select! {
+    let (node, host_socket, readiness) = tokio::select! {
         started = startup => started?,
         () = &mut shutdown => return Ok(()),
     };
-    if let Err(reason) = ready {
+    if let Err(reason) = readiness.result {
         return print_removal_or_fail(&config, &reason);
     }
 
+    // Serve clients until something ends the member.
     let threads = ConnectionThreads::start()?;
     let mut servers = spawn_client_servers(
         &node,
-        client_listeners,
-        metrics_listeners,
+        listeners.clients,
+        listeners.metrics,
         host_socket,
         &threads,
     );
     print_ready_message(&config, &node);
-    if !notified_early {
+    if !readiness.notified_systemd {
         sd_notify::send_ready();
     }
 
@@ -102,6 +102,35 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
             Err(Error::failed("cannot serve clients").with_cause(error))
         }
         ShutdownCause::NodeStopped(reason) => print_removal_or_fail(&config, &reason),
+    }
+}
+
+/// The outcome of waiting for a starting member.
+struct Readiness {
+    /// `Err` if the member stopped before it became ready.
+    result: std::result::Result<(), NodeStopReason>,
+    /// Whether readiness was already reported to systemd during the wait.
+    notified_systemd: bool,
+}
+
+/// Waits until the member is ready. If that takes long, reports readiness to systemd early.
+async fn wait_until_ready(node: &RaftNode) -> Readiness {
+    let mut ready = pin!(node.publish_and_wait_ready());
+    if let Ok(result) = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await {
+        return Readiness {
+            result,
+            notified_systemd: false,
+        };
+    }
+
+    // When running as etcd, keep systemd waiting for the quorum, as etcd's units expect.
+    let notified_systemd = !node.config().as_etcd;
+    if notified_systemd {
+        sd_notify::send_ready();
+    }
+    Readiness {
+        result: ready.await,
+        notified_systemd,
     }
 }
 
@@ -134,18 +163,18 @@ fn spawn_client_servers(
 /// Returns `None` when running as etcd. With `--data-dir`, also returns `None` if the state
 /// directory is missing or another member has already bound the socket.
 fn bind_unix_socket_and_sync_members_file(node: &RaftNode) -> Result<Option<ConnectionListener>> {
-    let (path, listener) = match (&node.config().local_state_dir, &node.config().state_dir) {
-        (Some(state_dir), _) => (
-            host_store_socket_path(state_dir),
-            bind_unix_socket(&host_store_socket_path(state_dir))?,
-        ),
-        (None, Some(state_dir)) => {
-            match bind_unix_socket(&custom_data_dir_member_socket_path(state_dir)) {
-                Ok(listener) => (custom_data_dir_member_socket_path(state_dir), listener),
-                Err(_) => return Ok(None),
-            }
-        }
-        (None, None) => return Ok(None),
+    let config = node.config();
+    let (listener, path) = if let Some(state_dir) = &config.local_state_dir {
+        let path = host_store_socket_path(state_dir);
+        (bind_unix_socket(&path)?, path)
+    } else if let Some(state_dir) = &config.state_dir {
+        let path = custom_data_dir_member_socket_path(state_dir);
+        let Ok(listener) = bind_unix_socket(&path) else {
+            return Ok(None);
+        };
+        (listener, path)
+    } else {
+        return Ok(None);
     };
 
     tokio::spawn(fallback_endpoints::keep_endpoints_file_updated(
@@ -194,21 +223,18 @@ fn load_or_create_tls(
 
 /// Binds a Unix socket with mode 0600, replacing a stale socket file that no process listens on.
 fn bind_unix_socket(path: &Path) -> Result<ConnectionListener> {
-    let bind = || {
-        let is_socket = |metadata: std::fs::Metadata| metadata.file_type().is_socket();
-        let is_stale = UnixStream::connect(path)
-            .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
-        if std::fs::symlink_metadata(path).is_ok_and(is_socket) && is_stale {
-            std::fs::remove_file(path)?;
-        }
+    let error_message = || format!("cannot listen on {}", path.display());
+    let is_stale =
+        UnixStream::connect(path).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
+    let is_socket =
+        std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
+    if is_socket && is_stale {
+        std::fs::remove_file(path).or_fail_with(error_message)?;
+    }
 
-        let listener = UnixListener::bind(path)?;
-        std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
-        std::io::Result::Ok(listener)
-    };
-    bind()
-        .or_fail_with(|| format!("cannot listen on {}", path.display()))
-        .map(ConnectionListener::from_unix_socket)
+    let listener = UnixListener::bind(path).or_fail_with(error_message)?;
+    std::fs::set_permissions(path, Permissions::from_mode(0o600)).or_fail_with(error_message)?;
+    Ok(ConnectionListener::from_unix_socket(listener))
 }
 
 /// Binds and returns the client, metrics and peer listeners. Clients and metrics have separate
@@ -218,7 +244,7 @@ async fn bind_all_listeners(
     config: &mut MemberConfig,
     client_tls: Option<Arc<ReloadingTls>>,
     peer_tls: Option<Arc<ReloadingTls>>,
-) -> Result<[Vec<ConnectionListener>; 3]> {
+) -> Result<MemberListeners> {
     let insecure = config.insecure;
     let urls = &mut config.listen_client;
     let client_listeners =
@@ -234,11 +260,12 @@ async fn bind_all_listeners(
             .or_fail_with(|| "cannot apply --max-segment-size".into())?;
     }
 
-    Ok([
-        with_shared_connection_limit(client_listeners, fd_limit::raise_fd_limit_for_clients()?),
-        with_shared_connection_limit(metrics_listeners, MAX_METRICS_CONNECTIONS),
-        peer_listeners,
-    ])
+    let max_clients = fd_limit::raise_fd_limit_for_clients()?;
+    Ok(MemberListeners {
+        clients: with_shared_connection_limit(client_listeners, max_clients),
+        metrics: with_shared_connection_limit(metrics_listeners, MAX_METRICS_CONNECTIONS),
+        peers: peer_listeners,
+    })
 }
 
 /// Limits `listeners` to `max_connections` connections in total.
@@ -299,25 +326,32 @@ async fn bind_tcp_listener(url: &MemberUrl) -> std::io::Result<TcpListener> {
     if url.host == LOCALHOST {
         return TcpListener::bind((Ipv4Addr::LOCALHOST, url.port)).await;
     }
-    let result = TcpListener::bind(url.authority()).await;
-    match (result, url.authority().parse::<SocketAddr>()) {
-        (Err(error), Ok(address))
-            if error.kind() == ErrorKind::AddrNotAvailable && sd_notify::has_notify_socket() =>
-        {
-            tracing::warn!("cannot serve {url} until this host has that address");
 
-            let socket = match address {
-                SocketAddr::V4(_) => TcpSocket::new_v4()?,
-                SocketAddr::V6(_) => TcpSocket::new_v6()?,
-            };
-            socket.set_reuseaddr(true)?;
-            // `IP_FREEBIND` also applies to IPv6 sockets (Linux: `ipv6_can_nonlocal_bind`).
-            setsockopt(&socket, sockopt::IpFreebind, &true)?;
-            socket.bind(address)?;
-            socket.listen(LISTEN_BACKLOG)
-        }
-        (result, _) => result,
+    let result = TcpListener::bind(url.authority()).await;
+    let lacks_address = result
+        .as_ref()
+        .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
+    if lacks_address
+        && sd_notify::has_notify_socket()
+        && let Ok(address) = url.authority().parse()
+    {
+        tracing::warn!("cannot serve {url} until this host has that address");
+        return bind_nonlocal_address(address);
     }
+    result
+}
+
+/// Listens on an address that this host does not have yet.
+fn bind_nonlocal_address(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    // `IP_FREEBIND` also applies to IPv6 sockets (Linux: `ipv6_can_nonlocal_bind`).
+    setsockopt(&socket, sockopt::IpFreebind, &true)?;
+    socket.bind(address)?;
+    socket.listen(LISTEN_BACKLOG)
 }
 
 /// Returns a future that completes on SIGTERM or SIGINT. A second signal then exits the process
@@ -333,8 +367,8 @@ pub(super) fn install_shutdown_signals() -> Result<Pin<Box<dyn Future<Output = (
         }
         tokio::spawn(async move {
             let status = tokio::select! {
-                _ = terminate.recv() => 143,
-                _ = interrupt.recv() => 130,
+                _ = terminate.recv() => SIGTERM_EXIT_STATUS,
+                _ = interrupt.recv() => SIGINT_EXIT_STATUS,
             };
             std::process::exit(status);
         });
@@ -342,39 +376,42 @@ pub(super) fn install_shutdown_signals() -> Result<Pin<Box<dyn Future<Output = (
 }
 
 /// Prints to stderr that the member is ready, and its client URLs.
+#[allow(clippy::print_stderr)]
 fn print_ready_message(config: &MemberConfig, node: &RaftNode) {
     if config.as_etcd {
-        // Scripts and tests written for etcd wait for these exact log lines.
-        let id = format!("{:x}", node.id());
-        let cluster = format!("{:x}", node.cluster_id());
-        let id_fields = [("local-member-id", id.as_str()), ("cluster-id", &cluster)];
-        print_etcd_log_line("published local member to cluster through raft", &id_fields);
-        print_plain_or_etcd_log_line(config, "ready to serve client requests");
-        let version = CLUSTER_VERSION.trim_end_matches(".0");
-        print_etcd_log_line(
-            "enabled capabilities for version",
-            &[("cluster-version", version)],
-        );
+        print_etcd_ready_lines(config, node);
+        return;
     }
 
+    let name = &config.name;
+    let id = node.id();
+    let cluster = node.cluster_id();
     for url in &config.listen_client {
-        if config.as_etcd {
-            let message = if url.tls {
-                "serving client traffic securely"
-            } else {
-                "serving client traffic insecurely; this is strongly discouraged!"
-            };
-            let fields = [("traffic", "grpc+http"), ("address", &url.authority())];
-            print_etcd_log_line(message, &fields);
+        eprintln!("member {name} ({id:x}) of cluster {cluster:x} serves clients at {url}");
+    }
+}
+
+/// Prints the exact log lines that scripts and tests written for etcd wait for.
+fn print_etcd_ready_lines(config: &MemberConfig, node: &RaftNode) {
+    let id = format!("{:x}", node.id());
+    let cluster = format!("{:x}", node.cluster_id());
+    let id_fields = [("local-member-id", id.as_str()), ("cluster-id", &cluster)];
+    print_etcd_log_line("published local member to cluster through raft", &id_fields);
+    print_etcd_log_line("ready to serve client requests", &[]);
+    let version = CLUSTER_VERSION.trim_end_matches(".0");
+    print_etcd_log_line(
+        "enabled capabilities for version",
+        &[("cluster-version", version)],
+    );
+
+    for url in &config.listen_client {
+        let message = if url.tls {
+            "serving client traffic securely"
         } else {
-            let name = &config.name;
-            let id = node.id();
-            let cluster = node.cluster_id();
-            print_plain_or_etcd_log_line(
-                config,
-                &format!("member {name} ({id:x}) of cluster {cluster:x} serves clients at {url}"),
-            );
-        }
+            "serving client traffic insecurely; this is strongly discouraged!"
+        };
+        let fields = [("traffic", "grpc+http"), ("address", &url.authority())];
+        print_etcd_log_line(message, &fields);
     }
 }
 

@@ -56,12 +56,8 @@ impl pb::cluster_server::Cluster for EtcdServices {
         self.require_admin(&request).await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         // Report an unknown member before invalid URLs.
-        if !self
-            .node
-            .members()
-            .iter()
-            .any(|(member_id, _)| *member_id == id)
-        {
+        let members = self.node.members();
+        if !members.iter().any(|(member_id, _)| *member_id == id) {
             return Err(EtcdError::MemberNotFound.into());
         }
 

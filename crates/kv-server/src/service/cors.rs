@@ -36,21 +36,26 @@ impl EtcdServices {
     ) -> ControlFlow<RouterHttpResponse, AllowedCorsOrigin> {
         let config = self.node.config();
         let peer = request.extensions().get::<RemoteAddrAndTlsInfo>();
-        if peer.is_none_or(|peer| !peer.encrypted) {
+        let is_encrypted = peer.is_some_and(|peer| peer.encrypted);
+
+        // Without TLS, only the `Host` header protects against DNS rebinding.
+        if !is_encrypted {
             let host = extract_host_name(request);
             if !is_in_allowlist(&config.host_whitelist, &host) {
-                return ControlFlow::Break(text_response(
-                    StatusCode::MISDIRECTED_REQUEST,
-                    format_unknown_host_error(&host),
-                ));
+                let message = format_unknown_host_error(&host);
+                return ControlFlow::Break(text_response(StatusCode::MISDIRECTED_REQUEST, message));
             }
-        } else if config.client_tls.client_auth
-            && self.auth().enabled()
-            && request.uri().path().starts_with("/v3/")
-            && peer.is_some_and(|peer| peer.common_name.is_some())
-        {
+        }
+
+        // The gateway ignores a certificate's common name, so reject a client that relies on it.
+        let has_common_name = peer.is_some_and(|peer| peer.common_name.is_some());
+        let uses_cert_auth = is_encrypted
+            && has_common_name
+            && config.client_tls.client_auth
+            && self.auth().enabled();
+        if uses_cert_auth && request.uri().path().starts_with("/v3/") {
             let message = "CommonName of client sending a request against gateway will be ignored \
-                           and not used as expected\n";
+                       and not used as expected\n";
             return ControlFlow::Break(text_response(StatusCode::BAD_REQUEST, message));
         }
 

@@ -30,6 +30,7 @@ impl pb::election_server::Election for EtcdServices {
             .renew_or_grant_session_lease(&credentials, lease)
             .await?;
 
+        // Create the candidate's key, or read it if this lease is already campaigning.
         let key = [&name[..], format!("/{lease:x}").as_bytes()].concat();
         let create_key = Txn::when([Compare::key_missing(key.clone())])
             .then([Op::put_leased(key.clone(), value.clone(), lease)])
@@ -49,6 +50,7 @@ impl pb::election_server::Election for EtcdServices {
                 .await?;
         }
 
+        // The candidate is elected once its key is the oldest. The key then stays.
         self.wait_for_older_keys_deleted(&credentials, &name, create_revision)
             .await?;
         key_guard.disarm();

@@ -20,34 +20,45 @@ pub async fn handle_monitoring_request(
     request: &Parts,
 ) -> RouterHttpResponse {
     let path = request.uri.path();
-    let query = HealthQueryParams::from_request(request);
-    let check = path.split('/').nth(2);
-
-    match path {
+    let is_endpoint = matches!(
+        path,
         "/health" | "/version" | "/metrics" | "/livez" | "/readyz"
-            if request.method != Method::GET =>
-        {
-            let mut response =
-                text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-            let get = header::HeaderValue::from_static("GET");
-            response.headers_mut().insert(header::ALLOW, get);
-            response
-        }
+    );
+    if is_endpoint && request.method != Method::GET {
+        return only_get_allowed_response();
+    }
+
+    let query = HealthQueryParams::from_request(request);
+    match path {
         "/health" => handle_health_request(services, &query).await,
         "/version" => version_response(services),
         "/metrics" => text_response(StatusCode::OK, services.format_metrics()),
-        "/livez" => handle_livez_or_readyz(services, &["serializable_read"], &query).await,
+        "/livez" => handle_livez_or_readyz(services, &LIVENESS_CHECKS, &query).await,
         "/readyz" => handle_livez_or_readyz(services, &READINESS_CHECKS, &query).await,
-        _ if path.starts_with("/livez/") && check == Some("serializable_read") => {
-            handle_livez_or_readyz(services, &["serializable_read"], &query).await
-        }
-        _ if path.starts_with("/readyz/")
-            && check.is_some_and(|name| READINESS_CHECKS.contains(&name)) =>
-        {
-            handle_livez_or_readyz(services, &[check.unwrap_or_default()], &query).await
-        }
-        _ => not_found_response(),
+        _ => match single_check_name(path) {
+            Some(name) => handle_livez_or_readyz(services, &[name], &query).await,
+            None => not_found_response(),
+        },
     }
+}
+
+/// Returns the check that `/livez/NAME` or `/readyz/NAME` selects, if there is such a check.
+fn single_check_name(path: &str) -> Option<&str> {
+    let checks: &[&str] = if path.starts_with("/livez/") {
+        &LIVENESS_CHECKS
+    } else if path.starts_with("/readyz/") {
+        &READINESS_CHECKS
+    } else {
+        return None;
+    };
+    path.split('/').nth(2).filter(|name| checks.contains(name))
+}
+
+fn only_get_allowed_response() -> RouterHttpResponse {
+    let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+    let get = header::HeaderValue::from_static("GET");
+    response.headers_mut().insert(header::ALLOW, get);
+    response
 }
 
 /// The service for a port that serves only health checks and metrics (etcd:
@@ -79,6 +90,8 @@ impl Service<Request<Body>> for MetricsPortService {
 fn not_found_response() -> RouterHttpResponse {
     text_response(StatusCode::NOT_FOUND, "404 page not found\n")
 }
+
+const LIVENESS_CHECKS: [&str; 1] = ["serializable_read"];
 
 const READINESS_CHECKS: [&str; 4] = [
     "data_corruption",

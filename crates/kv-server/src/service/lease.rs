@@ -59,21 +59,13 @@ impl pb::lease_server::Lease for EtcdServices {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> GrpcResult<Self::LeaseKeepAliveStream> {
         let credentials = self.extract_credentials(&request);
-        let state = (self.clone(), credentials, request.into_inner());
-        Ok(Response::new(Box::pin(try_unfold(
-            state,
-            |(services, credentials, mut requests)| async move {
-                let message = requests
-                    .message()
-                    .await
-                    .map_err(|status| too_large_error_to_grpc_go(&status).unwrap_or(status))?;
-                let Some(message) = message else {
-                    return Ok(None);
-                };
-                let response = services.renew_lease(&credentials, message.id).await?;
-                Ok(Some((response, (services, credentials, requests))))
-            },
-        ))))
+        let stream = KeepAliveStream {
+            services: self.clone(),
+            credentials,
+            requests: request.into_inner(),
+        };
+        let responses = try_unfold(stream, KeepAliveStream::renew_next_lease);
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn lease_time_to_live(
@@ -132,6 +124,35 @@ impl pb::lease_server::Lease for EtcdServices {
     }
 }
 
+/// The state of a `LeaseKeepAlive` call.
+struct KeepAliveStream {
+    services: EtcdServices,
+    credentials: RequestCredentials,
+    requests: Streaming<pb::LeaseKeepAliveRequest>,
+}
+
+impl KeepAliveStream {
+    /// Answers the client's next request. Returns `None` once the client has closed the stream.
+    async fn renew_next_lease(
+        mut self,
+    ) -> Result<Option<(pb::LeaseKeepAliveResponse, Self)>, Status> {
+        let request = self
+            .requests
+            .message()
+            .await
+            .map_err(|status| too_large_error_to_grpc_go(&status).unwrap_or(status))?;
+        let Some(request) = request else {
+            return Ok(None);
+        };
+
+        let response = self
+            .services
+            .renew_lease(&self.credentials, request.id)
+            .await?;
+        Ok(Some((response, self)))
+    }
+}
+
 impl EtcdServices {
     /// Grants a lease, with a random id if `id` is 0. Returns the revision and the grant.
     pub(super) async fn grant_lease(
@@ -160,6 +181,7 @@ impl EtcdServices {
             match outcome.result {
                 Ok(ApplyResponse::Lease(grant)) => return Ok((outcome.revision, grant)),
                 Ok(_) => return Err(wrong_apply_response_error()),
+                // The random id is taken, so try another one.
                 Err(EtcdError::LeaseExists) if !id_is_requested => {}
                 Err(error) => return Err(error.into()),
             }

@@ -20,6 +20,8 @@ impl pb::lock_server::Lock for EtcdServices {
             .renew_or_grant_session_lease(&credentials, lease)
             .await?;
 
+        // Create this lease's key unless it exists, and read the lock's owner, which is the oldest
+        // key.
         let key = [&name[..], format!("/{lease:x}").as_bytes()].concat();
         let get_owner = || Op::Range(oldest_or_newest_key_request(&name, SortOrder::Ascend));
         let create_key = Txn::when([Compare::key_missing(key.clone())])
@@ -39,6 +41,7 @@ impl pb::lock_server::Lock for EtcdServices {
         };
         let key_guard = CandidateKeyGuard::new(self, key, create_revision);
 
+        // The lock is acquired at once if this key is the oldest.
         let owner = responses.next().and_then(first_kv_of_range);
         if owner.is_none_or(|owner| owner.create_revision == create_revision) {
             let header = self.response_header(revision);

@@ -188,12 +188,12 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
             .await?
             .is_downgrading()
             .map_err(EtcdError::from)?;
-        match (target, in_progress) {
-            (Some(target), _) if target != DOWNGRADE_TARGET_VERSION => {
+        match target {
+            Some(target) if target != DOWNGRADE_TARGET_VERSION => {
                 return Err(EtcdError::InvalidDowngradeTargetVersion.into());
             }
-            (Some(_), true) => return Err(EtcdError::DowngradeInProcess.into()),
-            (None, false) => return Err(EtcdError::NoInflightDowngrade.into()),
+            Some(_) if in_progress => return Err(EtcdError::DowngradeInProcess.into()),
+            None if !in_progress => return Err(EtcdError::NoInflightDowngrade.into()),
             _ => {}
         }
 
@@ -212,14 +212,12 @@ impl EtcdServices {
     /// Like [`EtcdServices::require_admin`], but fails with `Unknown` and an `auth:` message, as
     /// etcd's maintenance calls do (`authMaintenanceServer`).
     async fn require_maintenance_admin<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.require_admin(request)
-            .await
-            .map(drop)
-            .map_err(|error| {
-                let text = error.text();
-                let text = text.strip_prefix("etcdserver: ").unwrap_or(text);
-                Status::unknown(format!("auth: {text}"))
-            })
+        let Err(error) = self.require_admin(request).await else {
+            return Ok(());
+        };
+        let text = error.text();
+        let text = text.strip_prefix("etcdserver: ").unwrap_or(text);
+        Err(Status::unknown(format!("auth: {text}")))
     }
 
     async fn propose_alarm_request(
@@ -247,9 +245,9 @@ fn alarm_type_to_kind(alarm: pb::AlarmType) -> Result<Option<AlarmKind>, Status>
 
 /// Parses the major and minor version from `X.Y` or `X.Y.Z` (etcd: `convertToClusterVersion`).
 fn parse_major_minor_version(text: &str) -> EtcdResult<(u64, u64)> {
-    let mut parts = text.split('.').map(str::parse);
-    match (parts.next(), parts.next(), parts.next(), parts.next()) {
-        (Some(Ok(major)), Some(Ok(minor)), None | Some(Ok(_)), None) => Ok((major, minor)),
+    let numbers: Result<Vec<u64>, _> = text.split('.').map(str::parse).collect();
+    match numbers.as_deref() {
+        Ok(&[major, minor] | &[major, minor, _]) => Ok((major, minor)),
         _ => Err(EtcdError::WrongDowngradeVersionFormat),
     }
 }

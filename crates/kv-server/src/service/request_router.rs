@@ -73,6 +73,27 @@ impl MemberRequestRouter {
         })))
     }
 
+    /// Handles a request that is not gRPC: a call of the JSON gateway, or a monitoring request.
+    async fn handle_plain_http(self, request: http::Request<Body>) -> RouterHttpResponse {
+        let routes = &*self.0;
+        let origin = match routes.services.check_host_and_origin(&request) {
+            ControlFlow::Continue(origin) => origin,
+            ControlFlow::Break(response) => return response,
+        };
+
+        let path = request.uri().path();
+        let response = if path.starts_with("/v3/") || path.starts_with("/v3beta/") {
+            routes
+                .gateway
+                .handle_request(&self, self.max_message_bytes(), request)
+                .await
+        } else {
+            let (head, _) = request.into_parts();
+            plain_http::handle_monitoring_request(&routes.services, &head).await
+        };
+        origin.add_cors_headers(response)
+    }
+
     fn max_message_bytes(&self) -> usize {
         self.0.services.max_message_bytes()
     }
@@ -161,26 +182,7 @@ impl Service<http::Request<Body>> for MemberRequestRouter {
             return RouterResponseFuture::Grpc(self.dispatch_grpc(request));
         }
 
-        let router = self.clone();
-        RouterResponseFuture::Plain(Box::pin(async move {
-            let routes = &*router.0;
-            let origin = match routes.services.check_host_and_origin(&request) {
-                ControlFlow::Continue(origin) => origin,
-                ControlFlow::Break(response) => return response,
-            };
-            let path = request.uri().path();
-            origin.add_cors_headers(
-                if path.starts_with("/v3/") || path.starts_with("/v3beta/") {
-                    routes
-                        .gateway
-                        .handle_request(&router, router.max_message_bytes(), request)
-                        .await
-                } else {
-                    let (head, _) = request.into_parts();
-                    plain_http::handle_monitoring_request(&routes.services, &head).await
-                },
-            )
-        }))
+        RouterResponseFuture::Plain(Box::pin(self.clone().handle_plain_http(request)))
     }
 }
 
@@ -237,6 +239,7 @@ impl Future for StatusCountingGrpcCall {
             return Poll::Pending;
         };
 
+        // A call that fails at once has its status in the headers.
         let mut code = Code::Ok;
         if response.headers().contains_key(Status::GRPC_STATUS) {
             let status = Status::from_header_map(response.headers());
@@ -247,6 +250,7 @@ impl Future for StatusCountingGrpcCall {
             }
         }
 
+        // A running stream is counted when its body ends; any other call is counted now.
         match this.method.take() {
             Some(method) if code == Code::Ok && method.is_server_streaming => {
                 response = response

@@ -84,8 +84,11 @@ pub(super) fn apply_alarm_request(
             (matching.copied().collect(), false)
         }
         AlarmRequest::Raise(alarm) => (vec![alarm], alarms.insert(alarm)),
-        AlarmRequest::End(alarm) if alarms.remove(&alarm) => (vec![alarm], true),
-        AlarmRequest::End(_) => (Vec::new(), false),
+        AlarmRequest::End(alarm) => {
+            let was_raised = alarms.remove(&alarm);
+            let affected = if was_raised { vec![alarm] } else { Vec::new() };
+            (affected, was_raised)
+        }
     }
 }
 
@@ -99,20 +102,20 @@ pub(super) fn reject_write_blocked_by_alarm(
     }
 
     let is_raised = |kind| alarms.iter().any(|alarm| alarm.kind == kind);
-    match change {
+    let changes_keys_or_leases = matches!(
+        change,
         StateMachineOperation::Txn(_)
-        | StateMachineOperation::Compact(_)
-        | StateMachineOperation::LeaseGrant { .. }
-        | StateMachineOperation::LeaseRevoke(_)
-            if is_raised(AlarmKind::Corrupt) =>
-        {
-            Err(EtcdError::Corrupt)
-        }
-        change if needs_storage_space(change) && is_raised(AlarmKind::NoSpace) => {
-            Err(EtcdError::NoSpace)
-        }
-        _ => Ok(()),
+            | StateMachineOperation::Compact(_)
+            | StateMachineOperation::LeaseGrant { .. }
+            | StateMachineOperation::LeaseRevoke(_)
+    );
+    if changes_keys_or_leases && is_raised(AlarmKind::Corrupt) {
+        return Err(EtcdError::Corrupt);
     }
+    if needs_storage_space(change) && is_raised(AlarmKind::NoSpace) {
+        return Err(EtcdError::NoSpace);
+    }
+    Ok(())
 }
 
 /// Returns whether a change may add data: a put, or a lease grant.

@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use super::alarms;
 use super::state::{ALARMS_KEY, AUTH_KEY_PREFIX, AppliedStoreData, DOWNGRADE_KEY};
+use crate::auth::{AuthCommand, UserIdentity};
 use crate::error::EtcdResult;
 use crate::{ApplyOutcome, ApplyResponse, EtcdError, RaftCommand, StateMachineOperation, stats};
 use netpipe_store::state::{KvEvent, MvccWriter};
@@ -38,6 +39,8 @@ impl AppliedStoreData {
         })
     }
 
+    /// Applies a command. The outer error is a storage failure, and the inner error is a rejection
+    /// that is returned to the client.
     fn try_apply(&mut self, index: u64, command: &RaftCommand) -> KvResult<ApplyResult> {
         if let Err(error) = self.check_permissions_and_alarms(command)? {
             return Ok(Err(error));
@@ -45,17 +48,7 @@ impl AppliedStoreData {
 
         match &*command.change {
             StateMachineOperation::Auth(change) => {
-                let updates = match self.auth.apply(index, &command.identity, change) {
-                    Ok(updates) => updates,
-                    Err(error) => return Ok(Err(error)),
-                };
-                for (key, row) in &updates.rows {
-                    self.tables
-                        .set_system_row(&[AUTH_KEY_PREFIX, key].concat(), row.as_deref());
-                }
-                Ok(Ok(updates
-                    .token
-                    .map_or(ApplyResponse::Done, ApplyResponse::Token)))
+                Ok(self.apply_auth_command(index, &command.identity, change))
             }
             StateMachineOperation::Alarm(request) => {
                 let (affected, changed) = alarms::apply_alarm_request(&mut self.alarms, *request);
@@ -81,33 +74,57 @@ impl AppliedStoreData {
         }
     }
 
-    fn check_permissions_and_alarms(&self, command: &RaftCommand) -> KvResult<EtcdResult> {
-        if self.auth.enabled() {
-            let storage_error = Cell::new(None);
-            let lease_keys = |id| {
-                let reader = self.reader();
-                let lease = reader.and_then(|reader| reader.lease_time_to_live(id, true));
-                lease.map(|lease| lease.keys).map_err(|error| {
-                    let etcd_error = EtcdError::internal(&error);
-                    storage_error.set(Some(error));
-                    etcd_error
-                })
-            };
-
-            let auth = self.auth.state();
-            let result = auth.check_change(&command.identity, &command.change, &lease_keys);
-            if let Some(error) = storage_error.take() {
-                return Err(error);
-            }
-            if result.is_err() {
-                return Ok(result);
-            }
+    fn apply_auth_command(
+        &mut self,
+        index: u64,
+        identity: &UserIdentity,
+        command: &AuthCommand,
+    ) -> ApplyResult {
+        let updates = self.auth.apply(index, identity, command)?;
+        for (key, row) in &updates.rows {
+            self.tables
+                .set_system_row(&[AUTH_KEY_PREFIX, key].concat(), row.as_deref());
         }
+        Ok(updates
+            .token
+            .map_or(ApplyResponse::Done, ApplyResponse::Token))
+    }
 
+    /// Checks whether a command may be applied. The inner error is the rejection.
+    fn check_permissions_and_alarms(&self, command: &RaftCommand) -> KvResult<EtcdResult> {
+        if self.auth.enabled()
+            && let Err(rejection) = self.check_permissions(command)?
+        {
+            return Ok(Err(rejection));
+        }
         Ok(alarms::reject_write_blocked_by_alarm(
             &self.alarms,
             &command.change,
         ))
+    }
+
+    fn check_permissions(&self, command: &RaftCommand) -> KvResult<EtcdResult> {
+        // The lookup can only return an `EtcdError`, which would count as a rejection. So keep a
+        // storage error aside, and return it as a failure afterwards.
+        let storage_error = Cell::new(None);
+        let lease_keys = |id| match self
+            .reader()
+            .and_then(|reader| reader.lease_time_to_live(id, true))
+        {
+            Ok(lease) => Ok(lease.keys),
+            Err(error) => {
+                let etcd_error = EtcdError::internal(&error);
+                storage_error.set(Some(error));
+                Err(etcd_error)
+            }
+        };
+
+        let auth = self.auth.state();
+        let result = auth.check_change(&command.identity, &command.change, &lease_keys);
+        match storage_error.take() {
+            Some(error) => Err(error),
+            None => Ok(result),
+        }
     }
 
     /// Applies a change to keys or leases atomically, and notifies the observer of its events.

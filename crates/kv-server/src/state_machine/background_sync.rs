@@ -9,12 +9,18 @@ use std::thread;
 
 use netpipe_store::local::disk::StorageFile;
 
+#[derive(Debug, PartialEq, Eq)]
+enum SyncRequest {
+    Intermediate,
+    /// The last sync, after which the thread exits.
+    Final,
+}
+
 #[derive(Debug)]
 struct BackgroundSyncFile {
     file: Arc<File>,
-    /// The channel to the background thread. `true` requests an intermediate sync, and `false` the
-    /// final sync.
-    sync_requests: SyncSender<bool>,
+    /// The channel to the background thread.
+    sync_requests: SyncSender<SyncRequest>,
 }
 
 /// Runs `write` on the file while a background thread syncs it, and returns once all data is on
@@ -31,7 +37,7 @@ pub(super) fn write_while_syncing<T>(
     });
 
     let sync_thread = thread::Builder::new().spawn(move || {
-        while receiver.recv() == Ok(true) {
+        while receiver.recv() == Ok(SyncRequest::Intermediate) {
             file.sync_data()?;
         }
         file.sync_data()
@@ -39,7 +45,7 @@ pub(super) fn write_while_syncing<T>(
 
     let result = write(disk);
     // The send fails if the thread has already exited on a sync error, which `join` returns.
-    let _ = sync_requests.send(false);
+    let _ = sync_requests.send(SyncRequest::Final);
     let sync_result = sync_thread.join().map_err(|_| io::ErrorKind::Other)?;
     sync_result.map(|()| result)
 }
@@ -65,7 +71,7 @@ impl StorageFile for BackgroundSyncFile {
     fn sync(&self) -> io::Result<()> {
         // If the channel is full, the pending sync has not started yet, and will cover these bytes
         // too.
-        let _ = self.sync_requests.try_send(true);
+        let _ = self.sync_requests.try_send(SyncRequest::Intermediate);
         Ok(())
     }
 }

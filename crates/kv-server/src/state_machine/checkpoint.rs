@@ -52,7 +52,9 @@ impl CheckpointJob {
         state.sweep_running = false;
         let replaced = match result {
             Ok((view, more_to_sweep)) => {
-                state.needs_sweep |= more_to_sweep;
+                if more_to_sweep {
+                    state.needs_sweep = true;
+                }
                 let replaced = state.tables.rebase_on_checkpoint(&view.rows);
                 Some((replaced, std::mem::replace(&mut state.view, view)))
             }
@@ -78,9 +80,8 @@ impl StateMachine {
     /// commands must wait for the running checkpoint.
     pub(super) fn checkpoint_if_due(&self, state: &mut AppliedStoreData) -> bool {
         let pending_bytes = state.tables.unfrozen_bytes();
-        if (pending_bytes >= CHECKPOINT_THRESHOLD_BYTES || state.needs_sweep)
-            && !state.checkpointing
-        {
+        let is_due = pending_bytes >= CHECKPOINT_THRESHOLD_BYTES || state.needs_sweep;
+        if is_due && !state.checkpointing {
             self.start_checkpoint(state);
             return false;
         }
@@ -166,8 +167,9 @@ pub(super) struct CheckpointWriteGuard(StateMachine);
 
 impl Drop for CheckpointWriteGuard {
     fn drop(&mut self) {
-        self.0.inner.lock_state().checkpointing = false;
-        self.0
+        let Self(machine) = self;
+        machine.inner.lock_state().checkpointing = false;
+        machine
             .inner
             .checkpoints
             .send_modify(|checkpoints| *checkpoints += 1);

@@ -57,7 +57,8 @@ const BULK_LOAD_LIMITS: CacheAndSyncLimits = CacheAndSyncLimits {
 /// again.
 pub(super) const BULK_LOAD_COMMIT_BYTES: usize = BULK_LOAD_LIMITS.cache_bytes / 8;
 
-/// The maximum number of compacted rows that one checkpoint deletes; this many take about a second.
+/// The maximum number of change-log rows that one checkpoint deletes after a compaction, each with
+/// its history row. This many take about a second.
 const MAX_COMPACTED_ROWS_PER_SWEEP: usize = 100_000;
 
 const APPLIED_POSITION_KEY: &[u8] = b"raft";
@@ -239,11 +240,10 @@ impl CheckpointDb {
             disk_full_flags,
             BULK_LOAD_LIMITS,
         )?);
-        grow_file_to_power_of_two(&ChecksummedFile::open(
-            disk.clone(),
-            disk_full_flags.clone(),
-            0,
-        )?)?;
+        let file = ChecksummedFile::open(disk.clone(), disk_full_flags.clone(), 0)?;
+        grow_file_to_power_of_two(&file)?;
+        drop(file);
+
         // Close and reopen the database, for two reasons. redb trims trailing free pages on close.
         // And redb can skip a full scan for free pages after a crash only if it was once closed
         // cleanly.
@@ -251,26 +251,33 @@ impl CheckpointDb {
 
         let database = open()?;
         let mut live_bytes = 0;
-        let mut has_more = true;
-        while has_more {
-            let add_to_total = |(added, has_more)| (live_bytes + added, has_more);
-            (live_bytes, has_more) =
-                database.commit_with_position(position, |txn| load_batch(txn).map(add_to_total))?;
+        loop {
+            let (total_bytes, has_more) = database.commit_with_position(position, |txn| {
+                let (added_bytes, has_more) = load_batch(txn)?;
+                Ok((live_bytes + added_bytes, has_more))
+            })?;
+            live_bytes = total_bytes;
+            if !has_more {
+                break;
+            }
         }
 
         drop(database);
-        if disk
-            .len()
-            .is_ok_and(|size| size > live_bytes + live_bytes / 2)
-        {
+
+        // Compact the file if it is over one and a half times as large as its data.
+        let max_file_size = live_bytes + live_bytes / 2;
+        if disk.len().is_ok_and(|size| size > max_file_size) {
             open()?.db.compact()?;
         }
         Ok(())
     }
 
     /// Runs `write` in a transaction, and commits it durably together with the log position
-    /// `position`. The commit uses redb's quick repair mode, which syncs in two phases and avoids a
-    /// full scan after a crash.
+    /// `position`. `write` returns the total live bytes and whether work remains, and both are
+    /// passed on to the caller.
+    ///
+    /// The commit uses redb's quick repair mode, which syncs in two phases and avoids a full scan
+    /// after a crash.
     fn commit_with_position(
         &self,
         position: &AppliedLogIdAndMembership,
@@ -278,15 +285,9 @@ impl CheckpointDb {
     ) -> KvResult<(u64, bool)> {
         let mut txn = self.db.begin_write()?;
         txn.set_quick_repair(true);
-        let outcome = write(&txn).and_then(|outcome| {
-            let row = postcard::to_stdvec(position).map_err(|cause| {
-                KvError::from_storage_error(
-                    Error::failed("cannot write the position in the log").with_cause(cause),
-                )
-            })?;
-            netpipe_store::state::put_meta_row(&txn, APPLIED_POSITION_KEY, &row)?;
-            netpipe_store::state::put_meta_row(&txn, LIVE_BYTES_KEY, &outcome.0.to_be_bytes())?;
-            Ok(outcome)
+        let outcome = write(&txn).and_then(|(live_bytes, has_more)| {
+            put_position_and_live_bytes(&txn, position, live_bytes)?;
+            Ok((live_bytes, has_more))
         });
 
         match outcome {
@@ -309,6 +310,20 @@ impl CheckpointDb {
     }
 }
 
+fn put_position_and_live_bytes(
+    txn: &WriteTransaction,
+    position: &AppliedLogIdAndMembership,
+    live_bytes: u64,
+) -> KvResult<()> {
+    let row = postcard::to_stdvec(position).map_err(|cause| {
+        let error = Error::failed("cannot write the position in the log");
+        KvError::from_storage_error(error.with_cause(cause))
+    })?;
+    netpipe_store::state::put_meta_row(txn, APPLIED_POSITION_KEY, &row)?;
+    netpipe_store::state::put_meta_row(txn, LIVE_BYTES_KEY, &live_bytes.to_be_bytes())?;
+    Ok(())
+}
+
 /// Grows a closed database to redb's header plus a power-of-two number of pages.
 ///
 /// redb doubles a full file, and allocates from the smallest free block. With any other file size,
@@ -323,12 +338,17 @@ fn grow_file_to_power_of_two(file: &ChecksummedFile) -> io::Result<()> {
 /// whether the lock was acquired.
 fn lock_file_with_retries(file: &File) -> bool {
     const MAX_LOCK_ATTEMPTS: usize = 40;
-    (0..MAX_LOCK_ATTEMPTS).any(|attempt| {
+    const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+    for attempt in 0..MAX_LOCK_ATTEMPTS {
         if attempt > 0 {
-            std::thread::sleep(Duration::from_millis(50));
+            std::thread::sleep(RETRY_INTERVAL);
         }
-        file.try_lock().is_ok()
-    })
+        if file.try_lock().is_ok() {
+            return true;
+        }
+    }
+    false
 }
 
 fn not_a_state_file_error() -> Error {

@@ -31,6 +31,11 @@ const BLOCK_SIZE: usize = 4096;
 const BLOCK_BYTES: u64 = BLOCK_SIZE as u64;
 /// The number of data blocks that follow each block of checksums.
 const BLOCKS_PER_GROUP: u64 = 512;
+/// The number of blocks that a group takes in the file: its checksum block and its data blocks.
+const FILE_BLOCKS_PER_GROUP: u64 = 1 + BLOCKS_PER_GROUP;
+/// The number of blocks before the first group, which hold the magic header.
+const HEADER_BLOCKS: u64 = 1;
+const CHECKSUM_SIZE: usize = size_of::<u64>();
 /// The number of checksums in a 512-byte sector, which the disk writes atomically.
 const CHECKSUMS_PER_SECTOR: usize = 64;
 
@@ -65,6 +70,27 @@ struct BlockChecksums {
     dirty_sectors: BTreeSet<usize>,
     /// The number of bytes written since the last sync.
     unsynced_bytes: usize,
+}
+
+impl BlockChecksums {
+    /// Returns each changed sector of checksums, with the number of the first block that it covers.
+    fn take_dirty_sectors(&mut self) -> Vec<(u64, Vec<u8>)> {
+        let mut sectors = Vec::with_capacity(self.dirty_sectors.len());
+        for sector in std::mem::take(&mut self.dirty_sectors) {
+            let first_block = sector * CHECKSUMS_PER_SECTOR;
+            let checksums = self
+                .by_block
+                .iter()
+                .skip(first_block)
+                .take(CHECKSUMS_PER_SECTOR);
+            let mut bytes: Vec<u8> = checksums
+                .flat_map(|checksum| checksum.to_be_bytes())
+                .collect();
+            bytes.resize(CHECKSUMS_PER_SECTOR * CHECKSUM_SIZE, 0);
+            sectors.push((first_block as u64, bytes));
+        }
+        sectors
+    }
 }
 
 /// The kind of a file according to its header: blank, another program's file, or a state file with
@@ -186,31 +212,26 @@ impl ChecksummedFile {
     /// error would make redb fail permanently, even for readers. Waiting is safe, because the data
     /// is in the Raft log.
     fn retry_while_disk_full(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        let flags = &self.disk_full_flags;
         let mut is_waiting = false;
         loop {
-            match write() {
-                Err(error)
-                    if error.kind() == io::ErrorKind::StorageFull
-                        && !self.disk_full_flags.shutting_down.load(Ordering::Relaxed) =>
-                {
-                    if !is_waiting {
-                        tracing::warn!("the disk is full: writes to the store's database wait");
-                        is_waiting = true;
-                        self.disk_full_flags
-                            .waiting_for_space
-                            .store(true, Ordering::Relaxed);
-                    }
-                    std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
+            let result = write();
+            let is_disk_full = result
+                .as_ref()
+                .is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+            if !is_disk_full || flags.shutting_down.load(Ordering::Relaxed) {
+                if is_waiting {
+                    flags.waiting_for_space.store(false, Ordering::Relaxed);
                 }
-                result => {
-                    if is_waiting {
-                        self.disk_full_flags
-                            .waiting_for_space
-                            .store(false, Ordering::Relaxed);
-                    }
-                    return result;
-                }
+                return result;
             }
+
+            if !is_waiting {
+                tracing::warn!("the disk is full: writes to the store's database wait");
+                is_waiting = true;
+                flags.waiting_for_space.store(true, Ordering::Relaxed);
+            }
+            std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
         }
     }
 
@@ -233,18 +254,20 @@ impl ChecksummedFile {
 }
 
 fn data_block_offset(block: u64) -> u64 {
-    (1 + block / BLOCKS_PER_GROUP * (BLOCKS_PER_GROUP + 1) + 1 + block % BLOCKS_PER_GROUP)
-        * BLOCK_BYTES
+    let first_data_block = checksum_block_offset(block / BLOCKS_PER_GROUP) + BLOCK_BYTES;
+    first_data_block + block % BLOCKS_PER_GROUP * BLOCK_BYTES
 }
 
 fn checksum_block_offset(group: u64) -> u64 {
-    (1 + group * (BLOCKS_PER_GROUP + 1)) * BLOCK_BYTES
+    (HEADER_BLOCKS + group * FILE_BLOCKS_PER_GROUP) * BLOCK_BYTES
 }
 
 fn count_data_blocks(len: u64) -> u64 {
-    let blocks = (len / BLOCK_BYTES).saturating_sub(1);
-    blocks / (BLOCKS_PER_GROUP + 1) * BLOCKS_PER_GROUP
-        + (blocks % (BLOCKS_PER_GROUP + 1)).saturating_sub(1)
+    let file_blocks = (len / BLOCK_BYTES).saturating_sub(HEADER_BLOCKS);
+    let full_groups = file_blocks / FILE_BLOCKS_PER_GROUP;
+    // A partial last group also starts with a checksum block.
+    let blocks_in_last_group = (file_blocks % FILE_BLOCKS_PER_GROUP).saturating_sub(1);
+    full_groups * BLOCKS_PER_GROUP + blocks_in_last_group
 }
 
 fn unexpected_eof_error() -> io::Error {
@@ -285,44 +308,25 @@ impl StorageBackend for ChecksummedFile {
         let old_blocks = checksums.by_block.len();
         let new_blocks = usize::try_from(blocks).unwrap_or(usize::MAX);
         checksums.by_block.resize(new_blocks, 0);
-        let changed = old_blocks.min(new_blocks) / CHECKSUMS_PER_SECTOR
-            ..old_blocks.max(new_blocks).div_ceil(CHECKSUMS_PER_SECTOR);
 
         // Checksum sectors beyond the new end are never read, so they need not be written.
+        let first_changed_sector = old_blocks.min(new_blocks) / CHECKSUMS_PER_SECTOR;
         let sector_count = new_blocks.div_ceil(CHECKSUMS_PER_SECTOR);
         checksums
             .dirty_sectors
-            .extend(changed.filter(|sector| *sector < sector_count));
-        checksums.dirty_sectors = std::mem::take(&mut checksums.dirty_sectors)
-            .into_iter()
-            .filter(|sector| *sector < sector_count)
-            .collect();
+            .retain(|sector| *sector < sector_count);
+        checksums
+            .dirty_sectors
+            .extend(first_changed_sector..sector_count);
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let dirty: Vec<_> = {
-            let mut checksums = lock_ignoring_poison(&self.checksums);
-            let dirty = std::mem::take(&mut checksums.dirty_sectors);
-            let encode_sector = |index: usize| {
-                let first_block = index * CHECKSUMS_PER_SECTOR;
-                let checksums = checksums
-                    .by_block
-                    .iter()
-                    .skip(first_block)
-                    .take(CHECKSUMS_PER_SECTOR);
-                let mut bytes: Vec<u8> = checksums
-                    .flat_map(|checksum| checksum.to_be_bytes())
-                    .collect();
-                bytes.resize(CHECKSUMS_PER_SECTOR * 8, 0);
-                (first_block as u64, bytes)
-            };
-            dirty.into_iter().map(encode_sector).collect()
-        };
-
-        for (first_block, bytes) in dirty {
-            let offset = checksum_block_offset(first_block / BLOCKS_PER_GROUP)
-                + first_block % BLOCKS_PER_GROUP * 8;
+        let sectors = lock_ignoring_poison(&self.checksums).take_dirty_sectors();
+        for (first_block, bytes) in sectors {
+            let group = first_block / BLOCKS_PER_GROUP;
+            let index_in_group = first_block % BLOCKS_PER_GROUP;
+            let offset = checksum_block_offset(group) + index_in_group * CHECKSUM_SIZE as u64;
             self.retry_while_disk_full(|| self.disk.write(offset, &bytes))?;
         }
         self.disk.sync()
@@ -334,6 +338,7 @@ impl StorageBackend for ChecksummedFile {
             if data.len() == BLOCK_SIZE {
                 self.write_block(block, data)?;
             } else if block == 0 {
+                // redb's first block has no checksum, so a part of it can be written in place.
                 self.retry_while_disk_full(|| {
                     self.disk
                         .write(data_block_offset(0) + block_offset as u64, data)

@@ -57,21 +57,31 @@ impl StateMachine {
                 let finished = read_next_chunk(reader, scans.as_mut(), budget)?;
                 Ok((scans, finished))
             })?;
-            let mut finished = Ok(finished);
-            while let Ok(false) = finished {
-                tokio::task::yield_now().await;
-                finished =
-                    self.with_reader(|reader| read_next_chunk(reader, scans.as_mut(), budget));
+            if finished {
+                return Ok(scans);
             }
 
-            match finished {
+            match self.finish_scans(scans.as_mut(), budget).await {
+                Ok(()) => return Ok(scans),
                 Err(KvError::Compacted) => {}
-                finished => return finished.map(|_| scans),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Reads the remaining chunks of `scans`, and yields to other tasks before each.
+    async fn finish_scans(&self, scans: &mut [RangeScan<'_>], budget: usize) -> KvResult<()> {
+        loop {
+            tokio::task::yield_now().await;
+            let finished = self.with_reader(|reader| read_next_chunk(reader, scans, budget))?;
+            if finished {
+                return Ok(());
             }
         }
     }
 }
 
+/// Continues `scans` until `budget` is used up. Returns whether all scans have finished.
 fn read_next_chunk(
     reader: &MvccReader<'_>,
     scans: &mut [RangeScan<'_>],

@@ -31,6 +31,9 @@ const AUTH_ENABLED_KEY: &[u8] = b"authEnabled";
 const AUTH_REVISION_KEY: &[u8] = b"authRevision";
 /// The byte that ends the key of a deletion in etcd's `key` bucket.
 const TOMBSTONE_SUFFIX: u8 = b't';
+/// The offsets in a key of that bucket: revision (8), `_`, index within the revision (8), suffix.
+const SUB_REVISION_OFFSET: usize = 9;
+const TOMBSTONE_SUFFIX_OFFSET: usize = 17;
 
 #[derive(Clone, PartialEq, Message)]
 struct LeaseProto {
@@ -46,32 +49,7 @@ pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File)
     let reader = MvccReader::begin(&state.tables, 0)?;
     let mut out = BoltWriter::new(file);
 
-    out.begin_bucket(b"alarm")?;
-    let alarms: BTreeSet<_> = state
-        .alarms
-        .iter()
-        .map(|alarm| pb::AlarmMember::from(*alarm).encode_to_vec())
-        .collect();
-    for alarm in alarms {
-        out.append_pair(&alarm, &[])?;
-    }
-
-    out.begin_bucket(b"auth")?;
-    out.append_pair(AUTH_ENABLED_KEY, &[state.auth.enabled().into()])?;
-    out.append_pair(AUTH_REVISION_KEY, &state.auth.revision().to_be_bytes())?;
-    for (bucket, prefix) in [
-        (b"authRoles", ROLE_KEY_PREFIX),
-        (b"authUsers", USER_KEY_PREFIX),
-    ] {
-        out.begin_bucket(bucket)?;
-        for (name, row) in state
-            .tables
-            .list_system_rows(&[AUTH_KEY_PREFIX, prefix].concat())?
-        {
-            out.append_pair(&name, &row)?;
-        }
-    }
-
+    write_alarms_and_auth(&mut out, &state)?;
     out.begin_bucket(b"cluster")?;
     out.append_pair(b"clusterVersion", CLUSTER_VERSION.as_bytes())?;
     out.begin_bucket(b"key")?;
@@ -88,6 +66,35 @@ pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File)
 
     write_members_and_meta(&mut out, &view.position, compacted)?;
     Ok(out.finish()?)
+}
+
+/// Writes the buckets of the alarms, the auth settings, the roles and the users.
+fn write_alarms_and_auth(out: &mut BoltWriter<'_>, state: &LoadedCheckpoint) -> KvResult<()> {
+    out.begin_bucket(b"alarm")?;
+    let alarms: BTreeSet<_> = state
+        .alarms
+        .iter()
+        .map(|alarm| pb::AlarmMember::from(*alarm).encode_to_vec())
+        .collect();
+    for alarm in alarms {
+        out.append_pair(&alarm, &[])?;
+    }
+
+    out.begin_bucket(b"auth")?;
+    out.append_pair(AUTH_ENABLED_KEY, &[state.auth.enabled().into()])?;
+    out.append_pair(AUTH_REVISION_KEY, &state.auth.revision().to_be_bytes())?;
+
+    for (bucket, prefix) in [
+        (b"authRoles", ROLE_KEY_PREFIX),
+        (b"authUsers", USER_KEY_PREFIX),
+    ] {
+        out.begin_bucket(bucket)?;
+        let key_prefix = [AUTH_KEY_PREFIX, prefix].concat();
+        for (name, row) in state.tables.list_system_rows(&key_prefix)? {
+            out.append_pair(&name, &row)?;
+        }
+    }
+    Ok(())
 }
 
 /// Encodes etcd's key for a change: the revision, `_`, and the change's index within the revision.
@@ -165,12 +172,7 @@ pub(super) fn import_state_from_bolt_file(
     let mut last_revision = 0;
     bolt.for_each_in_bucket(b"key", &mut |revision_key, value| {
         last_revision = decode_non_negative_i64(revision_key)?;
-        let sub = revision_key
-            .get(9..)
-            .map(decode_non_negative_i64)
-            .transpose()?;
-        let sub = sub.and_then(|sub| u32::try_from(sub).ok());
-        let sub = sub.ok_or_else(|| corrupt_snapshot_error("a revision is cut off"))?;
+        let sub = decode_sub_revision(revision_key)?;
         let kv = KeyValue::from(decode_protobuf::<mvccpb::KeyValue>(value)?);
         if kv.key.is_empty() {
             // Skip the entry without a key that `etcdutl snapshot restore --bump-revision` writes.
@@ -178,7 +180,7 @@ pub(super) fn import_state_from_bolt_file(
         }
 
         let mod_revision = last_revision;
-        let event = match revision_key.get(17) {
+        let event = match revision_key.get(TOMBSTONE_SUFFIX_OFFSET) {
             Some(&TOMBSTONE_SUFFIX) => KvEvent::new_delete(kv.key, last_revision, None),
             _ => KvEvent::new_put(KeyValue { mod_revision, ..kv }, None),
         };
@@ -201,7 +203,9 @@ fn import_alarms_and_auth(
 ) -> netpipe_base::Result<()> {
     let mut alarms = AlarmSet::new();
     bolt.for_each_in_bucket(b"alarm", &mut |alarm, _| {
-        alarms.extend(MemberAlarm::from_proto(&decode_protobuf(alarm)?));
+        if let Some(alarm) = MemberAlarm::from_proto(&decode_protobuf(alarm)?) {
+            alarms.insert(alarm);
+        }
         Ok(())
     })?;
     importer.add_system_row(ALARMS_KEY, &alarms::encode_alarm_set(&alarms)?)?;
@@ -230,6 +234,15 @@ fn import_alarms_and_auth(
         })?;
     }
     Ok(())
+}
+
+/// Returns a change's index within its revision, from the change's key.
+fn decode_sub_revision(revision_key: &[u8]) -> netpipe_base::Result<u32> {
+    let cut_off_error = || corrupt_snapshot_error("a revision is cut off");
+    let bytes = revision_key
+        .get(SUB_REVISION_OFFSET..)
+        .ok_or_else(cut_off_error)?;
+    u32::try_from(decode_non_negative_i64(bytes)?).map_err(|_| cut_off_error())
 }
 
 fn decode_non_negative_i64(row: &[u8]) -> netpipe_base::Result<i64> {

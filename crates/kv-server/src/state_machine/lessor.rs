@@ -16,6 +16,9 @@ const MAX_REVOKES_PER_SECOND: usize = 1000;
 /// How often the leader checks for expired leases.
 pub(super) const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The share of `MAX_REVOKES_PER_SECOND` for one check, of which there are two per second.
+const MAX_REVOKES_PER_CHECK: usize = MAX_REVOKES_PER_SECOND / 2;
+
 /// The delay before an expired lease that still exists is revoked again.
 const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -129,18 +132,21 @@ impl Lessor {
         const SECOND: Duration = Duration::from_secs(1);
 
         let sorted: Vec<_> = self.due.iter().copied().collect();
-        let Some(earliest) = sorted.first() else {
+        let Some(&(mut window_start, _)) = sorted.first() else {
             return;
         };
-        let mut window_start = earliest.0;
         let mut window_end = window_start + SECOND;
         let mut expiring = 0;
 
         for (deadline, id) in sorted {
             if deadline > window_end {
-                (window_start, window_end, expiring) = (deadline, deadline + SECOND, 1);
+                // This lease starts a new window of one second.
+                window_start = deadline;
+                window_end = deadline + SECOND;
+                expiring = 1;
                 continue;
             }
+
             expiring += 1;
             if expiring > TARGET_EXPIRIES_PER_SECOND {
                 let delay = (SECOND * expiring / TARGET_EXPIRIES_PER_SECOND)
@@ -201,7 +207,7 @@ impl Lessor {
     pub(super) fn take_expired(&mut self, now: Instant) -> Vec<LeaseId> {
         let mut expired = Vec::new();
         while let Some(&(due, id)) = self.due.first() {
-            if due > now || expired.len() >= MAX_REVOKES_PER_SECOND / 2 {
+            if due > now || expired.len() >= MAX_REVOKES_PER_CHECK {
                 break;
             }
             self.due.remove(&(due, id));

@@ -7,6 +7,7 @@ use std::sync::mpsc::{self, SyncSender};
 use redb::ReadTransaction;
 
 use super::StateMachine;
+use super::checkpoint_db::CheckpointView;
 use crate::EtcdError;
 use crate::error::EtcdResult;
 use netpipe_store::Revision;
@@ -97,42 +98,49 @@ impl StateMachine {
         let machine = self.clone();
 
         let rebuild = move || {
-            let view = machine.lock_state().view.clone();
-            let result = std::thread::scope(|scope| {
-                let (sender, batches) = mpsc::sync_channel(READ_AHEAD_BATCHES);
-                let rows = &view.rows;
-                let reader = scope.spawn(move || send_retained_rows_to_defragmenter(rows, &sender));
-                // After the last batch, append the reader's error, so that a failed read is not
-                // mistaken for a complete copy.
-                let reader_panicked =
-                    || Err(netpipe_store::KvError::from(io::Error::other("no reader")));
-                let reader_result =
-                    std::iter::once_with(|| reader.join().unwrap_or_else(|_| reader_panicked()));
-                let rows = batches
-                    .into_iter()
-                    .flatten()
-                    .map(Ok)
-                    .chain(reader_result.filter_map(Result::err).map(Err));
-                let wait_for_space = false;
-                machine.rebuild_checkpoint_db(&view.position, rows, wait_for_space)
-            });
+            let old_view = machine.lock_state().view.clone();
+            let result = machine.rebuild_from_view(&old_view);
+            drop(old_view);
+            let new_view = result?;
 
-            drop(view);
-            if let Ok((view, _)) = result {
-                let mut state = machine.lock_state();
-                let old_rows = state.tables.rebase_on_checkpoint(&view.rows);
-                let replaced = (old_rows, std::mem::replace(&mut state.view, view));
-                drop(state);
-                drop(db_guard);
-                // Close the old file on another thread, because freeing its blocks is slow.
-                tokio::task::spawn_blocking(|| drop(replaced));
-                return Ok(());
-            }
+            let mut state = machine.lock_state();
+            let old_rows = state.tables.rebase_on_checkpoint(&new_view.rows);
+            let replaced = (old_rows, std::mem::replace(&mut state.view, new_view));
+            drop(state);
             drop(db_guard);
-            result.map(drop)
-        };
 
+            // Close the old file on another thread, because freeing its blocks is slow.
+            tokio::task::spawn_blocking(|| drop(replaced));
+            Ok(())
+        };
         tokio::task::spawn_blocking(rebuild).await?
+    }
+
+    /// Writes a new database with the rows of `view` that survive compaction, and returns a view of
+    /// it. A second thread reads the rows ahead of the writer.
+    fn rebuild_from_view(&self, view: &CheckpointView) -> io::Result<CheckpointView> {
+        std::thread::scope(|scope| {
+            let (sender, batches) = mpsc::sync_channel(READ_AHEAD_BATCHES);
+            let old_rows = &view.rows;
+            let reader = scope.spawn(move || send_retained_rows_to_defragmenter(old_rows, &sender));
+
+            // After the last batch, append the reader's error, so that a failed read is not mistaken
+            // for a complete copy.
+            let reader_panicked =
+                || Err(netpipe_store::KvError::from(io::Error::other("no reader")));
+            let reader_error =
+                std::iter::once_with(|| reader.join().unwrap_or_else(|_| reader_panicked()))
+                    .filter_map(Result::err);
+            let rows = batches
+                .into_iter()
+                .flatten()
+                .map(Ok)
+                .chain(reader_error.map(Err));
+
+            let wait_for_space = false;
+            let (new_view, _) = self.rebuild_checkpoint_db(&view.position, rows, wait_for_space)?;
+            Ok(new_view)
+        })
     }
 }
 

@@ -3,10 +3,11 @@
 use std::io;
 
 use futures_util::{Stream, TryStreamExt as _};
-use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
+use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 
+use super::state::AppliedStoreData;
 use super::{AppliedLogIdAndMembership, LocalOrReceivedSnapshot, StateMachine};
 use crate::{ApplyOutcome, TypeConfig};
 
@@ -31,17 +32,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some((entry, responder)) = entries.try_next().await? {
             let (outcome, must_wait) = {
                 let mut state = self.lock_state();
-                let outcome = match entry.payload {
-                    EntryPayload::Normal(command) => state.apply(entry.log_id.index, &command)?,
-                    EntryPayload::Blank => ApplyOutcome::empty(),
-                    EntryPayload::Membership(membership) => {
-                        let log_id = Some(entry.log_id);
-                        state.position.membership =
-                            StoredMembershipOf::<TypeConfig>::new(log_id, membership);
-                        ApplyOutcome::empty()
-                    }
-                };
-                state.position.applied = Some(entry.log_id);
+                let outcome = apply_entry(&mut state, entry)?;
                 (outcome, self.checkpoint_if_due(&mut state))
             };
 
@@ -79,6 +70,25 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let snapshot = self.current_snapshot();
         Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
     }
+}
+
+/// Applies one log entry, and records it as the last applied entry.
+fn apply_entry(
+    state: &mut AppliedStoreData,
+    entry: EntryOf<TypeConfig>,
+) -> io::Result<ApplyOutcome> {
+    let log_id = entry.log_id;
+    let outcome = match entry.payload {
+        EntryPayload::Normal(command) => state.apply(log_id.index, &command)?,
+        EntryPayload::Blank => ApplyOutcome::empty(),
+        EntryPayload::Membership(membership) => {
+            state.position.membership =
+                StoredMembershipOf::<TypeConfig>::new(Some(log_id), membership);
+            ApplyOutcome::empty()
+        }
+    };
+    state.position.applied = Some(log_id);
+    Ok(outcome)
 }
 
 impl StateMachine {

@@ -3,10 +3,12 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _, Write as _};
+use std::iter::Peekable;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use redb::WriteTransaction;
 use ring::digest::{Context, SHA256};
 
 use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointDb, CheckpointView};
@@ -18,6 +20,9 @@ use netpipe_store::state::SnapshotRow;
 
 /// The name prefix of temporary files, which are deleted at startup.
 pub(super) const PARTIAL_FILE_PREFIX: &str = "partial-";
+
+/// The number of bytes that are read from a snapshot file at once.
+const FILE_CHUNK_BYTES: usize = 256 << 10;
 
 /// A snapshot: a view of this member's database, or a file received from another member.
 #[derive(Debug)]
@@ -51,7 +56,9 @@ impl TempSnapshotFile {
     /// Reads the next chunk, or returns `None` at the end of the file.
     fn read_chunk(&self) -> io::Result<Option<Vec<u8>>> {
         let mut chunk = Vec::new();
-        (&self.file).take(256 << 10).read_to_end(&mut chunk)?;
+        (&self.file)
+            .take(FILE_CHUNK_BYTES as u64)
+            .read_to_end(&mut chunk)?;
         Ok((!chunk.is_empty()).then_some(chunk))
     }
 }
@@ -70,7 +77,7 @@ impl LocalOrReceivedSnapshot {
 
     /// Converts the snapshot into the chunks to send to another member's [`IncomingSnapshot`].
     pub fn into_chunks(self) -> io::Result<SnapshotChunks> {
-        Ok(SnapshotChunks(Some(match self.0 {
+        let reader = match self.0 {
             SnapshotSource::View(view) => {
                 ChunkReader::Database(SnapshotEncoder::new(&view).map_err(io::Error::other)?)
             }
@@ -78,7 +85,8 @@ impl LocalOrReceivedSnapshot {
                 temp_file.file.rewind()?;
                 ChunkReader::File(temp_file)
             }
-        })))
+        };
+        Ok(SnapshotChunks(Some(reader)))
     }
 }
 
@@ -106,12 +114,16 @@ impl ChunkReader {
             Self::Database(encoder) => encoder.encode_next_chunk().map_err(io::Error::other),
             Self::File(temp_file) => temp_file.read_chunk(),
             Self::FileWithDigest(temp_file, digest) => {
-                let chunk = temp_file.read_chunk()?;
-                if let (Some(chunk), Some(digest)) = (&chunk, digest.as_mut()) {
-                    digest.update(chunk);
+                let Some(chunk) = temp_file.read_chunk()? else {
+                    // The file has ended. Its digest is the last chunk.
+                    return Ok(digest
+                        .take()
+                        .map(|digest| digest.finish().as_ref().to_vec()));
+                };
+                if let Some(digest) = digest {
+                    digest.update(&chunk);
                 }
-                let final_digest = || Some(digest.take()?.finish().as_ref().to_vec());
-                Ok(chunk.or_else(final_digest))
+                Ok(Some(chunk))
             }
         }
     }
@@ -165,18 +177,37 @@ impl EtcdSnapshotReader {
     }
 }
 
+/// Imports as many of `rows` as make up one commit. Returns the approximate bytes added, and whether
+/// more rows remain.
+fn import_next_batch(
+    txn: &WriteTransaction,
+    rows: &mut Peekable<impl Iterator<Item = netpipe_store::KvResult<SnapshotRow>>>,
+) -> netpipe_store::KvResult<(u64, bool)> {
+    let mut batch_bytes = 0;
+    let batch = std::iter::from_fn(|| {
+        if batch_bytes >= super::checkpoint_db::BULK_LOAD_COMMIT_BYTES {
+            return None;
+        }
+        let next = rows.next()?;
+        if let Ok(row) = &next {
+            batch_bytes += row.key.len() + row.row.len();
+        }
+        Some(next)
+    });
+
+    let added_bytes = netpipe_store::state::import_rows_into_empty_db(txn, batch)?;
+    Ok((added_bytes, rows.peek().is_some()))
+}
+
 impl StateMachine {
     pub fn start_receiving_snapshot(&self) -> io::Result<IncomingSnapshot> {
         // Accept well over the quota, because another member's snapshot may be larger than the data
         // here.
         const MIN_SNAPSHOT_QUOTA_BYTES: u64 = 8 << 30;
+        let quota = self.inner.quota.max(MIN_SNAPSHOT_QUOTA_BYTES);
         Ok(IncomingSnapshot {
             temp_file: TempSnapshotFile::create(self.dir()?)?,
-            remaining_bytes: self
-                .inner
-                .quota
-                .max(MIN_SNAPSHOT_QUOTA_BYTES)
-                .saturating_mul(2),
+            remaining_bytes: quota.saturating_mul(2),
         })
     }
 
@@ -252,7 +283,7 @@ impl StateMachine {
             }
             SnapshotSource::Received(mut temp_file) => {
                 temp_file.file.rewind()?;
-                let reader = BufReader::with_capacity(256 << 10, &temp_file.file);
+                let reader = BufReader::with_capacity(FILE_CHUNK_BYTES, &temp_file.file);
                 let mut decoder = SnapshotDecoder::new(reader).map_err(io::Error::other)?;
                 if decoder.header().position != *position {
                     return Err(io::Error::new(
@@ -286,18 +317,7 @@ impl StateMachine {
         let retry_flags = wait_for_space.then_some(disk_full_flags);
 
         let mut rows = rows.peekable();
-        let fill = |txn: &_| {
-            let mut bytes = 0;
-            let batch = std::iter::from_fn(|| {
-                let next =
-                    rows.next_if(|_| bytes < super::checkpoint_db::BULK_LOAD_COMMIT_BYTES)?;
-                Some(next.inspect(|row| bytes += row.key.len() + row.row.len()))
-            });
-            Ok((
-                netpipe_store::state::import_rows_into_empty_db(txn, batch)?,
-                rows.peek().is_some(),
-            ))
-        };
+        let fill = |txn: &_| import_next_batch(txn, &mut rows);
 
         CheckpointDb::bulk_load_file(&temp_file.path, retry_flags, position, fill)
             .map_err(io::Error::other)?;

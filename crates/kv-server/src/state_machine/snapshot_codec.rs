@@ -80,13 +80,14 @@ impl SnapshotEncoder {
             return Ok(None);
         }
 
-        let mut rows = Vec::with_capacity(TARGET_BLOCK_BYTES + (TARGET_BLOCK_BYTES >> 3));
-        if netpipe_store::state::encode_next_rows(
+        let mut rows = Vec::with_capacity(TARGET_BLOCK_BYTES + TARGET_BLOCK_BYTES / 8);
+        let has_more = netpipe_store::state::encode_next_rows(
             &self.rows,
             &mut self.cursor,
             TARGET_BLOCK_BYTES,
             &mut rows,
-        )? {
+        )?;
+        if has_more {
             return Ok(Some(self.frame_with_checksum(&rows)));
         }
 
@@ -95,11 +96,16 @@ impl SnapshotEncoder {
         if !rows.is_empty() {
             out = self.frame_with_checksum(&rows);
         }
+        self.append_end_marker(&mut out);
+        Ok(Some(out))
+    }
+
+    /// Appends the end of the snapshot: the length 0, a checksum, and the number of rows.
+    fn append_end_marker(&self, out: &mut Vec<u8>) {
         let count = self.cursor.rows.to_be_bytes();
         out.extend_from_slice(&0_u32.to_be_bytes());
         out.extend_from_slice(&xxh3_64_with_seed(&count, self.last_checksum).to_be_bytes());
         out.extend_from_slice(&count);
-        Ok(Some(out))
     }
 
     /// Prefixes a block with its length and its chained checksum.
@@ -129,11 +135,8 @@ pub(super) struct SnapshotDecoder<R> {
 
 impl<R: Read> SnapshotDecoder<R> {
     pub(super) fn new(mut reader: R) -> KvResult<Self> {
-        let mut magic = [0; 12];
-        reader
-            .read_exact(&mut magic)
-            .map_err(eof_to_truncated_error)?;
-        let [magic @ .., f0, f1, f2, f3] = magic;
+        let magic: [u8; 8] = read_array(&mut reader)?;
+        let format = u32::from_be_bytes(read_array(&mut reader)?);
         if magic != *MAGIC {
             return Err(KvError::from_storage_error(
                 Error::failed("this is not a netpipe snapshot")
@@ -141,7 +144,6 @@ impl<R: Read> SnapshotDecoder<R> {
             ));
         }
 
-        let format = u32::from_be_bytes([f0, f1, f2, f3]);
         if format != FORMAT_VERSION {
             return Err(KvError::from_storage_error(
                 Error::failed(format!(
@@ -176,13 +178,11 @@ impl<R: Read> SnapshotDecoder<R> {
         &self.header
     }
 
+    /// Reads the next block into `block`, and verifies its checksum. The end marker counts as a
+    /// block that holds the number of rows.
     fn read_block(&mut self) -> KvResult<()> {
-        let mut frame = [0; 12];
-        self.reader
-            .read_exact(&mut frame)
-            .map_err(eof_to_truncated_error)?;
-        let [l0, l1, l2, l3, checksum @ ..] = frame;
-        let len = u32::from_be_bytes([l0, l1, l2, l3]) as usize;
+        let len = u32::from_be_bytes(read_array(&mut self.reader)?) as usize;
+        let checksum = u64::from_be_bytes(read_array(&mut self.reader)?);
         if len > MAX_BLOCK_BYTES {
             return Err(corrupt_snapshot_error("a block is too long"));
         }
@@ -191,7 +191,7 @@ impl<R: Read> SnapshotDecoder<R> {
         self.block.clear();
         self.block_offset = 0;
         // Grow the buffer as data arrives, so that a bogus length allocates no memory.
-        let expected_len = if self.ended { 8 } else { len };
+        let expected_len = if self.ended { size_of::<u64>() } else { len };
         let bytes_read = self
             .reader
             .by_ref()
@@ -202,7 +202,7 @@ impl<R: Read> SnapshotDecoder<R> {
         }
 
         self.last_checksum = xxh3_64_with_seed(&self.block, self.last_checksum);
-        if self.last_checksum != u64::from_be_bytes(checksum) {
+        if self.last_checksum != checksum {
             return Err(corrupt_snapshot_error("a checksum is wrong"));
         }
         Ok(())
@@ -233,6 +233,14 @@ impl<R: Read> Iterator for &mut SnapshotDecoder<R> {
     fn next(&mut self) -> Option<Self::Item> {
         self.next_row().transpose()
     }
+}
+
+fn read_array<const N: usize>(reader: &mut impl Read) -> KvResult<[u8; N]> {
+    let mut bytes = [0; N];
+    reader
+        .read_exact(&mut bytes)
+        .map_err(eof_to_truncated_error)?;
+    Ok(bytes)
 }
 
 fn corrupt_snapshot_error(reason: &str) -> KvError {

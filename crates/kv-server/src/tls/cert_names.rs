@@ -23,6 +23,7 @@ pub fn parse_common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let mut common_name = None;
     let mut names = certificate.subject();
+    // The subject is a list of sets, and each set has attributes of the form (OID, value).
     while !names.is_empty() {
         let (mut set, rest) = split_der_element(names, &[DER_SET_TAG])?;
         names = rest;
@@ -37,6 +38,14 @@ pub fn parse_common_name(certificate: &CertificateDer<'_>) -> Option<String> {
         }
     }
     common_name
+}
+
+fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    let Ok(name) = ServerName::try_from(host) else {
+        return false;
+    };
+    EndEntityCert::try_from(certificate)
+        .is_ok_and(|certificate| certificate.verify_is_valid_for_subject_name(&name).is_ok())
 }
 
 /// Checks the first certificate of `chain` against the allowed common names and host names.
@@ -62,15 +71,7 @@ pub(super) fn require_allowed_cn_and_hostname(
         ));
     }
 
-    let is_valid_for = |host: &String| {
-        let name = ServerName::try_from(host.as_str());
-        let certificate = EndEntityCert::try_from(certificate);
-        name.is_ok_and(|name| {
-            certificate.is_ok_and(|certificate| {
-                certificate.verify_is_valid_for_subject_name(&name).is_ok()
-            })
-        })
-    };
+    let is_valid_for = |host: &String| is_valid_for_host(certificate, host);
     if !files.allowed_hostname.is_empty() && !files.allowed_hostname.iter().any(is_valid_for) {
         return reject("has no allowed host name");
     }

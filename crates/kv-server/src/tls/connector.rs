@@ -82,7 +82,8 @@ impl PeerConnector {
             .await
             .map_err(|cause| tls.log_handshake_failure(connect_error().with_cause(cause)))?;
 
-        tls.check_allowed_names(stream.get_ref().1.peer_certificates())
+        let (_, session) = stream.get_ref();
+        tls.check_allowed_names(session.peer_certificates())
             .map_err(|error| {
                 tls.log_handshake_failure(error.with_prefix(&connect_error().to_string()))
             })?;

@@ -33,14 +33,27 @@ const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 /// The length, modification time and inode of each TLS file, for detecting changes; `None` for a
 /// missing file.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct TlsFileChangeStamps(Vec<Option<(u64, i64, i64, u64)>>);
+pub(super) struct TlsFileChangeStamps(Vec<Option<FileStamp>>);
+
+#[derive(Debug, PartialEq, Eq)]
+struct FileStamp {
+    len: u64,
+    mtime_secs: i64,
+    mtime_nanos: i64,
+    inode: u64,
+}
 
 impl TlsFileChangeStamps {
     /// Reads the length, modification time and inode of each TLS file.
     pub(super) fn stat_files(files: &TlsPathsAndPolicy) -> Self {
         let stamp = |path: &std::path::PathBuf| {
             let meta = fs::metadata(path).ok()?;
-            Some((meta.len(), meta.mtime(), meta.mtime_nsec(), meta.ino()))
+            Some(FileStamp {
+                len: meta.len(),
+                mtime_secs: meta.mtime(),
+                mtime_nanos: meta.mtime_nsec(),
+                inode: meta.ino(),
+            })
         };
 
         let paths = [&files.cert, &files.key]
@@ -85,30 +98,9 @@ impl RustlsConfigs {
         let client_verifier = build_client_verifier(files, &certs, &provider)?;
         let server = build_server_config(files, &certs, &provider, Arc::clone(&client_verifier))?;
 
-        let client = if files.skip_verification {
-            Some(build_client_config(
-                files,
-                &certs,
-                &provider,
-                Arc::new(AcceptAnyServerCert(Arc::clone(&provider))),
-            )?)
-        } else if let Some(roots) = &certs.roots {
-            let verifier = WebPkiServerVerifier::builder_with_provider(
-                Arc::clone(roots),
-                Arc::clone(&provider),
-            )
-            .with_crls(certs.crls.clone())
-            .only_check_end_entity_revocation()
-            .allow_unknown_revocation_status()
-            .build()
-            .map_err(|cause| unusable_file_error(ca_path_else_cert_path(files), cause))?;
-            let verifier = SelfSignedAwareVerifier::<dyn ServerCertVerifier>::new(
-                verifier,
-                certs.unrevoked_ca_certs(),
-            );
-            Some(build_client_config(files, &certs, &provider, verifier)?)
-        } else {
-            None
+        let client = match build_server_verifier(files, &certs, &provider)? {
+            Some(verifier) => Some(build_client_config(files, &certs, &provider, verifier)?),
+            None => None,
         };
 
         Ok(Self {
@@ -172,6 +164,34 @@ impl CertsAndKeys {
             })
         })
     }
+}
+
+/// Builds the verifier for outgoing connections. Returns `None` if there is no CA to verify servers
+/// against.
+fn build_server_verifier(
+    files: &TlsPathsAndPolicy,
+    certs: &CertsAndKeys,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Option<Arc<dyn ServerCertVerifier>>> {
+    if files.skip_verification {
+        return Ok(Some(Arc::new(AcceptAnyServerCert(Arc::clone(provider)))));
+    }
+    let Some(roots) = &certs.roots else {
+        return Ok(None);
+    };
+
+    let standard_verifier =
+        WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider))
+            .with_crls(certs.crls.clone())
+            .only_check_end_entity_revocation()
+            .allow_unknown_revocation_status()
+            .build()
+            .map_err(|cause| unusable_file_error(ca_path_else_cert_path(files), cause))?;
+    let verifier = SelfSignedAwareVerifier::<dyn ServerCertVerifier>::new(
+        standard_verifier,
+        certs.unrevoked_ca_certs(),
+    );
+    Ok(Some(verifier))
 }
 
 fn build_client_verifier(

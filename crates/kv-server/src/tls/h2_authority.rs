@@ -19,12 +19,22 @@ const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS_FRAME_TYPE: u8 = 1;
 const PADDED_FLAG: u8 = 8;
 const PRIORITY_FLAG: u8 = 0x20;
+/// The size of the priority fields in a HEADERS frame (RFC 9113, section 6.2).
+const PRIORITY_BYTES: usize = 5;
 
 /// The default maximum frame size, above which `h2` rejects a frame anyway.
 const MAX_FRAME_BYTES: usize = 16 << 10;
 
 /// The index of `:authority` in HPACK's static table (RFC 7541, appendix A).
 const HPACK_AUTHORITY_INDEX: usize = 1;
+
+/// An HPACK string starts with a flag for Huffman coding, and its length in the other seven bits
+/// (RFC 7541, section 5.2).
+const HPACK_HUFFMAN_FLAG: u8 = 0x80;
+const HPACK_LENGTH_PREFIX_BITS: u32 = 7;
+
+/// The six-bit Huffman code of `/`.
+const HUFFMAN_SLASH: u8 = 0b01_1000;
 
 /// The URL prefixes `http:/`, `https:/` and `unix:/` in HPACK's Huffman code (RFC 7541, appendix
 /// B). Go uses that code whenever it is shorter than plain text.
@@ -66,6 +76,7 @@ impl AuthorityRewriter {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
+            // Pass on the buffered bytes that are already scanned.
             if self.ready_len > 0 {
                 let count = self.ready_len.min(buf.remaining());
                 buf.put_slice(&self.buffer[..count]);
@@ -74,6 +85,7 @@ impl AuthorityRewriter {
                 return Poll::Ready(Ok(()));
             }
 
+            // Normally, read into the caller's buffer, and hold back only an incomplete frame.
             if self.buffer.is_empty() {
                 let filled_before = buf.filled().len();
                 ready!(stream.as_mut().poll_read(cx, buf))?;
@@ -87,6 +99,7 @@ impl AuthorityRewriter {
                 }
             }
 
+            // Read more of the incomplete frame.
             let mut chunk = [0; 1024];
             let mut chunk = ReadBuf::new(&mut chunk);
             ready!(stream.as_mut().poll_read(cx, &mut chunk))?;
@@ -116,22 +129,10 @@ impl FrameScanState {
                 Self::Unknown => *self = Self::NotHttp2,
                 Self::NotHttp2 => return bytes.len(),
                 Self::Frames(0) => {
-                    let Some(&[high, middle, low, frame_type, flags, ..]) =
-                        bytes.get(offset..offset + FRAME_HEADER_BYTES)
-                    else {
+                    let Some(frame_len) = rewrite_frame(&mut bytes[offset..]) else {
                         return offset;
                     };
-                    let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-                    let end = offset + FRAME_HEADER_BYTES + length;
-                    if frame_type == HEADERS_FRAME_TYPE && length <= MAX_FRAME_BYTES {
-                        let Some(fields) = bytes.get_mut(offset + FRAME_HEADER_BYTES..end) else {
-                            return offset;
-                        };
-                        let padding = usize::from(flags & PADDED_FLAG != 0);
-                        let priority = if flags & PRIORITY_FLAG != 0 { 5 } else { 0 };
-                        let _ = overwrite_authority_if_url(fields, padding + priority);
-                    }
-                    *self = Self::Frames(end - offset);
+                    *self = Self::Frames(frame_len);
                 }
                 Self::Frames(remaining) => {
                     let count = (*remaining).min(bytes.len() - offset);
@@ -146,16 +147,36 @@ impl FrameScanState {
     }
 }
 
+/// Overwrites any `:authority` that is a URL in the frame at the start of `bytes`. Returns the
+/// frame's total length, or `None` if more bytes are needed to scan the frame.
+fn rewrite_frame(bytes: &mut [u8]) -> Option<usize> {
+    let [high, middle, low, frame_type, flags, ..] = *bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
+    let payload_len = u32::from_be_bytes([0, high, middle, low]) as usize;
+    let frame_len = FRAME_HEADER_BYTES + payload_len;
+
+    if frame_type == HEADERS_FRAME_TYPE && payload_len <= MAX_FRAME_BYTES {
+        let payload = bytes.get_mut(FRAME_HEADER_BYTES..frame_len)?;
+        let pad_length_bytes = usize::from(flags & PADDED_FLAG != 0);
+        let priority_bytes = if flags & PRIORITY_FLAG != 0 {
+            PRIORITY_BYTES
+        } else {
+            0
+        };
+        let _ = overwrite_authority_if_url(payload, pad_length_bytes + priority_bytes);
+    }
+    Some(frame_len)
+}
+
 /// Scans a header block for `:authority`, and overwrites its value if that is a Huffman-coded URL
 /// or path. Returns `None` if the block ends before an authority is found.
 fn overwrite_authority_if_url(fields: &mut [u8], mut offset: usize) -> Option<()> {
     loop {
         // The first bits select the HPACK representation (RFC 7541, section 6).
         let (prefix_bits, has_value) = match *fields.get(offset)? {
-            0x80.. => (7, false),
-            0x40.. => (6, true),
-            0x20.. => (5, false),
-            _ => (4, true),
+            0x80.. => (7, false), // indexed field
+            0x40.. => (6, true),  // literal, added to the table
+            0x20.. => (5, false), // table size update
+            _ => (4, true),       // literal, not added to the table
         };
         let name_index = read_hpack_integer(fields, &mut offset, prefix_bits)?;
         if !has_value {
@@ -163,21 +184,19 @@ fn overwrite_authority_if_url(fields: &mut [u8], mut offset: usize) -> Option<()
         }
 
         if name_index == 0 {
-            offset += read_hpack_integer(fields, &mut offset, 7)?;
+            // Skip the literal name.
+            offset += read_hpack_integer(fields, &mut offset, HPACK_LENGTH_PREFIX_BITS)?;
         }
-        let is_huffman = fields.get(offset)? & 0x80 != 0;
-        let length = read_hpack_integer(fields, &mut offset, 7)?;
+        let is_huffman = fields.get(offset)? & HPACK_HUFFMAN_FLAG != 0;
+        let length = read_hpack_integer(fields, &mut offset, HPACK_LENGTH_PREFIX_BITS)?;
         let value = fields.get_mut(offset..offset + length)?;
 
         if name_index == HPACK_AUTHORITY_INDEX {
-            // The Huffman code of `/` is the six bits 011000.
-            let is_path = value.first()? >> 2 == 0x60 >> 2;
-            if is_huffman
-                && (is_path
-                    || HUFFMAN_URL_SCHEMES
-                        .iter()
-                        .any(|scheme| value.starts_with(scheme)))
-            {
+            let is_path = value.first()? >> 2 == HUFFMAN_SLASH;
+            let is_url = HUFFMAN_URL_SCHEMES
+                .iter()
+                .any(|scheme| value.starts_with(scheme));
+            if is_huffman && (is_path || is_url) {
                 value.fill(HUFFMAN_FILLER_BYTE);
             }
             return Some(());

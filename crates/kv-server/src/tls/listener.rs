@@ -88,7 +88,9 @@ struct ConnectionPermit {
 
 impl ConnectionPermit {
     fn record_bytes_sent(&self, written: &Poll<io::Result<usize>>) {
-        if let (true, Poll::Ready(Ok(bytes))) = (self.is_client, written) {
+        if self.is_client
+            && let Poll::Ready(Ok(bytes)) = written
+        {
             stats::CLIENT_BYTES_SENT.add(*bytes as u64);
         }
     }
@@ -276,12 +278,10 @@ impl ListenSocket {
                 tcp_keepalive::enable(&stream);
                 stream.into_std().map(AcceptedSocket::Tcp)
             }
-            Self::Local(socket) => socket
-                .accept()
-                .await?
-                .0
-                .into_std()
-                .map(AcceptedSocket::Local),
+            Self::Local(socket) => {
+                let (stream, _) = socket.accept().await?;
+                stream.into_std().map(AcceptedSocket::Local)
+            }
         }
     }
 }
@@ -329,60 +329,67 @@ async fn handshake_and_enqueue(
     // Read the TLS reload counter before the handshake, so that a reload during the handshake makes
     // the client's certificate be checked again.
     let generation = tls.as_ref().map(|tls| tls.refresh_and_get_generation());
-    let transport = match (socket, tls.clone()) {
-        (AcceptedSocket::Local(socket), _) => {
-            UnixStream::from_std(socket).map(TransportStream::Local)
+    let transport = match open_transport(socket, tls.as_deref()).await {
+        Ok(Some(transport)) => transport,
+        Ok(None) => return,
+        Err(error) => {
+            tracing::warn!("cannot serve a connection: {error}");
+            return;
         }
-        (AcceptedSocket::Tcp(socket), None) => {
-            TcpStream::from_std(socket).map(TransportStream::Plain)
-        }
-        (AcceptedSocket::Tcp(socket), Some(tls)) => match TcpStream::from_std(socket) {
-            Ok(stream) => {
-                let peer_address = stream.peer_addr();
-                match accept_tls_handshake(&tls, stream).await {
-                    Ok(transport) => Ok(transport),
-                    Err(error) => {
-                        let peer_ip = peer_address
-                            .map_or("nobody".into(), |address| address.ip().to_string());
-                        return log_rejected_connection(&tls, &peer_ip, error);
-                    }
-                }
-            }
-            Err(error) => Err(error),
-        },
     };
 
-    match transport {
-        Ok(transport) => {
-            let peer = transport.remote_addr_and_tls_info();
-            let revalidator = tls.zip(generation).zip(transport.peer_cert_chain()).map(
-                |((tls, generation), chain)| ClientCertRevalidator {
-                    client: client_filter.map(|filter| {
-                        (
-                            CertNameAndRevokingAuthRole::new(
-                                peer.common_name.clone().unwrap_or_default(),
-                                &chain,
-                            ),
-                            filter,
-                        )
-                    }),
-                    tls,
-                    chain,
-                    handshake_time: UnixTime::now(),
-                    generation,
-                },
-            );
-
-            let connection = IncomingConnection {
-                peer,
-                revalidator,
-                stream: transport.into_boxed_stream(),
-                authority_rewriter: AuthorityRewriter::default(),
-                permit,
-            };
-            drop(sender.send(Ok(connection)).await);
+    let peer = transport.remote_addr_and_tls_info();
+    let revalidator = match (tls, generation, transport.peer_cert_chain()) {
+        (Some(tls), Some(generation), Some(chain)) => {
+            let client = client_filter.map(|filter| {
+                let name = peer.common_name.clone().unwrap_or_default();
+                (CertNameAndRevokingAuthRole::new(name, &chain), filter)
+            });
+            Some(ClientCertRevalidator {
+                tls,
+                chain,
+                handshake_time: UnixTime::now(),
+                generation,
+                client,
+            })
         }
-        Err(error) => tracing::warn!("cannot serve a connection: {error}"),
+        _ => None,
+    };
+
+    let connection = IncomingConnection {
+        peer,
+        revalidator,
+        stream: transport.into_boxed_stream(),
+        authority_rewriter: AuthorityRewriter::default(),
+        permit,
+    };
+    drop(sender.send(Ok(connection)).await);
+}
+
+/// Registers the socket with the current runtime, and performs the TLS handshake if `tls` is set.
+/// A failed handshake is logged, and gives `None`.
+async fn open_transport(
+    socket: AcceptedSocket,
+    tls: Option<&ReloadingTls>,
+) -> io::Result<Option<TransportStream>> {
+    let stream = match socket {
+        AcceptedSocket::Local(socket) => {
+            return Ok(Some(TransportStream::Local(UnixStream::from_std(socket)?)));
+        }
+        AcceptedSocket::Tcp(socket) => TcpStream::from_std(socket)?,
+    };
+    let Some(tls) = tls else {
+        return Ok(Some(TransportStream::Plain(stream)));
+    };
+
+    let peer_address = stream.peer_addr();
+    match accept_tls_handshake(tls, stream).await {
+        Ok(transport) => Ok(Some(transport)),
+        Err(error) => {
+            let peer_ip = peer_address.map_or("nobody".into(), |address| address.ip().to_string());
+            log_rejected_connection(tls, &peer_ip, error);
+            Ok(None)
+        }
     }
 }
 
@@ -402,7 +409,9 @@ async fn accept_tls_handshake(
     .await
     .map_err(|elapsed| handshake_error().with_cause(elapsed))?
     .map_err(|error| handshake_error().with_cause(error))?;
-    tls.check_allowed_names(stream.get_ref().1.peer_certificates())?;
+
+    let (_, session) = stream.get_ref();
+    tls.check_allowed_names(session.peer_certificates())?;
     Ok(TransportStream::Tls(Box::new(stream)))
 }
 

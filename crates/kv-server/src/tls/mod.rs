@@ -135,27 +135,34 @@ impl ReloadingTls {
     /// to call on every read and write.
     fn refresh_and_get_generation(&self) -> u64 {
         let period = self.created_at.elapsed().as_millis() as u64 / RELOAD_CHECK_INTERVAL_MILLIS;
-        if self.last_checked_period.load(Ordering::Relaxed) < period
-            && self
-                .last_checked_period
-                .fetch_max(period, Ordering::Relaxed)
-                < period
-        {
+        if self.claim_check_period(period) {
             self.with_reloaded_configs(|_| ());
         }
         self.generation.load(Ordering::Acquire)
+    }
+
+    /// Marks `period` as checked. Returns true only for the first caller in that period.
+    fn claim_check_period(&self, period: u64) -> bool {
+        // Try a plain load first, which is cheaper than an atomic write.
+        if self.last_checked_period.load(Ordering::Relaxed) >= period {
+            return false;
+        }
+        let previous = self
+            .last_checked_period
+            .fetch_max(period, Ordering::Relaxed);
+        previous < period
     }
 
     /// Returns whether the currently loaded CAs and revocation lists accept a client with the
     /// certificate chain `chain`, as of `time`.
     fn is_client_chain_trusted(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
         let verifier = self.with_reloaded_configs(|configs| Arc::clone(&configs.client_verifier));
-        let is_verified = |(end_entity, intermediates)| {
-            verifier
-                .verify_client_cert(end_entity, intermediates, time)
-                .is_ok()
+        let Some((end_entity, intermediates)) = chain.split_first() else {
+            return false;
         };
-        chain.split_first().is_some_and(is_verified)
+        verifier
+            .verify_client_cert(end_entity, intermediates, time)
+            .is_ok()
     }
 
     /// Logs a failed handshake, with rate limiting, and returns the error.

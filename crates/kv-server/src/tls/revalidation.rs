@@ -10,6 +10,9 @@ use webpki::EndEntityCert;
 use super::ReloadingTls;
 use netpipe_store::local_member::revoked_key_marker_role_name;
 
+/// The size of an uncompressed P-256 public point, with which such a key's description ends.
+const P256_POINT_BYTES: usize = 65;
+
 /// A client's identity, taken from its certificate.
 pub struct CertNameAndRevokingAuthRole {
     pub name: Arc<str>,
@@ -24,9 +27,10 @@ impl CertNameAndRevokingAuthRole {
             .and_then(|der| EndEntityCert::try_from(der).ok());
         let info = certificate.map(|certificate| certificate.subject_public_key_info());
 
-        // The last 65 bytes are a P-256 key's public point, whose SHA-256 identifies a host in a
-        // fabric.
-        let point = info.as_ref().and_then(|info| info.last_chunk::<65>());
+        // A host in a fabric is identified by the SHA-256 of its key's public point.
+        let point = info
+            .as_ref()
+            .and_then(|info| info.last_chunk::<P256_POINT_BYTES>());
         let digest = ring::digest::digest(&ring::digest::SHA256, point.map_or(&[], |point| point));
         let hex = Vec::from_iter(digest.as_ref().iter().map(|byte| format!("{byte:02x}")));
 
@@ -77,11 +81,11 @@ impl ClientCertRevalidator {
             self.generation = generation;
         }
 
-        match &self.client {
-            Some((client, is_allowed)) if !is_allowed.0(client) => {
-                reject("its certificate names no user, or is revoked")
-            }
-            _ => Ok(()),
+        if let Some((client, ClientAllowedPredicate(is_allowed))) = &self.client
+            && !is_allowed(client)
+        {
+            return reject("its certificate names no user, or is revoked");
         }
+        Ok(())
     }
 }

@@ -7,12 +7,16 @@ use nix::sys::socket::{setsockopt, sockopt};
 /// How long sent data may stay unacknowledged, in milliseconds.
 const TCP_USER_TIMEOUT_MILLIS: u32 = 30_000;
 
+const KEEPALIVE_IDLE_SECS: u32 = 10;
+const KEEPALIVE_INTERVAL_SECS: u32 = 5;
+const KEEPALIVE_PROBES: u32 = 3;
+
 /// Enables TCP keepalive, so that the kernel closes an idle connection after three unanswered
 /// probes (tcp(7)).
 pub(super) fn enable(stream: &impl AsFd) {
-    let _ = setsockopt(stream, sockopt::TcpKeepIdle, &10);
-    let _ = setsockopt(stream, sockopt::TcpKeepInterval, &5);
-    let _ = setsockopt(stream, sockopt::TcpKeepCount, &3);
+    let _ = setsockopt(stream, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_SECS);
+    let _ = setsockopt(stream, sockopt::TcpKeepInterval, &KEEPALIVE_INTERVAL_SECS);
+    let _ = setsockopt(stream, sockopt::TcpKeepCount, &KEEPALIVE_PROBES);
     let _ = setsockopt(stream, sockopt::KeepAlive, &true);
 }
 

@@ -81,6 +81,7 @@ fn rights_are_as_of_the_moment_they_are_used() {
         |state: &AuthState, identity| state.check_range(identity, b"a", b"", PermissionType::Read);
     assert_eq!(read(&state, &alice), Ok(()));
 
+    // Any change of the users makes an earlier identity outdated.
     apply_commands(&mut state, [add_user_command("bob")]);
     assert_eq!(read(&state, &alice), Err(EtcdError::AuthOldRevision));
     assert_eq!(
@@ -90,6 +91,7 @@ fn rights_are_as_of_the_moment_they_are_used() {
     let alice = build_identity(&state, "alice");
     assert_eq!(read(&state, &alice), Ok(()));
 
+    // Revoke a permission of one of Alice's roles.
     let revoke = AuthCommand::RoleRevokePermission {
         role: "reader".to_owned(),
         key: b"a".to_vec(),
@@ -101,12 +103,14 @@ fn rights_are_as_of_the_moment_they_are_used() {
         Err(EtcdError::PermissionDenied)
     );
 
+    // Narrow the permission on `k` to reading.
     let narrow = grant_permission_command("writer", PermissionType::Read, "k", "");
     apply_commands(&mut state, [narrow]);
     let alice = build_identity(&state, "alice");
     let write = state.check_range(&alice, b"k", b"", PermissionType::Write);
     assert_eq!(write, Err(EtcdError::PermissionDenied));
 
+    // Delete the role that has the permission on `k`.
     let delete_role = AuthCommand::RoleDelete {
         name: "writer".to_owned(),
     };
@@ -127,6 +131,7 @@ fn a_transaction_needs_the_rights_of_both_branches() {
     let check = |txn: &Txn| state.check_txn(&alice, txn, &empty_lease_keys);
     let denied = Err(EtcdError::PermissionDenied);
 
+    // Compares need read access.
     assert_eq!(
         check(&Txn::when([Compare::key_exists("a")]).then([Op::put("b", "")])),
         Ok(())
@@ -136,9 +141,13 @@ fn a_transaction_needs_the_rights_of_both_branches() {
         check(&Txn::when([Compare::key_exists("a").with_range_end("d")])),
         denied
     );
+
+    // The operations of both branches are checked.
     assert_eq!(check(&Txn::unconditional([Op::put("a", "")])), denied);
     assert_eq!(check(&Txn::default().otherwise([Op::put("a", "")])), denied);
     assert_eq!(check(&Txn::unconditional([Op::get("c")])), denied);
+
+    // A delete needs write access to its whole range.
     assert_eq!(
         check(&Txn::unconditional([Op::delete_range("b", "d")])),
         Ok(())
@@ -147,6 +156,8 @@ fn a_transaction_needs_the_rights_of_both_branches() {
         check(&Txn::unconditional([Op::delete_range("b", "e")])),
         denied
     );
+
+    // Nested transactions are checked too.
     let nested = Txn::unconditional([Op::Txn(Txn::unconditional([Op::get("a"), Op::get("z")]))]);
     assert_eq!(check(&nested), denied);
 
@@ -183,6 +194,7 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
     let state = sample_enabled_state();
     let alice = build_identity(&state, "alice");
     let root = build_identity(&state, "root");
+    // Alice may write all keys of lease 1, but not the key `z` of lease 2. Lease 3 has no keys.
     let leases = |id| {
         Ok(match id {
             1 => vec![b"b".to_vec(), b"k".to_vec()],
@@ -216,6 +228,7 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
         );
     }
 
+    // An anonymous client is refused even where no key is affected.
     let anonymous = UserIdentity::anonymous();
     for change in [
         revoke(3),
@@ -245,12 +258,17 @@ fn users_may_look_at_themselves() {
     let root = build_identity(&state, "root");
     let denied = EtcdError::PermissionDenied;
 
+    // Alice may query only herself and her own roles.
     assert!(state.user_get(&alice, "alice").is_ok());
     assert_eq!(state.user_get(&alice, "root"), Err(denied.clone()));
     assert!(state.role_get(&alice, "reader").is_ok());
     assert_eq!(state.role_get(&alice, "root"), Err(denied.clone()));
+
+    // Only an administrator may list users and roles.
     assert_eq!(state.user_list(&alice), Err(denied.clone()));
     assert_eq!(state.role_list(&alice), Err(denied));
+
+    // An administrator may query any name.
     assert_eq!(state.user_get(&root, "bob"), Err(EtcdError::UserNotFound));
     assert_eq!(state.role_get(&root, "none"), Err(EtcdError::RoleNotFound));
     assert_eq!(state.user_list(&root).unwrap(), ["alice", "root"]);

@@ -8,10 +8,13 @@ fn only_root_with_the_role_turns_it_on() {
     let anonymous = UserIdentity::anonymous();
     let enable = |state: &mut AuthState| state.apply(1, &anonymous, &AuthCommand::Enable);
 
+    // Enabling needs the user `root` with the role `root`.
     assert_eq!(enable(&mut state), Err(EtcdError::RootUserNotExist));
     apply_commands(&mut state, [add_user_command("root")]);
     assert_eq!(enable(&mut state), Err(EtcdError::RootRoleNotExist));
     apply_commands(&mut state, [grant_role_command("root", "root")]);
+
+    // Enabling writes the settings row, and keeps the auth revision.
     let revision = state.revision();
     assert_eq!(enable(&mut state).unwrap().rows.len(), 1);
     assert_eq!(state.revision(), revision);
@@ -181,6 +184,7 @@ fn the_rows_are_the_state() {
         );
     }
 
+    // Damaged rows and unknown keys are rejected.
     for (key, value) in [
         (&b"user/x"[..], &b"\xff"[..]),
         (b"settings", b""),

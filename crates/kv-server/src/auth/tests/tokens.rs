@@ -40,6 +40,7 @@ fn a_token_is_its_owner_until_the_owner_changes() {
     let alice = block_on(auth.identify_user(&credentials)).unwrap();
     assert_eq!(alice, build_identity(&auth.state(), "alice"));
 
+    // Changing the password revokes the user's tokens.
     let change = AuthCommand::UserChangePassword {
         name: "alice".to_owned(),
         hash: b"other".to_vec(),
@@ -58,6 +59,7 @@ fn a_token_is_its_owner_until_the_owner_changes() {
         block_on(auth.identify_user(&credentials)).unwrap().user,
         "alice"
     );
+
     auth.apply(10, &UserIdentity::internal(), &AuthCommand::Disable)
         .unwrap();
     assert!(
@@ -65,6 +67,7 @@ fn a_token_is_its_owner_until_the_owner_changes() {
             .unwrap()
             .is_anonymous()
     );
+
     auth.apply(11, &UserIdentity::internal(), &AuthCommand::Enable)
         .unwrap();
     auth.set_applied_index(11);

@@ -72,7 +72,8 @@ impl JsonMessageReader {
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<DynamicMessage>, String>> {
         loop {
-            if (self.scanner.scan_to_value_end(&self.buffer) || self.body_ended)
+            let may_be_complete = self.scanner.scan_to_value_end(&self.buffer);
+            if (may_be_complete || self.body_ended)
                 && let Some(length) = self.first_value_len()?
             {
                 return Poll::Ready(self.take_message(length).map(Some));
@@ -84,6 +85,7 @@ impl JsonMessageReader {
                 return Poll::Ready(Err("the request is too large".into()));
             }
 
+            // The buffer has no complete value, so read more of the body.
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 None => self.body_ended = true,
                 Some(Err(status)) => return Poll::Ready(Err(status.message().to_owned())),

@@ -89,19 +89,13 @@ mod tests {
     #[test]
     fn every_call_of_the_interface_has_a_path_and_no_other() {
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
-        let mut described: Vec<String> = pool
-            .services()
-            .flat_map(|service| {
-                let name = service.full_name().to_owned();
-                let methods: Vec<_> = service
-                    .methods()
-                    .map(|method| method.name().to_owned())
-                    .collect();
-                methods
-                    .into_iter()
-                    .map(move |method| format!("/{name}/{method}"))
-            })
-            .collect();
+        let mut described = Vec::new();
+        for service in pool.services() {
+            for method in service.methods() {
+                let (name, method) = (service.full_name(), method.name());
+                described.push(format!("/{name}/{method}"));
+            }
+        }
         let mut routed: Vec<String> = ROUTES.iter().map(|(_, call)| (*call).to_owned()).collect();
 
         described.sort();

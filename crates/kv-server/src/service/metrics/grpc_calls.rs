@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use http_body::{Body, Frame};
-use prost_reflect::DescriptorPool;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
 use tonic::codegen::Bytes;
 use tonic::{Code, Status};
 
@@ -35,6 +35,7 @@ const GRPC_CODE_NAMES: [&str; 17] = [
     "Unauthenticated",
 ];
 
+/// The counters of each gRPC method, by the method's path.
 pub struct GrpcCallCounters(HashMap<String, Arc<GrpcMethodCounters>>);
 
 pub struct GrpcMethodCounters {
@@ -48,6 +49,23 @@ pub struct GrpcMethodCounters {
 }
 
 impl GrpcMethodCounters {
+    fn new(method: &MethodDescriptor) -> Self {
+        let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
+            (true, true) => "bidi_stream",
+            (true, false) => "client_stream",
+            (false, true) => "server_stream",
+            (false, false) => "unary",
+        };
+        Self {
+            service: method.parent_service().full_name().to_owned(),
+            name: method.name().to_owned(),
+            kind,
+            is_server_streaming: method.is_server_streaming(),
+            started: AtomicU64::new(0),
+            handled: Default::default(),
+        }
+    }
+
     pub fn record_started(&self) {
         self.started.fetch_add(1, Ordering::Relaxed);
     }
@@ -64,28 +82,12 @@ impl GrpcCallCounters {
         // Ignore a decoding error here: `JsonGateway::new` reports it.
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap_or_default();
         let mut methods = HashMap::new();
-        for method in pool
-            .services()
-            .flat_map(|service| service.methods().collect::<Vec<_>>())
-        {
-            let service = method.parent_service().full_name().to_owned();
-            let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
-                (true, true) => "bidi_stream",
-                (true, false) => "client_stream",
-                (false, true) => "server_stream",
-                (false, false) => "unary",
-            };
-
-            let path = format!("/{service}/{}", method.name());
-            let counters = GrpcMethodCounters {
-                service,
-                name: method.name().to_owned(),
-                kind,
-                is_server_streaming: method.is_server_streaming(),
-                started: AtomicU64::new(0),
-                handled: Default::default(),
-            };
-            methods.insert(path, Arc::new(counters));
+        for service in pool.services() {
+            for method in service.methods() {
+                let counters = GrpcMethodCounters::new(&method);
+                let path = format!("/{}/{}", counters.service, counters.name);
+                methods.insert(path, Arc::new(counters));
+            }
         }
         Self(methods)
     }

@@ -165,20 +165,18 @@ fn write_disk_and_peer_rtt_histograms(text: &mut MetricsTextBuilder) {
     }
 
     let name = "etcd_network_peer_round_trip_time_seconds";
-    let mut is_first = true;
+    let mut has_header = false;
     stats::for_each_peer_rtt_histogram(|peer, histogram| {
-        if std::mem::take(&mut is_first) {
+        // Write the header only if there is a peer.
+        if !has_header {
+            has_header = true;
             text.write_header(
                 MetricKind::Histogram,
                 name,
                 "Round-Trip-Time histogram between peers",
             );
         }
-        write_histogram(
-            text,
-            name,
-            &MetricLabels::from_pairs(&[("To", &format!("{peer:x}"))]),
-            histogram,
-        );
+        let labels = MetricLabels::from_pairs(&[("To", &format!("{peer:x}"))]);
+        write_histogram(text, name, &labels, histogram);
     });
 }

@@ -137,6 +137,7 @@ impl ApplyObserver for WatchDispatcher {
         let events = Arc::clone(events);
         let batch = RevisionEvents { revision, events };
 
+        // Fast path: a single event needs no grouping by watcher.
         if let [event] = &*batch.events {
             return inner
                 .watchers
@@ -145,6 +146,7 @@ impl ApplyObserver for WatchDispatcher {
                 });
         }
 
+        // Collect the indexes of each watcher's events, so that it gets one response per revision.
         let mut matches: HashMap<WatcherId, (&Arc<SharedWatchStream>, Vec<usize>)> = HashMap::new();
         for (index, event) in batch.events.iter().enumerate() {
             inner

@@ -69,15 +69,15 @@ impl<Id: std::hash::Hash + Eq, Watcher> WatcherIndex<Id, Watcher> {
     }
 
     pub fn insert(&mut self, key_range: &WatchedKeyRange, id: Id, watcher: Watcher) {
-        match key_range.clone() {
+        let watchers = match key_range.clone() {
             WatchedKeyRange::Key(key) => self.keys.entry(key).or_default(),
             WatchedKeyRange::Prefix(prefix) => {
                 let same_length = self.prefixes.entry(prefix.len()).or_default();
                 same_length.entry(prefix).or_default()
             }
             WatchedKeyRange::Range(start, end) => self.ranges.entry((start, end)).or_default(),
-        }
-        .insert(id, watcher);
+        };
+        watchers.insert(id, watcher);
     }
 
     pub fn remove(&mut self, key_range: &WatchedKeyRange, id: &Id) {
@@ -117,14 +117,13 @@ impl<Id: std::hash::Hash + Eq, Watcher> WatcherIndex<Id, Watcher> {
         if let Some(watchers) = self.keys.get(key) {
             visit_all(watchers);
         }
+
         for (length, same_length) in self.prefixes.range(..=key.len()) {
-            if let Some(watchers) = key
-                .get(..*length)
-                .and_then(|prefix| same_length.get(prefix))
-            {
+            if let Some(watchers) = same_length.get(&key[..*length]) {
                 visit_all(watchers);
             }
         }
+
         for ((start, end), watchers) in &self.ranges {
             if start.as_slice() > key {
                 break;

@@ -73,30 +73,36 @@ impl WatchRequestHandler {
     }
 
     async fn handle_request(&self, request: WatchRequest) -> Result<(), Status> {
-        let dispatcher = &self.services.watch_dispatcher;
         match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => return self.create_watch(create).await,
-            Some(RequestUnion::CancelRequest(cancel))
-                if self.stream.cancel_watcher(dispatcher, cancel.watch_id) =>
-            {
-                self.stream
-                    .lock_state()
-                    .queue_control_response(WatchResponse {
-                        header: self.services.response_header(self.revision()),
-                        watch_id: cancel.watch_id,
-                        canceled: true,
-                        ..WatchResponse::default()
-                    });
-            }
+            Some(RequestUnion::CreateRequest(create)) => self.create_watch(create).await?,
+            Some(RequestUnion::CancelRequest(cancel)) => self.cancel_watch(cancel.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => {
                 let mut state = self.stream.lock_state();
                 state.progress_requested = true;
                 state.wake();
             }
-            // As in etcd, cancelling an unknown watch is ignored.
-            Some(RequestUnion::CancelRequest(_)) | None => {}
+            None => {}
         }
         Ok(())
+    }
+
+    /// Cancels a watch and confirms that to the client. As in etcd, an unknown id is ignored.
+    fn cancel_watch(&self, watch_id: i64) {
+        let existed = self
+            .stream
+            .cancel_watcher(&self.services.watch_dispatcher, watch_id);
+        if !existed {
+            return;
+        }
+
+        let mut state = self.stream.lock_state();
+        let response = WatchResponse {
+            header: self.services.response_header(self.revision()),
+            watch_id,
+            canceled: true,
+            ..WatchResponse::default()
+        };
+        state.queue_control_response(response);
     }
 
     async fn create_watch(&self, create: WatchCreateRequest) -> Result<(), Status> {

@@ -37,6 +37,18 @@ const HISTORY_EVENTS_PER_READ: usize = 64;
 /// The approximate number of historical events scanned before yielding to other tasks.
 const MAX_EVENTS_SCANNED_PER_POLL: usize = 2048;
 
+/// An upper bound on the bytes that protobuf adds to each event: the tag (1) and the length (5).
+const EVENT_FIELD_OVERHEAD_BYTES: usize = 6;
+
+/// The outcome of one step of reading history for a stream's unsynced watchers.
+enum CatchUpStep {
+    /// There was no unsynced watcher.
+    AllSynced,
+    /// The step has produced nothing to send.
+    NoResponse,
+    Response(WatchResponse),
+}
+
 pub struct WatchResponseStream {
     services: EtcdServices,
     stream: Arc<SharedWatchStream>,
@@ -132,7 +144,7 @@ impl WatchResponseStream {
                     let Some(watcher) = state.watchers.get_mut(&id) else {
                         continue;
                     };
-                    watcher.progress_due = watcher.progress_due.map(|_| false);
+                    watcher.set_progress_due(false);
                     let spec = Arc::clone(&watcher.spec);
                     drop(state);
                     let events = batch
@@ -172,47 +184,62 @@ impl WatchResponseStream {
         self.pending_responses.pop_front().unwrap_or_default()
     }
 
-    /// Reads a batch of history for the next unsynced watcher. Returns `None` if all watchers are
-    /// synced, and `Some(None)` if the batch produced no response.
-    fn catch_up_next_watcher(&mut self) -> Option<Option<WatchResponse>> {
+    /// Reads a batch of history for the next unsynced watcher.
+    fn catch_up_next_watcher(&mut self) -> CatchUpStep {
         let (id, spec, start_revision) = {
             let mut state = self.stream.lock_state();
-            let id = state.unsynced.pop_front()?;
+            let Some(id) = state.unsynced.pop_front() else {
+                return CatchUpStep::AllSynced;
+            };
             let Some(watcher) = state.watchers.get(&id) else {
-                return Some(None);
+                return CatchUpStep::NoResponse;
             };
             (id, Arc::clone(&watcher.spec), watcher.next_revision)
         };
 
+        // Advance the watcher under the state machine's lock, so that it misses no event.
         let result = self.services.node.state_machine().with_reader(|reader| {
             let history = read_past_events_batch(reader, &spec, start_revision)?;
-            let mut state = self.stream.lock_state();
-            if let Some(watcher) = state.watchers.get_mut(&id) {
-                watcher.next_revision = history.next_revision;
-                watcher.synced = history.next_revision > history.revision;
-                if !history.events.is_empty() {
-                    watcher.progress_due = watcher.progress_due.map(|_| false);
-                }
-                if !watcher.synced {
-                    state.unsynced.push_back(id);
-                }
-            }
+            self.advance_watcher_past(id, &history);
             Ok(history)
         });
 
         match result {
-            Ok(history) if history.events.is_empty() => Some(None),
-            Ok(history) => Some(Some(self.build_response_queue_fragments(
-                id,
-                history.revision,
-                history.events,
-                &spec,
-            ))),
-            Err(KvError::Compacted) => Some(self.cancel_compacted_watcher(id)),
+            Ok(history) if history.events.is_empty() => CatchUpStep::NoResponse,
+            Ok(history) => {
+                let response = self.build_response_queue_fragments(
+                    id,
+                    history.revision,
+                    history.events,
+                    &spec,
+                );
+                CatchUpStep::Response(response)
+            }
+            Err(KvError::Compacted) => match self.cancel_compacted_watcher(id) {
+                Some(response) => CatchUpStep::Response(response),
+                None => CatchUpStep::NoResponse,
+            },
             Err(error) => {
                 self.stream.end_with_error(EtcdError::from(error).into());
-                Some(None)
+                CatchUpStep::NoResponse
             }
+        }
+    }
+
+    /// Records that the watcher `id` has read `history`, and queues it again if more remains.
+    fn advance_watcher_past(&self, id: i64, history: &HistoryBatch) {
+        let mut state = self.stream.lock_state();
+        let Some(watcher) = state.watchers.get_mut(&id) else {
+            return;
+        };
+
+        watcher.next_revision = history.next_revision;
+        watcher.synced = history.is_caught_up();
+        if !history.events.is_empty() {
+            watcher.set_progress_due(false);
+        }
+        if !watcher.synced {
+            state.unsynced.push_back(id);
         }
     }
 
@@ -293,10 +320,8 @@ impl WatchResponseStream {
             return false;
         }
 
-        self.progress_timer = Some(Box::pin(sleep(interval_with_jitter(
-            interval,
-            self.stream.stream_id(),
-        ))));
+        let next_interval = interval_with_jitter(interval, self.stream.stream_id());
+        self.progress_timer = Some(Box::pin(sleep(next_interval)));
 
         let result = self.services.node.state_machine().with_reader(|reader| {
             let revision = reader.revision();
@@ -304,13 +329,11 @@ impl WatchResponseStream {
             let idle = state.is_idle();
             let mut due_ids = Vec::new();
             for (id, watcher) in &mut state.watchers {
-                if idle
-                    && watcher.progress_due == Some(true)
-                    && watcher.spec.start_revision <= revision
-                {
+                let has_started = watcher.spec.start_revision <= revision;
+                if idle && has_started && watcher.progress_due == Some(true) {
                     due_ids.push(*id);
                 }
-                watcher.progress_due = watcher.progress_due.map(|_| true);
+                watcher.set_progress_due(true);
             }
             Ok((revision, due_ids))
         });
@@ -333,8 +356,16 @@ fn interval_with_jitter(interval: Duration, stream_id: u64) -> Duration {
 #[derive(Default)]
 struct HistoryBatch {
     events: Vec<mvccpb::Event>,
+    /// The first revision that has not been read yet.
     next_revision: Revision,
+    /// The store's current revision.
     revision: Revision,
+}
+
+impl HistoryBatch {
+    fn is_caught_up(&self) -> bool {
+        self.next_revision > self.revision
+    }
 }
 
 /// Reads the events from `start_revision` on, up to the limits of one response.
@@ -352,34 +383,33 @@ fn read_past_events_batch(
     let mut scanned = 0;
     let mut last_revision = 0;
 
+    let (key, range_end) = &spec.range;
     loop {
         let batch = reader.read_events(&EventHistoryRequest {
-            key: spec.range.0.clone(),
-            range_end: spec.range.1.clone(),
+            key: key.clone(),
+            range_end: range_end.clone(),
             start_revision: history.next_revision,
             prev_kv: spec.prev_kv,
             limit: HISTORY_EVENTS_PER_READ.min(MAX_REVISIONS_PER_RESPONSE - revisions),
         })?;
-        for event in batch
-            .events
-            .iter()
-            .filter(|event| spec.matches_event_filter(event))
-        {
-            let revision = event.kv.mod_revision;
-            revisions += usize::from(revision != last_revision);
-            last_revision = revision;
+        for event in &batch.events {
+            if !spec.matches_event_filter(event) {
+                continue;
+            }
+            if event.kv.mod_revision != last_revision {
+                last_revision = event.kv.mod_revision;
+                revisions += 1;
+            }
             bytes += estimate_event_bytes(event);
             history.events.push(event_to_proto(event, spec));
         }
 
-        (history.next_revision, history.revision) = (batch.next_revision, batch.revision);
+        history.next_revision = batch.next_revision;
+        history.revision = batch.revision;
         scanned += HISTORY_EVENTS_PER_READ;
         let is_full =
             revisions >= MAX_REVISIONS_PER_RESPONSE || bytes >= MAX_HISTORY_RESPONSE_BYTES;
-        if history.next_revision > history.revision
-            || is_full
-            || scanned >= MAX_EVENTS_SCANNED_PER_POLL
-        {
+        if history.is_caught_up() || is_full || scanned >= MAX_EVENTS_SCANNED_PER_POLL {
             return Ok(history);
         }
     }
@@ -411,11 +441,10 @@ pub fn split_into_fragments(
     let events = std::mem::take(&mut response.events);
     let empty_len = response.encoded_len();
     let mut fragments: VecDeque<WatchResponse> = VecDeque::new();
-    let mut bytes = usize::MAX;
+    let mut bytes = empty_len;
 
     for event in events {
-        // Add the field's tag and its length prefix of up to 5 bytes.
-        let length = event.encoded_len() + 6;
+        let length = event.encoded_len() + EVENT_FIELD_OVERHEAD_BYTES;
         match fragments.back_mut() {
             Some(current) if bytes + length < max_bytes => current.events.push(event),
             _ => {
@@ -450,18 +479,19 @@ impl Stream for WatchResponseStream {
                 return Poll::Ready(Some(Ok(response)));
             }
             match this.catch_up_next_watcher() {
-                Some(Some(response)) => return Poll::Ready(Some(Ok(response))),
-                Some(None) => {
+                CatchUpStep::Response(response) => return Poll::Ready(Some(Ok(response))),
+                CatchUpStep::NoResponse => {
                     // Yield to other tasks between batches, because the history may be long.
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
-                None => {}
+                CatchUpStep::AllSynced => {}
             }
             if let Some(response) = this.take_requested_progress() {
                 return Poll::Ready(Some(Ok(response)));
             }
 
+            // There is nothing to send. End the stream if it has failed, or else wait for more.
             let mut state = this.stream.lock_state();
             if let Some(status) = state.error.take() {
                 this.ended = true;
@@ -473,7 +503,15 @@ impl Stream for WatchResponseStream {
                 state.register_waker(cx.waker());
             }
             drop(state);
-            if idle && !(wants_progress && this.queue_periodic_progress(cx)) {
+            if !idle {
+                continue;
+            }
+
+            if !wants_progress {
+                return Poll::Pending;
+            }
+            let timer_fired = this.queue_periodic_progress(cx);
+            if !timer_fired {
                 return Poll::Pending;
             }
         }

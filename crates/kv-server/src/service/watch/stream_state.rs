@@ -60,6 +60,13 @@ pub struct Watcher {
 }
 
 impl Watcher {
+    /// Sets whether a progress notification is due, if the client asked for notifications.
+    pub fn set_progress_due(&mut self, is_due: bool) {
+        if let Some(progress_due) = &mut self.progress_due {
+            *progress_due = is_due;
+        }
+    }
+
     /// Creates a watcher while the store is at `current_revision`.
     fn new(spec: WatchSpec, current_revision: Revision, progress_notify: bool) -> Self {
         let from_now = spec.start_revision == 0;
@@ -151,8 +158,9 @@ impl WatchStreamState {
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;
         }
+        let id = self.next_id;
         self.next_id += 1;
-        Some(self.next_id - 1)
+        Some(id)
     }
 
     pub fn remove_watcher(&mut self, id: i64) -> Option<Watcher> {
@@ -160,6 +168,7 @@ impl WatchStreamState {
         self.key_bytes -= watcher.spec.key_range.size_bytes() + WATCHER_OVERHEAD_BYTES;
         self.unsynced.retain(|other| *other != id);
 
+        // Discard the watcher's queued events.
         let queue_bytes = &mut self.queue_bytes;
         self.queue.retain(|item| match item {
             WatchQueueItem::Events(watcher_id, batch, selection) if *watcher_id == id => {
@@ -242,6 +251,7 @@ impl SharedWatchStream {
         };
         drop(state);
 
+        // Register the watcher under the state machine's lock, so that it misses no event.
         let key_range = Arc::clone(&spec.key_range);
         let result = machine.with_reader(|reader| {
             let revision = reader.revision();
@@ -260,6 +270,7 @@ impl SharedWatchStream {
         Ok(Ok(id))
     }
 
+    /// Removes the watcher `id`, and returns whether it existed.
     pub fn cancel_watcher(&self, dispatcher: &WatchDispatcher, id: i64) -> bool {
         let removed = self.lock_state().remove_watcher(id);
         let Some(watcher) = removed else { return false };
@@ -351,6 +362,7 @@ impl RevisionEvents {
         &'a self,
         selection: &'a SelectedEventIndexes,
     ) -> impl Iterator<Item = &'a KvEvent> {
+        // One of the two slices is empty; chaining them gives both cases one iterator type.
         let (all_events, selected) = match selection {
             SelectedEventIndexes::All => (&*self.events, &[][..]),
             SelectedEventIndexes::Some(selected_indexes) => (&[][..], selected_indexes.as_slice()),

@@ -74,6 +74,17 @@ impl TestTlsServer {
         }
     }
 
+    /// Starts a server with the certificate `name` in the directory `pki`.
+    async fn start_with_cert(pki: &Path, name: &str) -> Self {
+        Self::start(&ReloadingTls::load(build_tls_options(pki, name)).unwrap()).await
+    }
+
+    /// Returns whether a client with the certificate `name` in the directory `pki` can connect.
+    async fn connects_with(&mut self, pki: &Path, name: &str) -> bool {
+        let client = build_tls_options(pki, name);
+        self.try_connect_client(client).await.is_some()
+    }
+
     /// Connects with the `client` files. Returns the client's identity as the server sees it, or
     /// `None` if either side rejects the other.
     async fn try_connect_client(
@@ -108,10 +119,7 @@ fn who_has_a_certificate_of_the_ca_gets_in() {
     create_certs(trusted_pki, &["alice"]);
 
     block_on_with_timeout(async {
-        let mut server = TestTlsServer::start(
-            &ReloadingTls::load(build_tls_options(trusted_pki, "server")).unwrap(),
-        )
-        .await;
+        let mut server = TestTlsServer::start_with_cert(trusted_pki, "server").await;
         let alice = server
             .try_connect_client(build_tls_options(trusted_pki, "client-alice"))
             .await
@@ -163,10 +171,7 @@ fn who_has_a_certificate_of_the_ca_gets_in() {
 fn plain_text_and_no_certificate_are_refused() {
     let pki = create_temp_pki();
     block_on_with_timeout(async {
-        let mut server = TestTlsServer::start(
-            &ReloadingTls::load(build_tls_options(pki.path(), "server")).unwrap(),
-        )
-        .await;
+        let mut server = TestTlsServer::start_with_cert(pki.path(), "server").await;
 
         let address = (Ipv4Addr::LOCALHOST, server.port);
         let mut plain = TcpStream::connect(address).await.unwrap();
@@ -179,6 +184,7 @@ fn plain_text_and_no_certificate_are_refused() {
         // The server sends only a TLS alert (RFC 8446, section 6).
         assert_eq!((response[0], response.len()), (21, 7));
 
+        // A TLS client without a certificate is disconnected.
         let mut roots = RootCertStore::empty();
         let ca = CertificateDer::from_pem_file(pki.path().join("ca.crt")).unwrap();
         roots.add(ca).unwrap();
@@ -242,41 +248,16 @@ fn what_ran_out_is_refused_on_both_sides() {
     write_ca_signed_cert(pki, "current", |_| {});
 
     block_on_with_timeout(async {
-        let mut server =
-            TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "server")).unwrap())
-                .await;
-        assert!(
-            server
-                .try_connect_client(build_tls_options(pki, "current"))
-                .await
-                .is_some()
-        );
-        assert!(
-            server
-                .try_connect_client(build_tls_options(pki, "expired"))
-                .await
-                .is_none()
-        );
+        // The server rejects an expired client certificate.
+        let mut server = TestTlsServer::start_with_cert(pki, "server").await;
+        assert!(server.connects_with(pki, "current").await);
+        assert!(!server.connects_with(pki, "expired").await);
 
-        let mut server =
-            TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "current")).unwrap())
-                .await;
-        assert!(
-            server
-                .try_connect_client(build_tls_options(pki, "peer"))
-                .await
-                .is_some()
-        );
-
-        let mut server =
-            TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "expired")).unwrap())
-                .await;
-        assert!(
-            server
-                .try_connect_client(build_tls_options(pki, "peer"))
-                .await
-                .is_none()
-        );
+        // The client rejects an expired server certificate.
+        let mut server = TestTlsServer::start_with_cert(pki, "current").await;
+        assert!(server.connects_with(pki, "peer").await);
+        let mut server = TestTlsServer::start_with_cert(pki, "expired").await;
+        assert!(!server.connects_with(pki, "peer").await);
     });
 }
 
@@ -374,20 +355,8 @@ fn revoked_certificates_are_refused() {
                 ..build_tls_options(pki, "server")
             };
             let mut server = TestTlsServer::start(&ReloadingTls::load(with_crl).unwrap()).await;
-            assert!(
-                server
-                    .try_connect_client(build_tls_options(pki, "good"))
-                    .await
-                    .is_some(),
-                "{file}"
-            );
-            assert!(
-                server
-                    .try_connect_client(build_tls_options(pki, "bad"))
-                    .await
-                    .is_none(),
-                "{file}"
-            );
+            assert!(server.connects_with(pki, "good").await, "{file}");
+            assert!(!server.connects_with(pki, "bad").await, "{file}");
         }
     });
 }
@@ -409,28 +378,16 @@ fn certificates_are_read_again_when_they_change() {
         // With a mismatched key, a broken file or a missing file, the old configuration stays in
         // use.
         let original_config = tls.reload_and_get_server_config();
+        let has_original_config =
+            || Arc::ptr_eq(&tls.reload_and_get_server_config(), &original_config);
         let new_cert = other_pki.path().join("server.crt");
         std::fs::copy(&new_cert, pki.join("server.crt")).unwrap();
-        assert!(Arc::ptr_eq(
-            &tls.reload_and_get_server_config(),
-            &original_config
-        ));
+        assert!(has_original_config());
         std::fs::write(pki.join("server.crt"), "broken").unwrap();
-        assert!(Arc::ptr_eq(
-            &tls.reload_and_get_server_config(),
-            &original_config
-        ));
+        assert!(has_original_config());
         std::fs::remove_file(pki.join("server.crt")).unwrap();
-        assert!(Arc::ptr_eq(
-            &tls.reload_and_get_server_config(),
-            &original_config
-        ));
-        assert!(
-            server
-                .try_connect_client(build_tls_options(pki, "client"))
-                .await
-                .is_some()
-        );
+        assert!(has_original_config());
+        assert!(server.connects_with(pki, "client").await);
 
         // After all files change to another CA, the old client is rejected and the new CA's client
         // is accepted.
@@ -442,22 +399,9 @@ fn certificates_are_read_again_when_they_change() {
             std::fs::copy(other_pki.path().join(file), pki.join(file)).unwrap();
         }
 
-        assert!(!Arc::ptr_eq(
-            &tls.reload_and_get_server_config(),
-            &original_config
-        ));
-        assert!(
-            server
-                .try_connect_client(build_tls_options(old_client_dir.path(), "client"))
-                .await
-                .is_none()
-        );
-        assert!(
-            server
-                .try_connect_client(build_tls_options(other_pki.path(), "client"))
-                .await
-                .is_some()
-        );
+        assert!(!has_original_config());
+        assert!(!server.connects_with(old_client_dir.path(), "client").await);
+        assert!(server.connects_with(other_pki.path(), "client").await);
     });
 }
 
@@ -506,21 +450,13 @@ fn names_can_be_asked_for() {
                 &ReloadingTls::load(with_allowed_names("peer", cn, hosts)).unwrap(),
             )
             .await;
-            let connected = server
-                .try_connect_client(build_tls_options(pki, "peer"))
-                .await
-                .is_some();
+            let connected = server.connects_with(pki, "peer").await;
             assert_eq!(connected, peer_allowed, "{cn:?} {hosts:?}");
-            let connected = server
-                .try_connect_client(build_tls_options(pki, "client"))
-                .await
-                .is_some();
+            let connected = server.connects_with(pki, "client").await;
             assert_eq!(connected, client_allowed, "{cn:?} {hosts:?}");
 
             // The connecting side applies the name checks to the server's certificate too.
-            let mut server =
-                TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "peer")).unwrap())
-                    .await;
+            let mut server = TestTlsServer::start_with_cert(pki, "peer").await;
             let connected_out = server
                 .try_connect_client(with_allowed_names("peer", cn, hosts))
                 .await
@@ -538,15 +474,8 @@ fn a_server_must_be_the_one_that_was_dialled() {
         params.subject_alt_names = vec![rcgen::SanType::IpAddress([10, 0, 0, 9].into())];
     });
     block_on_with_timeout(async {
-        let mut server =
-            TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "elsewhere")).unwrap())
-                .await;
-        assert!(
-            server
-                .try_connect_client(build_tls_options(pki, "peer"))
-                .await
-                .is_none()
-        );
+        let mut server = TestTlsServer::start_with_cert(pki, "elsewhere").await;
+        assert!(!server.connects_with(pki, "peer").await);
     });
 }
 

@@ -47,6 +47,18 @@ async fn apply_until_disk_fails(
     checkpointed
 }
 
+/// Returns what the disk may hold after a cut: all unsynced sectors, none of them, a random half,
+/// and all but one.
+fn build_disk_images(disk: &FaultDisk, seed: u64) -> [Vec<u8>; 4] {
+    let mut rng = seeded_rng(seed);
+    [
+        disk.page_cache_contents(),
+        disk.contents_after_power_cut(|_| false),
+        disk.contents_after_power_cut(|_| rng().is_multiple_of(2)),
+        disk.contents_after_power_cut(|sector| sector != 16),
+    ]
+}
+
 #[tokio::test]
 async fn a_power_cut_anywhere_in_a_checkpoint_costs_nothing_that_is_in_the_log() {
     let last_index = 4 * ENTRIES_PER_CHECKPOINT;
@@ -63,27 +75,21 @@ async fn a_power_cut_anywhere_in_a_checkpoint_costs_nothing_that_is_in_the_log()
     }
     let expected = format_full_state(&reference);
 
+    // Count the disk operations of a run without faults.
     assert_eq!(
         apply_until_disk_fails(&healthy_disk, &mut log, last_index).await,
         last_index
     );
     let operations = healthy_disk.op_count();
 
+    // Cut the power at every fifth operation, and recover from each possible disk image.
     let mut recovered_indexes = std::collections::BTreeSet::new();
     for cut in (0..operations).step_by(5) {
         let disk = FaultDisk::default();
         disk.fail_after_ops(cut);
         let acknowledged = apply_until_disk_fails(&disk, &mut log, last_index).await;
 
-        let mut rng = seeded_rng(cut as u64);
-        let mut disk_states = vec![
-            disk.page_cache_contents(),
-            disk.contents_after_power_cut(|_| false),
-        ];
-        disk_states.push(disk.contents_after_power_cut(|_| rng().is_multiple_of(2)));
-        disk_states.push(disk.contents_after_power_cut(|sector| sector != 16));
-
-        for contents in disk_states {
+        for contents in build_disk_images(&disk, cut as u64) {
             let machine = open_on_disk(&FaultDisk::with_contents(contents));
             let recovered_index = applied_index(&machine);
             assert!(
@@ -96,6 +102,8 @@ async fn a_power_cut_anywhere_in_a_checkpoint_costs_nothing_that_is_in_the_log()
                 "cut {cut}: at {recovered_index}"
             );
             recovered_indexes.insert(recovered_index);
+
+            // Replaying the rest of the log must lead to the reference state.
             log.apply_range(&machine, recovered_index + 1, last_index)
                 .await;
             assert_eq!(format_full_state(&machine), expected, "cut {cut}");
@@ -119,6 +127,7 @@ async fn a_full_disk_holds_the_checkpoint_up_and_nothing_else() {
     machine.write_checkpoint().await.unwrap();
     log.apply_range(&machine, 21, 40).await;
 
+    // The checkpoint waits for space, while commands and reads go on.
     disk.set_capacity(Some(4096));
     let machine_clone = machine.clone();
     let checkpoint = tokio::spawn(async move { machine_clone.write_checkpoint().await });
@@ -182,7 +191,9 @@ async fn a_flipped_bit_is_found_and_never_served() {
             Err(error) => {
                 detected += 1;
                 let error = netpipe_base::Error::from(error);
-                reported_as_damage += usize::from(error.to_string().contains("damaged"));
+                if error.to_string().contains("damaged") {
+                    reported_as_damage += 1;
+                }
             }
         }
     }

@@ -3,29 +3,28 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use netpipe_kv_server::state_machine::StateMachine;
 use netpipe_kv_server::{EtcdError, StateMachineOperation};
 use netpipe_store::{Op, RangeRequest, Txn};
 
 use super::support::{apply_change, open_in_memory};
 
+fn key_exists(machine: &StateMachine, key: &str) -> bool {
+    let request = RangeRequest::for_key(key);
+    let response = machine.with_reader(|reader| reader.range(&request));
+    !response.unwrap().kvs.is_empty()
+}
+
 #[tokio::test]
 async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
     let machine = open_in_memory();
     let put = Txn::unconditional([Op::put_leased("leased", "x", 5)]);
-    apply_change(
-        &machine,
-        1,
-        StateMachineOperation::LeaseGrant { id: 5, ttl: 1 },
-    )
-    .await;
-    apply_change(
-        &machine,
-        2,
-        StateMachineOperation::LeaseGrant { id: 6, ttl: 100 },
-    )
-    .await;
+    let grant = |id, ttl| StateMachineOperation::LeaseGrant { id, ttl };
+    apply_change(&machine, 1, grant(5, 1)).await;
+    apply_change(&machine, 2, grant(6, 100)).await;
     apply_change(&machine, 3, StateMachineOperation::Txn(put)).await;
 
+    // Leases can only be renewed once the timers run.
     assert_eq!(machine.lease_keepalive(5).await, Err(EtcdError::NotLeader));
     assert_eq!(machine.lease_time_to_live(5, false).unwrap().ttl, 2);
 
@@ -50,16 +49,9 @@ async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
         }
     };
 
+    // Run the expiry loop until the short lease has taken its key with it.
     let key_deleted = async {
-        while !machine
-            .with_reader(|reader| {
-                Ok(reader
-                    .range(&RangeRequest::for_key("leased"))?
-                    .kvs
-                    .is_empty())
-            })
-            .unwrap()
-        {
+        while key_exists(&machine, "leased") {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

@@ -26,6 +26,7 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
     store.delete(b"key/2").unwrap();
     let expected = store.range(&RangeRequest::for_prefix("")).unwrap();
 
+    // Import the store. A second import must not overwrite the member's state.
     let position = AppliedLogIdAndMembership {
         applied: Some(openraft::testing::log_id::<TypeConfig>(1, 9, 1)),
         ..AppliedLogIdAndMembership::default()
@@ -33,6 +34,7 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
     import_embedded_store(&store, member_dir.path(), &position).unwrap();
     assert!(import_embedded_store(&store, member_dir.path(), &position).is_err());
 
+    // The member has the store's keys, history and leases.
     let machine = open_in_dir(member_dir.path());
     let read = |revision| {
         machine
@@ -52,6 +54,7 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
     let error = StateMachine::open(member_dir.path(), &QuotaAndAuthConfig::default()).unwrap_err();
     assert!(error.to_string().contains("another process"), "{error}");
 
+    // Export the member's state. A second export must not overwrite the store.
     drop(machine);
     export_to_embedded_store(member_dir.path(), export_dir.path()).unwrap();
     assert!(
@@ -59,6 +62,7 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
         "there is a store"
     );
 
+    // The exported store has the same contents, and continues at the next revision.
     let exported = LocalKv::open(export_dir.path()).unwrap();
     assert_eq!(
         exported.range(&RangeRequest::for_prefix("")).unwrap(),

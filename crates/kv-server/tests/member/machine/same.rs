@@ -54,6 +54,7 @@ async fn the_same_log_gives_the_same_state_whatever_is_checkpointed_when() {
                 "seed {seed}, step {step}, folded"
             );
 
+            // Sometimes restart from the checkpoint, and replay the rest of the log.
             if rng().is_multiple_of(3) {
                 drop(checkpointed);
                 checkpointed = open_in_dir(dir.path());
@@ -72,9 +73,9 @@ async fn the_same_log_gives_the_same_state_whatever_is_checkpointed_when() {
             }
         }
 
-        let [reference_hash, checkpointed_hash] = [reference.hash_kv(0), checkpointed.hash_kv(0)]
-            .map(|hash| async { hash.await.unwrap() });
-        assert_eq!(reference_hash.await, checkpointed_hash.await);
+        let reference_hash = reference.hash_kv(0).await.unwrap();
+        let checkpointed_hash = checkpointed.hash_kv(0).await.unwrap();
+        assert_eq!(reference_hash, checkpointed_hash);
     }
 }
 
@@ -96,6 +97,7 @@ async fn what_was_compacted_goes_and_counts_in_no_hash() {
         }
     }
 
+    // Compact both machines, but delete the compacted rows in only one.
     machine.write_checkpoint().await.unwrap();
     let size_before = machine.db_size_in_use();
     index += 1;
@@ -161,6 +163,7 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
         .collect();
     assert!(live.len() > 100);
 
+    // Reading the history in small batches must give the events that the observer saw.
     let mut request = EventHistoryRequest {
         key: vec![0],
         range_end: vec![0],
@@ -185,6 +188,7 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
         );
     }
 
+    // A read of one key range gives only that range's events.
     let in_range = machine.read_events(&EventHistoryRequest {
         key: b"kkey/3".to_vec(),
         range_end: b"kkey/4".to_vec(),

@@ -63,11 +63,11 @@ async fn a_member_takes_another_ones_state_over() {
         log.apply_range(machine, 401, 500).await;
     }
     assert_eq!(format_full_state(&target), format_full_state(&machine));
-    assert_eq!(
-        build_snapshot_bytes(&target).await.1,
-        build_snapshot_bytes(&machine).await.1
-    );
+    let (_, target_bytes) = build_snapshot_bytes(&target).await;
+    let (_, source_bytes) = build_snapshot_bytes(&machine).await;
+    assert_eq!(target_bytes, source_bytes);
 
+    // No temporary file is left.
     let files: Vec<_> = std::fs::read_dir(target_dir.path()).unwrap().collect();
     assert_eq!(files.len(), 1, "{files:?}");
 }
@@ -86,13 +86,15 @@ async fn a_damaged_snapshot_changes_nothing() {
     let (meta, bytes) = build_snapshot_bytes(&machine).await;
     let before = format_full_state(&target);
 
+    // Try garbage, truncated snapshots, and snapshots with a flipped bit.
     let mut rng = seeded_rng(25);
     let mut damaged: Vec<Vec<u8>> = vec![Vec::new(), vec![0; 100], vec![0xff; 1 << 20]];
     for _ in 0..20 {
         let offset = rng() as usize % bytes.len();
         damaged.push(bytes[..offset].to_vec());
-        damaged.push(bytes.clone());
-        damaged.last_mut().unwrap()[offset] ^= 1 << (rng() % 8);
+        let mut flipped = bytes.clone();
+        flipped[offset] ^= 1 << (rng() % 8);
+        damaged.push(flipped);
     }
 
     for bytes in damaged {
@@ -122,6 +124,7 @@ async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
         .apply_range(&machine, 1, 300)
         .await;
 
+    // The saved file ends with a SHA-256 of 32 bytes.
     let mut snapshot = machine.save_etcd_snapshot().await.unwrap();
     let mut bytes = Vec::new();
     while let Some(chunk) = snapshot.read_chunk().await.unwrap() {
@@ -134,6 +137,7 @@ async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
     std::fs::write(&file, &bytes).unwrap();
     assert!(verify_snapshot_sha256_if_present(&file).unwrap());
 
+    // Restore the file. A second restore must not overwrite the state.
     let position = AppliedLogIdAndMembership {
         applied: Some(openraft::testing::log_id::<TypeConfig>(1, 9, 1)),
         ..AppliedLogIdAndMembership::default()
@@ -154,6 +158,7 @@ async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
     assert_eq!(format_full_state(&target), format_full_state(&machine));
     assert_eq!(applied_index(&target), 1);
 
+    // The checksum detects damage anywhere in the file.
     for offset in [0, 20, bytes.len() / 2, bytes.len() - 1] {
         let mut damaged = bytes.clone();
         damaged[offset] ^= 1;

@@ -10,6 +10,19 @@ use super::work::{
     open_log, read_log_contents, sample_operations,
 };
 
+// The layout of a segment file and its records; see `log::segment` and `log::record`.
+const SEGMENT_VERSION_LOW_BYTE: usize = 11;
+const SEGMENT_NUMBER_OFFSET: usize = 12;
+const SEGMENT_CHECKSUM_OFFSET: usize = 48;
+const SEGMENT_HEADER_BYTES: usize = 56;
+const FIRST_RECORD_OFFSET: usize = 512;
+const RECORD_SEGMENT_OFFSET: usize = 24;
+const RECORD_LEN_OFFSET: usize = 28;
+const RECORD_HEADER_BYTES: usize = 32;
+const BODY_LEN_MASK: u32 = 0x0fff_ffff;
+
+const SECTOR_BYTES: usize = 512;
+
 /// Returns the files of a cleanly closed log, and its expected contents.
 fn build_closed_log() -> (DirectoryImage, LogContents) {
     let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
@@ -34,11 +47,16 @@ fn build_closed_log() -> (DirectoryImage, LogContents) {
 fn find_last_record_bounds(bytes: &[u8]) -> (usize, usize) {
     let read_u32 =
         |offset: usize| u32::from_be_bytes(bytes[offset..offset + 4].try_into().unwrap());
-    let mut last_start = 512;
-    let mut end = 512;
-    while end + 32 <= bytes.len() && read_u32(end + 24) == read_u32(12) {
-        let body_len = read_u32(end + 28) & 0x0fff_ffff;
-        (last_start, end) = (end, (end + 32 + body_len as usize).next_multiple_of(8));
+    let segment_number = read_u32(SEGMENT_NUMBER_OFFSET);
+
+    let mut last_start = FIRST_RECORD_OFFSET;
+    let mut end = FIRST_RECORD_OFFSET;
+    while end + RECORD_HEADER_BYTES <= bytes.len()
+        && read_u32(end + RECORD_SEGMENT_OFFSET) == segment_number
+    {
+        let body_len = read_u32(end + RECORD_LEN_OFFSET) & BODY_LEN_MASK;
+        last_start = end;
+        end = (end + RECORD_HEADER_BYTES + body_len as usize).next_multiple_of(8);
     }
     (last_start, end)
 }
@@ -50,6 +68,13 @@ fn try_read_log(image: &DirectoryImage) -> Result<LogContents, String> {
         error.to_string()
     })?;
     block_on(read_log_contents(&mut log)).map_err(|error| error.to_string())
+}
+
+/// Returns the byte offset that an error about a damaged log names.
+fn parse_reported_offset(error: &str) -> usize {
+    let (_, rest) = error.split_once(", byte ").unwrap();
+    let (offset, _) = rest.split_once(':').unwrap();
+    offset.parse().unwrap()
 }
 
 #[test]
@@ -69,27 +94,21 @@ fn a_flipped_bit_is_named_and_never_served() {
             end
         };
         for offset in (0..bytes.len()).step_by(11) {
-            let in_header = offset < 56;
+            let is_protected = offset < SEGMENT_HEADER_BYTES
+                || (FIRST_RECORD_OFFSET..protected_end).contains(&offset);
             let mut image = image.clone();
             image.get_mut(name).unwrap()[offset] ^= 1 << (offset % 8);
             let case = format!("{name}, byte {offset} of {protected_end}");
             match try_read_log(&image) {
                 Ok(contents) => {
                     assert_eq!(contents, model, "{case}");
-                    assert!(
-                        !in_header && (offset < 512 || offset >= protected_end),
-                        "{case}: not found"
-                    );
+                    assert!(!is_protected, "{case}: not found");
                 }
                 Err(error) => {
                     detected += 1;
                     let names_file = error.contains(&format!("`/log/{name}`, byte "));
                     assert!(error.contains("damaged") && names_file, "{case}: {error}");
-                    let reported_offset: usize = error
-                        .split_once(", byte ")
-                        .and_then(|(_, rest)| rest.split_once(':')?.0.parse().ok())
-                        .unwrap();
-                    assert!(reported_offset <= offset, "{case}: {error}");
+                    assert!(parse_reported_offset(&error) <= offset, "{case}: {error}");
                 }
             }
         }
@@ -107,11 +126,11 @@ fn a_lost_sector_is_found() {
     for (name, bytes) in image.iter().filter(|(name, _)| name.ends_with(".log")) {
         // Only the commit hint proves the last entry durable, and one lost sector may destroy both.
         let (hint_start, end) = find_last_record_bounds(bytes);
-        let hint_sectors = hint_start / 512..end.div_ceil(512);
-        for sector in 0..bytes.len() / 512 {
+        let hint_sectors = hint_start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES);
+        for sector in 0..bytes.len() / SECTOR_BYTES {
             for value in [0, 0x5a] {
                 let mut image = image.clone();
-                image.get_mut(name).unwrap()[sector * 512..][..512].fill(value);
+                image.get_mut(name).unwrap()[sector * SECTOR_BYTES..][..SECTOR_BYTES].fill(value);
                 match try_read_log(&image) {
                     Ok(contents) if name == last_segment && hint_sectors.contains(&sector) => {
                         assert!(model.entries.starts_with(&contents.entries), "{name}");
@@ -222,9 +241,9 @@ fn another_members_log_is_refused() {
 fn a_newer_format_is_refused() {
     let (mut image, _) = build_closed_log();
     let segment = image.values_mut().next().unwrap();
-    segment[11] = 9;
-    let checksum = xxhash_rust::xxh3::xxh3_64(&segment[..48]).to_be_bytes();
-    segment[48..56].copy_from_slice(&checksum);
+    segment[SEGMENT_VERSION_LOW_BYTE] = 9;
+    let checksum = xxhash_rust::xxh3::xxh3_64(&segment[..SEGMENT_CHECKSUM_OFFSET]).to_be_bytes();
+    segment[SEGMENT_CHECKSUM_OFFSET..SEGMENT_HEADER_BYTES].copy_from_slice(&checksum);
 
     let error = open_log(&FaultyFileSystem::with_contents(&image)).unwrap_err();
     assert!(

@@ -40,7 +40,11 @@ struct FileContent {
 }
 
 #[derive(Debug)]
-struct FaultyFile(FaultyFileSystem, usize);
+struct FaultyFile {
+    file_system: FaultyFileSystem,
+    /// The file's index in `FileSystemState::files`.
+    index: usize,
+}
 
 impl FaultyFileSystem {
     /// Creates a directory with these files, all durable.
@@ -208,10 +212,11 @@ impl LogFileSystem for FaultyFileSystem {
 
     fn open(&self, name: &str) -> Result<Box<dyn StorageFile>> {
         let file = self.lock_state().names.get(name).copied();
-        Ok(Box::new(FaultyFile(
-            self.clone(),
-            file.ok_or(ErrorKind::NotFound)?,
-        )))
+        let index = file.ok_or(ErrorKind::NotFound)?;
+        Ok(Box::new(FaultyFile {
+            file_system: self.clone(),
+            index,
+        }))
     }
 
     fn create(&self, name: &str) -> Result<Box<dyn StorageFile>> {
@@ -221,7 +226,10 @@ impl LogFileSystem for FaultyFileSystem {
         state.files.push(FileContent::default());
         state.names.insert(name.to_owned(), file);
         state.record_directory_change();
-        Ok(Box::new(FaultyFile(self.clone(), file)))
+        Ok(Box::new(FaultyFile {
+            file_system: self.clone(),
+            index: file,
+        }))
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<()> {
@@ -255,36 +263,38 @@ impl LogFileSystem for FaultyFileSystem {
 
 impl StorageFile for FaultyFile {
     fn len(&self) -> Result<u64> {
-        Ok(self.0.lock_state().files[self.1].cached.len() as u64)
+        Ok(self.file_system.lock_state().files[self.index].cached.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
-        let state = self.0.lock_state();
+        let state = self.file_system.lock_state();
         let start = offset as usize;
-        let bytes = state.files[self.1].cached.get(start..start + out.len());
+        let bytes = state.files[self.index].cached.get(start..start + out.len());
         out.copy_from_slice(bytes.ok_or(ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
-        self.0.lock_state().write(self.1, offset, data)
+        self.file_system
+            .lock_state()
+            .write(self.index, offset, data)
     }
 
     fn set_len(&self, len: u64) -> Result<()> {
-        let mut state = self.0.lock_state();
+        let mut state = self.file_system.lock_state();
         state.count_operation_or_fail()?;
-        state.grow_file(self.1, len as usize)?;
-        state.files[self.1].cached.truncate(len as usize);
+        state.grow_file(self.index, len as usize)?;
+        state.files[self.index].cached.truncate(len as usize);
         Ok(())
     }
 
     fn sync(&self) -> Result<()> {
-        let mut state = self.0.lock_state();
+        let mut state = self.file_system.lock_state();
         state.count_operation_or_fail()?;
         if std::mem::take(&mut state.fail_next_sync) {
             return Err(Error::other("input/output error"));
         }
-        let file = &mut state.files[self.1];
+        let file = &mut state.files[self.index];
         file.durable = file.cached.clone();
         file.unsynced_sectors.clear();
         Ok(())

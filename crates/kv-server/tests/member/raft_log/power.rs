@@ -43,6 +43,23 @@ async fn apply_until_disk_fails(
     (models, acknowledged)
 }
 
+/// Runs the sample operations on a new log, whose disk fails after `operations` operations.
+/// Returns the files, and the results of `apply_until_disk_fails`.
+async fn run_samples_until_cut(operations: usize) -> (FaultyFileSystem, Vec<LogContents>, usize) {
+    let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
+    files.fail_after_ops(operations);
+    let (models, acknowledged) =
+        apply_until_disk_fails(&files, &sample_operations(), &LogContents::default()).await;
+    (files, models, acknowledged)
+}
+
+/// Returns what the log in `files` holds after a power cut that loses all unsynced writes.
+async fn read_synced_contents(files: &FaultyFileSystem) -> LogContents {
+    let files_after_cut = FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
+    let mut log = open_log(&files_after_cut).unwrap();
+    read_log_contents(&mut log).await.unwrap()
+}
+
 /// Returns several possible directory states after a power cut, from losing all unsynced writes to
 /// keeping them all.
 fn build_power_cut_images(files: &FaultyFileSystem, seed: u64) -> Vec<DirectoryImage> {
@@ -50,6 +67,7 @@ fn build_power_cut_images(files: &FaultyFileSystem, seed: u64) -> Vec<DirectoryI
     let mut random_cut = |one_in: u64, invert: bool| {
         files.image_after_power_cut(|| rng().is_multiple_of(one_in) != invert)
     };
+    // Keep a random half of the writes (twice), one in eight, and seven in eight.
     let mut images = vec![
         random_cut(2, false),
         random_cut(2, false),
@@ -57,6 +75,7 @@ fn build_power_cut_images(files: &FaultyFileSystem, seed: u64) -> Vec<DirectoryI
         random_cut(8, true),
     ];
 
+    // Lose all writes, only the first, and none.
     images.push(files.image_after_power_cut(|| false));
     let mut is_first = true;
     images.push(files.image_after_power_cut(|| !std::mem::take(&mut is_first)));
@@ -81,6 +100,7 @@ async fn assert_log_recovers(
         "{case}: {recovered:#?}, not one of {expected:#?}"
     );
 
+    // The recovered log must accept an entry and make it durable.
     let last = recovered
         .entries
         .last()
@@ -93,11 +113,7 @@ async fn assert_log_recovers(
     let after_append = read_log_contents(&mut log).await.unwrap();
     assert_eq!(after_append.entries.len(), recovered.entries.len() + 1);
 
-    let files_after_cut = FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
-    let reopened = read_log_contents(&mut open_log(&files_after_cut).unwrap())
-        .await
-        .unwrap();
-    assert_eq!(reopened, after_append, "{case}");
+    assert_eq!(read_synced_contents(&files).await, after_append, "{case}");
     recovered
 }
 
@@ -115,18 +131,16 @@ fn a_power_cut_at_any_change_loses_and_invents_nothing() {
 
         let mut torn = 0;
         for operations in 0..healthy_files.operation_count() {
-            let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
-            files.fail_after_ops(operations);
-            let (models, acknowledged) =
-                apply_until_disk_fails(&files, &sample_operations(), &LogContents::default()).await;
+            let (files, models, acknowledged) = run_samples_until_cut(operations).await;
             for (number, image) in build_power_cut_images(&files, operations as u64)
                 .iter()
                 .enumerate()
             {
                 let case = format!("cut {number} after {operations} changes");
                 let recovered = assert_log_recovers(image, &models, acknowledged, &case).await;
-                torn +=
-                    usize::from(models.len() > acknowledged && recovered == models[acknowledged]);
+                if models.get(acknowledged) == Some(&recovered) {
+                    torn += 1;
+                }
             }
         }
 
@@ -145,19 +159,14 @@ fn what_a_killed_process_wrote_and_the_next_one_found_outlives_the_power() {
         )
         .await;
         for operations in 0..healthy_files.operation_count() {
-            let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
-            files.fail_after_ops(operations);
-            apply_until_disk_fails(&files, &sample_operations(), &LogContents::default()).await;
+            let (files, ..) = run_samples_until_cut(operations).await;
 
+            // Reopen the log without a power cut. What it finds must then be durable.
             files.fail_after_ops(usize::MAX);
             let mut log = open_log(&files).unwrap();
             let recovered = read_log_contents(&mut log).await.unwrap();
 
-            let files_after_cut =
-                FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
-            let after_cut = read_log_contents(&mut open_log(&files_after_cut).unwrap())
-                .await
-                .unwrap();
+            let after_cut = read_synced_contents(&files).await;
             assert_eq!(after_cut, recovered, "killed after {operations} changes");
         }
     });
@@ -165,14 +174,11 @@ fn what_a_killed_process_wrote_and_the_next_one_found_outlives_the_power() {
 
 #[test]
 fn a_power_cut_after_a_power_cut() {
-    let steps = sample_operations();
     block_on(async {
         for seed in 0..20 {
             let mut rng = crate::dice::seeded_rng(seed);
-            let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
-            files.fail_after_ops(40 + rng() as usize % 60);
-            let (models, acknowledged) =
-                apply_until_disk_fails(&files, &steps, &LogContents::default()).await;
+            let (files, models, acknowledged) =
+                run_samples_until_cut(40 + rng() as usize % 60).await;
             for (number, image) in build_power_cut_images(&files, seed).iter().enumerate() {
                 let case = format!("seed {seed}, cut {number}");
                 let initial = assert_log_recovers(image, &models, acknowledged, &case).await;
@@ -225,14 +231,8 @@ fn a_note_before_a_new_segment_is_there_with_it() {
                 FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
             let mut reopened =
                 open_log(&files_after_cut).unwrap_or_else(|error| panic!("after {index}: {error}"));
-            assert_eq!(
-                read_log_contents(&mut reopened)
-                    .await
-                    .unwrap()
-                    .entries
-                    .len(),
-                index as usize + 1
-            );
+            let contents = read_log_contents(&mut reopened).await.unwrap();
+            assert_eq!(contents.entries.len(), index as usize + 1);
         }
     });
 }

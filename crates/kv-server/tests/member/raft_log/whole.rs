@@ -29,6 +29,27 @@ pub fn open_log_in_dir(directory: &TempDir, settings: RaftLogSizeConfig) -> Raft
     RaftLog::open_with_settings(Arc::new(files), settings).unwrap()
 }
 
+/// Purges all but the 600 entries up to `index`, saves a vote and the committed index, and reads the
+/// entries back through `reader`.
+async fn purge_vote_and_read(log: &mut RaftLog, reader: &mut RaftLog, index: u64) {
+    let id_at = |index| log_id::<TypeConfig>(1, 1, index);
+    log.purge(id_at(index - 600)).await.unwrap();
+    log.save_vote(&Vote::new(index, 1)).await.unwrap();
+    log.save_committed(Some(id_at(index))).await.unwrap();
+
+    let entries = reader
+        .try_get_log_entries(index - 599..=index)
+        .await
+        .unwrap();
+    assert_eq!(entries.len(), 600);
+    assert_eq!(entries[0].index(), index - 599);
+    let limited = reader
+        .limited_get_log_entries(index - 9, index)
+        .await
+        .unwrap();
+    assert_eq!(limited.len(), 9);
+}
+
 /// Makes many concurrent appends, each with its own callback, while the log changes segments, is
 /// purged, and is read.
 #[test]
@@ -56,24 +77,7 @@ fn appends_at_once_share_syncs() {
                 tokio::task::yield_now().await;
             }
             if index % 1000 == 700 {
-                log.purge(log_id::<TypeConfig>(1, 1, index - 600))
-                    .await
-                    .unwrap();
-                log.save_vote(&Vote::new(index, 1)).await.unwrap();
-                log.save_committed(Some(log_id::<TypeConfig>(1, 1, index)))
-                    .await
-                    .unwrap();
-                let entries = reader
-                    .try_get_log_entries(index - 599..=index)
-                    .await
-                    .unwrap();
-                assert_eq!(entries.len(), 600);
-                assert_eq!(entries[0].index(), index - 599);
-                let limited = reader
-                    .limited_get_log_entries(index - 9, index)
-                    .await
-                    .unwrap();
-                assert_eq!(limited.len(), 9);
+                purge_vote_and_read(&mut log, &mut reader, index).await;
             }
         }
 
@@ -88,6 +92,7 @@ fn appends_at_once_share_syncs() {
         read_log_contents(&mut log).await.unwrap()
     });
 
+    // The last purge was at index 4700, and removed the entries up to 4100.
     assert_eq!(expected.entries.len(), 5000 - 4101);
     let mut log = open_log_in_dir(&directory, settings);
     assert_eq!(block_on(read_log_contents(&mut log)).unwrap(), expected);
@@ -220,41 +225,44 @@ fn a_full_disk_refuses_the_append_and_the_log_is_as_it_was() {
 
 /// A directory whose next N file creations fail with `EMFILE`, where N is the shared counter.
 #[derive(Debug)]
-struct EmfileDirectory(LogDirectory, Arc<AtomicU32>);
+struct EmfileDirectory {
+    directory: LogDirectory,
+    failures_left: Arc<AtomicU32>,
+}
 
 impl LogFileSystem for EmfileDirectory {
     fn list_file_names(&self) -> io::Result<Vec<String>> {
-        self.0.list_file_names()
+        self.directory.list_file_names()
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn StorageFile>> {
-        self.0.open(name)
+        self.directory.open(name)
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn StorageFile>> {
-        let failures_left = self.1.load(Ordering::Relaxed);
-        self.1
-            .store(failures_left.saturating_sub(1), Ordering::Relaxed);
-        match failures_left {
-            0 => self.0.create(name),
-            _ => Err(Errno::EMFILE.into()),
+        let failures_left = self.failures_left.load(Ordering::Relaxed);
+        if failures_left == 0 {
+            return self.directory.create(name);
         }
+        self.failures_left
+            .store(failures_left - 1, Ordering::Relaxed);
+        Err(Errno::EMFILE.into())
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.0.rename(from, to)
+        self.directory.rename(from, to)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.remove(name)
+        self.directory.remove(name)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync()
+        self.directory.sync()
     }
 
     fn path(&self, name: &str) -> String {
-        self.0.path(name)
+        self.directory.path(name)
     }
 }
 
@@ -262,10 +270,10 @@ impl LogFileSystem for EmfileDirectory {
 fn an_append_waits_while_there_are_too_many_open_files() {
     let directory = tempfile::tempdir().unwrap();
     let failures_left = Arc::new(AtomicU32::new(0));
-    let files = EmfileDirectory(
-        LogDirectory::create_and_lock(directory.path()).unwrap(),
-        failures_left.clone(),
-    );
+    let files = EmfileDirectory {
+        directory: LogDirectory::create_and_lock(directory.path()).unwrap(),
+        failures_left: failures_left.clone(),
+    };
     let settings = RaftLogSizeConfig {
         run_inline: false,
         ..SMALL_SEGMENT_SETTINGS
