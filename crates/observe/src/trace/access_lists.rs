@@ -313,9 +313,10 @@ impl<'a> PathWalker<'a> {
             return AccessListsOnPath::default();
         }
 
-        let egress = self.from.look_up_route(ip, self.to, topology).ok();
-        let Some((egress, source)) = egress.and_then(|egress| egress.source.map(|ip| (egress, ip)))
-        else {
+        let Ok(egress) = self.from.look_up_route(ip, self.to, topology) else {
+            return AccessListsOnPath::default();
+        };
+        let Some(source) = egress.source else {
             return AccessListsOnPath::default();
         };
 
@@ -486,9 +487,10 @@ pub(super) fn resolve_listed_name_via_tenant_dns(
         })
     };
 
-    let Some((server, name)) =
-        normalize_dns_name(name).and_then(|name| Some((find_server(&name)?, name)))
-    else {
+    let Some(name) = normalize_dns_name(name) else {
+        return Vec::new();
+    };
+    let Some(server) = find_server(&name) else {
         return Vec::new();
     };
     dns_client::resolve_name_in_source_netns(from, &[server], name.as_str()).unwrap_or_default()

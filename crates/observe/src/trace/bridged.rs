@@ -292,23 +292,25 @@ impl PathWalker<'_> {
 fn check_bridge_forward_rule(walker: &PathWalker<'_>, bridge: &Link) -> Result<Option<Blockage>> {
     let missing = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
     let is_v4 = walker.address.is_ipv4();
-    let mut missing = missing
+    let is_missing = missing
         .iter()
-        .filter(|rule| (rule.family == firewall::IpFamily::V4) == is_v4);
-    Ok(missing.next().map(|_| {
-        let reason = format!(
-            "br_netfilter passes frames on `{}` to the FORWARD chain, whose policy drops them",
-            bridge.name
-        );
-        let program = if is_v4 { "iptables" } else { "ip6tables" };
-        let name = &bridge.name;
-        let hint = format!(
-            "{program} -A FORWARD -i {name} -o {name} -j ACCEPT; netpipe adds that rule unless \
-             --no-firewall is given"
-        );
-        Blockage {
-            is_certain: true,
-            ..Blockage::new(&walker.ctx.host, reason, hint)
-        }
+        .any(|rule| (rule.family == firewall::IpFamily::V4) == is_v4);
+    if !is_missing {
+        return Ok(None);
+    }
+
+    let reason = format!(
+        "br_netfilter passes frames on `{}` to the FORWARD chain, whose policy drops them",
+        bridge.name
+    );
+    let program = if is_v4 { "iptables" } else { "ip6tables" };
+    let name = &bridge.name;
+    let hint = format!(
+        "{program} -A FORWARD -i {name} -o {name} -j ACCEPT; netpipe adds that rule unless \
+              --no-firewall is given"
+    );
+    Ok(Some(Blockage {
+        is_certain: true,
+        ..Blockage::new(&walker.ctx.host, reason, hint)
     }))
 }

@@ -79,9 +79,11 @@ fn resolve_name_at_server(server: IpAddr, name: &str, kind: TYPE) -> Option<Vec<
 
     let mut buffer = [0; 4096];
     let length = socket.recv(&mut buffer).ok()?;
-    let reply = Packet::parse(&buffer[..length]).ok();
+    let reply = Packet::parse(&buffer[..length]).ok()?;
     // Resolvers try the next server after any response code other than NOERROR and NXDOMAIN.
-    let reply = reply.filter(|reply| matches!(reply.rcode(), RCODE::NoError | RCODE::NameError))?;
+    if !matches!(reply.rcode(), RCODE::NoError | RCODE::NameError) {
+        return None;
+    }
 
     let addresses = reply
         .answers
@@ -113,13 +115,8 @@ mod tests {
                 hides_fallback,
                 engine_lines: "nameserver 192.0.2.53\n".into(),
             };
-            assert_eq!(
-                (
-                    first_three_resolv_conf_servers(&conf)[0],
-                    first_three_resolv_conf_servers(&conf).len()
-                ),
-                (server, count)
-            );
+            let servers = first_three_resolv_conf_servers(&conf);
+            assert_eq!((servers[0], servers.len()), (server, count));
         }
     }
 

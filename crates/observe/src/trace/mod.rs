@@ -485,7 +485,7 @@ impl PathWalker<'_> {
         Ok(blockage)
     }
 
-    /// Removes the hops that the packets do not reach. `name` is the destination's name.
+    /// Removes the hops that the packets do not reach.
     fn truncate_hops_at_blockage(
         &mut self,
         blockage: &Blockage,
@@ -495,14 +495,17 @@ impl PathWalker<'_> {
         let blocking_hop = self.hops.iter().rposition(|hop| hop.at == blockage.at);
         if is_denied && let Some(blocking_hop) = blocking_hop {
             self.hops.truncate(blocking_hop + 1);
-        } else if let Some(last) = self.hops.last()
-            && (last.at == destination_name
-                || self
-                    .remote_attachment
-                    .is_some_and(|remote| last.at == remote.owner.host))
-            && blockage.at != last.at
-            && self.hops.len() > 1
-        {
+            return;
+        }
+
+        let [_, .., last] = &self.hops[..] else {
+            return;
+        };
+        let ends_at_destination = last.at == destination_name
+            || self
+                .remote_attachment
+                .is_some_and(|remote| last.at == remote.owner.host);
+        if ends_at_destination && blockage.at != last.at {
             self.hops.pop();
         }
     }
@@ -520,19 +523,17 @@ impl PathWalker<'_> {
         let (destination_name, destination_segment) =
             match (self.to.filter(is_other_netns), self.remote_attachment) {
                 (Some(to), _) => {
-                    let destination_segment = to
-                        .link_by_address(address)
-                        .and_then(|link| self.topology.find_segment(link));
-                    let destination_segment = destination_segment.filter(|segment| {
+                    let is_unreachable = |segment: &_| {
                         source_segment
                             .as_ref()
                             .is_some_and(|source_segment| !source_segment.can_reach(segment))
-                    });
-                    (
-                        to.name.clone(),
-                        destination_segment
-                            .map(|destination_segment| destination_segment.to_string()),
-                    )
+                    };
+                    let destination_segment = to
+                        .link_by_address(address)
+                        .and_then(|link| self.topology.find_segment(link))
+                        .filter(is_unreachable)
+                        .map(|segment| segment.to_string());
+                    (to.name.clone(), destination_segment)
                 }
                 (None, Some(remote)) if !self.is_address_only => {
                     let mut source_attachments = self.topology.attachments_of(self.from);

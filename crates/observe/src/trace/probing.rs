@@ -232,8 +232,15 @@ fn last_hop_name(walker: &PathWalker<'_>) -> String {
 }
 
 /// A sample of the drop counters of the host, of both endpoints, and of the tenant's router on the
-/// path. Each entry has the namespace's name, its drop rules, and its count of rp_filter drops.
-pub(super) struct DropCounters(Vec<(String, Vec<DropRule>, u64)>);
+/// path.
+pub(super) struct DropCounters(Vec<NetnsDropCounters>);
+
+/// The drop counters of one namespace.
+struct NetnsDropCounters {
+    name: String,
+    rules: Vec<DropRule>,
+    rp_filter_drops: u64,
+}
 
 impl DropCounters {
     pub fn read_along_path(walker: &PathWalker<'_>) -> Result<Self> {
@@ -247,7 +254,7 @@ impl DropCounters {
         Ok(Self(samples))
     }
 
-    fn read_netns(name: String, netns: &Netns) -> Result<(String, Vec<DropRule>, u64)> {
+    fn read_netns(name: String, netns: &Netns) -> Result<NetnsDropCounters> {
         let read = || -> Result<_> {
             let rp_filter_drops = counters::read_tcp_ext_counter(
                 Path::new("/proc/thread-self"),
@@ -256,28 +263,26 @@ impl DropCounters {
             Ok((firewall::list_counted_drop_rules()?, rp_filter_drops))
         };
         let (rules, rp_filter_drops) = netns.run_inside(read)??;
-        Ok((name, rules, rp_filter_drops))
+        Ok(NetnsDropCounters {
+            name,
+            rules,
+            rp_filter_drops,
+        })
     }
 
     /// Returns the rules and reverse path filters that have dropped at least `min_drops` packets
     /// since this sample, each with the name of its namespace.
     fn find_increased(&self, now: Self, min_drops: u64) -> Vec<(String, DropCause)> {
-        self.0
-            .iter()
-            .zip(now.0)
-            .flat_map(
-                |((name, rules_before, filtered_before), (_, rules_now, filtered_now))| {
-                    let rules = firewall::rules_with_new_drops(rules_before, rules_now, min_drops);
-                    let has_filtered = filtered_now >= filtered_before + min_drops;
-                    rules
-                        .into_iter()
-                        .map(DropCause::Rule)
-                        .chain(has_filtered.then_some(DropCause::ReversePath))
-                        .map(|cause| (name.clone(), cause))
-                        .collect::<Vec<_>>()
-                },
-            )
-            .collect()
+        let mut causes = Vec::new();
+        for (before, after) in self.0.iter().zip(now.0) {
+            for rule in firewall::rules_with_new_drops(&before.rules, after.rules, min_drops) {
+                causes.push((before.name.clone(), DropCause::Rule(rule)));
+            }
+            if after.rp_filter_drops >= before.rp_filter_drops + min_drops {
+                causes.push((before.name.clone(), DropCause::ReversePath));
+            }
+        }
+        causes
     }
 
     /// Finds the rule or filter that has dropped at least `min_drops` packets since this sample.
@@ -651,14 +656,16 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
 /// Returns the largest of the commonly used MTUs that passes and is less than `below`, or 576 if
 /// none does. Sizes are tried in ascending order, because only a lost ping takes time.
 fn probe_path_mtu(walker: &PathWalker<'_>, below: u32) -> Result<u32> {
-    let mut largest = 576;
-    for mtu in [1200, 1280, 1350, 1400, 1420, 1450, 1476, 1492, 1500, 8950] {
-        if mtu >= below
-            || !ping_destination(
-                walker,
-                (mtu - reachability::ip_and_icmp_header_bytes(walker.address)) as usize,
-            )?
-        {
+    const FALLBACK_MTU: u32 = 576;
+    const COMMON_MTUS: [u32; 10] = [1200, 1280, 1350, 1400, 1420, 1450, 1476, 1492, 1500, 8950];
+
+    let mut largest = FALLBACK_MTU;
+    for mtu in COMMON_MTUS {
+        if mtu >= below {
+            break;
+        }
+        let payload_bytes = mtu - reachability::ip_and_icmp_header_bytes(walker.address);
+        if !ping_destination(walker, payload_bytes as usize)? {
             break;
         }
         largest = mtu;

@@ -69,7 +69,8 @@ impl HostTopology<'_> {
     /// Returns whether an endpoint's connections to `ip` reach this host's published ports.
     pub fn address_reaches_this_host(&self, from: &TraceEndpointNetns, ip: IpAddr) -> bool {
         let tenant = self.tenant_on_route_to(from, ip);
-        let is_shadowed = !from.is_host && from.link_by_address(ip).is_some()
+        let is_local_to_source = !from.is_host && from.link_by_address(ip).is_some();
+        let is_shadowed = is_local_to_source
             || tenant
                 .is_some_and(|tenant| self.managed_networks.find_by_address(tenant, ip).is_some());
         !is_shadowed && ip != Ipv6Addr::LOCALHOST && self.host.link_by_address(ip).is_some()
@@ -124,11 +125,9 @@ impl HostTopology<'_> {
         port: u16,
     ) -> IpAddr {
         let ports = self.records.iter().flat_map(|record| &record.publish);
-        let bound_addresses = ports.filter_map(|mapping| {
-            mapping
-                .address
-                .filter(|_| publishes_tcp_port(mapping, port))
-        });
+        let bound_addresses = ports
+            .filter(|mapping| publishes_tcp_port(mapping, port))
+            .filter_map(|mapping| mapping.address);
         let other_addresses = self.host.global_addresses().map(|address| address.ip.ip());
         let mut candidates = [usual]
             .into_iter()

@@ -75,10 +75,10 @@ impl TraceEndpointNetns {
             let hint = topology.attach_command_hint(name, other);
             return Blockage::new(name, "it has no network interface", hint);
         };
-        if let Some(link) = self
+        let down_link = self
             .find_down_link_in_subnet(to)
-            .or(Some(link).filter(|link| !link.up))
-        {
+            .or((!link.up).then_some(link));
+        if let Some(link) = down_link {
             return self.link_down_blockage(link);
         }
 

@@ -101,15 +101,7 @@ impl Tracer<'_> {
             {
                 Some(blockage)
             } else {
-                let reason =
-                    "the backends answer at their own addresses, but not at the service address";
-                frontend.probe_reachability(port)?.err().map(|proof| {
-                    let drift = topology.check_router_and_nat_drift(topology.attachments_of(from));
-                    let blockage = drift.unwrap_or_else(|| {
-                        Blockage::with_repair_hint(frontend.router_label(), reason)
-                    });
-                    blockage.with_proof(proof)
-                })
+                frontend.check_reachability(port)?
             };
             traces.insert(0, frontend.build_trace_result(None, blockage));
         }
@@ -136,12 +128,10 @@ pub(super) fn trace_published_service_port(
 
     // A port that is not published on every host leads only to the backends on that host.
     let publishes = |backend: &&BackendView| {
-        let mut ports = backend
-            .ports
-            .iter()
-            .filter(|mapping| mapping.protocol == PortProtocol::Tcp);
-        let is_published = ports.any(|mapping| {
-            mapping.host_ports().contains(&port) && (mapping.fabric || backend.host == host)
+        let is_published = backend.ports.iter().any(|mapping| {
+            mapping.protocol == PortProtocol::Tcp
+                && mapping.host_ports().contains(&port)
+                && (mapping.fabric || backend.host == host)
         });
         is_published && backend_dnat_address(backend, outer).is_some()
     };
@@ -210,9 +200,8 @@ fn find_host_by_address(
         return None;
     }
 
-    mesh::read_fabric_hosts(topology.ctx)
-        .ok()?
-        .0
+    let fabric_hosts = mesh::read_fabric_hosts(topology.ctx).ok()?.0;
+    fabric_hosts
         .into_iter()
         .find(|(_, (_, vtep))| vtep.address == ip || vtep.addresses.contains(&ip))
         .map(|(name, _)| name)
@@ -276,12 +265,12 @@ impl TracedFrontend<'_> {
     }
 
     fn backend_attachment(&self, backend: &BackendView) -> Option<&AttachmentRecord> {
-        let attachments = &self.topology.tenant_attachments;
-        Some(
-            &attachments
-                .find_by_address(&self.service.tenant, *backend.addresses.first()?)?
-                .record,
-        )
+        let address = *backend.addresses.first()?;
+        let attachment = self
+            .topology
+            .tenant_attachments
+            .find_by_address(&self.service.tenant, address)?;
+        Some(&attachment.record)
     }
 
     /// Returns a blockage if the router's backends for the service address differ from `healthy`,
@@ -307,6 +296,20 @@ impl TracedFrontend<'_> {
             .then(|| Blockage::with_repair_hint(self.router_label(), reason))
     }
 
+    /// Returns a blockage if the service's address does not answer, although all its backends do.
+    fn check_reachability(&self, port: Option<u16>) -> Result<Option<Blockage>> {
+        let Err(proof) = self.probe_reachability(port)? else {
+            return Ok(None);
+        };
+
+        let reason = "the backends answer at their own addresses, but not at the service address";
+        let attachments = self.topology.attachments_of(self.from);
+        let drift = self.topology.check_router_and_nat_drift(attachments);
+        let blockage =
+            drift.unwrap_or_else(|| Blockage::with_repair_hint(self.router_label(), reason));
+        Ok(Some(blockage.with_proof(proof)))
+    }
+
     /// Probes the service's address with a TCP connection, or with pings if there is no port. The
     /// inner error describes the evidence of a failure.
     fn probe_reachability(&self, port: Option<u16>) -> Result<Result<(), &'static str>> {
@@ -322,17 +325,15 @@ impl TracedFrontend<'_> {
         };
 
         let to = SocketAddr::new(address, port);
-        Ok(
-            match self
-                .from
-                .netns
-                .run_inside(|| reachability::probe_tcp_port(to))?
-            {
-                TcpProbeResult::Accepted => Ok(()),
-                TcpProbeResult::Refused => Err("the connection was refused"),
-                TcpProbeResult::NoReply => Err("the connection got no response"),
-            },
-        )
+        let outcome = self
+            .from
+            .netns
+            .run_inside(|| reachability::probe_tcp_port(to))?;
+        Ok(match outcome {
+            TcpProbeResult::Accepted => Ok(()),
+            TcpProbeResult::Refused => Err("the connection was refused"),
+            TcpProbeResult::NoReply => Err("the connection got no response"),
+        })
     }
 
     fn diagnose_no_healthy_backend(&self, problem: &str, port: Option<u16>) -> Result<Blockage> {
@@ -410,12 +411,10 @@ impl TracedFrontend<'_> {
             let Some((router, inner)) = router.zip(backend_dnat_address(backend, outer)) else {
                 continue;
             };
-            if matches!(
-                router
-                    .netns
-                    .run_inside(|| reachability::probe_tcp_port(inner)),
-                Ok(TcpProbeResult::Refused)
-            ) {
+            let outcome = router
+                .netns
+                .run_inside(|| reachability::probe_tcp_port(inner));
+            if matches!(outcome, Ok(TcpProbeResult::Refused)) {
                 let reason = format!("nothing listens on port {} of {}", inner.port(), inner.ip());
                 let hint = format!(
                     "see what listens there: netpipe exec {} -- ss -ltn",
