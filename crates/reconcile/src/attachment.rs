@@ -87,6 +87,7 @@ fn drift_to_diff_with_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Obje
     let network = record.engine_network.as_ref();
     let is_chained = network.is_some_and(|network| network.allows_cni_chaining());
     let is_route = |item: &Drift| matches!(item, Drift::NoRoute(..));
+    let lacks_only_chained_routes = is_chained && drift.iter().all(is_route);
     ObjectDiff {
         lines: drift.iter().map(ToString::to_string).collect(),
         remedy,
@@ -95,8 +96,7 @@ fn drift_to_diff_with_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Obje
             .clone()
             .any(|item| *item == Drift::NewNamespace),
         may_be_intentional: !drift.is_empty()
-            && (is_chained && drift.iter().all(is_route)
-                || is_drift_from_dhcp_release(record, drift)),
+            && (lacks_only_chained_routes || is_drift_from_dhcp_release(record, drift)),
     }
 }
 
@@ -188,10 +188,8 @@ impl ReconciledObject for AttachmentObject {
             watch_keys.push(WatchKey::Routing);
         }
 
-        for end in [Some(record.clone()), record.peer_view()]
-            .into_iter()
-            .flatten()
-        {
+        let both_ends = [Some(record.clone()), record.peer_view()];
+        for end in both_ends.into_iter().flatten() {
             let target = end.owner.target;
             let is_file = !target.is_pid_based() && !matches!(target, Target::Container(_));
             if is_file {

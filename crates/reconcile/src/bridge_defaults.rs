@@ -34,7 +34,8 @@ impl SnoopingAndConntrackObject {
     /// Returns the object for the agent, if the host has a bridge that filters VLANs or has
     /// snooping on.
     pub fn new_if_needed(ctx: &Context) -> Result<Option<Self>> {
-        Ok((!list_snooping_or_vlan_bridges(ctx)?.is_empty()).then_some(Self { repairs: true }))
+        let is_needed = !list_snooping_or_vlan_bridges(ctx)?.is_empty();
+        Ok(is_needed.then_some(Self { repairs: true }))
     }
 }
 

@@ -31,26 +31,24 @@ impl ReconciledObject for CdiSpecFile {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let line = cdi_devices::render_spec_if_outdated(checker.ctx, &self.0)?.map(|_| {
-            if self.0.exists() {
+        let mut lines = Vec::new();
+        if cdi_devices::render_spec_if_outdated(checker.ctx, &self.0)?.is_some() {
+            let line = if self.0.exists() {
                 "the file does not have the devices of this host's networks"
             } else {
                 "the file is missing"
-            }
-        });
+            };
+            lines.push(line.to_owned());
+        }
 
-        let podman_lines =
-            cdi_devices::list_out_of_sync_podman_network_files(checker.ctx)?.into_iter();
-        let podman_lines = podman_lines.map(|path| {
-            if path.exists() {
+        for path in cdi_devices::list_out_of_sync_podman_network_files(checker.ctx)? {
+            lines.push(if path.exists() {
                 format!("Podman's network `{}` is outdated", path.display())
             } else {
                 format!("Podman's network `{}` is missing", path.display())
-            }
-        });
-
-        let lines = line.map(String::from).into_iter().chain(podman_lines);
-        Ok(ObjectDiff::from_lines(lines.collect()))
+            });
+        }
+        Ok(ObjectDiff::from_lines(lines))
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {

@@ -45,9 +45,7 @@ impl ReconciledObject for ComposeServiceRecord {
             )));
         }
 
-        Ok(
-            compose_provider::delete_stopped_service_leftovers(ctx, &self)?
-                .then(|| PruneOutcome::Other("removed, it is down".into())),
-        )
+        let was_removed = compose_provider::delete_stopped_service_leftovers(ctx, &self)?;
+        Ok(was_removed.then(|| PruneOutcome::Other("removed, it is down".into())))
     }
 }
