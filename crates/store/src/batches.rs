@@ -15,13 +15,18 @@ pub fn split_into_txn_batches<T>(
     value_size: impl Fn(&T) -> usize,
 ) -> impl Iterator<Item = &[T]> {
     std::iter::from_fn(move || {
-        let mut total = 0;
-        let fitting = items.iter().take(max_items).take_while(|item| {
-            total += value_size(item);
-            total <= MAX_BATCH_VALUE_BYTES
-        });
-        let batch;
-        (batch, items) = items.split_at_checked(fitting.count().max(1))?;
+        let mut total_bytes = 0;
+        let mut count = 0;
+        for item in items.iter().take(max_items) {
+            total_bytes += value_size(item);
+            if total_bytes > MAX_BATCH_VALUE_BYTES {
+                break;
+            }
+            count += 1;
+        }
+
+        let (batch, rest) = items.split_at_checked(count.max(1))?;
+        items = rest;
         Some(batch)
     })
 }

@@ -7,6 +7,9 @@ const DER_TAG_GENERALIZED_TIME: u8 = 0x18;
 pub const DER_TAG_SEQUENCE: u8 = 0x30;
 const DER_TAG_VERSION: u8 = 0xa0;
 
+/// The result of `days_since_year_0` for 1970-01-01.
+const UNIX_EPOCH_DAYS: u64 = 719_469;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertNamesAndExpiry {
     /// The DER-encoded name of the issuer, used only to find the CA certificate whose `subject`
@@ -71,6 +74,7 @@ pub fn split_der_element<'d>(der: &'d [u8], tags: &[u8]) -> Option<(&'d [u8], &'
     }
 
     let (length_byte, mut rest) = rest.split_first()?;
+    // A length is one byte below 0x80, or 0x80 plus a count, followed by that many bytes.
     let length = match length_byte {
         short @ ..=0x7f => usize::from(*short),
         long @ (0x81 | 0x82) => {
@@ -95,6 +99,7 @@ fn parse_asn1_time(text: &[u8]) -> Option<u64> {
         .map(parse_pair)
         .collect::<Option<Vec<_>>>()?;
     let (year, &[month, day, hour, minute, second]) = pairs.split_last_chunk()?;
+    // A year of two digits is between 1950 and 2049 (RFC 5280, section 4.1.2.5.1).
     let year = match *year {
         [year @ ..50] => 2000 + year,
         [year] => 1900 + year,
@@ -102,12 +107,21 @@ fn parse_asn1_time(text: &[u8]) -> Option<u64> {
         _ => return None,
     };
 
+    let days = days_since_year_0(year, month, day)?.saturating_sub(UNIX_EPOCH_DAYS);
+    Some(((days * 24 + hour) * 60 + minute) * 60 + second)
+}
+
+/// Numbers the days of the Gregorian calendar, from March of the year 0. Returns `None` for an
+/// earlier date.
+fn days_since_year_0(year: u64, month: u64, day: u64) -> Option<u64> {
     // Count years from March, so that the leap day is the last day of a year.
     let year = year.checked_sub(u64::from(month < 3))?;
-    let days_before_month = (153 * ((month + 9) % 12) + 2) / 5;
-    let days = year * 365 + year / 4 - year / 100 + year / 400 + days_before_month + day;
-    let days_since_1970 = days.saturating_sub(719_469);
-    Some(((days_since_1970 * 24 + hour) * 60 + minute) * 60 + second)
+    let months_since_march = (month + 9) % 12;
+
+    // From March on, every five months have 153 days.
+    let days_before_month = (153 * months_since_march + 2) / 5;
+    let leap_days = year / 4 - year / 100 + year / 400;
+    Some(year * 365 + leap_days + days_before_month + day)
 }
 
 #[cfg(test)]

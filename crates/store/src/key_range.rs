@@ -30,12 +30,16 @@ impl KeyRange {
 
     /// Returns whether this range contains every key of the range from `key` to `end`.
     pub(crate) fn contains_range(&self, key: &[u8], end: &[u8]) -> bool {
-        self.contains(key)
-            && match (&self.end[..], end) {
-                (_, []) | ([0], _) => true,
-                ([], _) | (_, [0]) => false,
-                (own_end, end) => end <= own_end,
-            }
+        if !self.contains(key) {
+            return false;
+        }
+
+        // An empty end means a single key, and the end `[0]` means all following keys.
+        match (&self.end[..], end) {
+            (_, []) | ([0], _) => true,
+            ([], _) | (_, [0]) => false,
+            (own_end, end) => end <= own_end,
+        }
     }
 
     /// Returns the smallest range that covers all of `ranges`.
@@ -48,6 +52,7 @@ impl KeyRange {
                 range.end.clone()
             }
         });
+        // The end `[0]` is unbounded, so it ranks above every other end.
         let end = ends.max_by_key(|end| (end == &[0], end.clone()));
         Self::new(key.unwrap_or_default(), end.unwrap_or_default())
     }

@@ -137,11 +137,8 @@ pub trait Kv: Send + Sync {
     }
 
     fn get(&self, key: &[u8]) -> KvResult<Option<KeyValue>> {
-        Ok(self
-            .range(&RangeRequest::for_key(key))?
-            .kvs
-            .into_iter()
-            .next())
+        let response = self.range(&RangeRequest::for_key(key))?;
+        Ok(response.kvs.into_iter().next())
     }
 
     /// Returns every key that starts with `prefix`, sorted; all keys for an empty prefix.
@@ -151,16 +148,16 @@ pub trait Kv: Send + Sync {
 
     /// Stores one key without a lease; returns the revision of the change.
     fn put(&self, key: &[u8], value: &[u8]) -> KvResult<Revision> {
-        Ok(self
-            .txn(&Txn::unconditional([Op::put(key, value)]))?
-            .revision)
+        let response = self.txn(&Txn::unconditional([Op::put(key, value)]))?;
+        Ok(response.revision)
     }
 
     /// Deletes one key; returns whether it existed.
     fn delete(&self, key: &[u8]) -> KvResult<bool> {
         let response = self.txn(&Txn::unconditional([Op::delete(key)]))?;
-        Ok(
-            matches!(response.responses.first(), Some(OpResponse::Delete(delete)) if delete.deleted > 0),
-        )
+        let Some(OpResponse::Delete(delete)) = response.responses.first() else {
+            return Ok(false);
+        };
+        Ok(delete.deleted > 0)
     }
 }

@@ -54,9 +54,8 @@ pub fn save_member_urls_and_tls_paths(
 /// Returns the client configuration for the member at `socket`: the socket first, then the other
 /// members as fallbacks. Returns `None` if the path cannot be expressed as a URL.
 pub fn client_config_for_member_socket(socket: &Path) -> Option<KvClientConfig> {
-    let socket_only = KvClientConfig::new([MemberEndpointUrl::from_socket_path(
-        &absolute(socket).ok()?,
-    )?]);
+    let socket_url = MemberEndpointUrl::from_socket_path(&absolute(socket).ok()?)?;
+    let socket_only = KvClientConfig::new([socket_url]);
     let members_text = fs::read_to_string(members_file_path(socket)).unwrap_or_default();
     let with_fallbacks = parse_members_file(socket_only.clone(), &members_text);
 
@@ -81,7 +80,11 @@ pub fn client_config_for_member_socket(socket: &Path) -> Option<KvClientConfig> 
 fn parse_members_file(mut client_config: KvClientConfig, members_text: &str) -> KvClientConfig {
     for line in members_text.lines() {
         match line.split_once(' ') {
-            Some(("member", url)) => client_config.endpoints.extend(url.parse().ok()),
+            Some(("member", url)) => {
+                if let Ok(url) = url.parse() {
+                    client_config.endpoints.push(url);
+                }
+            }
             Some(("cacert", path)) => client_config.tls.ca = Some(path.into()),
             Some(("cert", path)) => client_config.tls.cert = Some(path.into()),
             Some(("key", path)) => client_config.tls.key = Some(path.into()),

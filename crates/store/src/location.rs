@@ -45,25 +45,12 @@ impl LazyStoreHandle {
     /// Returns the store, and opens it if needed. A missing embedded store reads as empty, and is
     /// not created.
     pub(crate) fn get_or_open(&self) -> KvResult<Arc<dyn WatchableKv>> {
-        let member_config = match &self.location {
-            StoreLocation::Host { state_dir, .. }
-                if takeover::is_taken_over_by_member(state_dir) =>
-            {
-                let client_config = local_member::client_config_for_member_socket(
-                    &local_member::host_store_socket_path(state_dir),
-                );
-                Some(client_config.unwrap_or_else(|| KvClientConfig::new([])))
-            }
-            _ => None,
-        };
-
+        let member_config = self.takeover_member_config();
         let members = member_config
             .as_ref()
             .map(|client_config| client_config.endpoints.clone());
-        let lock_cache = || lock_ignoring_poison(&self.cached);
-        if let Some((store, _)) = lock_cache()
-            .as_ref()
-            .filter(|(_, cached_members)| *cached_members == members)
+        if let Some((store, cached_members)) = &*lock_ignoring_poison(&self.cached)
+            && *cached_members == members
         {
             return Ok(Arc::clone(store));
         }
@@ -73,8 +60,23 @@ impl LazyStoreHandle {
         let store = self
             .open_store(member_config)
             .map_err(KvError::from_storage_error)?;
-        *lock_cache() = Some((Arc::clone(&store), members));
+        *lock_ignoring_poison(&self.cached) = Some((Arc::clone(&store), members));
         Ok(store)
+    }
+
+    /// Returns the client configuration for the member that has imported the embedded store, or
+    /// `None` if there is no such member.
+    fn takeover_member_config(&self) -> Option<KvClientConfig> {
+        let StoreLocation::Host { state_dir, .. } = &self.location else {
+            return None;
+        };
+        if !takeover::is_taken_over_by_member(state_dir) {
+            return None;
+        }
+
+        let socket = local_member::host_store_socket_path(state_dir);
+        let client_config = local_member::client_config_for_member_socket(&socket);
+        Some(client_config.unwrap_or_else(|| KvClientConfig::new([])))
     }
 
     /// Returns the store for a write, and creates the embedded store if it is missing.

@@ -11,6 +11,9 @@ const DEFAULT_CLIENT_PORT: u16 = 2379;
 /// The maximum length of a DNS name (RFC 1035, 2.3.4).
 const MAX_HOSTNAME_LEN: usize = 253;
 
+/// The maximum length of a Unix socket's path (unix(7)).
+const MAX_SOCKET_PATH_BYTES: usize = 107;
+
 /// A member's address, in the syntax of etcdctl's `--endpoints`: `http://HOST:PORT`,
 /// `https://HOST:PORT`, or `HOST:PORT`, which uses TLS if any TLS option is set. `srv:DOMAIN` and
 /// `srv:DOMAIN/NAME` mean all members in the domain's SRV records.
@@ -70,64 +73,82 @@ impl FromStr for MemberEndpointUrl {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let invalid = |reason| invalid_url_error(text, reason);
-        if let Some(path) = text.strip_prefix(UNIX_SCHEME_PREFIX) {
-            // 107 bytes is the maximum length of a socket's path (unix(7)).
-            if !path.starts_with('/') || path.len() > 107 || path.contains(char::is_control) {
-                return Err(invalid("bad socket path"));
-            }
-            return Ok(Self {
-                tls: Some(false),
-                host: path.into(),
-                port: 0,
-            });
-        }
-
-        // Treat `srv:2379` as a host named `srv` with a port, not as an SRV lookup.
-        let is_port = |rest: &&str| rest.parse::<u16>().is_ok();
-        if let Some(domain) = text
-            .strip_prefix(SRV_SCHEME_PREFIX)
-            .filter(|rest| !is_port(rest))
-        {
-            let (domain, name) = domain.split_once('/').unwrap_or((domain, "x"));
-            if !is_valid_host(domain) || domain.starts_with('[') || !is_valid_host(name) {
-                return Err(invalid("write srv:DOMAIN, such as srv:example.com"));
-            }
-            return Ok(Self {
-                tls: None,
-                host: text.to_ascii_lowercase(),
-                port: 0,
-            });
-        }
-
-        let (tls, rest) = match text.split_once("://") {
-            Some(("http", rest)) => (Some(false), rest),
-            Some(("https", rest)) => (Some(true), rest),
-            Some(_) => return Err(invalid("it needs http:// or https://")),
-            None => (None, text),
+        let result = if let Some(path) = text.strip_prefix(UNIX_SCHEME_PREFIX) {
+            parse_socket_endpoint(path)
+        } else if let Some(service) = strip_srv_scheme(text) {
+            parse_srv_endpoint(text, service)
+        } else {
+            parse_tcp_endpoint(text)
         };
-        if rest.contains('@') {
-            return Err(invalid("specify the user with --kv-user"));
-        }
-
-        let rest = rest.strip_suffix('/').unwrap_or(rest);
-        let (host, port) = match rest.rsplit_once(':') {
-            Some((host, port)) if !port.ends_with(']') => (
-                host,
-                port.parse()
-                    .ok()
-                    .filter(|port| *port != 0)
-                    .ok_or_else(|| invalid("bad port"))?,
-            ),
-            _ => (rest, DEFAULT_CLIENT_PORT),
-        };
-        if !is_valid_host(host) {
-            return Err(invalid("bad host"));
-        }
-
-        let host = host.to_ascii_lowercase();
-        Ok(Self { tls, host, port })
+        result.map_err(|reason| invalid_url_error(text, reason))
     }
+}
+
+/// An endpoint, or the reason why a text is not one.
+type ParseResult = std::result::Result<MemberEndpointUrl, &'static str>;
+
+fn parse_socket_endpoint(path: &str) -> ParseResult {
+    let is_valid = path.starts_with('/')
+        && path.len() <= MAX_SOCKET_PATH_BYTES
+        && !path.contains(char::is_control);
+    if !is_valid {
+        return Err("bad socket path");
+    }
+    Ok(MemberEndpointUrl {
+        tls: Some(false),
+        host: path.into(),
+        port: 0,
+    })
+}
+
+/// Returns what follows `srv:`. Returns `None` for `srv:2379`, which is a host named `srv` with a
+/// port.
+fn strip_srv_scheme(text: &str) -> Option<&str> {
+    text.strip_prefix(SRV_SCHEME_PREFIX)
+        .filter(|rest| rest.parse::<u16>().is_err())
+}
+
+/// Parses the endpoint `text`, whose part after `srv:` is `service`: `DOMAIN` or `DOMAIN/NAME`.
+fn parse_srv_endpoint(text: &str, service: &str) -> ParseResult {
+    // A missing name is valid, so check a placeholder instead.
+    let (domain, name) = service.split_once('/').unwrap_or((service, "x"));
+    if !is_valid_host(domain) || domain.starts_with('[') || !is_valid_host(name) {
+        return Err("write srv:DOMAIN, such as srv:example.com");
+    }
+    Ok(MemberEndpointUrl {
+        tls: None,
+        host: text.to_ascii_lowercase(),
+        port: 0,
+    })
+}
+
+/// Parses `[SCHEME://]HOST[:PORT]`.
+fn parse_tcp_endpoint(text: &str) -> ParseResult {
+    let (tls, rest) = match text.split_once("://") {
+        Some(("http", rest)) => (Some(false), rest),
+        Some(("https", rest)) => (Some(true), rest),
+        Some(_) => return Err("it needs http:// or https://"),
+        None => (None, text),
+    };
+    if rest.contains('@') {
+        return Err("specify the user with --kv-user");
+    }
+
+    // A colon inside the brackets of an IPv6 address does not start a port.
+    let rest = rest.strip_suffix('/').unwrap_or(rest);
+    let (host, port) = match rest.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => {
+            let port = port.parse::<u16>().ok().filter(|port| *port != 0);
+            (host, port.ok_or("bad port")?)
+        }
+        _ => (rest, DEFAULT_CLIENT_PORT),
+    };
+    if !is_valid_host(host) {
+        return Err("bad host");
+    }
+
+    let host = host.to_ascii_lowercase();
+    Ok(MemberEndpointUrl { tls, host, port })
 }
 
 fn invalid_url_error(text: &str, reason: &str) -> Error {
@@ -139,14 +160,13 @@ fn invalid_url_error(text: &str, reason: &str) -> Error {
 
 /// Returns whether `text` is a host name, an IPv4 address, or an IPv6 address in brackets.
 fn is_valid_host(text: &str) -> bool {
-    match text.strip_prefix('[').map(|host| host.strip_suffix(']')) {
-        Some(Some(ip)) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
-        Some(None) => false,
-        None => {
-            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-            (1..=MAX_HOSTNAME_LEN).contains(&text.len()) && text.chars().all(is_allowed)
-        }
+    if let Some(rest) = text.strip_prefix('[') {
+        let address = rest.strip_suffix(']');
+        return address.is_some_and(|ip| ip.parse::<std::net::Ipv6Addr>().is_ok());
     }
+
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    (1..=MAX_HOSTNAME_LEN).contains(&text.len()) && text.chars().all(is_allowed)
 }
 
 impl fmt::Display for MemberEndpointUrl {

@@ -74,7 +74,11 @@ impl WatchWaker {
 
 /// Empties a waker's socket, and returns whether it had been woken.
 pub(crate) fn drain_waker_socket(receiver: &UnixDatagram) -> bool {
-    std::iter::from_fn(|| receiver.recv(&mut [0]).ok()).count() > 0
+    let mut was_woken = false;
+    while receiver.recv(&mut [0]).is_ok() {
+        was_woken = true;
+    }
+    was_woken
 }
 
 /// Waits until any of `files` is readable. Returns `false` if `timeout` expires first; `None` waits

@@ -14,6 +14,29 @@ use netpipe_base::{Error, Result, ResultExt as _};
 /// A depth limit for page trees, far above that of any real database.
 const MAX_TREE_DEPTH: usize = 48;
 
+const MIN_PAGE_SIZE: u32 = 512;
+const MAX_PAGE_SIZE: u32 = 65_536;
+
+// The offsets in a page's header (bbolt: `Page`).
+const PAGE_ID_OFFSET: usize = 0;
+const PAGE_FLAGS_OFFSET: usize = 8;
+const PAGE_ELEMENT_COUNT_OFFSET: usize = 10;
+const PAGE_OVERFLOW_OFFSET: usize = 12;
+
+// The offsets in an element (bbolt: `branchPageElement`, `leafPageElement`).
+const BRANCH_CHILD_OFFSET: usize = 8;
+const LEAF_KEY_POSITION_OFFSET: usize = 4;
+const LEAF_KEY_LEN_OFFSET: usize = 8;
+const LEAF_VALUE_LEN_OFFSET: usize = 12;
+
+// The offsets in a meta page, after the page's header (bbolt: `Meta`).
+const META_MAGIC_OFFSET: usize = 0;
+const META_VERSION_OFFSET: usize = 4;
+const META_PAGE_SIZE_OFFSET: usize = 8;
+const META_ROOT_PAGE_OFFSET: usize = 16;
+const META_PAGE_COUNT_OFFSET: usize = 40;
+const META_TXN_ID_OFFSET: usize = 48;
+
 #[derive(Debug)]
 pub struct BoltReader {
     file: File,
@@ -88,11 +111,11 @@ impl BoltReader {
 
     fn for_each_bucket(&self, visit: LeafElementVisitor<'_>) -> Result<()> {
         let mut page_budget = self.page_count;
-        let mut visit_bucket = |flags, name: &[u8], value: &[u8], page_budget: &mut u64| match flags
-            & BUCKET_LEAF_FLAG
-        {
-            0 => Err(damaged_snapshot_error("a key is outside all buckets")),
-            _ => visit(flags, name, value, page_budget),
+        let mut visit_bucket = |flags: u32, name: &[u8], value: &[u8], page_budget: &mut u64| {
+            if flags & BUCKET_LEAF_FLAG == 0 {
+                return Err(damaged_snapshot_error("a key is outside all buckets"));
+            }
+            visit(flags, name, value, page_budget)
         };
         self.walk_tree(self.root_page, 0, &mut page_budget, &mut visit_bucket)
     }
@@ -105,11 +128,14 @@ impl BoltReader {
         page_budget: &mut u64,
         visit: KeyValueVisitor<'_>,
     ) -> Result<()> {
-        let mut visit_pair =
-            |flags, key: &[u8], value: &[u8], _: &mut u64| match flags & BUCKET_LEAF_FLAG {
-                0 => visit(key, value),
-                _ => Err(damaged_snapshot_error("there is a bucket in a bucket")),
-            };
+        let mut visit_pair = |flags: u32, key: &[u8], value: &[u8], _: &mut u64| {
+            if flags & BUCKET_LEAF_FLAG != 0 {
+                return Err(damaged_snapshot_error("there is a bucket in a bucket"));
+            }
+            visit(key, value)
+        };
+
+        // A bucket starts with its root page's id, or with 0 if its only leaf follows inline.
         match u64_at(bucket, 0)? {
             0 => {
                 let page = bucket.get(BUCKET_HEADER_BYTES..).unwrap_or_default();
@@ -132,12 +158,13 @@ impl BoltReader {
             return Err(damaged_snapshot_error("its tree is too deep"));
         }
         let page = self.read_page(id, page_budget)?;
-        match u16_at(&page, 8)? {
+        match u16_at(&page, PAGE_FLAGS_OFFSET)? {
             LEAF_PAGE_FLAG => visit_entries_of_leaf_page(&page, page_budget, visit),
             BRANCH_PAGE_FLAG => {
-                for index in 0..usize::from(u16_at(&page, 10)?) {
+                for index in 0..usize::from(u16_at(&page, PAGE_ELEMENT_COUNT_OFFSET)?) {
                     let element = PAGE_HEADER_BYTES + index * PAGE_ELEMENT_BYTES;
-                    self.walk_tree(u64_at(&page, element + 8)?, depth + 1, page_budget, visit)?;
+                    let child = u64_at(&page, element + BRANCH_CHILD_OFFSET)?;
+                    self.walk_tree(child, depth + 1, page_budget, visit)?;
                 }
                 Ok(())
             }
@@ -145,20 +172,23 @@ impl BoltReader {
         }
     }
 
+    /// Reads the page `id` with its overflow pages, and subtracts their number from `page_budget`.
     fn read_page(&self, id: u64, page_budget: &mut u64) -> Result<Vec<u8>> {
-        let mut header = [0; PAGE_HEADER_BYTES];
-        let start = match id {
-            2.. if id < self.page_count => id * self.page_size as u64,
-            _ => return Err(damaged_snapshot_error("it refers to a missing page")),
-        };
+        // Pages 0 and 1 are the meta pages, which belong to no tree.
+        if !(2..self.page_count).contains(&id) {
+            return Err(damaged_snapshot_error("it refers to a missing page"));
+        }
+        let start = id * self.page_size as u64;
 
         let read_error = || "cannot read the snapshot".to_owned();
+        let mut header = [0; PAGE_HEADER_BYTES];
         self.file
             .read_exact_at(&mut header, start)
             .or_fail_with(read_error)?;
 
-        let count = u64::from(u32_at(&header, 12)?) + 1;
-        if u64_at(&header, 0)? != id || id + count > self.page_count || count > *page_budget {
+        let count = u64::from(u32_at(&header, PAGE_OVERFLOW_OFFSET)?) + 1;
+        let stored_id = u64_at(&header, PAGE_ID_OFFSET)?;
+        if stored_id != id || id + count > self.page_count || count > *page_budget {
             return Err(damaged_snapshot_error("a page has the wrong number"));
         }
         *page_budget -= count;
@@ -184,15 +214,15 @@ fn visit_entries_of_leaf_page(
     page_budget: &mut u64,
     visit: LeafElementVisitor<'_>,
 ) -> Result<()> {
-    if u16_at(page, 8)? != LEAF_PAGE_FLAG {
+    if u16_at(page, PAGE_FLAGS_OFFSET)? != LEAF_PAGE_FLAG {
         return Err(damaged_snapshot_error("a bucket is not a leaf"));
     }
-    for index in 0..usize::from(u16_at(page, 10)?) {
+    for index in 0..usize::from(u16_at(page, PAGE_ELEMENT_COUNT_OFFSET)?) {
         let element = PAGE_HEADER_BYTES + index * PAGE_ELEMENT_BYTES;
         let field = |offset| u32_at(page, element + offset).map(|number| number as usize);
-        let start = element + field(4)?;
-        let key_len = field(8)?;
-        let value_len = field(12)?;
+        let start = element + field(LEAF_KEY_POSITION_OFFSET)?;
+        let key_len = field(LEAF_KEY_LEN_OFFSET)?;
+        let value_len = field(LEAF_VALUE_LEN_OFFSET)?;
 
         let pair = page.get(start..).and_then(|rest| {
             let (key, rest) = rest.split_at_checked(key_len)?;
@@ -219,7 +249,9 @@ fn read_valid_meta_pages(file: &File) -> Vec<MetaPage> {
     let first = read_meta_page(file, 0);
     let sizes = match &first {
         Some(meta) => vec![meta.page_size],
-        None => (9..=16).map(|bits| 1 << bits).collect(),
+        None => (MIN_PAGE_SIZE.ilog2()..=MAX_PAGE_SIZE.ilog2())
+            .map(|bits| 1 << bits)
+            .collect(),
     };
 
     let second = sizes.into_iter().find_map(|size| {
@@ -235,18 +267,19 @@ fn read_meta_page(file: &File, start: u64) -> Option<MetaPage> {
     let meta = page.get(PAGE_HEADER_BYTES..)?;
     let read_u32 = |offset| u32_at(meta, offset).ok();
     let read_u64 = |offset| u64_at(meta, offset).ok();
-    let page_size = read_u32(8)?;
-    let is_valid = read_u32(0)? == MAGIC
-        && read_u32(4)? == FORMAT_VERSION
+
+    let page_size = read_u32(META_PAGE_SIZE_OFFSET)?;
+    let is_valid = read_u32(META_MAGIC_OFFSET)? == MAGIC
+        && read_u32(META_VERSION_OFFSET)? == FORMAT_VERSION
         && read_u64(META_CHECKSUM_OFFSET)? == fnv1a(meta.get(..META_CHECKSUM_OFFSET)?)
         && page_size.is_power_of_two()
-        && (512..=65_536).contains(&page_size);
+        && (MIN_PAGE_SIZE..=MAX_PAGE_SIZE).contains(&page_size);
 
     let meta = MetaPage {
         page_size,
-        root_page: read_u64(16)?,
-        page_count: read_u64(40)?,
-        txn_id: read_u64(48)?,
+        root_page: read_u64(META_ROOT_PAGE_OFFSET)?,
+        page_count: read_u64(META_PAGE_COUNT_OFFSET)?,
+        txn_id: read_u64(META_TXN_ID_OFFSET)?,
     };
     is_valid.then_some(meta)
 }

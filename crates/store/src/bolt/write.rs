@@ -66,7 +66,9 @@ impl<'f> BoltWriter<'f> {
         };
 
         let mut value = vec![0; BUCKET_HEADER_BYTES];
-        if pairs.parent.is_none() && PAGE_HEADER_BYTES + pairs.size <= MAX_INLINE_BUCKET_BYTES {
+        let fits_inline =
+            pairs.parent.is_none() && PAGE_HEADER_BYTES + pairs.size <= MAX_INLINE_BUCKET_BYTES;
+        if fits_inline {
             value.extend(encode_branch_or_leaf_page(0, 0, &pairs.elements)?);
         } else {
             let root = pairs.write_remaining_pages(&mut self.pages)?;
@@ -92,18 +94,7 @@ impl<'f> BoltWriter<'f> {
 
         let page_count = self.pages.next_id;
         for id in 0..FIRST_DATA_PAGE_ID {
-            let mut meta = [MAGIC, FORMAT_VERSION, PAGE_BYTES as u32, 0]
-                .map(u32::to_le_bytes)
-                .concat();
-            // The fields are the root bucket's page and sequence, the freelist's page, the page
-            // count, and the transaction id, which decides which meta page is newer.
-            let fields = [root, 0, freelist_page, page_count, id].map(u64::to_le_bytes);
-            meta.extend(fields.concat());
-            meta.extend(fnv1a(&meta).to_le_bytes());
-
-            let mut page = encode_page_header(id, META_PAGE_FLAG, 0, 0);
-            page.extend(meta);
-            page.resize(PAGE_BYTES, 0);
+            let page = encode_meta_page(id, root, freelist_page, page_count);
             self.pages
                 .file
                 .write_all_at(&page, id * PAGE_BYTES as u64)?;
@@ -214,6 +205,23 @@ impl TreeLevel {
     }
 }
 
+/// Encodes the meta page `id`, with `id` also as its transaction id.
+fn encode_meta_page(id: u64, root: u64, freelist_page: u64, page_count: u64) -> Vec<u8> {
+    let flags = 0;
+    let mut meta = [MAGIC, FORMAT_VERSION, PAGE_BYTES as u32, flags]
+        .map(u32::to_le_bytes)
+        .concat();
+    let root_sequence = 0;
+    let fields = [root, root_sequence, freelist_page, page_count, id].map(u64::to_le_bytes);
+    meta.extend(fields.concat());
+    meta.extend(fnv1a(&meta).to_le_bytes());
+
+    let mut page = encode_page_header(id, META_PAGE_FLAG, 0, 0);
+    page.extend(meta);
+    page.resize(PAGE_BYTES, 0);
+    page
+}
+
 fn encode_page_header(id: u64, kind: u16, count: u16, overflow: u32) -> Vec<u8> {
     let mut out = id.to_le_bytes().to_vec();
     out.extend(kind.to_le_bytes());
@@ -252,7 +260,10 @@ fn encode_branch_or_leaf_page(
                 out.extend(fields.map(u32::to_le_bytes).concat());
             }
         }
-        key_offset = key_offset + element.encoded_len() - 2 * PAGE_ELEMENT_BYTES;
+
+        // The next key follows this key and value, and the next element follows this element.
+        key_offset += element.key.len() + element.value().len();
+        key_offset -= PAGE_ELEMENT_BYTES;
     }
 
     for element in elements {

@@ -33,7 +33,10 @@ impl CacheInner {
 
         let mut progress = lock_ignoring_poison(&self.progress);
         // If the store's revision is lower than the cache's, the store was restored from a backup.
-        progress.must_list |= revision < cached_revision && progress.revision >= cached_revision;
+        let was_restored = revision < cached_revision && progress.revision >= cached_revision;
+        if was_restored {
+            progress.must_list = true;
+        }
         drop(progress);
         self.wait_for_revision(revision)
     }
@@ -43,9 +46,8 @@ impl CacheInner {
         let has_reached =
             |progress: &SyncProgress| progress.is_watching() && progress.revision >= revision;
         // Never wait on the cache's own thread: a subscriber would deadlock.
-        if has_reached(&lock_ignoring_poison(&self.progress))
-            || self.thread.get() == Some(&thread::current().id())
-        {
+        let is_cache_thread = || self.thread.get() == Some(&thread::current().id());
+        if has_reached(&lock_ignoring_poison(&self.progress)) || is_cache_thread() {
             return Ok(());
         }
 
@@ -58,9 +60,19 @@ impl CacheInner {
                 wait.min(remaining),
                 |progress| !has_reached(progress),
             );
-            let progress = *wait_result.unwrap_or_else(PoisonError::into_inner).0;
-            if has_reached(&progress) || progress.is_watching() && self.advance_if_unchanged()? {
+            let (guard, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
+            let progress = *guard;
+            drop(guard);
+            if has_reached(&progress) {
                 return Ok(());
+            }
+
+            // The watch has not reported the revision in time, so ask the store directly.
+            if progress.is_watching() {
+                let has_advanced = self.advance_if_unchanged()?;
+                if has_advanced {
+                    return Ok(());
+                }
             }
             wait *= 2;
         }

@@ -240,8 +240,8 @@ impl KvCache {
             return None;
         }
 
-        if progress.min_read_revision > progress.revision && progress.state != ConnectionState::Lost
-        {
+        let lacks_own_write = progress.min_read_revision > progress.revision;
+        if lacks_own_write && progress.state != ConnectionState::Lost {
             self.inner
                 .wait_for_revision(progress.min_read_revision)
                 .ok()?;

@@ -15,11 +15,12 @@ use netpipe_base::lock_ignoring_poison;
 const LIST_PAGE_KEYS: i64 = 500;
 
 /// The minimum and maximum delay before reconnecting; the delay doubles after each failure.
-const RECONNECT_BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(10);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Keeps the cache synced with its store until the last [`super::KvCache`] is dropped.
 pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
-    let mut delay = RECONNECT_BACKOFF_RANGE[0];
+    let mut delay = MIN_RECONNECT_DELAY;
     loop {
         let start = Instant::now();
         let mut was_connected = false;
@@ -36,12 +37,36 @@ pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
             error => cache.mark_disconnected(&error),
         }
 
-        delay = if was_connected && start.elapsed() > RECONNECT_BACKOFF_RANGE[1] {
-            RECONNECT_BACKOFF_RANGE[0]
+        let was_stable = was_connected && start.elapsed() > MAX_RECONNECT_DELAY;
+        delay = if was_stable {
+            MIN_RECONNECT_DELAY
         } else {
-            (delay * 2).min(RECONNECT_BACKOFF_RANGE[1])
+            (delay * 2).min(MAX_RECONNECT_DELAY)
         };
         cache.waker.sleep_unless_woken(delay);
+    }
+}
+
+/// Adds the keys of `range` to `contents`, page by page. All pages are read at the revision of
+/// `contents`; if that is 0, the first page sets it.
+fn list_range_into(store: &dyn Kv, range: &KeyRange, contents: &mut CacheContents) -> KvResult<()> {
+    let mut request =
+        RangeRequest::for_range(range.key.clone(), range.end.clone()).with_limit(LIST_PAGE_KEYS);
+    loop {
+        request.revision = contents.revision;
+        let page = store.range(&request)?;
+        if contents.revision == 0 {
+            contents.revision = page.revision;
+        }
+        for pair in &page.kvs {
+            contents.insert(pair);
+        }
+
+        // Continue at the smallest key after the last one.
+        match page.kvs.last() {
+            Some(last) if page.more => request.key = [&last.key[..], &[0]].concat(),
+            _ => return Ok(()),
+        }
     }
 }
 
@@ -83,22 +108,7 @@ impl CacheInner {
         let mut new_contents = CacheContents::default();
 
         for range in &self.ranges {
-            let mut request = RangeRequest::for_range(range.key.clone(), range.end.clone())
-                .with_limit(LIST_PAGE_KEYS);
-            loop {
-                request.revision = new_contents.revision;
-                let page = store.range(&request)?;
-                if new_contents.revision == 0 {
-                    new_contents.revision = page.revision;
-                }
-                for pair in &page.kvs {
-                    new_contents.insert(pair);
-                }
-                match page.kvs.last() {
-                    Some(last) if page.more => request.key = [&last.key[..], &[0]].concat(),
-                    _ => break,
-                }
-            }
+            list_range_into(store, range, &mut new_contents)?;
         }
 
         let revision = new_contents.revision;
@@ -133,6 +143,7 @@ impl CacheInner {
                 result => result,
             };
 
+        // Compare the most recently modified key, and the number of keys in each range.
         let mut history_matches = match newest {
             Some(newest) => {
                 read_at_cached_revision(RangeRequest::for_key(newest.key.clone()))?.kvs == [newest]
@@ -141,7 +152,9 @@ impl CacheInner {
         };
         for range in &self.ranges {
             let count = read_at_cached_revision(range.count_request())?.count;
-            history_matches &= count == self.contents().count_keys(range);
+            if count != self.contents().count_keys(range) {
+                history_matches = false;
+            }
         }
         if !history_matches {
             return Err(KvError::Compacted);
@@ -162,13 +175,10 @@ impl CacheInner {
             return;
         }
 
-        batch.events.retain(|event| {
-            event.kv.mod_revision > contents.revision
-                && self
-                    .ranges
-                    .iter()
-                    .any(|range| range.contains(&event.kv.key))
-        });
+        let is_cached = |key: &[u8]| self.ranges.iter().any(|range| range.contains(key));
+        batch
+            .events
+            .retain(|event| event.kv.mod_revision > contents.revision && is_cached(&event.kv.key));
 
         let old_entries: Vec<_> = batch
             .events

@@ -93,6 +93,7 @@ impl EtcdConnection {
             password: user.password.clone(),
         };
 
+        // Try each member at most once.
         let mut attempts_left = self.transport.member_count();
         let result = loop {
             let result = self.auth().authenticate(request.clone()).await;
@@ -180,18 +181,20 @@ impl EtcdConnection {
         F: Fn(Self) -> R,
         R: Future<Output = std::result::Result<T, Status>>,
     {
-        let mut attempts = 0..MAX_STALE_AUTH_RETRIES;
+        let mut retries = 0;
         let status = loop {
-            match call(self.clone()).await {
-                // A user identified by certificate has no token to renew: the member looks the user
-                // up for each call, so a plain retry is enough.
-                Err(status)
-                    if self.user.is_none()
-                        && grpc_error::is_old_auth_revision(&status)
-                        && attempts.next().is_some() => {}
-                Err(status) => break status,
-                result => return result,
+            let status = match call(self.clone()).await {
+                Ok(response) => return Ok(response),
+                Err(status) => status,
+            };
+
+            // A user identified by certificate has no token to renew: the member looks the user up for
+            // each call, so a plain retry is enough.
+            let retry_helps = self.user.is_none() && grpc_error::is_old_auth_revision(&status);
+            if !retry_helps || retries == MAX_STALE_AUTH_RETRIES {
+                break status;
             }
+            retries += 1;
         };
 
         match self.renew_token_if_rejected(&status).await {

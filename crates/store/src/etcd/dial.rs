@@ -64,37 +64,44 @@ impl KvClientConfig {
             return self.connect().await;
         };
 
-        let mut config = self.resolve_srv_endpoints()?;
+        let config = self.resolve_srv_endpoints()?;
         let transport = config.build_transport()?;
-        let mut first_transport = Some(transport.clone());
         let member_count = u32::try_from(config.endpoints.len()).unwrap_or(u32::MAX);
         let stagger = NEXT_MEMBER_DIAL_DELAY.min(limit / member_count.saturating_add(1));
 
-        let race = async {
-            // Start attempts at several members in parallel, so that a frozen or unreachable member
-            // does not use up the timeout.
-            let mut attempts = JoinSet::new();
-            loop {
-                if attempts.len() < config.endpoints.len() {
-                    let transport = first_transport
-                        .take()
-                        .map_or_else(|| config.build_transport(), Ok)?;
-                    attempts.spawn(connect_and_wait_for_quorum(EtcdConnection::new(
-                        transport,
-                        self.user.clone(),
-                    )));
-                    config.endpoints.rotate_left(1);
-                }
-                tokio::select! {
-                    Some(Ok(result)) = attempts.join_next() => return result,
-                    () = sleep(stagger) => {}
-                }
-            }
-        };
+        let race = config.race_members(transport.clone(), stagger);
+        match timeout(limit, race).await {
+            Ok(result) => result,
+            Err(_) => Err(transport.unreachable_error(&format!("no response within {limit:?}"))),
+        }
+    }
 
-        let timeout_error =
-            |_| Err(transport.unreachable_error(&format!("no response within {limit:?}")));
-        timeout(limit, race).await.unwrap_or_else(timeout_error)
+    /// Starts an attempt at a further member every `stagger`, and returns the result of the first
+    /// attempt that ends. This way a frozen or unreachable member does not use up the timeout.
+    async fn race_members(
+        mut self,
+        first_transport: FailoverTransport,
+        stagger: Duration,
+    ) -> Result<EtcdConnection> {
+        let mut first_transport = Some(first_transport);
+        let mut attempts = JoinSet::new();
+        loop {
+            if attempts.len() < self.endpoints.len() {
+                let transport = match first_transport.take() {
+                    Some(transport) => transport,
+                    None => self.build_transport()?,
+                };
+                let connection = EtcdConnection::new(transport, self.user.clone());
+                attempts.spawn(connect_and_wait_for_quorum(connection));
+                // Make the next attempt start at the next member.
+                self.endpoints.rotate_left(1);
+            }
+
+            tokio::select! {
+                Some(Ok(result)) = attempts.join_next() => return result,
+                () = sleep(stagger) => {}
+            }
+        }
     }
 
     /// Resolves SRV endpoints and builds the transport, without connecting to any member.

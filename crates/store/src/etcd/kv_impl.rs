@@ -48,7 +48,10 @@ impl Kv for EtcdKv {
             }
         })?;
 
-        compacted.map_or_else(|| self.current_revision(), Ok)
+        match compacted {
+            Some(revision) => Ok(revision),
+            None => self.current_revision(),
+        }
     }
 
     fn lease_grant(&self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
@@ -96,13 +99,17 @@ impl Kv for EtcdKv {
             match result {
                 Ok(response) => Ok(Some(header_to_revision(response.header.as_ref()))),
                 Err(status) => match self.status_to_kv_error(&status) {
+                    // An earlier attempt, whose response was lost, revoked the lease.
                     KvError::LeaseNotFound if maybe_executed => Ok(None),
                     error => Err(error),
                 },
             }
         })?;
 
-        revoked.map_or_else(|| self.current_revision(), Ok)
+        match revoked {
+            Some(revision) => Ok(revision),
+            None => self.current_revision(),
+        }
     }
 
     fn lease_keepalive(&self, id: LeaseId) -> KvResult<i64> {

@@ -128,24 +128,7 @@ impl EtcdKv {
         sent: &TxnWithCommitMarker<'_>,
     ) -> KvResult<Option<TxnResponse>> {
         if let Some(key) = &sent.fence_key {
-            let request = pb::LeaseGrantRequest {
-                ttl: FENCE_KEY_TTL_SECS,
-                id: 0,
-            };
-            let lease = self.call_with_retries(|connection| async move {
-                connection.lease().lease_grant(request).await
-            });
-            let request = pb::PutRequest {
-                key: key.clone(),
-                lease: lease.await?.id,
-                ..pb::PutRequest::default()
-            };
-
-            let put = self.call_with_retries(|connection| {
-                let request = request.clone();
-                async move { connection.kv().put(request).await }
-            });
-            put.await?;
+            self.create_fence_key(key).await?;
         }
 
         match self.find_response_by_marker(sent).await? {
@@ -154,6 +137,31 @@ impl EtcdKv {
             }
             response => Ok(response),
         }
+    }
+
+    /// Creates a fence key, with a lease that deletes it later.
+    async fn create_fence_key(&self, key: &[u8]) -> KvResult<()> {
+        let grant = pb::LeaseGrantRequest {
+            ttl: FENCE_KEY_TTL_SECS,
+            id: 0,
+        };
+        let lease = self
+            .call_with_retries(
+                |connection| async move { connection.lease().lease_grant(grant).await },
+            )
+            .await?;
+
+        let put = pb::PutRequest {
+            key: key.to_vec(),
+            lease: lease.id,
+            ..pb::PutRequest::default()
+        };
+        self.call_with_retries(|connection| {
+            let put = put.clone();
+            async move { connection.kv().put(put).await }
+        })
+        .await?;
+        Ok(())
     }
 
     /// Searches the history of the marker key for the transaction. Returns the transaction's
@@ -167,6 +175,7 @@ impl EtcdKv {
             _ => return Err(unknown_outcome_error("the change has no mark")),
         };
 
+        // Walk back through the marker's versions, to the time before the transaction was sent.
         let mut request = RangeRequest::for_key(*key);
         for _ in 0..MAX_MARKER_VERSIONS_SEARCHED {
             let marker_version = self.read_range(&request).await?.kvs.into_iter().next();
@@ -213,16 +222,18 @@ impl EtcdKv {
                     OpResponse::Delete(self.rebuild_delete_response(delete, revision).await?)
                 }
                 Op::Range(range) => {
-                    let read_revision = match (index < first_write, index > last_write) {
-                        _ if range.revision > 0 => range.revision,
-                        (true, _) => revision - 1,
-                        (_, true) => revision,
-                        _ => return Err(unknown_outcome_error("it read between changes")),
+                    // History has only the states before and after all of the transaction's writes.
+                    let read_revision = if range.revision > 0 {
+                        range.revision
+                    } else if index < first_write {
+                        revision - 1
+                    } else if index > last_write {
+                        revision
+                    } else {
+                        return Err(unknown_outcome_error("it read between changes"));
                     };
-                    OpResponse::Range(
-                        self.read_range(&range.clone().at_revision(read_revision))
-                            .await?,
-                    )
+                    let request = range.clone().at_revision(read_revision);
+                    OpResponse::Range(self.read_range(&request).await?)
                 }
                 Op::Txn(_) => return Err(unknown_outcome_error("it has transactions within")),
             });

@@ -18,6 +18,10 @@ pub const PEER_SERVICE_NAME: &str = "etcd-server";
 
 const DNS_PORT: u16 = 53;
 
+/// The size of the id with which each DNS message starts (RFC 1035, section 4.1.1).
+const DNS_ID_BYTES: usize = 2;
+const MAX_UDP_RESPONSE_BYTES: usize = 4096;
+
 /// How long to wait for one name server's response.
 const DNS_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const TRIES_PER_NAMESERVER: usize = 2;
@@ -128,13 +132,13 @@ fn query_over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     // Connect the socket, so that only this server's datagrams are received.
     socket.connect(server)?;
     socket.send(query)?;
-    let mut response = vec![0; 4096];
+    let mut response = vec![0; MAX_UDP_RESPONSE_BYTES];
 
     let deadline = Instant::now() + DNS_QUERY_TIMEOUT;
     loop {
         socket.set_read_timeout(Some(time_until(deadline)?))?;
         let length = socket.recv(&mut response)?;
-        if response.get(..2) == query.get(..2) {
+        if response.get(..DNS_ID_BYTES) == query.get(..DNS_ID_BYTES) {
             response.truncate(length);
             return Ok(response);
         }

@@ -62,12 +62,8 @@ impl EtcdKv {
             .enable_all()
             .build()
             .or_fail_with(|| "cannot start a runtime".into())?;
-        let connection = match block_on_runtime(
-            &runtime,
-            client_config.connect_to_responsive_member(),
-        )
-        .flatten()
-        {
+        let result = block_on_runtime(&runtime, client_config.connect_to_responsive_member());
+        let connection = match result.flatten() {
             Ok(connection) => connection,
             Err(error) => {
                 // Shut down in the background: dropping the runtime would wait for a pending DNS
@@ -157,16 +153,17 @@ impl EtcdKv {
     {
         let mut backoff = self.new_backoff();
         loop {
-            match self.connection.call_with_reauth(&call).await {
+            let status = match self.connection.call_with_reauth(&call).await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(status)
-                    if grpc_error::is_member_unavailable(&status)
-                        && backoff.sleep_before_retry().await =>
-                {
-                    tracing::debug!("asking again: {}", status.message());
-                }
-                Err(status) => return Err(self.status_to_kv_error(&status)),
+                Err(status) => status,
+            };
+            if !grpc_error::is_member_unavailable(&status) {
+                return Err(self.status_to_kv_error(&status));
             }
+            if !backoff.sleep_before_retry().await {
+                return Err(self.status_to_kv_error(&status));
+            }
+            tracing::debug!("asking again: {}", status.message());
         }
     }
 
@@ -184,20 +181,18 @@ impl EtcdKv {
     /// Returns a revision that the store has already reached. If no response has been seen yet,
     /// reads the marker key to get one.
     async fn revision_lower_bound(&self) -> KvResult<Revision> {
-        match (
-            self.highest_revision.load(Ordering::Relaxed),
-            &self.marker_key,
-        ) {
-            (0, Some(marker_key)) => Ok(self
-                .read_range(&RangeRequest::for_key(
-                    self.namespace.prefixed_key(marker_key),
-                ))
-                .await?
-                .revision),
-            (highest_revision, _) => Ok(highest_revision),
+        let highest_revision = self.highest_revision.load(Ordering::Relaxed);
+        if highest_revision == 0
+            && let Some(marker_key) = &self.marker_key
+        {
+            let request = RangeRequest::for_key(self.namespace.prefixed_key(marker_key));
+            return Ok(self.read_range(&request).await?.revision);
         }
+        Ok(highest_revision)
     }
 
+    /// Runs a transaction, with retries. A write is sent again only once it is certain that the
+    /// earlier attempt has not run and never will.
     pub(super) async fn run_txn_at_most_once(&self, txn: Txn) -> KvResult<TxnResponse> {
         let is_read_only = !txn.success.iter().chain(&txn.failure).any(is_write_op);
         let marker_key = if is_read_only {
@@ -233,6 +228,7 @@ impl EtcdKv {
                 Err(status) => status,
             };
 
+            // The write may have run although its response was lost, so look up its outcome.
             if !is_read_only && !grpc_error::was_not_executed(&status) {
                 tracing::debug!("looking up a change: {}", status.message());
                 match self.fence_and_recover_response(&marked_txn).await {
@@ -293,16 +289,19 @@ impl EtcdKv {
         let mut backoff = self.new_backoff();
         let mut maybe_executed = false;
         loop {
-            match self.connection.call_with_reauth(&call).await {
+            let status = match self.connection.call_with_reauth(&call).await {
                 Ok(response) => return (Ok(response.into_inner()), maybe_executed),
-                Err(status) if grpc_error::is_member_unavailable(&status) => {
-                    let not_executed = grpc_error::was_not_executed(&status);
-                    if !backoff.sleep_before_retry().await {
-                        return (Err(status), maybe_executed || !not_executed);
-                    }
-                    maybe_executed |= !not_executed;
-                }
-                Err(status) => return (Err(status), maybe_executed),
+                Err(status) => status,
+            };
+            if !grpc_error::is_member_unavailable(&status) {
+                return (Err(status), maybe_executed);
+            }
+
+            if !grpc_error::was_not_executed(&status) {
+                maybe_executed = true;
+            }
+            if !backoff.sleep_before_retry().await {
+                return (Err(status), maybe_executed);
             }
         }
     }

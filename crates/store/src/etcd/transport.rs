@@ -133,10 +133,11 @@ impl FailoverTransport {
     }
 
     pub(super) fn set_token(&self, token: Option<HeaderValue>) {
-        let mut guard = self.inner.token.write();
-        *guard
-            .as_deref_mut()
-            .unwrap_or_else(|poisoned| poisoned.get_mut()) = token;
+        *self
+            .inner
+            .token
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = token;
     }
 
     /// Makes the next request go to another member. Call this when a member has gone silent during
@@ -240,6 +241,7 @@ impl TransportInner {
         };
         let members = reloaded.as_ref().unwrap_or(&self.members);
 
+        // Try each member once, starting at the current index.
         let mut failures = Vec::new();
         for _ in 0..members.len() {
             connection.member_index %= members.len();
@@ -339,13 +341,11 @@ impl TransportInner {
 fn transport_error_to_status(error: tonic::transport::Error) -> Status {
     let reason = root_cause_text(&error);
     let original = Status::from_error(Box::new(error));
-    let mut status = Status::new(
-        match original.code() {
-            Code::Unknown => Code::Unavailable,
-            code => code,
-        },
-        reason,
-    );
+    let code = match original.code() {
+        Code::Unknown => Code::Unavailable,
+        code => code,
+    };
+    let mut status = Status::new(code, reason);
     status.set_source(Arc::new(original));
     status
 }

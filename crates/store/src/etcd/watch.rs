@@ -181,16 +181,7 @@ impl KvWatch for EtcdWatch {
                     }
                 };
                 let response = response.map_err(|status| kv.status_to_kv_error(&status))?;
-                let events = response.events.into_iter().map(|event| {
-                    let is_put = event.r#type() == EventType::Put;
-                    let mut pair = KeyValue::from(event.kv.unwrap_or_default());
-                    kv.namespace.strip_key_prefix(&mut pair);
-                    if is_put {
-                        KvEvent::new_put(pair, None)
-                    } else {
-                        KvEvent::new_delete(pair.key, pair.mod_revision, None)
-                    }
-                });
+                let events = response.events.into_iter().map(|event| convert_event(kv, event));
                 batch.events.extend(events);
 
                 if !response.fragment {
@@ -203,6 +194,18 @@ impl KvWatch for EtcdWatch {
                 }
             }
         })
+    }
+}
+
+/// Converts a member's event, and strips the client's prefix from its key.
+fn convert_event(kv: &EtcdKv, event: crate::proto::mvccpb::Event) -> KvEvent {
+    let is_put = event.r#type() == EventType::Put;
+    let mut pair = KeyValue::from(event.kv.unwrap_or_default());
+    kv.namespace.strip_key_prefix(&mut pair);
+    if is_put {
+        KvEvent::new_put(pair, None)
+    } else {
+        KvEvent::new_delete(pair.key, pair.mod_revision, None)
     }
 }
 

@@ -55,10 +55,11 @@ pub(super) fn begin_read_txn<D: StorageFile>(disk: &Arc<D>) -> KvResult<Option<R
 }
 
 pub(super) fn recover_after_crash<D: StorageFile>(disk: &Arc<D>) -> KvResult<()> {
-    match with_writable_db(disk, |_| Ok(())) {
-        (_, true) => Err(disk_full_error()),
-        (result, false) => result,
+    let (result, was_disk_full) = with_writable_db(disk, |_| Ok(()));
+    if was_disk_full {
+        return Err(disk_full_error());
     }
+    result
 }
 
 /// Durably writes all changes in `tables` to redb as `generation`, and deletes compacted rows.
@@ -68,7 +69,7 @@ pub(super) fn checkpoint_tables_into_redb<D: StorageFile>(
     tables: &mut MvccTables,
     generation: u64,
 ) -> KvResult<()> {
-    let result = with_writable_db(disk, |db| {
+    let (result, was_disk_full) = with_writable_db(disk, |db| {
         let mut txn = db.begin_write()?;
         txn.set_quick_repair(true);
         let written = tables.write_checkpoint(&txn, generation);
@@ -81,10 +82,11 @@ pub(super) fn checkpoint_tables_into_redb<D: StorageFile>(
             }
         }
     });
-    match result {
-        (Err(_), true) => Err(disk_full_error()),
-        (result, _) => result,
+
+    if was_disk_full && result.is_err() {
+        return Err(disk_full_error());
     }
+    result
 }
 
 /// Opens the database for writing, runs `work`, and closes the database. Also returns whether any

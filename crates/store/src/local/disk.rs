@@ -48,9 +48,8 @@ impl StorageFile for Arc<File> {
         let old_len = StorageFile::len(self)?;
         File::set_len(self, len)?;
 
-        let offsets = (old_len..len.min(old_len.saturating_add(MAX_ZERO_FILL_BYTES)))
-            .step_by(ZERO_FILL_BUFFER.len());
-        for offset in offsets {
+        let fill_end = len.min(old_len.saturating_add(MAX_ZERO_FILL_BYTES));
+        for offset in (old_len..fill_end).step_by(ZERO_FILL_BUFFER.len()) {
             let size = usize::try_from(len - offset)
                 .unwrap_or(usize::MAX)
                 .min(ZERO_FILL_BUFFER.len());

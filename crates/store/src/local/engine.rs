@@ -74,23 +74,25 @@ impl<D: StorageFile> StorageEngine<D> {
         Self::load(&Arc::new(disk))
     }
 
+    /// Loads the checkpoint and replays the journal. Returns `None` if redb needs crash recovery.
     fn load(disk: &Arc<D>) -> KvResult<Option<Self>> {
-        let has_checkpoint_db = validate_file_header(&**disk)?;
-        let (redb_header, read_txn) = match has_checkpoint_db {
-            Some(true) => {
-                let redb_header = checkpoint_db::read_redb_header_bytes(&**disk)?;
-                match checkpoint_db::begin_read_txn(disk)? {
-                    Some(read_txn) => (Some(redb_header), Some(Arc::new(read_txn))),
-                    None => return Ok(None),
-                }
-            }
-            _ => (None, None),
-        };
+        let contents = validate_file_header(&**disk)?;
+        let is_initialized = contents != FileContents::Nothing;
+
+        let mut redb_header = None;
+        let mut read_txn = None;
+        if contents == FileContents::JournalAndDatabase {
+            redb_header = Some(checkpoint_db::read_redb_header_bytes(&**disk)?);
+            let Some(txn) = checkpoint_db::begin_read_txn(disk)? else {
+                return Ok(None);
+            };
+            read_txn = Some(Arc::new(txn));
+        }
 
         let mut tables = MvccTables::new(read_txn.as_ref());
         let generation = tables.checkpoint_generation()?;
         let mut journal = JournalCursor::for_generation(generation);
-        if has_checkpoint_db.is_some() {
+        if is_initialized {
             journal.replay_new_entries(&**disk, &mut tables, INITIAL_JOURNAL_READ_BYTES)?;
         }
 
@@ -100,7 +102,7 @@ impl<D: StorageFile> StorageEngine<D> {
             tables,
             generation,
             journal,
-            is_initialized: has_checkpoint_db.is_some(),
+            is_initialized,
             stale: false,
         }))
     }
@@ -112,21 +114,23 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(false);
         }
 
-        let is_current = match self.redb_header {
-            Some(redb_header) => checkpoint_db::read_redb_header_bytes(&*self.disk)? == redb_header,
-            None => {
-                self.is_initialized
-                    && file_header::read(&*self.disk)?
-                        == StoreFileHeaderKind::Store(FORMAT_VERSION, false)
-            }
-        };
-
-        let is_current = is_current && self.journal.matches_disk(&*self.disk)?;
-        if is_current {
-            self.journal
-                .replay_new_entries(&*self.disk, &mut self.tables, CATCH_UP_READ_BYTES)?;
+        if !self.has_latest_checkpoint()? || !self.journal.matches_disk(&*self.disk)? {
+            return Ok(false);
         }
-        Ok(is_current)
+
+        self.journal
+            .replay_new_entries(&*self.disk, &mut self.tables, CATCH_UP_READ_BYTES)?;
+        Ok(true)
+    }
+
+    /// Returns whether no other process has written a checkpoint since this engine was loaded.
+    fn has_latest_checkpoint(&self) -> KvResult<bool> {
+        if let Some(redb_header) = self.redb_header {
+            return Ok(checkpoint_db::read_redb_header_bytes(&*self.disk)? == redb_header);
+        }
+
+        let without_database = StoreFileHeaderKind::Store(FORMAT_VERSION, false);
+        Ok(self.is_initialized && file_header::read(&*self.disk)? == without_database)
     }
 
     /// Runs `work` on the current state. A shared lock is enough.
@@ -205,25 +209,26 @@ impl<D: StorageFile> StorageEngine<D> {
         let result =
             MvccWriter::begin_and_expire_leases(&mut self.tables, now).and_then(|mut writer| {
                 let output = work(&mut writer)?;
-                Ok((output, writer.finish()))
+                let has_changes = writer.finish();
+                Ok((output, has_changes))
             });
-
-        match result {
-            Ok((output, true)) => {
-                self.persist_changes(sync)?;
-                Ok(output)
-            }
-            Ok((output, false)) => {
-                self.tables.roll_back();
-                Ok(output)
-            }
+        let (output, has_changes) = match result {
+            Ok(outcome) => outcome,
             Err(error) => {
                 self.tables.roll_back();
-                Err(error)
+                return Err(error);
             }
+        };
+
+        if has_changes {
+            self.persist_changes(sync)?;
+        } else {
+            self.tables.roll_back();
         }
+        Ok(output)
     }
 
+    /// Writes the uncommitted changes to the journal, or checkpoints everything if they do not fit.
     fn persist_changes(&mut self, sync: bool) -> KvResult<()> {
         if self.generation == 1 && self.journal.is_empty() {
             // The process that wrote the first checkpoint may have died before it synced the file
@@ -233,11 +238,16 @@ impl<D: StorageFile> StorageEngine<D> {
             self.disk.sync()?;
         }
 
-        if self.journal.append(&*self.disk, &self.tables, sync)? {
-            self.tables.commit_in_memory();
-            return Ok(());
+        let was_appended = self.journal.append(&*self.disk, &self.tables, sync)?;
+        if !was_appended {
+            return self.checkpoint_and_reload();
         }
+        self.tables.commit_in_memory();
+        Ok(())
+    }
 
+    /// Writes all changes into redb, which empties the journal.
+    fn checkpoint_and_reload(&mut self) -> KvResult<()> {
         let is_first_checkpoint = self.redb_header.is_none();
         if is_first_checkpoint {
             // Discard anything left by a process that died during the first checkpoint.
@@ -288,19 +298,28 @@ fn init_empty_store(disk: &impl StorageFile) -> KvResult<()> {
     Ok(disk.sync()?)
 }
 
-/// Checks the file's header. Returns `None` if the file was never initialised, and otherwise
-/// whether it has a redb database.
-fn validate_file_header(disk: &impl StorageFile) -> KvResult<Option<bool>> {
+/// What a store's file holds, according to its header.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileContents {
+    /// The file was never initialised.
+    Nothing,
+    /// There has been no checkpoint yet.
+    JournalOnly,
+    JournalAndDatabase,
+}
+
+/// Checks the file's header, and returns what the file holds.
+fn validate_file_header(disk: &impl StorageFile) -> KvResult<FileContents> {
     let len = disk.len()?;
     if len == 0 {
-        return Ok(None);
+        return Ok(FileContents::Nothing);
     }
     if len < file_header::JOURNAL_OFFSET {
         return Err(damaged_store_error("the file was cut off"));
     }
 
     match file_header::read(disk)? {
-        StoreFileHeaderKind::Blank => Ok(None),
+        StoreFileHeaderKind::Blank => Ok(FileContents::Nothing),
         StoreFileHeaderKind::Foreign => Err(not_a_store_error()),
         StoreFileHeaderKind::Store(format, _) if format != FORMAT_VERSION => {
             Err(wrong_file_version_error(format))
@@ -308,7 +327,8 @@ fn validate_file_header(disk: &impl StorageFile) -> KvResult<Option<bool>> {
         StoreFileHeaderKind::Store(..) if len < CHECKPOINT_DB_OFFSET => {
             Err(damaged_store_error("the file was cut off"))
         }
-        StoreFileHeaderKind::Store(_, has_checkpoint_db) => Ok(Some(has_checkpoint_db)),
+        StoreFileHeaderKind::Store(_, false) => Ok(FileContents::JournalOnly),
+        StoreFileHeaderKind::Store(_, true) => Ok(FileContents::JournalAndDatabase),
     }
 }
 

@@ -42,15 +42,17 @@ pub(super) enum StoreFileHeaderKind {
 pub(super) fn read(disk: &impl StorageFile) -> io::Result<StoreFileHeaderKind> {
     let mut bytes = [0; HEADER_BYTES];
     disk.read(0, &mut bytes)?;
-    let [magic @ .., f0, f1, f2, f3, i0, i1, i2, i3] = bytes;
-    Ok(match &magic {
-        _ if bytes == [0; HEADER_BYTES] => StoreFileHeaderKind::Blank,
-        magic if magic == MAGIC => StoreFileHeaderKind::Store(
-            u32::from_be_bytes([f0, f1, f2, f3]),
-            u32::from_be_bytes([i0, i1, i2, i3]) != 0,
-        ),
-        _ => StoreFileHeaderKind::Foreign,
-    })
+    if bytes == [0; HEADER_BYTES] {
+        return Ok(StoreFileHeaderKind::Blank);
+    }
+
+    let [magic @ .., v0, v1, v2, v3, flag0, flag1, flag2, flag3] = bytes;
+    if magic != *MAGIC {
+        return Ok(StoreFileHeaderKind::Foreign);
+    }
+    let version = u32::from_be_bytes([v0, v1, v2, v3]);
+    let has_checkpoint_db = [flag0, flag1, flag2, flag3] != [0; 4];
+    Ok(StoreFileHeaderKind::Store(version, has_checkpoint_db))
 }
 
 pub(super) fn write(disk: &impl StorageFile, has_checkpoint_db: bool) -> io::Result<()> {

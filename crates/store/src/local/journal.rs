@@ -24,6 +24,7 @@ use crate::KvResult;
 use crate::state::MvccTables;
 
 const ENTRY_HEADER_BYTES: usize = 16;
+const CHECKSUM_BYTES: usize = 8;
 const REMOVED_ROW_MARKER: u32 = u32::MAX;
 
 /// The position up to which the journal has been read or written.
@@ -57,7 +58,7 @@ impl JournalCursor {
         if self.is_empty() {
             return Ok(true);
         }
-        let mut checksum = [0; 8];
+        let mut checksum = [0; CHECKSUM_BYTES];
         disk.read(JOURNAL_OFFSET + self.last_entry_offset, &mut checksum)?;
         Ok(u64::from_be_bytes(checksum) == self.last_checksum)
     }
@@ -96,9 +97,11 @@ impl JournalCursor {
     /// Returns the entry at the start of `bytes`, if it is complete and continues the checksum
     /// chain.
     fn peek_valid_entry<'b>(&self, bytes: &'b [u8]) -> Option<&'b [u8]> {
-        let entry = bytes.get(..ENTRY_HEADER_BYTES.checked_add(parse_entry_body_len(bytes)?)?)?;
-        let checksum = u64::from_be_bytes(*entry.first_chunk()?);
-        (xxh3_64_with_seed(entry.get(8..)?, self.last_checksum) == checksum).then_some(entry)
+        let entry_len = ENTRY_HEADER_BYTES.checked_add(parse_entry_body_len(bytes)?)?;
+        let entry = bytes.get(..entry_len)?;
+        let (checksum, checked_bytes) = entry.split_first_chunk::<CHECKSUM_BYTES>()?;
+        let expected = xxh3_64_with_seed(checked_bytes, self.last_checksum);
+        (u64::from_be_bytes(*checksum) == expected).then_some(entry)
     }
 
     /// Applies an entry's changes and advances the cursor. Returns `None` if the entry is
@@ -109,10 +112,16 @@ impl JournalCursor {
             replay_row_change(&mut body, tables)?;
         }
 
-        self.last_checksum = u64::from_be_bytes(*entry.first_chunk()?);
+        self.advance_past(entry);
+        Some(())
+    }
+
+    /// Moves the cursor past `entry`, which is the entry at the cursor.
+    fn advance_past(&mut self, entry: &[u8]) {
+        let checksum = entry.first_chunk().copied().unwrap_or_default();
+        self.last_checksum = u64::from_be_bytes(checksum);
         self.last_entry_offset = self.tail;
         self.tail += entry.len() as u64;
-        Some(())
     }
 
     /// Appends the uncommitted changes of `tables` as an entry, and syncs it if `sync` is set.
@@ -141,9 +150,7 @@ impl JournalCursor {
             return Err(error);
         }
 
-        self.last_checksum = u64::from_be_bytes(*entry.first_chunk().unwrap_or(&[0; 8]));
-        self.last_entry_offset = self.tail;
-        self.tail += entry.len() as u64;
+        self.advance_past(&entry);
         Ok(true)
     }
 
@@ -167,18 +174,18 @@ impl JournalCursor {
         let body_len = u32::try_from(entry.len() - ENTRY_HEADER_BYTES).ok()?;
         let salt = RandomState::new().hash_one(self.tail) as u32;
         entry.splice(
-            8..ENTRY_HEADER_BYTES,
+            CHECKSUM_BYTES..ENTRY_HEADER_BYTES,
             [body_len.to_be_bytes(), salt.to_be_bytes()].concat(),
         );
-        let checksum = xxh3_64_with_seed(entry.get(8..)?, self.last_checksum);
-        entry.splice(..8, checksum.to_be_bytes());
+        let checksum = xxh3_64_with_seed(entry.get(CHECKSUM_BYTES..)?, self.last_checksum);
+        entry.splice(..CHECKSUM_BYTES, checksum.to_be_bytes());
         Some(entry)
     }
 }
 
 /// Returns the body length from an entry's header, or `None` if it is missing or implausible.
 fn parse_entry_body_len(bytes: &[u8]) -> Option<usize> {
-    let body_len = u32::from_be_bytes(*bytes.get(8..)?.first_chunk()?);
+    let body_len = u32::from_be_bytes(*bytes.get(CHECKSUM_BYTES..)?.first_chunk()?);
     usize::try_from(body_len)
         .ok()
         .filter(|body_len| *body_len as u64 <= JOURNAL_BYTES)

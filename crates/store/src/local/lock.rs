@@ -133,22 +133,28 @@ fn lock_with_timeout(
     thread::Builder::new()
         .name("kv-lock".into())
         .spawn(move || {
-            let result = loop {
-                let result = match mode {
-                    FlockMode::Exclusive => file.lock(),
-                    FlockMode::Shared => file.lock_shared(),
-                };
-                match result {
-                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                    result => break result.map(|()| locked_file_to_guard(file)),
-                }
-            };
+            let result = flock_blocking(&file, mode).map(|()| locked_file_to_guard(file));
             let _ = sender.send(result);
         })?;
 
-    receiver
-        .recv_timeout(timeout)
-        .map_or(Ok(None), |result| result.map(Some))
+    match receiver.recv_timeout(timeout) {
+        Ok(result) => result.map(Some),
+        Err(_) => Ok(None),
+    }
+}
+
+/// Waits until the file is locked, even if a signal interrupts the wait.
+fn flock_blocking(file: &File, mode: FlockMode) -> io::Result<()> {
+    loop {
+        let result = match mode {
+            FlockMode::Exclusive => file.lock(),
+            FlockMode::Shared => file.lock_shared(),
+        };
+        match result {
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
 }
 
 /// Tries to lock the file without waiting, and returns whether that succeeded.
@@ -177,18 +183,16 @@ fn cannot_open_store_error(path: &Path, error: io::Error) -> KvError {
         "cannot open the key-value store {}",
         path.display()
     ));
-    KvError::from_storage_error(
-        match error.kind() {
-            ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
-                open_error.with_hint("run as root, or specify another directory with --state-dir")
-            }
-            ErrorKind::StorageFull => {
-                open_error.with_hint("the disk is full: free some space and try again")
-            }
-            _ => open_error,
+    let open_error = match error.kind() {
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
+            open_error.with_hint("run as root, or specify another directory with --state-dir")
         }
-        .with_cause(error),
-    )
+        ErrorKind::StorageFull => {
+            open_error.with_hint("the disk is full: free some space and try again")
+        }
+        _ => open_error,
+    };
+    KvError::from_storage_error(open_error.with_cause(error))
 }
 
 fn lock_timeout_error(path: &Path, timeout: Duration) -> KvError {

@@ -181,55 +181,55 @@ impl LocalKv {
         cached: Option<CachedEngine>,
         mode: FlockMode,
     ) -> KvResult<Option<(StoreFileLock, CachedEngine)>> {
-        let mut lock = match &cached {
-            Some(cached) => {
-                StoreFileLock::try_reacquire(&cached.file, &self.path, cached.inode, mode)?
-            }
-            None => None,
-        };
-        if lock.is_none() {
-            lock = StoreFileLock::acquire(&self.path, mode, self.create, self.lock_timeout)?;
-        }
-        let Some(lock) = lock else {
+        let Some(lock) = self.lock_file(cached.as_ref(), mode)? else {
             return Ok(None);
         };
+        let add_path = |error| self.add_path_to_error(error);
 
-        if let Some(mut cached) = cached.filter(|cached| cached.inode == lock.inode())
-            && cached
-                .engine
-                .catch_up_with_disk()
-                .map_err(|error| self.add_path_to_error(error))?
-        {
-            return Ok(Some((lock, cached)));
+        // Reuse the cached engine if it belongs to this file and can catch up.
+        if let Some(mut cached) = cached.filter(|cached| cached.inode == lock.inode()) {
+            let is_current = cached.engine.catch_up_with_disk().map_err(add_path)?;
+            if is_current {
+                return Ok(Some((lock, cached)));
+            }
         }
 
-        let file = lock.file().clone();
-        let inode = lock.inode();
         let engine = match mode {
             FlockMode::Exclusive => Some(self.open_engine(&lock)?),
             FlockMode::Shared => {
                 let source = FileOrMemory::File(lock.file().clone());
-                StorageEngine::open_read_only(source)
-                    .map_err(|error| self.add_path_to_error(error))?
+                StorageEngine::open_read_only(source).map_err(add_path)?
             }
         };
-
-        match engine {
-            Some(engine) => Ok(Some((
-                lock,
-                CachedEngine {
-                    engine,
-                    file,
-                    inode,
-                },
-            ))),
+        let Some(engine) = engine else {
             // The file needs crash recovery, which requires the exclusive lock.
-            None => {
-                drop(lock);
-                let recovered = self.lock_and_load_engine(None, FlockMode::Exclusive);
-                recovered.or_else(|error| self.recover_copy_in_memory().map_err(|_| error))
+            drop(lock);
+            let recovered = self.lock_and_load_engine(None, FlockMode::Exclusive);
+            return recovered.or_else(|error| self.recover_copy_in_memory().map_err(|_| error));
+        };
+
+        let loaded = CachedEngine {
+            engine,
+            file: lock.file().clone(),
+            inode: lock.inode(),
+        };
+        Ok(Some((lock, loaded)))
+    }
+
+    /// Locks the store's file, through the open file of `cached` if that needs no waiting. Returns
+    /// `None` if there is no file.
+    fn lock_file(
+        &self,
+        cached: Option<&CachedEngine>,
+        mode: FlockMode,
+    ) -> KvResult<Option<StoreFileLock>> {
+        if let Some(cached) = cached {
+            let lock = StoreFileLock::try_reacquire(&cached.file, &self.path, cached.inode, mode)?;
+            if lock.is_some() {
+                return Ok(lock);
             }
         }
+        StoreFileLock::acquire(&self.path, mode, self.create, self.lock_timeout)
     }
 
     /// Runs crash recovery on an in-memory copy of the file, so that reads work when the file
@@ -254,16 +254,7 @@ impl LocalKv {
         let engine =
             StorageEngine::open_or_create(source).map_err(|error| self.add_path_to_error(error))?;
         if engine.is_empty_store() {
-            // Sync the directory and its parent, so that the new file's name survives a power cut.
-            let dir = self.path.parent().unwrap_or(Path::new("/"));
-            for dir in [Some(dir), dir.parent()].into_iter().flatten() {
-                let dir = if dir.as_os_str().is_empty() {
-                    Path::new(".")
-                } else {
-                    dir
-                };
-                File::open(dir)?.sync_all()?;
-            }
+            sync_parent_dirs(&self.path)?;
         }
         Ok(engine)
     }
@@ -322,6 +313,21 @@ impl Kv for LocalKv {
     fn list_leases(&self) -> KvResult<Vec<LeaseId>> {
         self.with_reader(|reader| reader.list_leases())
     }
+}
+
+/// Syncs the directory of a new file, and that directory's parent, so that both names survive a
+/// power cut.
+fn sync_parent_dirs(path: &Path) -> KvResult<()> {
+    let parent = path.parent().unwrap_or(Path::new("/"));
+    for dir in parent.ancestors().take(2) {
+        let dir = if dir.as_os_str().is_empty() {
+            Path::new(".")
+        } else {
+            dir
+        };
+        File::open(dir)?.sync_all()?;
+    }
+    Ok(())
 }
 
 /// Returns the wall-clock time in milliseconds since the Unix epoch; 0 before 1970.

@@ -81,32 +81,43 @@ impl LocalWatch {
     /// Updates the inotify watches for the file and its nearest existing directory. Fails if the
     /// file was replaced.
     fn refresh_inotify_watches(&mut self) -> KvResult<()> {
-        let directory_events = AddWatchFlags::IN_CREATE
-            | AddWatchFlags::IN_DELETE
-            | AddWatchFlags::IN_MOVE
-            | AddWatchFlags::IN_MOVE_SELF;
-
         // Repeat until the nearest directory is stable, because a deeper directory may be created
         // meanwhile.
         loop {
-            let mut ancestors = self.kv.path.ancestors().skip(1);
-            let nearest = ancestors
-                .find_map(|path| self.add_inotify_watch(path, directory_events).transpose());
-            let nearest = nearest.transpose()?;
-            match std::mem::replace(&mut self.directory_watch, nearest) {
-                previous if previous == nearest => break,
-                Some(previous) => drop(self.inotify.rm_watch(previous)),
-                None => {}
+            let nearest = self.watch_nearest_directory()?;
+            let previous = std::mem::replace(&mut self.directory_watch, nearest);
+            if previous == nearest {
+                break;
+            }
+            if let Some(previous) = previous {
+                let _ = self.inotify.rm_watch(previous);
             }
         }
 
+        // inotify returns the same descriptor for the same inode.
         let file = self.add_inotify_watch(&self.kv.path, AddWatchFlags::IN_MODIFY)?;
-        match std::mem::replace(&mut self.file_watch, file) {
-            Some(previous) if Some(previous) != file => Err(self.store_replaced_error()),
-            _ => Ok(()),
+        let previous = std::mem::replace(&mut self.file_watch, file);
+        if previous.is_some() && previous != file {
+            return Err(self.store_replaced_error());
         }
+        Ok(())
     }
 
+    /// Watches the nearest existing ancestor directory of the store's file.
+    fn watch_nearest_directory(&self) -> KvResult<Option<WatchDescriptor>> {
+        let events = AddWatchFlags::IN_CREATE
+            | AddWatchFlags::IN_DELETE
+            | AddWatchFlags::IN_MOVE
+            | AddWatchFlags::IN_MOVE_SELF;
+        for path in self.kv.path.ancestors().skip(1) {
+            if let Some(descriptor) = self.add_inotify_watch(path, events)? {
+                return Ok(Some(descriptor));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Watches `path` for `events`. Returns `None` if the path does not exist.
     fn add_inotify_watch(
         &self,
         path: &Path,
@@ -133,10 +144,13 @@ impl LocalWatch {
         let first_write = Instant::now();
         loop {
             while self.inotify.read_events().is_ok() {}
-            if drain_waker_socket(&self.waker_socket)
-                || first_write.elapsed() >= MAX_DEBOUNCE_DELAY
-                || !wait_until_readable(&files, Some(DEBOUNCE_INTERVAL))?
-            {
+            let was_woken = drain_waker_socket(&self.waker_socket);
+            if was_woken || first_write.elapsed() >= MAX_DEBOUNCE_DELAY {
+                return Ok(());
+            }
+
+            let has_more_writes = wait_until_readable(&files, Some(DEBOUNCE_INTERVAL))?;
+            if !has_more_writes {
                 return Ok(());
             }
         }

@@ -63,6 +63,7 @@ pub(super) fn decode_mvcc_version(key: &[u8], row: &[u8], with_value: bool) -> K
 /// Escapes a key so that more bytes can be appended without changing its sort order: a zero byte
 /// becomes `00 ff`, and `00 01` ends the key.
 pub(super) fn escape_key_preserving_order(key: &[u8]) -> Vec<u8> {
+    // Leave room for the terminator (2) and for the revision (8) that callers append.
     let mut out = Vec::with_capacity(key.len() + 10);
     for &byte in key {
         out.push(byte);
@@ -92,7 +93,10 @@ pub(super) fn decode_history_key(row: &[u8]) -> KvResult<(Vec<u8>, Revision)> {
                 key.push(0);
                 rest = tail;
             }
-            [0, 1, tail @ ..] => return Ok((key, split_leading_i64(tail)?.0)),
+            [0, 1, tail @ ..] => {
+                let (revision, _) = split_leading_i64(tail)?;
+                return Ok((key, revision));
+            }
             [byte, tail @ ..] if *byte != 0 => {
                 key.push(*byte);
                 rest = tail;

@@ -136,10 +136,9 @@ impl MvccReader<'_> {
     ) -> KvResult<KvEvent> {
         // Omit the previous version at the compacted revision itself, where it may already have
         // been deleted.
-        let prev_kv = if prev_kv
-            && !change.previous_version.is_empty()
-            && revision > self.compacted_revision()
-        {
+        let has_previous =
+            !change.previous_version.is_empty() && revision > self.compacted_revision();
+        let prev_kv = if prev_kv && has_previous {
             Some(decode_mvcc_version(
                 change.key,
                 change.previous_version,
@@ -162,6 +161,7 @@ impl MvccReader<'_> {
         }
     }
 
+    /// Returns the version of `key` that was written at exactly `revision`, if it still exists.
     pub(super) fn find_key_version(
         &self,
         key: &[u8],
@@ -174,6 +174,7 @@ impl MvccReader<'_> {
             }
         }
 
+        // An older version is stored in the change that replaced it, to which `history` points.
         let history_key = encode_history_key(key, revision);
         let Some(superseded_by) = self.tables().history.get(&history_key)? else {
             return Ok(None);
@@ -181,12 +182,8 @@ impl MvccReader<'_> {
         let row = self
             .tables()
             .find_superseding_change(superseded_by.value())?;
-        decode_mvcc_version(
-            key,
-            ChangeLogRow::decode(row.value())?.previous_version,
-            true,
-        )
-        .map(Some)
+        let change = ChangeLogRow::decode(row.value())?;
+        decode_mvcc_version(key, change.previous_version, true).map(Some)
     }
 }
 
@@ -201,7 +198,10 @@ pub(super) struct ChangeLogRow<'a> {
 
 impl<'a> ChangeLogRow<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut row = Vec::with_capacity(5 + self.key.len() + self.previous_version.len());
+        const KIND_AND_KEY_LEN_BYTES: usize = 5;
+        let mut row = Vec::with_capacity(
+            KIND_AND_KEY_LEN_BYTES + self.key.len() + self.previous_version.len(),
+        );
         row.push(self.kind);
         // The request size limit keeps keys far below `u32::MAX`.
         let key_len = u32::try_from(self.key.len()).unwrap_or(u32::MAX);

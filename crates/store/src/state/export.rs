@@ -22,6 +22,41 @@ const SORT_ENTRY_OVERHEAD_BYTES: usize = 64;
 /// Identifies a version of a key: its mod revision, and the key.
 type RevisionAndKey = (Revision, Vec<u8>);
 
+/// Collects the smallest versions that fit into a memory limit.
+struct SortedBatch {
+    versions: BTreeSet<RevisionAndKey>,
+    bytes: usize,
+    max_bytes: usize,
+    /// The first version left for a later batch; all greater versions are left too.
+    end: Option<RevisionAndKey>,
+}
+
+impl SortedBatch {
+    fn new(max_bytes: usize) -> Self {
+        Self {
+            versions: BTreeSet::new(),
+            bytes: 0,
+            max_bytes,
+            end: None,
+        }
+    }
+
+    /// Adds a version, and drops the greatest versions while the batch is too large.
+    fn add(&mut self, version: RevisionAndKey) {
+        if self.end.as_ref().is_some_and(|end| version >= *end) {
+            return;
+        }
+
+        let entry_bytes = |(_, key): &RevisionAndKey| key.len() + SORT_ENTRY_OVERHEAD_BYTES;
+        self.bytes += entry_bytes(&version);
+        self.versions.insert(version);
+        while self.bytes > self.max_bytes && self.versions.len() > 1 {
+            self.end = self.versions.pop_last();
+            self.bytes -= self.end.as_ref().map_or(0, entry_bytes);
+        }
+    }
+}
+
 impl MvccReader<'_> {
     /// Visits, in order, every change needed to rebuild this store's history. `visit` also gets the
     /// change's index within its revision.
@@ -61,61 +96,58 @@ impl MvccReader<'_> {
         let mut sub = 0;
         let mut has_more = self.compacted_revision() > 0;
         while has_more {
-            let batch;
-            (batch, has_more) = self.next_pre_compaction_batch(&previous, max_bytes)?;
+            let batch = self.next_pre_compaction_batch(&previous, max_bytes)?;
+            has_more = batch.end.is_some();
 
-            for version in batch {
-                sub = if version.0 == previous.0 { sub + 1 } else { 0 };
-                let kv = self.find_key_version(&version.1, version.0)?;
+            for (revision, key) in batch.versions {
+                let (previous_revision, _) = previous;
+                sub = if revision == previous_revision {
+                    sub + 1
+                } else {
+                    0
+                };
+                let kv = self.find_key_version(&key, revision)?;
                 let kv = kv.ok_or_else(|| damaged_store_error("a version of a key is missing"))?;
                 visit(sub, KvEvent::new_put(kv, None))?;
-                previous = version;
+                previous = (revision, key);
             }
         }
         Ok(())
     }
 
     /// Returns the next versions from before the last compaction that sort after `after`, up to
-    /// about `max_bytes`, and whether more remain.
+    /// about `max_bytes`.
     fn next_pre_compaction_batch(
         &self,
         after: &RevisionAndKey,
         max_bytes: usize,
-    ) -> KvResult<(BTreeSet<RevisionAndKey>, bool)> {
+    ) -> KvResult<SortedBatch> {
         let all_rows = (Bound::Unbounded, Bound::Unbounded);
-        let mut batch = BTreeSet::new();
-        let mut size = 0;
-        // The first version left for a later batch; all greater versions are left too.
-        let mut end: Option<RevisionAndKey> = None;
-
-        let mut consider = |version: RevisionAndKey| {
-            let beyond_batch = end.as_ref().is_some_and(|end| version >= *end);
-            if version.0 >= self.compacted_revision() || version <= *after || beyond_batch {
-                return;
-            }
-            size += version.1.len() + SORT_ENTRY_OVERHEAD_BYTES;
-            batch.insert(version);
-            while size > max_bytes && batch.len() > 1 {
-                end = batch.pop_last();
-                size -= end
-                    .as_ref()
-                    .map_or(0, |(_, key)| key.len() + SORT_ENTRY_OVERHEAD_BYTES);
+        let compacted = self.compacted_revision();
+        let mut batch = SortedBatch::new(max_bytes);
+        let mut consider = |revision: Revision, key: Vec<u8>| {
+            let version = (revision, key);
+            if revision < compacted && version > *after {
+                batch.add(version);
             }
         };
 
         for entry in self.tables().current.range(all_rows)? {
             let (key, row) = entry?;
             let mod_revision = decode_mvcc_version(&[], row.value(), false)?.mod_revision;
-            consider((mod_revision, key.value().to_vec()));
+            consider(mod_revision, key.value().to_vec());
         }
+
+        // An older version has survived if it was superseded only after the compaction.
         for entry in self.tables().history.range(all_rows)? {
             let (key, row) = entry?;
             let (key, mod_revision) = decode_history_key(key.value())?;
-            if split_leading_i64(row.value())?.0 > self.compacted_revision() {
-                consider((mod_revision, key));
+            let (superseded_at, _) = split_leading_i64(row.value())?;
+            if superseded_at > compacted {
+                consider(mod_revision, key);
             }
         }
-        Ok((batch, end.is_some()))
+        Ok(batch)
     }
 }
 

@@ -24,6 +24,12 @@ pub struct StoreHash {
 
 const UNBOUNDED_RANGE: KeyBounds<'_> = (Bound::Unbounded, Bound::Unbounded);
 
+// The tags that keep different kinds of rows from hashing alike.
+const VERSION_TAG: u8 = b'v';
+const DELETION_TAG: u8 = b'd';
+const LEASE_TAG: u8 = b'l';
+const SYSTEM_TAG: u8 = b's';
+
 /// Accumulates a hash as the sum of the rows' hashes. A sum is independent of order, which matters
 /// because a version moves between tables as the revision advances.
 struct HashAccumulator {
@@ -45,27 +51,33 @@ impl HashAccumulator {
     /// Adds a row to the hash, unless it can differ between members.
     fn add_row(&mut self, table: &str, key: &[u8], row: &[u8]) -> KvResult<()> {
         match table {
-            CURRENT_TABLE
-                if decode_mvcc_version(&[], row, false)?.mod_revision <= self.revision =>
-            {
-                self.add_tagged_hash(b'v', key, row);
-            }
-            CHANGES_TABLE => {
-                let (revision, _) = split_leading_i64(key)?;
-                let change = ChangeLogRow::decode(row)?;
-                if revision <= self.compacted {
-                    return Ok(());
-                }
-                if (1..=self.revision).contains(&change.previous_mod_revision()?) {
-                    self.add_tagged_hash(b'v', change.key, change.previous_version);
-                }
-                if change.kind == CHANGE_KIND_DELETE && revision <= self.revision {
-                    self.add_tagged_hash(b'd', change.key, key);
+            CURRENT_TABLE => {
+                let mod_revision = decode_mvcc_version(&[], row, false)?.mod_revision;
+                if mod_revision <= self.revision {
+                    self.add_tagged_hash(VERSION_TAG, key, row);
                 }
             }
-            LEASES_TABLE => self.add_tagged_hash(b'l', key, row),
-            SYSTEM_TABLE => self.add_tagged_hash(b's', key, row),
+            CHANGES_TABLE => self.add_change(key, row)?,
+            LEASES_TABLE => self.add_tagged_hash(LEASE_TAG, key, row),
+            SYSTEM_TABLE => self.add_tagged_hash(SYSTEM_TAG, key, row),
             _ => {}
+        }
+        Ok(())
+    }
+
+    /// Adds the version that a change replaced, and the change itself if it is a deletion.
+    fn add_change(&mut self, change_key: &[u8], row: &[u8]) -> KvResult<()> {
+        let (revision, _) = split_leading_i64(change_key)?;
+        let change = ChangeLogRow::decode(row)?;
+        if revision <= self.compacted {
+            return Ok(());
+        }
+
+        if (1..=self.revision).contains(&change.previous_mod_revision()?) {
+            self.add_tagged_hash(VERSION_TAG, change.key, change.previous_version);
+        }
+        if change.kind == CHANGE_KIND_DELETE && revision <= self.revision {
+            self.add_tagged_hash(DELETION_TAG, change.key, change_key);
         }
         Ok(())
     }

@@ -60,46 +60,70 @@ impl<'t> HistoryImporter<'t> {
         }
         self.last_change = (revision, sub);
 
-        let previous_row = self.current.get(key)?.map(|row| row.value().to_vec());
-        let (kind, row) = match event.kind {
+        // Replace the key's current version.
+        let old_row = self.current.get(key)?.map(|row| row.value().to_vec());
+        let (kind, new_row) = match event.kind {
             KvEventKind::Put => (CHANGE_KIND_PUT, Some(encode_mvcc_version(kv, &kv.value))),
             KvEventKind::Delete => (CHANGE_KIND_DELETE, None),
         };
         self.live_bytes +=
-            layered_table::put_or_delete_row(&mut self.current, key, row.as_deref())?;
+            layered_table::put_or_delete_row(&mut self.current, key, new_row.as_deref())?;
 
-        let previous = match &previous_row {
-            Some(record) => decode_mvcc_version(&[], record, false)?,
+        let old_version = match &old_row {
+            Some(row) => decode_mvcc_version(&[], row, false)?,
             None => KeyValue::default(),
         };
-        for (lease, row) in [(previous.lease, None), (kv.lease, Some(&[][..]))] {
-            if lease != 0 {
-                let index_key = encode_lease_index_key(lease, key);
-                self.live_bytes +=
-                    layered_table::put_or_delete_row(&mut self.leases, &index_key, row)?;
-            }
-        }
+        self.move_key_to_lease(key, old_version.lease, kv.lease)?;
 
+        // Changes from before the compaction leave no history.
         if revision < self.compacted {
             return Ok(());
         }
-
-        let change_key = encode_change_log_key(revision, sub);
-        let record = previous_row.as_deref().unwrap_or_default();
         let change = ChangeLogRow {
             kind,
             key,
-            previous_version: record,
+            previous_version: old_row.as_deref().unwrap_or_default(),
+        };
+        self.log_change(
+            &encode_change_log_key(revision, sub),
+            &change,
+            old_version.mod_revision,
+        )
+    }
+
+    /// Moves `key` from the lease `from` to the lease `to` in the index. The id 0 means no lease.
+    fn move_key_to_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> KvResult<()> {
+        if from != 0 {
+            let index_key = encode_lease_index_key(from, key);
+            self.live_bytes +=
+                layered_table::put_or_delete_row(&mut self.leases, &index_key, None)?;
         }
-        .encode();
+        if to != 0 {
+            let index_key = encode_lease_index_key(to, key);
+            self.live_bytes +=
+                layered_table::put_or_delete_row(&mut self.leases, &index_key, Some(&[]))?;
+        }
+        Ok(())
+    }
+
+    /// Writes a change to the `changes` table. If it replaced a version, from `replaced_revision`,
+    /// also writes that version's `history` row, which points to the change.
+    fn log_change(
+        &mut self,
+        change_key: &[u8],
+        change: &ChangeLogRow<'_>,
+        replaced_revision: Revision,
+    ) -> KvResult<()> {
+        let row = change.encode();
         self.live_bytes +=
-            layered_table::put_or_delete_row(&mut self.changes, &change_key, Some(&change))?;
-        if previous.mod_revision > 0 {
-            let history_key = encode_history_key(key, previous.mod_revision);
+            layered_table::put_or_delete_row(&mut self.changes, change_key, Some(&row))?;
+
+        if replaced_revision > 0 {
+            let history_key = encode_history_key(change.key, replaced_revision);
             self.live_bytes += layered_table::put_or_delete_row(
                 &mut self.history,
                 &history_key,
-                Some(&change_key),
+                Some(change_key),
             )?;
         }
         Ok(())
@@ -126,8 +150,9 @@ impl<'t> HistoryImporter<'t> {
     /// Finishes the import at `revision`, or at the last change's revision if that is later.
     /// Returns that revision, and the approximate size of the rows in bytes.
     pub fn finish(mut self, revision: Revision) -> KvResult<(Revision, u64)> {
+        let (last_revision, _) = self.last_change;
         let meta = StoreRevisions {
-            revision: revision.max(self.last_change.0).max(self.compacted).max(1),
+            revision: revision.max(last_revision).max(self.compacted).max(1),
             compacted: self.compacted,
         };
         self.live_bytes += layered_table::put_or_delete_row(

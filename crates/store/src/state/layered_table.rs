@@ -338,14 +338,18 @@ impl<'a> Iterator for MergedRowIter<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let order = self.compare_next_keys()?;
-            if order != Ordering::Greater {
-                let entry = self.base.as_mut()?.next()?;
-                if order == Ordering::Less {
+            match self.compare_next_keys()? {
+                Ordering::Less => {
+                    let entry = self.base.as_mut()?.next()?;
                     let row = entry.map(|(key, row)| (RowBytes::Base(key), RowBytes::Base(row)));
                     return Some(row.map_err(Into::into));
                 }
+                // The change overrides redb's row, so skip that row.
+                Ordering::Equal => drop(self.base.as_mut()?.next()?),
+                Ordering::Greater => {}
             }
+
+            // Return the change, or go on if it is a deletion.
             if let (key, Some(row)) = self.layers.next()? {
                 return Some(Ok((RowBytes::Layer(key), RowBytes::Layer(row))));
             }

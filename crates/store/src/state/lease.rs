@@ -64,8 +64,9 @@ pub(super) fn list_expired(
     let mut expired = Vec::new();
     for entry in leases.range(bounds)? {
         let (key, _) = entry?;
-        let (deadline, rest) = split_leading_unix_millis(key.value().get(1..).unwrap_or_default())?;
-        expired.push((deadline, split_leading_i64(rest)?.0));
+        let (deadline, rest) = split_leading_unix_millis(strip_row_kind(key.value()))?;
+        let (id, _) = split_leading_i64(rest)?;
+        expired.push((deadline, id));
     }
     Ok(expired)
 }
@@ -75,11 +76,11 @@ pub(super) fn list_attached_keys(leases: &LayeredTable, id: LeaseId) -> KvResult
     let start = encode_lease_index_key(id, &[]);
     let mut keys = Vec::new();
     for entry in leases.range(layered_table::open_ended_bounds_from(&start))? {
-        let entry = entry?;
-        match entry.0.value().strip_prefix(start.as_slice()) {
-            Some(key) => keys.push(key.to_vec()),
-            None => break,
-        }
+        let (index_key, _) = entry?;
+        let Some(key) = index_key.value().strip_prefix(start.as_slice()) else {
+            break;
+        };
+        keys.push(key.to_vec());
     }
 
     assert_eq!(start.len(), LEASE_INDEX_PREFIX_BYTES);
@@ -97,14 +98,15 @@ pub(super) fn seconds_left(lease: LeaseRow, now: UnixMillis) -> Option<i64> {
 
 /// Lists the IDs of the unexpired leases, in ascending order.
 pub(super) fn list_unexpired(leases: &LayeredTable, now: UnixMillis) -> KvResult<Vec<LeaseId>> {
-    let start = encode_lease_key(0);
-    let prefix = start.get(..1).unwrap_or_default();
+    // The keys of the leases' own rows start with `l`.
+    let bounds = (Bound::Included(&b"l"[..]), Bound::Excluded(&b"m"[..]));
 
     let mut ids = Vec::new();
-    for entry in leases.range((Bound::Included(prefix), Bound::Excluded(&b"m"[..])))? {
+    for entry in leases.range(bounds)? {
         let (key, row) = entry?;
-        let (id, _) = split_leading_i64(key.value().get(1..).unwrap_or_default())?;
-        let (deadline, _) = split_leading_unix_millis(row.value().get(8..).unwrap_or_default())?;
+        let (id, _) = split_leading_i64(strip_row_kind(key.value()))?;
+        let (_ttl, rest) = split_leading_i64(row.value())?;
+        let (deadline, _) = split_leading_unix_millis(rest)?;
         if deadline > now {
             ids.push(id);
         }
@@ -112,6 +114,11 @@ pub(super) fn list_unexpired(leases: &LayeredTable, now: UnixMillis) -> KvResult
 
     ids.sort_unstable();
     Ok(ids)
+}
+
+/// Removes the letter that starts each key of the `leases` table and tells the kind of row.
+fn strip_row_kind(key: &[u8]) -> &[u8] {
+    key.get(1..).unwrap_or_default()
 }
 
 impl MvccTables {
@@ -136,10 +143,13 @@ impl MvccTables {
 
     /// Moves a key from lease `from` to lease `to` in the index. Lease ID 0 means no lease.
     pub(super) fn move_key_to_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) {
-        if from != to && from != 0 {
+        if from == to {
+            return;
+        }
+        if from != 0 {
             self.leases.remove(&encode_lease_index_key(from, key));
         }
-        if from != to && to != 0 {
+        if to != 0 {
             self.leases
                 .insert(&encode_lease_index_key(to, key), Vec::new());
         }

@@ -107,6 +107,7 @@ impl<'a> RangeScan<'a> {
         self.response.finish(self.revision)
     }
 
+    /// Reads at the current revision. Returns whether the range is complete.
     fn scan_current_revision(
         &mut self,
         tables: &MvccTables,
@@ -135,7 +136,8 @@ impl<'a> RangeScan<'a> {
             let (key, row) = entry?;
             if *budget == 0 {
                 self.history_resume_key = escape_key_preserving_order(key.value());
-                return Ok(self.set_resume_key(key.value()));
+                self.set_resume_key(key.value());
+                return Ok(false);
             }
             if !is_hidden(row.value())? {
                 self.add_row_to_response(key.value(), row.value(), budget)?;
@@ -150,30 +152,26 @@ impl<'a> RangeScan<'a> {
         let Some((_, end)) = self.span.bounds() else {
             return Ok(true);
         };
-        let (first, last) = match self.span {
-            KeySpan::Point(key) => (
-                escape_key_preserving_order(key),
-                Some(key_after_all_versions(escape_key_preserving_order(key))),
-            ),
-            KeySpan::From(key) => (escape_key_preserving_order(key), None),
-            KeySpan::Between(key, end) => (
-                escape_key_preserving_order(key),
-                Some(escape_key_preserving_order(end)),
-            ),
-        };
 
-        self.history_resume_key = first.max(std::mem::take(&mut self.history_resume_key));
-        let first = Bound::Included(self.history_resume_key.as_slice());
-        let last = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut versions = tables.history.range((first, last))?.peekable();
+        let (history_start, history_end) = history_key_range(self.span);
+        self.history_resume_key = history_start.max(std::mem::take(&mut self.history_resume_key));
+        let history_bounds = (
+            Bound::Included(self.history_resume_key.as_slice()),
+            history_end
+                .as_deref()
+                .map_or(Bound::Unbounded, Bound::Excluded),
+        );
+        let mut versions = tables.history.range(history_bounds)?.peekable();
 
+        // Merge both tables in key order.
         if let Some(from) = self.resume_key.take() {
             for entry in tables.current.range((Bound::Included(&from), end))? {
                 let (key, row) = entry?;
                 let key = key.value();
                 let row = row.value();
                 if *budget == 0 {
-                    return Ok(self.set_resume_key(key));
+                    self.set_resume_key(key);
+                    return Ok(false);
                 }
                 if decode_mvcc_version(&[], row, false)?.mod_revision > self.read_revision {
                     *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES);
@@ -181,8 +179,11 @@ impl<'a> RangeScan<'a> {
                 }
 
                 let escaped_key = escape_key_preserving_order(key);
-                if !self.scan_history_until(tables, &mut versions, Some(&escaped_key), budget)? {
-                    return Ok(self.set_resume_key(key));
+                let has_caught_up =
+                    self.scan_history_until(tables, &mut versions, Some(&escaped_key), budget)?;
+                if !has_caught_up {
+                    self.set_resume_key(key);
+                    return Ok(false);
                 }
                 self.add_row_to_response(key, row, budget)?;
                 // Skip this key's history from now on: a write before the next chunk may move this
@@ -203,9 +204,11 @@ impl<'a> RangeScan<'a> {
         until: Option<&[u8]>,
         budget: &mut usize,
     ) -> KvResult<bool> {
-        while let Some(entry) = versions.next_if(|entry| match (entry, until) {
-            (Ok((history_key, _)), Some(until)) => history_key.value() < until,
-            _ => true,
+        let is_before_end = |history_key: &[u8]| until.is_none_or(|until| history_key < until);
+        // Take an error too, so that it is returned.
+        while let Some(entry) = versions.next_if(|entry| match entry {
+            Ok((history_key, _)) => is_before_end(history_key.value()),
+            Err(_) => true,
         }) {
             let (history_key, row) = entry?;
             if *budget == 0 {
@@ -217,22 +220,30 @@ impl<'a> RangeScan<'a> {
                 return Ok(false);
             }
 
-            let (ended_at, _) = split_leading_i64(row.value())?;
-            if self.read_revision < ended_at {
-                let (key, created_at) = decode_history_key(history_key.value())?;
-                if created_at <= self.read_revision {
+            match self.key_if_version_is_visible(history_key.value(), row.value())? {
+                Some(key) => {
                     let ending_change = tables.find_superseding_change(row.value())?;
-                    self.add_row_to_response(
-                        &key,
-                        ChangeLogRow::decode(ending_change.value())?.previous_version,
-                        budget,
-                    )?;
-                    continue;
+                    let version = ChangeLogRow::decode(ending_change.value())?.previous_version;
+                    self.add_row_to_response(&key, version, budget)?;
                 }
+                None => *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES),
             }
-            *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES);
         }
         Ok(true)
+    }
+
+    /// Returns the key of a `history` row if that version was current at the revision being read.
+    fn key_if_version_is_visible(
+        &self,
+        history_key: &[u8],
+        row: &[u8],
+    ) -> KvResult<Option<Vec<u8>>> {
+        let (ended_at, _) = split_leading_i64(row)?;
+        if ended_at <= self.read_revision {
+            return Ok(None);
+        }
+        let (key, created_at) = decode_history_key(history_key)?;
+        Ok((created_at <= self.read_revision).then_some(key))
     }
 
     fn add_row_to_response(&mut self, key: &[u8], row: &[u8], budget: &mut usize) -> KvResult<()> {
@@ -241,11 +252,20 @@ impl<'a> RangeScan<'a> {
         Ok(())
     }
 
-    /// Makes the next chunk start at `key` in the `current` table. Always returns false, meaning
-    /// "not complete".
-    fn set_resume_key(&mut self, key: &[u8]) -> bool {
+    /// Makes the next chunk start at `key` in the `current` table.
+    fn set_resume_key(&mut self, key: &[u8]) {
         self.resume_key = Some(Cow::Owned(key.to_vec()));
-        false
+    }
+}
+
+/// Returns the start and the exclusive end of the `history` keys of `span`. The end is `None` if the
+/// span is unbounded.
+fn history_key_range(span: KeySpan<'_>) -> (Vec<u8>, Option<Vec<u8>>) {
+    let escape = escape_key_preserving_order;
+    match span {
+        KeySpan::Point(key) => (escape(key), Some(key_after_all_versions(escape(key)))),
+        KeySpan::From(key) => (escape(key), None),
+        KeySpan::Between(key, end) => (escape(key), Some(escape(end))),
     }
 }
 

@@ -182,15 +182,17 @@ impl<'a> RangeResponseBuilder<'a> {
     fn passes_revision_filters(&self, kv: &KeyValue) -> bool {
         let request = self.request;
         let within = |value, min, max| (min == 0 || value >= min) && (max == 0 || value <= max);
-        within(
+        let mod_passes = within(
             kv.mod_revision,
             request.min_mod_revision,
             request.max_mod_revision,
-        ) && within(
+        );
+        let create_passes = within(
             kv.create_revision,
             request.min_create_revision,
             request.max_create_revision,
-        )
+        );
+        mod_passes && create_passes
     }
 
     pub(super) fn finish(mut self, revision: Revision) -> RangeResponse {

@@ -48,7 +48,8 @@ pub fn encode_next_rows(
         let table = match txn.open_table(redb_table_definition(name)) {
             Ok(table) => table,
             Err(TableError::TableDoesNotExist(_)) => {
-                (cursor.table, cursor.after) = (cursor.table + 1, None);
+                cursor.table += 1;
+                cursor.after = None;
                 continue;
             }
             Err(error) => return Err(error.into()),
@@ -123,8 +124,10 @@ pub fn import_rows_into_empty_db(
 ) -> KvResult<u64> {
     let mut total_bytes = 0_u64;
     let mut rows = rows.peekable();
+    // Insert each run of rows that belong to one table.
     while let Some(first) = rows.peek() {
         let Ok(SnapshotRow { table, .. }) = first else {
+            // The next row is an error, so return it.
             rows.next().transpose()?;
             continue;
         };
@@ -222,34 +225,32 @@ impl MvccTables {
     /// different clock. Every lease restarts its TTL at `now`.
     pub fn export_rows(&self, now: UnixMillis) -> KvResult<Vec<SnapshotRow>> {
         let mut exported = Vec::new();
-        for (table, rows) in (0..).zip(self.all_tables()) {
-            for entry in rows.range((Bound::Unbounded, Bound::Unbounded))? {
-                let (key, row) = entry?;
-                let to_snapshot_row = |key: &[u8], row: &[u8]| SnapshotRow {
+        for (table, rows) in (0_u8..).zip(self.all_tables()) {
+            let name = TABLE_NAMES[usize::from(table)];
+            let mut export = |key: &[u8], row: &[u8]| {
+                exported.push(SnapshotRow {
                     table,
                     key: key.to_vec(),
                     row: row.to_vec(),
-                };
+                })
+            };
 
-                let key = key.value();
-                let row = row.value();
-                let name = TABLE_NAMES
-                    .get(usize::from(table))
-                    .copied()
-                    .unwrap_or_default();
+            for entry in rows.range((Bound::Unbounded, Bound::Unbounded))? {
+                let (key, row) = entry?;
+                let (key, row) = (key.value(), row.value());
                 match (name, key.split_first()) {
+                    // The other `meta` rows are specific to this database.
                     (META_TABLE, _) if key != REVISIONS_ROW_KEY => {}
+                    // Drop the old deadline rows; each lease's own row gives a new one.
                     (LEASES_TABLE, Some((b'd', _))) => {}
                     (LEASES_TABLE, Some((b'l', id))) => {
-                        let lease = LeaseRow::starting_at(split_leading_i64(row)?.0, now);
+                        let (ttl, _) = split_leading_i64(row)?;
                         let (id, _) = split_leading_i64(id)?;
-                        exported.push(to_snapshot_row(key, &lease.encode()));
-                        exported.push(to_snapshot_row(
-                            &encode_lease_deadline_key(lease.deadline, id),
-                            &[],
-                        ));
+                        let lease = LeaseRow::starting_at(ttl, now);
+                        export(key, &lease.encode());
+                        export(&encode_lease_deadline_key(lease.deadline, id), &[]);
                     }
-                    _ => exported.push(to_snapshot_row(key, row)),
+                    _ => export(key, row),
                 }
             }
         }
@@ -300,7 +301,8 @@ mod tests {
         assert!(uncompacted.len() < collect_rows(iter_rows_of_all_tables(&unswept)).len());
 
         let txn = db.begin_write().unwrap();
-        assert!(!purge_compacted_rows(&txn, usize::MAX).unwrap().1);
+        let (_, has_more) = purge_compacted_rows(&txn, usize::MAX).unwrap();
+        assert!(!has_more);
         txn.commit().unwrap();
         assert_eq!(
             uncompacted,

@@ -28,16 +28,18 @@ pub(super) fn choose_branches(
 ) -> KvResult<ChosenBranches> {
     let mut succeeded = true;
     for compare in &txn.compares {
-        succeeded = succeeded && evaluate_compare(tables, meta, compare)?;
+        if !evaluate_compare(tables, meta, compare)? {
+            succeeded = false;
+            break;
+        }
     }
 
-    let nested = success_or_failure_ops(txn, succeeded)
-        .iter()
-        .filter_map(|op| match op {
-            Op::Txn(nested) => Some(choose_branches(tables, meta, nested)),
-            _ => None,
-        })
-        .collect::<KvResult<_>>()?;
+    let mut nested = Vec::new();
+    for op in success_or_failure_ops(txn, succeeded) {
+        if let Op::Txn(nested_txn) = op {
+            nested.push(choose_branches(tables, meta, nested_txn)?);
+        }
+    }
     Ok(ChosenBranches { succeeded, nested })
 }
 
@@ -61,6 +63,7 @@ fn evaluate_compare(
 
     let kvs = read::read_range(tables, meta, &request, &HashSet::new())?.kvs;
     if kvs.is_empty() {
+        // A missing key has 0 in all its numbers, but fails every compare of its value.
         return Ok(!compares_value && key_satisfies_compare(compare, &KeyValue::default()));
     }
     Ok(kvs.iter().all(|kv| key_satisfies_compare(compare, kv)))

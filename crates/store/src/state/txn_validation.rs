@@ -28,9 +28,12 @@ pub fn check_txn_size_limits(txn: &Txn) -> KvResult<()> {
 /// [`KvError::DuplicateKey`].
 pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
     check_op_count_and_empty_keys(txn, usize::MAX)?;
-    if let ([_] | [], []) = (txn.success.as_slice(), txn.failure.as_slice())
-        && !matches!(txn.success.first(), Some(Op::Txn(_)))
-    {
+
+    // Fast path: a single plain operation cannot change a key twice.
+    let is_single_plain_op = txn.failure.is_empty()
+        && txn.success.len() <= 1
+        && !matches!(txn.success.first(), Some(Op::Txn(_)));
+    if is_single_plain_op {
         return Ok(());
     }
 
@@ -121,7 +124,11 @@ fn insert_unique_put_key<'a>(
     deletes: &[KeySpan<'_>],
     key: &'a [u8],
 ) -> KvResult<()> {
-    if deletes.iter().any(|span| span.contains(key)) || !puts.insert(key) {
+    if deletes.iter().any(|span| span.contains(key)) {
+        return Err(KvError::DuplicateKey);
+    }
+    let is_new = puts.insert(key);
+    if !is_new {
         return Err(KvError::DuplicateKey);
     }
     Ok(())
@@ -140,13 +147,13 @@ fn estimate_txn_bytes(txn: &Txn) -> usize {
     });
 
     let ops = txn.success.iter().chain(&txn.failure).map(|op| {
-        OP_OVERHEAD_BYTES
-            + match op {
-                Op::Put(put) => put.key.len() + put.value.len(),
-                Op::DeleteRange(delete) => delete.key.len() + delete.range_end.len(),
-                Op::Range(range) => range.key.len() + range.range_end.len(),
-                Op::Txn(nested) => estimate_txn_bytes(nested),
-            }
+        let data_bytes = match op {
+            Op::Put(put) => put.key.len() + put.value.len(),
+            Op::DeleteRange(delete) => delete.key.len() + delete.range_end.len(),
+            Op::Range(range) => range.key.len() + range.range_end.len(),
+            Op::Txn(nested) => estimate_txn_bytes(nested),
+        };
+        OP_OVERHEAD_BYTES + data_bytes
     });
     compares.chain(ops).sum()
 }

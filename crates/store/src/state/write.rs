@@ -62,9 +62,7 @@ impl<'t> MvccWriter<'t> {
 
     /// Writes the meta row, and returns whether there are any changes to commit.
     pub fn finish(self) -> bool {
-        if self.stored_meta == Some(self.meta)
-            || (self.stored_meta.is_none() && self.meta == StoreRevisions::EMPTY)
-        {
+        if self.meta == self.stored_meta.unwrap_or(StoreRevisions::EMPTY) {
             return self.touched;
         }
 
@@ -111,15 +109,7 @@ impl<'t> MvccWriter<'t> {
         let mut nested = branches.nested.iter();
         for op in success_or_failure_ops(txn, branches.succeeded) {
             match op {
-                Op::Put(put) => {
-                    if put.lease != 0 && lease::find(&self.tables.leases, put.lease)?.is_none() {
-                        return Err(KvError::LeaseNotFound);
-                    }
-                    if (put.ignore_value || put.ignore_lease) && self.find_key(&put.key)?.is_none()
-                    {
-                        return Err(KvError::KeyNotFound);
-                    }
-                }
+                Op::Put(put) => self.check_put(put)?,
                 Op::Range(range) => read::validate_range_request(range, self.meta)?,
                 Op::DeleteRange(_) => {}
                 Op::Txn(txn) => {
@@ -132,6 +122,18 @@ impl<'t> MvccWriter<'t> {
         Ok(())
     }
 
+    /// Checks that a put's lease exists, and its key too if the put keeps the value or the lease.
+    fn check_put(&self, put: &PutRequest) -> KvResult<()> {
+        if put.lease != 0 && lease::find(&self.tables.leases, put.lease)?.is_none() {
+            return Err(KvError::LeaseNotFound);
+        }
+        let needs_existing_key = put.ignore_value || put.ignore_lease;
+        if needs_existing_key && self.find_key(&put.key)?.is_none() {
+            return Err(KvError::KeyNotFound);
+        }
+        Ok(())
+    }
+
     fn execute_branch(&mut self, txn: &Txn, branches: &ChosenBranches) -> KvResult<TxnResponse> {
         let mut nested = branches.nested.iter();
         let mut responses = Vec::new();
@@ -139,18 +141,7 @@ impl<'t> MvccWriter<'t> {
             responses.push(match op {
                 Op::Put(put) => OpResponse::Put(self.put(put)?),
                 Op::DeleteRange(delete) => OpResponse::Delete(self.delete_range(delete)?),
-                Op::Range(range) => {
-                    let revisions = StoreRevisions {
-                        revision: self.visible_revision(),
-                        ..self.meta
-                    };
-                    OpResponse::Range(read::read_range(
-                        self.tables,
-                        revisions,
-                        range,
-                        &HashSet::new(),
-                    )?)
-                }
+                Op::Range(range) => OpResponse::Range(self.read_range(range)?),
                 Op::Txn(txn) => match nested.next() {
                     Some(branches) => OpResponse::Txn(self.execute_branch(txn, branches)?),
                     None => continue,
@@ -164,42 +155,54 @@ impl<'t> MvccWriter<'t> {
         })
     }
 
+    /// Reads a range, including the changes that the transaction has made so far.
+    fn read_range(&self, request: &RangeRequest) -> KvResult<crate::RangeResponse> {
+        let revisions = StoreRevisions {
+            revision: self.visible_revision(),
+            ..self.meta
+        };
+        read::read_range(self.tables, revisions, request, &HashSet::new())
+    }
+
     fn put(&mut self, put: &PutRequest) -> KvResult<PutResponse> {
         let revision = self.meta.revision + 1;
-        let previous = self.tables.current.get(&put.key)?;
-        let record = previous.as_ref().map(RowBytes::value);
-        let old = match record {
-            Some(record) => Some(decode_mvcc_version(&[], record, false)?),
+        let old_row_guard = self.tables.current.get(&put.key)?;
+        let old_row = old_row_guard.as_ref().map(RowBytes::value);
+        let old = match old_row {
+            Some(old_row) => Some(decode_mvcc_version(&[], old_row, false)?),
             None => None,
         };
         let metadata = metadata_after_put(put, old.as_ref(), revision);
         let old = old.unwrap_or_default();
 
-        let value = match record {
-            Some(record) if put.ignore_value => value_of_encoded_mvcc_version(record),
+        // Encode the new version.
+        let value = match old_row {
+            Some(old_row) if put.ignore_value => value_of_encoded_mvcc_version(old_row),
             _ => put.value.as_slice(),
         };
-        let row = encode_mvcc_version(&metadata, value);
+        let new_row = encode_mvcc_version(&metadata, value);
 
+        // Decode the old version in full only if the response or an event needs it.
         let needs_prev_kv = put.prev_kv || self.events.is_some();
-        let prev_kv = match record {
-            Some(record) if needs_prev_kv => Some(decode_mvcc_version(&put.key, record, true)?),
+        let prev_kv = match old_row {
+            Some(old_row) if needs_prev_kv => Some(decode_mvcc_version(&put.key, old_row, true)?),
             _ => None,
         };
 
         let change = ChangeLogRow {
             kind: CHANGE_KIND_PUT,
             key: &put.key,
-            previous_version: record.unwrap_or_default(),
+            previous_version: old_row.unwrap_or_default(),
         };
         let change = change.encode();
         if let Some(events) = &mut self.events {
-            let kv = decode_mvcc_version(&put.key, &row, true)?;
+            let kv = decode_mvcc_version(&put.key, &new_row, true)?;
             events.push(KvEvent::new_put(kv, prev_kv.clone()));
         }
 
-        drop(previous);
-        self.tables.current.insert(&put.key, row);
+        // Write the rows. The old row borrows from the table, so release it first.
+        drop(old_row_guard);
+        self.tables.current.insert(&put.key, new_row);
         self.tables
             .move_key_to_lease(&put.key, old.lease, metadata.lease);
         self.append_to_change_log(&put.key, old.mod_revision, change);

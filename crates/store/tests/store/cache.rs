@@ -120,6 +120,18 @@ fn a_cache_keeps_its_contents_while_the_file_is_damaged() {
     assert!(observed.cache.is_current());
 }
 
+/// Waits until the thread with this `/proc` status file sleeps, and returns the line with its count
+/// of voluntary context switches.
+fn wait_for_sleep_and_count_switches(status_path: &Path) -> String {
+    loop {
+        let status = fs::read_to_string(status_path).unwrap();
+        if status.contains("(sleeping)") {
+            let line = status.lines().find(|line| line.starts_with("voluntary_"));
+            return line.unwrap().to_owned();
+        }
+    }
+}
+
 #[test]
 fn readers_do_not_wake_a_cache() {
     let dir = tempfile::tempdir().unwrap();
@@ -130,6 +142,7 @@ fn readers_do_not_wake_a_cache() {
     let observed = ObservedCache::start(embedded_location(dir.path()));
     observed.expect_events(&["Listed"]);
 
+    // Find the cache's thread, on which subscribers run.
     let (sender, thread_dirs) = mpsc::channel();
     observed.cache.subscribe(move |change, _| {
         if let KvCacheEvent::Key { .. } = change {
@@ -142,17 +155,7 @@ fn readers_do_not_wake_a_cache() {
         .unwrap();
     let status = thread_dirs.recv().unwrap().join("status");
 
-    // Waits until the cache's thread sleeps, and returns its count of voluntary context switches.
-    let sleep_count = || loop {
-        let status = fs::read_to_string(&status).unwrap();
-        let mut lines = status.lines();
-        if status.contains("(sleeping)") {
-            break lines
-                .find(|line| line.starts_with("voluntary_"))
-                .unwrap()
-                .to_owned();
-        }
-    };
+    let sleep_count = || wait_for_sleep_and_count_switches(&status);
 
     observed.cache.wait_until_current().unwrap();
     let stays_asleep_during_reads = || {

@@ -86,9 +86,12 @@ fn commit_until_failure(disk: &FaultDisk, from: u64, to: u64) -> u64 {
     let Ok(mut engine) = StorageEngine::open_or_create(disk.clone()) else {
         return from;
     };
-    (from + 1..=to)
-        .find(|number| commit_synced(&mut engine, *number).is_err())
-        .map_or(to, |failed_number| failed_number - 1)
+    for number in from + 1..=to {
+        if commit_synced(&mut engine, number).is_err() {
+            return number - 1;
+        }
+    }
+    to
 }
 
 /// Returns disk images that a power cut could leave. In each image a different subset of the
@@ -262,15 +265,29 @@ fn kill_then_cut_power(start: &FaultDisk, from: u64) {
     }
 }
 
-/// Writes commits until the disk fails, syncing only every third commit. Returns the numbers of the
-/// last synced commit, the last commit that returned success, and the last commit begun.
-fn commit_mixed_until_failure(
-    disk: &FaultDisk,
-    from: u64,
-    to: u64,
-    reopen: bool,
-) -> (u64, u64, u64) {
-    let mut last_synced = from;
+/// The numbers of the last commits that reached each stage.
+#[derive(Debug, PartialEq, Eq)]
+struct LastCommits {
+    synced: u64,
+    /// The last commit that returned success, synced or not.
+    succeeded: u64,
+    begun: u64,
+}
+
+impl LastCommits {
+    fn all_at(number: u64) -> Self {
+        Self {
+            synced: number,
+            succeeded: number,
+            begun: number,
+        }
+    }
+}
+
+/// Writes commits until the disk fails, syncing only every third commit. With `reopen`, each commit
+/// uses a new engine.
+fn commit_mixed_until_failure(disk: &FaultDisk, from: u64, to: u64, reopen: bool) -> LastCommits {
+    let mut last = LastCommits::all_at(from);
     let mut engine = None;
     for number in from + 1..=to {
         if reopen {
@@ -280,22 +297,26 @@ fn commit_mixed_until_failure(
             engine = StorageEngine::open_or_create(disk.clone()).ok();
         }
         let Some(engine) = engine.as_mut() else {
-            return (last_synced, number - 1, number - 1);
+            break;
         };
 
-        let skip_sync = !number.is_multiple_of(3);
-        let result = if skip_sync {
-            commit_unsynced(engine, number)
-        } else {
+        last.begun = number;
+        let is_synced = number.is_multiple_of(3);
+        let result = if is_synced {
             commit_synced(engine, number)
+        } else {
+            commit_unsynced(engine, number)
         };
-        match result {
-            Err(_) => return (last_synced, number - 1, number),
-            Ok(()) if skip_sync => {}
-            Ok(()) => last_synced = number,
+        if result.is_err() {
+            break;
+        }
+
+        last.succeeded = number;
+        if is_synced {
+            last.synced = number;
         }
     }
-    (last_synced, to, to)
+    last
 }
 
 #[test]
@@ -316,25 +337,29 @@ fn cut_power_around_unsynced(start: &FaultDisk, from: u64, reopen: bool) {
     let reference_disk = FaultDisk::with_contents(image.clone());
     assert_eq!(
         commit_mixed_until_failure(&reference_disk, from, to, reopen),
-        (to, to, to)
+        LastCommits::all_at(to)
     );
 
     for operations in 0..reference_disk.op_count() {
         let disk = FaultDisk::with_contents(image.clone());
         disk.fail_after_ops(operations);
-        let (last_synced, last_succeeded, begun) =
-            commit_mixed_until_failure(&disk, from, to, reopen);
+        let last = commit_mixed_until_failure(&disk, from, to, reopen);
 
         for (number, image) in disks_after_power_cut(&disk, operations as u64)
             .into_iter()
             .enumerate()
         {
             let scenario = format!("cut {number} after {operations} operations");
-            assert_recovers(image, last_synced, begun, &scenario);
+            assert_recovers(image, last.synced, last.begun, &scenario);
         }
 
         let scenario = format!("kill after {operations} operations");
-        assert_recovers(disk.page_cache_contents(), last_succeeded, begun, &scenario);
+        assert_recovers(
+            disk.page_cache_contents(),
+            last.succeeded,
+            last.begun,
+            &scenario,
+        );
     }
 }
 
@@ -400,12 +425,15 @@ fn a_commit_is_one_sync_open_and_close_included() {
     let disk = FaultDisk::default();
     commit_until_failure(&disk, 0, 20);
 
-    let checkpoints = (20..60).filter(|number| {
+    // Only a commit with a checkpoint takes more than one sync.
+    let mut checkpoints = 0;
+    for number in 20..60 {
         let syncs_before = disk.sync_count();
-        assert_eq!(commit_until_failure(&disk, *number, number + 1), number + 1);
-        disk.sync_count() - syncs_before > 1
-    });
-    let checkpoints = checkpoints.count();
+        assert_eq!(commit_until_failure(&disk, number, number + 1), number + 1);
+        if disk.sync_count() - syncs_before > 1 {
+            checkpoints += 1;
+        }
+    }
     assert!((1..=5).contains(&checkpoints), "{checkpoints}");
 
     let syncs_before = disk.sync_count();

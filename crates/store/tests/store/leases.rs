@@ -36,26 +36,15 @@ fn reads_do_not_show_the_keys_of_expired_leases() {
     assert_eq!(key_count_and_revision(&engine, 10_000), (2, 2));
     assert_eq!(key_count_and_revision(&engine, 20_000), (1, 2));
 
-    assert_eq!(
-        engine
-            .with_reader(10_000, |reader| reader.list_leases())
-            .unwrap(),
-        [2]
-    );
-    assert_eq!(
-        engine
-            .with_reader(10_000, |reader| reader.lease_time_to_live(1, true))
-            .unwrap()
-            .ttl,
-        -1
-    );
-    assert_eq!(
-        engine
-            .with_reader(10_001, |reader| reader.lease_time_to_live(2, true))
-            .unwrap()
-            .ttl,
-        9
-    );
+    let lease_ids = engine.with_reader(10_000, |reader| reader.list_leases());
+    assert_eq!(lease_ids.unwrap(), [2]);
+
+    let ttl_at = |now, id| {
+        let lease = engine.with_reader(now, |reader| reader.lease_time_to_live(id, true));
+        lease.unwrap().ttl
+    };
+    assert_eq!(ttl_at(10_000, 1), -1);
+    assert_eq!(ttl_at(10_001, 2), 9);
 }
 
 #[test]
@@ -75,39 +64,22 @@ fn the_first_writer_after_expiry_revokes_each_lease_in_one_revision() {
             .unwrap()
             .count
     };
-    assert_eq!(
-        (
-            key_count_at(2),
-            key_count_at(3),
-            key_count_at(4),
-            key_count_at(5)
-        ),
-        (4, 2, 1, 2)
-    );
-    assert!(
-        engine
-            .with_reader(0, |reader| reader.list_leases())
-            .unwrap()
-            .is_empty()
-    );
+    assert_eq!([2, 3, 4, 5].map(key_count_at), [4, 2, 1, 2]);
+    let lease_ids = engine.with_reader(0, |reader| reader.list_leases());
+    assert!(lease_ids.unwrap().is_empty());
 }
 
 #[test]
 fn a_lease_that_is_kept_alive_lives_on_over_a_restart() {
     let mut engine = store_with_leased_keys();
-    assert_eq!(
-        engine
-            .write(9_000, |writer| writer.lease_keepalive(1))
-            .unwrap(),
-        10
-    );
+
+    // Renewing at 9 s moves the expiry to 19 s.
+    let ttl = engine.write(9_000, |writer| writer.lease_keepalive(1));
+    assert_eq!(ttl.unwrap(), 10);
     assert_eq!(key_count_and_revision(&engine, 18_999), (4, 2));
 
-    assert_eq!(
-        engine
-            .write(19_000, |writer| writer.lease_keepalive(1))
-            .unwrap(),
-        0
-    );
+    // A renewal at the expiry comes too late.
+    let ttl = engine.write(19_000, |writer| writer.lease_keepalive(1));
+    assert_eq!(ttl.unwrap(), 0);
     assert_eq!(key_count_and_revision(&engine, 19_000), (2, 3));
 }

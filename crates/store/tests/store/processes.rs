@@ -50,11 +50,10 @@ fn job() {
                 increment_counter(&store);
             }
         }
-        "put" => drop(
-            store
-                .put(format!("key/{argument}").as_bytes(), b"")
-                .unwrap(),
-        ),
+        "put" => {
+            let key = format!("key/{argument}");
+            store.put(key.as_bytes(), b"").unwrap();
+        }
         "count" => {
             for number in argument.. {
                 let text = number.to_string();
@@ -138,28 +137,32 @@ fn forty_cold_puts_at_once() {
     assert_eq!(store.put(b"last", b"").unwrap(), 42);
 }
 
+/// Kills a `count` job once it has reported the commit `kill_at`. Returns the last commit that the
+/// job reported before it died.
+fn kill_after_commit(mut child: Child, kill_at: usize) -> usize {
+    let output = BufReader::new(child.stdout.take().unwrap());
+    let mut acknowledged = None;
+    for line in output.lines().map_while(Result::ok) {
+        let Some(number) = line.strip_prefix("done ") else {
+            continue;
+        };
+        let number: usize = number.parse().unwrap();
+        if number == kill_at {
+            child.kill().unwrap();
+        }
+        acknowledged = Some(number);
+    }
+    child.wait().unwrap();
+    acknowledged.unwrap()
+}
+
 #[test]
 fn a_killed_writer_loses_nothing_it_was_told_of() {
     let dir = tempfile::tempdir().unwrap();
     let mut last = 0;
     for round in 0..6 {
-        let mut child = spawn_job("count", dir.path(), last + 1);
-        let lines = BufReader::new(child.stdout.take().unwrap())
-            .lines()
-            .map_while(Result::ok);
-        let acknowledged = lines
-            .filter_map(|line| {
-                line.strip_prefix("done ")
-                    .map(|number| number.parse::<usize>().unwrap())
-            })
-            .inspect(|number| {
-                if *number == last + 5 + round {
-                    child.kill().unwrap();
-                }
-            })
-            .last()
-            .unwrap();
-        child.wait().unwrap();
+        let child = spawn_job("count", dir.path(), last + 1);
+        let acknowledged = kill_after_commit(child, last + 5 + round);
 
         let store = LocalKv::open(dir.path()).unwrap();
         let stored = read_number(&store, b"counter");

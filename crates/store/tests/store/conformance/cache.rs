@@ -79,14 +79,13 @@ const CASES: &[NamedTestCase] = &[
 /// Runs every case on a new empty store. `new_store` returns the store's location and a direct
 /// client for it.
 pub fn run_all_cases<S: Kv>(new_store: impl Fn() -> (StoreLocation, S)) {
-    let failed: Vec<_> = CASES
-        .iter()
-        .filter(|(_, case)| {
-            let (location, store) = new_store();
-            catch_unwind(AssertUnwindSafe(|| case(location, &store))).is_err()
-        })
-        .map(|(name, _)| *name)
-        .collect();
+    let mut failed = Vec::new();
+    for (name, case) in CASES {
+        let (location, store) = new_store();
+        if catch_unwind(AssertUnwindSafe(|| case(location, &store))).is_err() {
+            failed.push(*name);
+        }
+    }
     assert!(failed.is_empty(), "these cases fail: {failed:#?}");
 }
 

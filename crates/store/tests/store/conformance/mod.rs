@@ -16,14 +16,13 @@ type NamedTestCase = (&'static str, fn(&dyn Kv));
 /// Runs every case on a new store from `new_store`, and fails with the names of the failed cases.
 pub fn run_all_cases<S: Kv>(new_store: impl Fn() -> S) {
     let cases = [range::CASES, compare::CASES, txn::CASES, lease::CASES].concat();
-    let failed: Vec<_> = cases
-        .iter()
-        .filter(|(_, case)| {
-            let store = new_store();
-            catch_unwind(AssertUnwindSafe(|| case(&store))).is_err()
-        })
-        .map(|(name, _)| *name)
-        .collect();
+    let mut failed = Vec::new();
+    for (name, case) in &cases {
+        let store = new_store();
+        if catch_unwind(AssertUnwindSafe(|| case(&store))).is_err() {
+            failed.push(*name);
+        }
+    }
 
     assert!(
         failed.is_empty(),

@@ -98,19 +98,18 @@ fn test_prev_kv(kv: &dyn Kv) {
     };
 
     let response = run_ops(kv, [put("1")]).unwrap();
-    assert!(
-        matches!(&response.responses[..], [OpResponse::Put(put_response)] if put_response.prev_kv.is_none())
-    );
+    let [OpResponse::Put(put_response)] = &response.responses[..] else {
+        panic!("{response:?}")
+    };
+    assert!(put_response.prev_kv.is_none());
 
     let response = run_ops(kv, [put("2")]).unwrap();
     let [OpResponse::Put(put_response)] = &response.responses[..] else {
         panic!("{response:?}")
     };
+    let previous = put_response.prev_kv.as_ref().unwrap();
     assert_eq!(
-        (
-            put_response.revision,
-            put_response.prev_kv.as_ref().unwrap().value.as_slice()
-        ),
+        (put_response.revision, previous.value.as_slice()),
         (3, &b"1"[..])
     );
 
@@ -188,6 +187,7 @@ fn test_too_many_ops(kv: &dyn Kv) {
     let compares = Txn::when(vec![Compare::key_missing("a"); 129]);
     assert_fails_with(kv.txn(&compares), &KvError::TooManyOps);
 
+    // A nested transaction's limit is reduced by the length of its parent's list.
     assert!(run_ops(kv, [Op::Txn(Txn::unconditional(gets(127)))]).is_ok());
     assert_fails_with(
         run_ops(kv, [Op::Txn(Txn::unconditional(gets(128)))]),
@@ -266,6 +266,7 @@ fn test_ignore_value_and_lease(kv: &dyn Kv) {
         ..PutRequest::default()
     };
 
+    // `ignore_lease` keeps the lease, and changes the value.
     let keep_lease = PutRequest {
         value: b"2".to_vec(),
         ignore_lease: true,
@@ -275,6 +276,7 @@ fn test_ignore_value_and_lease(kv: &dyn Kv) {
     let a = kv.get(b"a").unwrap().unwrap();
     assert_eq!((a.value.as_slice(), a.lease), (&b"2"[..], 5));
 
+    // `ignore_value` keeps the value, and here removes the lease.
     run_ops(
         kv,
         [Op::Put(PutRequest {
