@@ -97,6 +97,23 @@ pub(super) struct ContainerListEntry {
     pub state: String,
 }
 
+impl ContainerListEntry {
+    fn from_summary(summary: ContainerSummary) -> Self {
+        let state = summary.state.map(|state| state.to_string());
+        Self {
+            summary,
+            state: state.unwrap_or_default(),
+        }
+    }
+
+    /// Parses an entry that bollard's model has rejected.
+    fn from_json(entry: Value) -> EngineApiResult<Self> {
+        let state = entry["State"].as_str().unwrap_or_default().to_owned();
+        let summary = parse_skipping_invalid_fields(entry)?;
+        Ok(Self { summary, state })
+    }
+}
+
 /// What netpipe learned about the engine's API from the first request.
 #[derive(Debug, Default, Clone, Copy)]
 struct NegotiatedApi {
@@ -124,15 +141,10 @@ impl EngineApiClient {
     /// Returns the engine's version information, which is requested only once.
     pub(super) async fn version(&mut self) -> EngineApiResult<&SystemVersion> {
         if self.version.is_none() {
-            let client =
-                HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES).bollard_client()?;
-            self.version = Some(
-                with_timeout(
-                    REQUEST_TIMEOUT,
-                    request_with_lenient_parsing(client.version()),
-                )
-                .await?,
-            );
+            let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
+            let client = transport.bollard_client()?;
+            let request = request_with_lenient_parsing(client.version());
+            self.version = Some(with_timeout(REQUEST_TIMEOUT, request).await?);
         }
         Ok(self.version.get_or_insert_default())
     }
@@ -199,25 +211,15 @@ impl EngineApiClient {
         };
 
         let client = self.bollard_client().await?;
-        let from_summary = |summary: ContainerSummary| ContainerListEntry {
-            state: summary
-                .state
-                .map(|state| state.to_string())
-                .unwrap_or_default(),
-            summary,
-        };
-        let from_json = |entry: Value| {
-            let state = entry["State"].as_str().unwrap_or_default().to_owned();
-            parse_skipping_invalid_fields(entry)
-                .map(|summary| ContainerListEntry { summary, state })
-        };
-
         let request = async {
             match client.list_containers(Some(options)).await {
-                Ok(summaries) => Ok(summaries.into_iter().map(from_summary).collect()),
+                Ok(summaries) => Ok(summaries
+                    .into_iter()
+                    .map(ContainerListEntry::from_summary)
+                    .collect()),
                 Err(error) => reparse_rejected_json::<Vec<_>>(error)?
                     .into_iter()
-                    .map(from_json)
+                    .map(ContainerListEntry::from_json)
                     .collect(),
             }
         };
@@ -307,12 +309,11 @@ impl EngineApiClient {
             match self.version().await {
                 Ok(system_version) => {
                     let mut components = system_version.components.iter().flatten();
-                    negotiated.is_podman |=
-                        components.any(|component| component.name == "Podman Engine");
-                    negotiated.version = system_version
-                        .api_version
-                        .as_deref()
-                        .and_then(newest_common_api_version);
+                    if components.any(|component| component.name == "Podman Engine") {
+                        negotiated.is_podman = true;
+                    }
+                    let api_version = system_version.api_version.as_deref();
+                    negotiated.version = api_version.and_then(newest_common_api_version);
                 }
                 Err(EngineApiError::NoResponse) => return Err(EngineApiError::NoResponse),
                 Err(_) => {}
@@ -472,7 +473,11 @@ impl HttpTransport {
             }
             stream => stream?.into_split(),
         };
-        let stream = tokio::io::join(SizeLimitedReader(reader, Arc::clone(&self)), writer);
+        let reader = SizeLimitedReader {
+            socket: reader,
+            transport: Arc::clone(&self),
+        };
+        let stream = tokio::io::join(reader, writer);
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
 
@@ -486,7 +491,10 @@ impl HttpTransport {
 }
 
 /// A socket reader that fails once the transport's read limit is used up.
-struct SizeLimitedReader(OwnedReadHalf, Arc<HttpTransport>);
+struct SizeLimitedReader {
+    socket: OwnedReadHalf,
+    transport: Arc<HttpTransport>,
+}
 
 impl AsyncRead for SizeLimitedReader {
     fn poll_read(
@@ -494,15 +502,16 @@ impl AsyncRead for SizeLimitedReader {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let allowance = self.1.remaining_bytes.load(Relaxed);
+        let allowance = self.transport.remaining_bytes.load(Relaxed);
         if allowance == 0 {
             return Poll::Ready(Err(io::Error::other("the engine's response is too large")));
         }
 
         let filled_before = buffer.filled().len();
-        ready!(Pin::new(&mut self.0).poll_read(context, buffer))?;
+        ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
         let bytes_read = buffer.filled().len() - filled_before;
-        self.1.set_read_limit(allowance.saturating_sub(bytes_read));
+        self.transport
+            .set_read_limit(allowance.saturating_sub(bytes_read));
         Poll::Ready(Ok(()))
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bollard::models::ExecInspectResponse;
+use bollard::models::{EventMessage, ExecInspectResponse};
 use bollard::query_parameters::EventsOptions;
 use futures_util::StreamExt;
 use time::OffsetDateTime;
@@ -168,10 +168,13 @@ impl EngineClient {
             let time = OffsetDateTime::parse(&state.started_at?, &Rfc3339).ok()?;
             time.unix_timestamp_nanos().try_into().ok()
         });
-        let dependencies = labels
-            .get(DEPENDS_ON_LABEL)
-            .into_iter()
-            .flat_map(|text| text.split(','));
+        let split_label = |name: &str| {
+            labels
+                .get(name)
+                .into_iter()
+                .flat_map(|text| text.split(','))
+        };
+        let dependencies = split_label(DEPENDS_ON_LABEL);
         let health_check = config
             .healthcheck
             .and_then(|check| Some(check.test?.get(1..)?.join(" ")));
@@ -188,12 +191,7 @@ impl EngineClient {
             dependencies: dependencies
                 .filter_map(|entry| entry.split(':').next()?.parse().ok())
                 .collect(),
-            files: labels
-                .get(CONFIG_FILES_LABEL)
-                .into_iter()
-                .flat_map(|text| text.split(','))
-                .map(Into::into)
-                .collect(),
+            files: split_label(CONFIG_FILES_LABEL).map(Into::into).collect(),
             health_check: health_check.filter(|command| !command.is_empty()),
         }))
     }
@@ -225,35 +223,54 @@ async fn wait_for_hook_execs(
         filters: build_query_filter_map(&[("type", &["container"]), ("container", &[&sidecar.id])]),
     };
     let mut messages = api.stream_events(options).await?;
-    // The commands of the hooks that are still running, by exec id.
-    let mut running_hooks = BTreeMap::<String, String>::new();
-    let mut has_hooks = false;
-    let mut commands = 0;
+    let mut hooks = HookTracker::default();
     let mut deadline = Instant::now() + quiet_period;
 
     loop {
-        let Ok(message) = timeout_at(deadline, messages.next()).await else {
-            if running_hooks.is_empty() {
-                return Ok(if has_hooks {
-                    SidecarHooksOutcome::Succeeded { commands }
-                } else {
-                    SidecarHooksOutcome::NoneRan
-                });
+        let progress = match timeout_at(deadline, messages.next()).await {
+            Ok(message) => {
+                let message = message.ok_or(EngineApiError::NoResponse)??;
+                hooks.handle_event(api, sidecar, message, on_hook).await?
             }
-            // Inspect each exec, because a command that failed to start sends no `exec_die` event.
-            for (id, command) in std::mem::take(&mut running_hooks) {
-                let exec = inspect_exec(api, &id).await?;
-                if exec.running == Some(true) {
-                    running_hooks.insert(id, command);
-                } else if exec.exit_code != Some(0) {
-                    return Ok(SidecarHooksOutcome::Failed(command));
-                }
-            }
-            deadline = Instant::now() + quiet_period;
-            continue;
+            Err(_) if hooks.running.is_empty() => return Ok(hooks.final_outcome()),
+            Err(_) => hooks.inspect_running(api).await?,
         };
 
-        let message = message.ok_or(EngineApiError::NoResponse)??;
+        match progress {
+            HookProgress::Unrelated => {}
+            HookProgress::Active => deadline = Instant::now() + quiet_period,
+            HookProgress::Failed(command) => return Ok(SidecarHooksOutcome::Failed(command)),
+        }
+    }
+}
+
+/// What an event or an inspection shows about the sidecar's hooks.
+enum HookProgress {
+    Unrelated,
+    /// A hook has started, is running or has succeeded, so the quiet period starts again.
+    Active,
+    /// The hook with this command failed.
+    Failed(String),
+}
+
+/// Follows the hooks that Compose runs in the sidecar. Each hook is an exec.
+#[derive(Default)]
+struct HookTracker {
+    /// The commands of the hooks that are still running, by exec id.
+    running: BTreeMap<String, String>,
+    has_hooks: bool,
+    /// The number of execs created, including those that are not hooks.
+    exec_count: usize,
+}
+
+impl HookTracker {
+    async fn handle_event(
+        &mut self,
+        api: &mut EngineApiClient,
+        sidecar: &OwnSidecarContainer,
+        message: EventMessage,
+        on_hook: &dyn Fn(),
+    ) -> EngineApiResult<HookProgress> {
         let action = message.action.unwrap_or_default();
         let mut attributes = message
             .actor
@@ -262,38 +279,75 @@ async fn wait_for_hook_execs(
         let id = attributes.remove("execID").unwrap_or_default();
 
         if let Some(command) = action.strip_prefix("exec_create: ").map(str::trim_end) {
-            commands += 1;
-            let is_health_check = sidecar
-                .health_check
-                .as_ref()
-                .is_some_and(|check| command.ends_with(check.trim_end()));
-            if is_health_check {
-                continue;
-            }
-            // Skip commands of `docker compose exec`. Unlike hooks, they have stdin open.
-            let exec = inspect_exec(api, &id).await?;
-            if exec.open_stdin == Some(true) {
-                continue;
+            self.exec_count += 1;
+            if !is_hook_exec(api, sidecar, &id, command).await? {
+                return Ok(HookProgress::Unrelated);
             }
 
             on_hook();
-            running_hooks.insert(id, command.to_owned());
-            has_hooks = true;
-        } else if action == "exec_die" {
-            let Some(command) = running_hooks.remove(&id) else {
-                continue;
-            };
-            if attributes.get("exitCode").is_none_or(|code| code != "0") {
-                return Ok(SidecarHooksOutcome::Failed(command));
-            }
-        } else if !matches!(action.as_str(), "exec" | "exec_died") {
-            // Podman's `exec` and `exec_died` events name no command, so they only extend the wait.
-            // Ignore all other events.
-            continue;
+            self.running.insert(id, command.to_owned());
+            self.has_hooks = true;
+            return Ok(HookProgress::Active);
         }
 
-        deadline = Instant::now() + quiet_period;
+        let has_succeeded = attributes.get("exitCode").is_some_and(|code| code == "0");
+        Ok(match action.as_str() {
+            "exec_die" => match self.running.remove(&id) {
+                Some(_) if has_succeeded => HookProgress::Active,
+                Some(command) => HookProgress::Failed(command),
+                None => HookProgress::Unrelated,
+            },
+            // These Podman events name no command, so they only extend the wait.
+            "exec" | "exec_died" => HookProgress::Active,
+            _ => HookProgress::Unrelated,
+        })
     }
+
+    /// Inspects each running hook, because a command that failed to start sends no `exec_die` event.
+    async fn inspect_running(
+        &mut self,
+        api: &mut EngineApiClient,
+    ) -> EngineApiResult<HookProgress> {
+        for (id, command) in std::mem::take(&mut self.running) {
+            let exec = inspect_exec(api, &id).await?;
+            if exec.running == Some(true) {
+                self.running.insert(id, command);
+            } else if exec.exit_code != Some(0) {
+                return Ok(HookProgress::Failed(command));
+            }
+        }
+        Ok(HookProgress::Active)
+    }
+
+    fn final_outcome(&self) -> SidecarHooksOutcome {
+        if self.has_hooks {
+            SidecarHooksOutcome::Succeeded {
+                commands: self.exec_count,
+            }
+        } else {
+            SidecarHooksOutcome::NoneRan
+        }
+    }
+}
+
+/// Returns whether an exec is a hook, rather than a health check or `docker compose exec`.
+async fn is_hook_exec(
+    api: &mut EngineApiClient,
+    sidecar: &OwnSidecarContainer,
+    id: &str,
+    command: &str,
+) -> EngineApiResult<bool> {
+    let is_health_check = sidecar
+        .health_check
+        .as_ref()
+        .is_some_and(|check| command.ends_with(check.trim_end()));
+    if is_health_check {
+        return Ok(false);
+    }
+
+    // Unlike hooks, the commands of `docker compose exec` have stdin open.
+    let exec = inspect_exec(api, id).await?;
+    Ok(exec.open_stdin != Some(true))
 }
 
 /// Inspects an exec. Returns an empty response if the engine no longer knows the exec.
@@ -310,13 +364,15 @@ async fn inspect_exec(api: &mut EngineApiClient, id: &str) -> EngineApiResult<Ex
 /// Reads the service's `mac_address` from the files of the container's Compose project, if those
 /// files are on this host.
 pub fn read_mac_from_compose_files(labels: &BTreeMap<String, String>) -> Option<Mac> {
+    const MAX_COMPOSE_FILES: usize = 16;
     const MAX_COMPOSE_FILE_BYTES: u64 = 1 << 20;
+
     let (_, service) = netpipe_spec::labels::compose_project_and_service(labels)?;
 
     let paths = labels
         .get(CONFIG_FILES_LABEL)?
         .split(',')
-        .take(16)
+        .take(MAX_COMPOSE_FILES)
         .map(Path::new);
     let files = paths.filter(|path| path.is_absolute() && path.is_file());
     let read_file = |path| {

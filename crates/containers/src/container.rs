@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use bollard::models::ContainerInspectResponse;
+use bollard::models::{ContainerInspectResponse, MountPoint};
 
 use crate::health::healthcheck_status;
 use crate::labels::EngineLabels;
@@ -58,6 +58,26 @@ pub(super) fn mount_path_likely_holds_data(path: &Path) -> bool {
     path.extension().is_none() && !non_data_dirs.iter().any(|dir| path.starts_with(dir))
 }
 
+/// Returns whether the mount is writable, has a source (unlike a tmpfs), and probably holds data.
+fn is_data_volume(mount: &MountPoint) -> bool {
+    let has_source = mount
+        .source
+        .as_ref()
+        .is_some_and(|source| !source.is_empty());
+    let holds_data = mount
+        .destination
+        .as_ref()
+        .is_some_and(|path| mount_path_likely_holds_data(Path::new(path)));
+    mount.rw == Some(true) && has_source && holds_data
+}
+
+/// Returns whether `path` is where Docker or Podman generates the resolv.conf of container `id`.
+fn is_generated_resolv_conf(path: &Path, id: &str) -> bool {
+    ["", "/userdata"]
+        .iter()
+        .any(|subdir| path.ends_with(format!("{id}{subdir}/resolv.conf")))
+}
+
 impl Container {
     /// Creates a container from an engine's fields. A `pid` of 0 means that it is not running.
     pub(super) fn new(id: String, name: &str, pid: i64) -> Self {
@@ -108,7 +128,11 @@ impl From<ContainerInspectResponse> for Container {
         let id = inspected.id.unwrap_or_default();
         let state = inspected.state.unwrap_or_default();
         let is_running = state.running == Some(true) && state.restarting != Some(true);
-        let pid = state.pid.filter(|_| is_running).unwrap_or_default();
+        let pid = if is_running {
+            state.pid.unwrap_or_default()
+        } else {
+            0
+        };
         let config = inspected.config.unwrap_or_default();
         let host_config = inspected.host_config.unwrap_or_default();
         let (endpoints, addresses) = network_settings::parse_endpoints_and_addresses(
@@ -117,18 +141,11 @@ impl From<ContainerInspectResponse> for Container {
                 .and_then(|settings| settings.networks),
         );
 
-        // The paths of the generated resolv.conf in Docker and in Podman.
-        let engine_resolv_confs =
-            ["", "/userdata"].map(|subdir| format!("{id}{subdir}/resolv.conf"));
-        let resolv_conf = inspected.resolv_conf_path.map(PathBuf::from);
-        // Skip tmpfs mounts, which have no source.
-        let mut mounts = inspected.mounts.into_iter().flatten().filter(|mount| {
-            mount.rw == Some(true)
-                && mount
-                    .source
-                    .as_ref()
-                    .is_some_and(|source| !source.is_empty())
-        });
+        let resolv_conf = inspected
+            .resolv_conf_path
+            .map(PathBuf::from)
+            .filter(|path| is_generated_resolv_conf(path, &id));
+        let has_volume = inspected.mounts.iter().flatten().any(is_data_volume);
 
         Self {
             hostname: config.hostname,
@@ -137,19 +154,11 @@ impl From<ContainerInspectResponse> for Container {
             health,
             networks: endpoints.len().try_into().unwrap_or(u32::MAX),
             dns: parse_dns_server_addresses(host_config.dns),
-            resolv_conf: resolv_conf.filter(|path| {
-                engine_resolv_confs
-                    .iter()
-                    .any(|suffix| path.ends_with(suffix))
-            }),
+            resolv_conf,
             endpoints,
             addresses: if is_running { addresses } else { Vec::new() },
             ports,
-            has_volume: mounts.any(|mount| {
-                mount
-                    .destination
-                    .is_some_and(|path| mount_path_likely_holds_data(path.as_ref()))
-            }),
+            has_volume,
             ..Self::new(id, &inspected.name.unwrap_or_default(), pid)
         }
     }

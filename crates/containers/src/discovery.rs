@@ -77,10 +77,11 @@ impl EngineClient {
         id: &str,
         interrupt: &Interrupt,
     ) -> Result<Vec<(String, String)>> {
-        let filters = Vec::from_iter((!id.is_empty()).then_some(("id", std::slice::from_ref(&id))));
+        let ids = [id];
+        let filters: &[(&str, &[&str])] = if id.is_empty() { &[] } else { &[("id", &ids)] };
         self.run_request("", interrupt, async |api| {
             let mut sharing = Vec::new();
-            for entry in api.list_containers(false, &filters).await? {
+            for entry in api.list_containers(false, filters).await? {
                 let id = entry.summary.id.unwrap_or_default();
                 let mut mode = entry
                     .summary
@@ -91,9 +92,12 @@ impl EngineClient {
                     let inspected = api.inspect_container(&id).await.ok();
                     mode = inspected.and_then(|container| container.host_config?.network_mode);
                 }
-                sharing.extend(
-                    mode.and_then(|mode| Some((id, mode.strip_prefix("container:")?.into()))),
-                );
+                if let Some(other_id) = mode
+                    .as_deref()
+                    .and_then(|mode| mode.strip_prefix("container:"))
+                {
+                    sharing.push((id, other_id.to_owned()));
+                }
             }
             Ok(sharing)
         })
@@ -107,12 +111,16 @@ impl EngineClient {
         let mut clients = BTreeMap::new();
         for container in self.list_containers(&[("label", &[DISCOVERY_LABEL])], interrupt)? {
             let value = container.labels.get(DISCOVERY_LABEL);
-            let image = container.labels.image_needing_label_check();
-            let image_labels = image.map(|id| self.image_labels(id, interrupt));
-            let opt_in = match image_labels.unwrap_or(Ok(Some(BTreeMap::new())))? {
-                _ if value.and_then(|text| parse_bool_label(text)) != Some(true) => Ok(false),
-                None => Err(escape_and_truncate(&container.name)),
+            let image_labels = match container.labels.image_needing_label_check() {
+                Some(image) => self.image_labels(image, interrupt)?,
+                None => Some(BTreeMap::new()),
+            };
+
+            let is_enabled = value.and_then(|text| parse_bool_label(text)) == Some(true);
+            let opt_in = match image_labels {
+                _ if !is_enabled => Ok(false),
                 Some(image_labels) => Ok(image_labels.get(DISCOVERY_LABEL) != value),
+                None => Err(escape_and_truncate(&container.name)),
             };
             clients.insert(container.id, opt_in);
         }

@@ -1,6 +1,5 @@
 //! A blocking client for the Docker Engine API, which Podman's socket also serves.
 
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -132,12 +131,16 @@ fn ambiguous_id_error(prefix: &str, candidates: &[String]) -> Error {
 }
 
 async fn wait_for_interrupt(interrupt: &Interrupt) {
-    let stream = interrupt.wakeup_socket().map(UnixStream::try_clone);
     // The cloned socket is non-blocking like the original, as Tokio requires.
-    match stream.map(|stream| stream.and_then(tokio::net::UnixStream::from_std)) {
-        Some(Ok(stream)) if stream.readable().await.is_ok() => {}
-        _ => std::future::pending().await,
+    if let Some(socket) = interrupt.wakeup_socket()
+        && let Ok(stream) = socket
+            .try_clone()
+            .and_then(tokio::net::UnixStream::from_std)
+        && stream.readable().await.is_ok()
+    {
+        return;
     }
+    std::future::pending::<()>().await;
 }
 
 pub(super) fn engine_timeout_error(socket: &Path) -> Error {
@@ -248,9 +251,9 @@ impl EngineClient {
         }
 
         let client = self.get_or_init_client()?;
-        let result = match client
-            .block_on_request(interrupt, async |api| api.inspect_container(name).await)
-        {
+        let response =
+            client.block_on_request(interrupt, async |api| api.inspect_container(name).await);
+        let result = match response {
             Err(error) if is_ambiguous_id_error(&error) => Err(ambiguous_id_error(
                 name,
                 &client.describe_id_prefix_matches(name, interrupt),

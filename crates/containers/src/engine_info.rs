@@ -9,6 +9,8 @@ use ipnetwork::IpNetwork;
 /// The directories in which Podman looks for CDI device specifications.
 const PODMAN_CDI_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
+const FIRST_DOCKER_VERSION_WITH_CDI: u32 = 25;
+
 /// An engine's response to `/info`.
 #[derive(Debug, Default, Clone)]
 pub struct EngineInfo {
@@ -90,11 +92,14 @@ impl EngineInfo {
             .and_then(|text| text.parse().ok())
             .unwrap_or_default();
 
-        match (self.is_podman(), spec_dirs.is_empty()) {
-            (true, _) => CdiSupport::EnabledIn(PODMAN_CDI_DIRS.map(PathBuf::from).to_vec()),
-            (false, false) => CdiSupport::EnabledIn(spec_dirs),
-            (false, true) if major >= 25 => CdiSupport::Off,
-            (false, true) => CdiSupport::Unknown,
+        if self.is_podman() {
+            CdiSupport::EnabledIn(PODMAN_CDI_DIRS.map(PathBuf::from).to_vec())
+        } else if !spec_dirs.is_empty() {
+            CdiSupport::EnabledIn(spec_dirs)
+        } else if major >= FIRST_DOCKER_VERSION_WITH_CDI {
+            CdiSupport::Off
+        } else {
+            CdiSupport::Unknown
         }
     }
 

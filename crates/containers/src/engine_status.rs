@@ -60,12 +60,13 @@ pub(super) async fn wait_until_docker_begins_stopping(socket: &Path) {
         tokio::io::copy(&mut idle_connection, &mut tokio::io::sink()).await
     };
 
-    if !(is_docker_path_on_systemd_host(socket)
-        && closed.await.is_ok()
-        && is_only_systemd_listening(socket))
-    {
-        std::future::pending::<()>().await;
+    if is_docker_path_on_systemd_host(socket) {
+        let was_closed = closed.await.is_ok();
+        if was_closed && is_only_systemd_listening(socket) {
+            return;
+        }
     }
+    std::future::pending::<()>().await;
 }
 
 pub fn is_engine_running(socket: &Path) -> bool {

@@ -1,5 +1,6 @@
 //! Watches the events of an engine's containers and networks.
 
+use std::collections::HashMap;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -199,18 +200,26 @@ async fn forward_event_stream(
     let options = event_options_since_now(&["container", "network"], &WATCHED_ACTIONS);
     let mut messages = api.stream_events(options).await?;
 
-    let mut event = Some(EngineEvent::Connected);
     let mut docker_stopping = pin!(engine_status::wait_until_docker_begins_stopping(socket));
-    while event.is_none_or(&mut *on_event) {
-        event = tokio::select! {
-            message = messages.next() => EngineEvent::from_message(message.ok_or(EngineApiError::NoResponse)??),
+    if !on_event(EngineEvent::Connected) {
+        return Ok(());
+    }
+
+    loop {
+        let message = tokio::select! {
+            message = messages.next() => message.ok_or(EngineApiError::NoResponse)??,
             () = &mut docker_stopping => return Err(EngineApiError::NoResponse),
             _ = clock.readable(), if is_podman => {
                 return Err(EngineApiError::from_cause(anyhow::anyhow!("the clock was set")));
             }
         };
+        let Some(event) = EngineEvent::from_message(message) else {
+            continue;
+        };
+        if !on_event(event) {
+            return Ok(());
+        }
     }
-    Ok(())
 }
 
 /// Waits until the container with this name, id or id prefix is running.
@@ -233,10 +242,12 @@ pub(super) async fn wait_until_running(
             Some(messages) => messages,
             slot => slot.insert(api.stream_events(options.clone()).await?),
         };
-        while !may_concern_container(
-            messages.next().await.ok_or(EngineApiError::NoResponse)??,
-            name,
-        ) {}
+        loop {
+            let message = messages.next().await.ok_or(EngineApiError::NoResponse)??;
+            if may_concern_container(message, name) {
+                break;
+            }
+        }
     }
 }
 
@@ -254,33 +265,46 @@ impl EngineEvent {
     fn from_message(message: EventMessage) -> Option<Self> {
         let action = message.action?;
         let actor = message.actor?;
-        let mut attributes = actor.attributes.unwrap_or_default();
+        let attributes = actor.attributes.unwrap_or_default();
 
         if message.typ == Some(EventMessageTypeEnum::NETWORK) {
-            if action == "destroy" {
-                let name = attributes.remove("name")?;
-                return Some(Self::NetworkRemoved { name });
-            }
-            if action == "create" {
-                return (attributes.get("type")? == "netpipe").then_some(Self::NetworkCreated);
-            }
-            let id = attributes.remove("container")?;
-            let driver = attributes.get("type")?;
-            return match (action.as_str(), driver.as_str()) {
-                ("connect" | "disconnect", "netpipe") => Some(Self::Changed { id }),
-                ("connect", _) => Some(Self::Joined { id }),
-                ("disconnect", _) => Some(Self::Left { id }),
-                _ => None,
-            };
+            Self::from_network_event(&action, attributes)
+        } else {
+            Self::from_container_event(&action, actor.id.unwrap_or_default(), attributes)
+        }
+    }
+
+    fn from_network_event(action: &str, mut attributes: HashMap<String, String>) -> Option<Self> {
+        if action == "destroy" {
+            let name = attributes.remove("name")?;
+            return Some(Self::NetworkRemoved { name });
         }
 
-        let id = actor.id.unwrap_or_default();
+        let has_netpipe_driver = attributes.get("type")? == "netpipe";
+        if action == "create" {
+            return has_netpipe_driver.then_some(Self::NetworkCreated);
+        }
+
+        let id = attributes.remove("container")?;
+        match action {
+            "connect" | "disconnect" if has_netpipe_driver => Some(Self::Changed { id }),
+            "connect" => Some(Self::Joined { id }),
+            "disconnect" => Some(Self::Left { id }),
+            _ => None,
+        }
+    }
+
+    fn from_container_event(
+        action: &str,
+        id: String,
+        attributes: HashMap<String, String>,
+    ) -> Option<Self> {
         let name = strip_leading_slash(attributes.get("name").map_or("", String::as_str));
         let project = attributes
             .get(COMPOSE_PROJECT_LABEL)
             .and_then(|name| name.parse().ok());
 
-        let (action, result) = action.split_once(": ").unwrap_or((action.as_str(), ""));
+        let (action, result) = action.split_once(": ").unwrap_or((action, ""));
         let health_event = match action {
             "start" | "unpause" => {
                 let was_paused = action == "unpause";

@@ -149,37 +149,46 @@ impl ContainerHealthAndSignals {
             _ => BackendHealth::Stopped,
         };
 
-        let configured_stop_signal =
-            || signal_name_to_number(inspected.config.as_ref()?.stop_signal.as_deref()?);
-        // SIGQUIT does not stop Java, which prints a thread dump and continues.
-        let env_vars = inspected
-            .config
-            .iter()
-            .flat_map(|config| config.env.iter().flatten());
-        let is_java = env_vars
-            .chain(&inspected.path)
-            .any(|value| value.starts_with("JAVA_HOME=") || value.ends_with("java"));
         let netns_cookie_of = |pid: i64| {
             let netns = Netns::open(format!("/proc/{pid}/ns/net").as_ref());
             netns.ok()?.cookie().ok()
         };
+        let pid = state.pid.filter(|pid| *pid > 0);
 
         Self {
             health,
-            stop_signals: configured_stop_signal()
-                .into_iter()
-                .chain((!is_java).then_some(libc::SIGQUIT))
-                .collect(),
+            stop_signals: list_stop_signals(inspected),
             signals,
-            cookie: state.pid.filter(|pid| *pid > 0).and_then(netns_cookie_of),
-            pid: state
-                .pid
-                .filter(|pid| *pid > 0)
-                .and_then(|pid| pid.try_into().ok()),
+            cookie: pid.and_then(netns_cookie_of),
+            pid: pid.and_then(|pid| pid.try_into().ok()),
             is_podman,
             description: Arc::new(discovery::inspect_to_discovery_description(inspected)),
         }
     }
+}
+
+/// Returns the container's configured stop signal, and SIGQUIT unless the container runs Java.
+fn list_stop_signals(inspected: &ContainerInspectResponse) -> Vec<i32> {
+    let config = inspected.config.as_ref();
+    let mut signals = Vec::new();
+    if let Some(name) = config.and_then(|config| config.stop_signal.as_deref())
+        && let Some(signal) = signal_name_to_number(name)
+    {
+        signals.push(signal);
+    }
+
+    // SIGQUIT does not stop Java, which prints a thread dump and continues.
+    let env_vars = config
+        .and_then(|config| config.env.as_deref())
+        .unwrap_or_default();
+    let is_java = env_vars
+        .iter()
+        .chain(&inspected.path)
+        .any(|value| value.starts_with("JAVA_HOME=") || value.ends_with("java"));
+    if !is_java {
+        signals.push(libc::SIGQUIT);
+    }
+    signals
 }
 
 /// Finds the signals sent to a container among the last 256 events, which is all that Docker keeps

@@ -72,19 +72,19 @@ fn read_inspect_response(
             }
         }
 
-        match (&mut stream)
+        let read_result = (&mut stream)
             .take(MAX_RESPONSE_BYTES)
-            .read_to_end(&mut response)
-        {
-            Ok(_) => return Ok(parse_inspect_response(&response)),
+            .read_to_end(&mut response);
+        let is_finished = match read_result {
+            Ok(_) => true,
             // A proxy may keep the connection open after the response is complete.
-            Err(error)
-                if error.kind() == io::ErrorKind::WouldBlock && is_response_complete(&response) =>
-            {
-                return Ok(parse_inspect_response(&response));
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                is_response_complete(&response)
             }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(_) => return Ok(None),
+        };
+        if is_finished {
+            return Ok(parse_inspect_response(&response));
         }
 
         if response.len() as u64 >= MAX_RESPONSE_BYTES {

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use bollard::models::{
     Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest,
@@ -29,6 +30,9 @@ const NETWORK_OPTION: &str = "network";
 /// The driver option that connects a Docker network to the given tenant's network of the same name.
 pub const TENANT_OPTION: &str = "tenant";
 
+/// The timeout for listing networks or containers, if the caller can do without the result.
+const OPTIONAL_LIST_TIMEOUT: Duration = SHORT_REQUEST_TIMEOUT.saturating_mul(3);
+
 /// One entry in an engine's network list.
 #[derive(Debug)]
 pub struct ListedNetwork {
@@ -53,10 +57,10 @@ pub struct DockerNetworkGateways {
 impl ListedNetwork {
     fn from_api(network: Network) -> Option<Self> {
         let is_netpipe_driver = network.driver.as_deref() == Some(DRIVER_NAME);
-        let mut options = network
-            .options
-            .filter(|_| is_netpipe_driver)
-            .unwrap_or_default();
+        let mut options = match network.options {
+            Some(options) if is_netpipe_driver => options,
+            _ => HashMap::new(),
+        };
         let name = network.name?;
         let tenant_network = options.contains_key(TENANT_OPTION).then(|| name.clone());
         let pools = network
@@ -110,13 +114,6 @@ fn build_create_network_request(
         gateway: spec.gateway_for(*subnet).map(|ip| ip.to_string()),
         ..IpamConfig::default()
     });
-    let has_family = |is_ipv4: bool| {
-        Some(
-            spec.subnets
-                .iter()
-                .any(|subnet| subnet.is_ipv4() == is_ipv4),
-        )
-    };
 
     NetworkCreateRequest {
         name: name.to_string(),
@@ -124,8 +121,8 @@ fn build_create_network_request(
         options: Some(options.clone()),
         labels: Some(labels.iter().map(to_owned_pair).collect()),
         internal: Some(spec.internal),
-        enable_ipv4: has_family(true),
-        enable_ipv6: has_family(false),
+        enable_ipv4: Some(spec.subnets.iter().any(|subnet| subnet.is_ipv4())),
+        enable_ipv6: Some(spec.subnets.iter().any(|subnet| subnet.is_ipv6())),
         ipam: Some(Ipam {
             driver: Some(DRIVER_NAME.into()),
             config: Some(subnets.collect()),
@@ -141,6 +138,56 @@ fn read_requested_mac(file: &std::path::Path, network: &str) -> Option<String> {
     let config: serde_json::Value = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
     let mac = &config["NetworkSettings"]["Networks"][network]["DesiredMacAddress"];
     mac.as_str().map(Into::into)
+}
+
+async fn query_has_ipv6_network(
+    api: &mut EngineApiClient,
+    container_id: Option<&str>,
+) -> EngineApiResult<bool> {
+    let mut networks = list_networks(api, &[]).await?;
+    networks.retain(|network| network.enable_ipv6 == Some(true) && network.internal != Some(true));
+    if networks.is_empty() {
+        return Ok(false);
+    }
+    let Some(id) = container_id else {
+        return Ok(true);
+    };
+
+    // If the user referred to a network by id, the container lists it under that id until it is
+    // connected.
+    let is_named = |network: &Network, name: &str| {
+        network.name.as_deref() == Some(name)
+            || network.id.as_ref().is_some_and(|id| id.starts_with(name))
+    };
+    let entries = api.list_all_containers(&[("id", &[id])]).await?;
+    let mut names = entries
+        .into_iter()
+        .filter_map(|entry| entry.summary.network_settings?.networks)
+        .flat_map(HashMap::into_keys);
+    Ok(names.any(|name| networks.iter().any(|network| is_named(network, &name))))
+}
+
+/// Connects a stopped container to the network `name` again, with its old endpoint settings and
+/// `mac`. Does nothing if it is not in that network. The inner error is the engine's rejection.
+async fn reconnect_container(
+    api: &mut EngineApiClient,
+    name: &str,
+    container: String,
+    mac: Option<String>,
+) -> EngineApiResult<Result<()>> {
+    let settings = api.inspect_container(&container).await?.network_settings;
+    let Some(mut endpoint) = settings.and_then(|settings| settings.networks?.remove(name)) else {
+        return Ok(Ok(()));
+    };
+    endpoint.network_id = None;
+    endpoint.mac_address = mac;
+
+    let request = NetworkConnectRequest {
+        container,
+        endpoint_config: Some(endpoint),
+    };
+    let response = api.request_object(async |client| client.connect_network(name, request).await);
+    separate_rejection_from_io_error(response.await)
 }
 
 impl EngineClient {
@@ -175,7 +222,7 @@ impl EngineClient {
         interrupt: &Interrupt,
     ) -> Option<DockerNetworkGateways> {
         let result = self.run_request("", interrupt, async |api| {
-            let networks = with_timeout(3 * SHORT_REQUEST_TIMEOUT, list_networks(api, &[])).await?;
+            let networks = with_timeout(OPTIONAL_LIST_TIMEOUT, list_networks(api, &[])).await?;
             Ok((networks, api.major_version().await?))
         });
 
@@ -193,33 +240,8 @@ impl EngineClient {
     /// an `id`, whether any such network exists. Returns `None` if the engine does not respond
     /// promptly. Docker answers both requests even while it is starting the container.
     pub fn has_ipv6_network(&mut self, id: Option<&str>, interrupt: &Interrupt) -> Option<bool> {
-        let request = async |api: &mut EngineApiClient| {
-            let mut networks = list_networks(api, &[]).await?;
-            networks.retain(|network| {
-                network.enable_ipv6 == Some(true) && network.internal != Some(true)
-            });
-            if networks.is_empty() {
-                return Ok(false);
-            }
-            let Some(id) = id else {
-                return Ok(true);
-            };
-
-            let entries = api.list_all_containers(&[("id", &[id])]).await?.into_iter();
-            let container_networks =
-                entries.filter_map(|entry| entry.summary.network_settings?.networks);
-            // If the user referred to a network by id, the container lists it under that id until
-            // it is connected.
-            let is_named = |network: &Network, name: &str| {
-                network.name.as_deref() == Some(name)
-                    || network.id.as_ref().is_some_and(|id| id.starts_with(name))
-            };
-            let mut names = container_networks.flat_map(HashMap::into_keys);
-            Ok(names.any(|name| networks.iter().any(|network| is_named(network, &name))))
-        };
-
         let result = self.run_request("", interrupt, async |api| {
-            with_timeout(3 * SHORT_REQUEST_TIMEOUT, request(api)).await
+            with_timeout(OPTIONAL_LIST_TIMEOUT, query_has_ipv6_network(api, id)).await
         });
         result.ok()
     }
@@ -232,7 +254,7 @@ impl EngineClient {
         interrupt: &Interrupt,
     ) -> Option<Vec<IpAddr>> {
         let result = self.run_request("", interrupt, async |api| {
-            with_timeout(3 * SHORT_REQUEST_TIMEOUT, api.list_all_containers(&[])).await
+            with_timeout(OPTIONAL_LIST_TIMEOUT, api.list_all_containers(&[])).await
         });
 
         let ipam_configs = result.ok()?.into_iter().filter_map(|entry| {
@@ -353,6 +375,7 @@ impl EngineClient {
             api.list_all_containers(&filters).await
         })?;
 
+        // Try every container even if reconnecting one fails, and return the first error.
         let mut outcome = Ok(());
         for container in entries.into_iter().filter_map(|entry| entry.summary.id) {
             let root = self.query_info(interrupt)?.data_root().unwrap_or_default();
@@ -362,30 +385,17 @@ impl EngineClient {
                 format!("Docker drops the MAC of {container:.12}, so recreate it");
 
             let reconnect_result = self.run_request("", interrupt, async |api| {
-                let settings = api.inspect_container(&container).await?.network_settings;
-                let Some(mut endpoint) =
-                    settings.and_then(|settings| settings.networks?.remove(name))
-                else {
-                    return Ok(Ok(()));
-                };
-                endpoint.network_id = None;
-                endpoint.mac_address = mac.clone();
-                let request = NetworkConnectRequest {
-                    container,
-                    endpoint_config: Some(endpoint),
-                };
-                separate_rejection_from_io_error(
-                    api.request_object(async |client| client.connect_network(name, request).await)
-                        .await,
-                )
+                reconnect_container(api, name, container, mac.clone()).await
             });
 
             // Check that the MAC survived: Docker 25 to 29.2 ignore the MAC when connecting a
             // stopped container.
-            let mac_kept = (read_requested_mac(&file, name) == mac).then_some(());
-            outcome = outcome
-                .and(reconnect_result.flatten())
-                .and(mac_kept.ok_or(Error::failed(mac_lost_message)));
+            let mac_result = if read_requested_mac(&file, name) == mac {
+                Ok(())
+            } else {
+                Err(Error::failed(mac_lost_message))
+            };
+            outcome = outcome.and(reconnect_result.flatten()).and(mac_result);
         }
         outcome
     }

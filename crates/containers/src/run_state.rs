@@ -18,6 +18,15 @@ const MIN_STABLE_UPTIME_SECS: i64 = 10;
 /// How many seconds a server without a health check is given to open its ports.
 const STARTUP_GRACE_SECS: i64 = 20;
 
+/// The uptime in seconds below which repeated restarts are still reported.
+const RECENT_RESTART_SECS: i64 = 60;
+
+/// The exit code of a process that a signal killed is this number plus the signal's number.
+const SIGNAL_EXIT_CODE_BASE: i64 = 128;
+
+/// The exit codes that stopping a container can cause: a clean exit, SIGKILL and SIGTERM.
+const STOP_EXIT_CODES: [i64; 3] = [0, SIGNAL_EXIT_CODE_BASE + 9, SIGNAL_EXIT_CODE_BASE + 15];
+
 #[derive(Debug, PartialEq, Eq)]
 pub enum ContainerRunState {
     /// The container is a job, or is still starting, so its state says nothing about failure.
@@ -70,59 +79,76 @@ fn classify_run_state(
 ) -> ContainerRunState {
     let container = Container::from(inspected.clone());
     let state = inspected.state.clone().unwrap_or_default();
-    let host_config = inspected.host_config.as_ref();
-    let policy = host_config.and_then(|config| config.restart_policy.as_ref()?.name);
-
-    let started = OffsetDateTime::parse(&state.started_at.unwrap_or_default(), &Rfc3339);
-    let started = started.ok().filter(|time| time.year() > 1);
-    let uptime_secs = started.map_or(0, |time| (now - time).whole_seconds().abs());
-
-    let [restarts, exit_code] =
-        [inspected.restart_count, state.exit_code].map(Option::unwrap_or_default);
-    let is_signalled = [0, 137, 143].contains(&exit_code) && state.oom_killed != Some(true);
-    // A container that is not a server may be a job, whose failure is visible to the user who
-    // started it.
+    let restarts = inspected.restart_count.unwrap_or_default();
+    let exit_code = state.exit_code.unwrap_or_default();
     let has_ports_or_services =
         !container.ports.is_empty() || container.labels.has_services_or_ports();
+    let started = OffsetDateTime::parse(&state.started_at.unwrap_or_default(), &Rfc3339);
+    let started = started.ok().filter(|time| time.year() > 1);
+
+    if is_one_off(&container.labels) {
+        return ContainerRunState::Transient;
+    }
+    if state.restarting == Some(true) {
+        // A worker may exit successfully after each batch, and be restarted.
+        let is_worker = exit_code == 0 && !has_ports_or_services;
+        return if is_worker {
+            ContainerRunState::Transient
+        } else {
+            ContainerRunState::Crashing(restarts)
+        };
+    }
+    if state.paused == Some(true) {
+        return ContainerRunState::Paused;
+    }
+    if container.pid.is_some() {
+        let uptime_secs = started.map_or(0, |time| (now - time).whole_seconds().abs());
+        let failed_checks = state.health.and_then(|health| health.failing_streak);
+        return classify_running(container.health, failed_checks, restarts, uptime_secs);
+    }
+
+    // The container is not running. If it is not a server, it may be a job, whose failure is visible
+    // to the user who started it.
+    let host_config = inspected.host_config.as_ref();
+    let policy = host_config.and_then(|config| config.restart_policy.as_ref()?.name);
     let is_server =
         has_ports_or_services || matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
     let has_failed = is_server
-        || exit_code > 128
+        || exit_code > SIGNAL_EXIT_CODE_BASE
         || exit_code != 0 && (container.health.is_some() || restarts > 0);
+    let looks_stopped = STOP_EXIT_CODES.contains(&exit_code) && state.oom_killed != Some(true);
 
+    match state.error {
+        Some(error) if has_failed && !error.is_empty() => ContainerRunState::CannotStart(error),
+        _ if started.is_none() => ContainerRunState::Transient,
+        _ if manually_stopped.unwrap_or(looks_stopped) => ContainerRunState::Stopped,
+        _ if has_failed => ContainerRunState::Exited(exit_code),
+        _ if exit_code == 0 => ContainerRunState::Transient,
+        _ => ContainerRunState::Stopped,
+    }
+}
+
+fn classify_running(
+    health: Option<BackendHealth>,
+    failed_checks: Option<i64>,
+    restarts: i64,
+    uptime_secs: i64,
+) -> ContainerRunState {
     // After `docker unpause`, Docker reports a container as unhealthy until its next check, so
     // require a failed check.
-    let failures = state.health.and_then(|health| health.failing_streak);
-    let is_unhealthy = container.health == Some(BackendHealth::Unhealthy) && failures != Some(0);
+    let is_unhealthy = health == Some(BackendHealth::Unhealthy) && failed_checks != Some(0);
+    let is_starting = health == Some(BackendHealth::Starting) || uptime_secs < STARTUP_GRACE_SECS;
 
-    match (container.pid, state.error.filter(|error| !error.is_empty())) {
-        _ if is_one_off(&container.labels) => ContainerRunState::Transient,
-        // A worker may exit successfully after each batch, and be restarted.
-        _ if state.restarting == Some(true) && exit_code == 0 && !has_ports_or_services => {
-            ContainerRunState::Transient
-        }
-        _ if state.restarting == Some(true) => ContainerRunState::Crashing(restarts),
-        _ if state.paused == Some(true) => ContainerRunState::Paused,
-        (Some(_), _) if restarts > 0 && uptime_secs < MIN_STABLE_UPTIME_SECS => {
-            ContainerRunState::Crashing(restarts)
-        }
-        (Some(_), _) if is_unhealthy => ContainerRunState::Unhealthy,
-        (Some(_), _) if restarts > 1 && uptime_secs < 60 => {
-            ContainerRunState::Running(Some(restarts))
-        }
-        (Some(_), _)
-            if container.health == Some(BackendHealth::Starting)
-                || uptime_secs < STARTUP_GRACE_SECS =>
-        {
-            ContainerRunState::Transient
-        }
-        (Some(_), _) => ContainerRunState::Running(None),
-        (None, Some(error)) if has_failed => ContainerRunState::CannotStart(error),
-        (None, _) if started.is_none() => ContainerRunState::Transient,
-        (None, _) if manually_stopped.unwrap_or(is_signalled) => ContainerRunState::Stopped,
-        (None, _) if has_failed => ContainerRunState::Exited(exit_code),
-        (None, _) if exit_code == 0 => ContainerRunState::Transient,
-        (None, _) => ContainerRunState::Stopped,
+    if restarts > 0 && uptime_secs < MIN_STABLE_UPTIME_SECS {
+        ContainerRunState::Crashing(restarts)
+    } else if is_unhealthy {
+        ContainerRunState::Unhealthy
+    } else if restarts > 1 && uptime_secs < RECENT_RESTART_SECS {
+        ContainerRunState::Running(Some(restarts))
+    } else if is_starting {
+        ContainerRunState::Transient
+    } else {
+        ContainerRunState::Running(None)
     }
 }
 

@@ -29,7 +29,7 @@ static NON_RUNC_PROCESS_CACHE: Mutex<BTreeSet<(u32, u64)>> = Mutex::new(BTreeSet
 /// which Docker connects them.
 pub fn list_starting_container_ids() -> Vec<String> {
     let mut non_runc_cache = lock_ignoring_poison(&NON_RUNC_PROCESS_CACHE);
-    let mut processes: BTreeSet<(u32, u64)> = fs::read_dir("/proc")
+    let processes: BTreeSet<(u32, u64)> = fs::read_dir("/proc")
         .into_iter()
         .flatten()
         .flatten()
@@ -37,18 +37,28 @@ pub fn list_starting_container_ids() -> Vec<String> {
         .collect();
 
     let mut waiting = Vec::new();
-    processes.retain(|process @ &(pid, _)| {
-        non_runc_cache.contains(process)
-            || read_process_name(pid).is_some_and(|name| {
-                if name == RUNC_INIT_PROCESS_NAME {
-                    waiting.extend(container_id_of_pid(pid).map(|id| (pid, id)));
-                }
-                !name.starts_with(b"runc")
-            })
-    });
-    *non_runc_cache = processes;
+    let mut non_runc = BTreeSet::new();
+    for (pid, inode) in processes {
+        if non_runc_cache.contains(&(pid, inode)) {
+            non_runc.insert((pid, inode));
+            continue;
+        }
+        let Some(name) = read_process_name(pid) else {
+            continue;
+        };
+
+        if !name.starts_with(b"runc") {
+            non_runc.insert((pid, inode));
+        } else if name == RUNC_INIT_PROCESS_NAME
+            && let Some(id) = container_id_of_pid(pid)
+        {
+            waiting.push((pid, id));
+        }
+    }
+    *non_runc_cache = non_runc;
 
     waiting.dedup_by(|(_, a), (_, b)| a == b);
+    // Sort by the time at which connecting began, with containers that have not begun last.
     waiting.sort_by_cached_key(|(pid, _)| {
         let since = connect_timestamp_from_hosts_mtime(Path::new(&format!("/proc/{pid}/root")));
         (since.is_none(), since)

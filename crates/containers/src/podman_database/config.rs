@@ -119,8 +119,12 @@ pub(super) fn parse_own_and_netns_sharer_configs(
         for (offset, _) in text.match_indices(&format!(r#""{key}":"{id}""#)) {
             let begin = text[..offset].rfind(CONFIG_JSON_PREFIX).unwrap_or(offset);
             let mut documents = serde_json::Deserializer::from_str(&text[begin..]).into_iter();
-            let document = documents.next().and_then(Result::ok);
-            configs.extend(document.filter(PodmanContainerConfig::has_known_format));
+            let document: Option<PodmanContainerConfig> = documents.next().and_then(Result::ok);
+            if let Some(config) = document
+                && config.has_known_format()
+            {
+                configs.push(config);
+            }
         }
     }
     configs

@@ -61,7 +61,9 @@ struct ContainerSearch {
 
 fn find_parent_pid(pid: u32) -> Option<u32> {
     let stat = procfile::read(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()
+    let (_, after_command) = stat.rsplit_once(") ")?;
+    // The command name is followed by the state, and then by the parent's PID (proc_pid_stat(5)).
+    after_command.split(' ').nth(1)?.parse().ok()
 }
 
 /// Returns the container for which Podman has invoked this process as a plugin, or `None` if the
@@ -93,8 +95,10 @@ pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<R
         ..ContainerSearch::default()
     };
     search.search_all_databases(id);
-    (search.is_mentioned && is_full_container_id(id))
-        .then(|| read_container_labels_and_dns(search.roots, id, warn))
+    if !search.is_mentioned || !is_full_container_id(id) {
+        return None;
+    }
+    Some(read_container_labels_and_dns(search.roots, id, warn))
 }
 
 /// Reads the container with this id from the first of the storage directories `roots` that has it.
@@ -131,26 +135,15 @@ pub(super) fn read_container_labels_and_dns(
         };
     };
 
-    let labels = search.effective_labels(config, &warn)?;
-    search.reject_pod_member_access_lists(config, &labels)?;
-    let has_hook = config.spec.annotations.contains_key(ATTACH_LABEL);
-    let networks = config.count_networks() + usize::from(has_hook);
-
-    let mut labels = EngineLabels::from_container_labels(labels, PodmanLabels::new());
-    let unfiltered = EngineLabels::from_container_labels(
-        config.labels.clone().unwrap_or_default(),
-        PodmanLabels::new(),
-    );
-    if let Some(id) =
-        unfiltered.find_hook_service_container(&config.list_volumes_from_containers())?
-        && let Some(service) = ContainerSearch::search_with_retries(search.roots.clone(), id).config
-    {
-        let service = search.effective_labels(&service, &|_| ())?;
-        labels.inherit_hook_service_labels(&EngineLabels::from_container_labels(
-            service,
-            PodmanLabels::new(),
-        ));
+    let own_labels = search.effective_labels(config, &warn)?;
+    search.reject_pod_member_access_lists(config, &own_labels)?;
+    let mut labels = EngineLabels::from_container_labels(own_labels, PodmanLabels::new());
+    if let Some(service_labels) = search.read_hook_service_labels(config)? {
+        labels.inherit_hook_service_labels(&service_labels);
     }
+
+    let has_oci_hook = config.spec.annotations.contains_key(ATTACH_LABEL);
+    let networks = config.count_networks() + usize::from(has_oci_hook);
 
     Ok(Container {
         labels,
@@ -188,9 +181,38 @@ impl ContainerSearch {
             }
         }
 
-        search.has_labels &= !is_build_step;
-        search.is_read &= search.config.is_some() || is_build_step;
+        if is_build_step {
+            // Other containers' labels say nothing about a build step.
+            search.has_labels = false;
+        } else if search.config.is_none() {
+            // A database without the container may be an unused one.
+            search.is_read = false;
+        }
         search
+    }
+
+    /// If the container is a Compose `pre_start` hook, returns the labels of its service's container.
+    fn read_hook_service_labels(
+        &self,
+        config: &PodmanContainerConfig,
+    ) -> Result<Option<EngineLabels>> {
+        let labels_with_image = EngineLabels::from_container_labels(
+            config.labels.clone().unwrap_or_default(),
+            PodmanLabels::new(),
+        );
+        let volumes_from = config.list_volumes_from_containers();
+        let Some(service_id) = labels_with_image.find_hook_service_container(&volumes_from)? else {
+            return Ok(None);
+        };
+        let Some(service) = Self::search_with_retries(self.roots.clone(), service_id).config else {
+            return Ok(None);
+        };
+
+        let labels = self.effective_labels(&service, &|_| ())?;
+        Ok(Some(EngineLabels::from_container_labels(
+            labels,
+            PodmanLabels::new(),
+        )))
     }
 
     fn search_all_databases(&mut self, id: &str) {
@@ -214,21 +236,28 @@ impl ContainerSearch {
 
         // SQLite splits a long row across pages, so rows must be reassembled. BoltDB stores each
         // value contiguously.
-        let rows = match sqlite::SqliteReader::new(&bytes).filter(|_| file.ends_with(SQLITE_FILE)) {
-            Some(database) => database.rows().collect(),
-            None => vec![bytes],
+        let is_sqlite = file.ends_with(SQLITE_FILE);
+        let rows = match sqlite::SqliteReader::new(&bytes) {
+            Some(database) if is_sqlite => database.rows().collect(),
+            _ => vec![bytes],
         };
 
         for row in &rows {
             let text = String::from_utf8_lossy(row);
-            self.is_mentioned |= text.contains(id);
-            self.has_labels |= [IN_LABEL, OUT_LABEL, SERVICE_LABEL]
+            if text.contains(id) {
+                self.is_mentioned = true;
+            }
+            if [IN_LABEL, OUT_LABEL, SERVICE_LABEL]
                 .iter()
-                .any(|label| text.contains(label));
+                .any(|label| text.contains(label))
+            {
+                self.has_labels = true;
+            }
+
             for config in parse_own_and_netns_sharer_configs(&text, id) {
                 if config.id == id {
                     self.config = Some(config);
-                } else if config.netns_container == id && file.ends_with(SQLITE_FILE) {
+                } else if config.netns_container == id && is_sqlite {
                     // Only trust SQLite here, because BoltDB keeps removed containers in its free
                     // pages.
                     self.netns_sharers.push(config);
@@ -278,34 +307,24 @@ impl ContainerSearch {
         // Do not warn about unsupported annotations, because the OCI hook validates them.
         remove_unsupported_and_warn(&mut annotations, AttachEntryPointKind::Podman, &|_| ());
 
-        let mut names = labels.keys().chain(annotations.keys());
+        let names = || labels.keys().chain(annotations.keys());
+        let may_be_from_image = names().any(|name| is_distrusted_from_image(name));
+        let has_essential_label = names().any(|name| {
+            is_access_list_label(name) || name == SERVICE_LABEL || name == DISCOVERY_LABEL
+        });
+
         // A `--rootfs` container has no image.
-        if !config.image.is_empty() && names.clone().any(|name| is_distrusted_from_image(name)) {
-            let files = match self.read_image_metadata(&config.image) {
-                Err(error)
-                    if !names.any(|name| {
-                        is_access_list_label(name)
-                            || name == SERVICE_LABEL
-                            || name == DISCOVERY_LABEL
-                    }) =>
-                {
+        if !config.image.is_empty() && may_be_from_image {
+            let image_files = match self.read_image_metadata(&config.image) {
+                Ok(files) => files,
+                Err(error) if has_essential_label => return Err(error),
+                Err(error) => {
                     warn(&error.to_string());
                     return Ok(PodmanLabels::new());
                 }
-                files => files?,
             };
-
-            for (entries, json_pointer) in [
-                (&mut labels, "/config/Labels"),
-                (&mut annotations, "/annotations"),
-            ] {
-                strip_image_labels(entries, |name, label_value| {
-                    let mut image_values = files
-                        .iter()
-                        .filter_map(|file| file.pointer(json_pointer)?.get(name));
-                    image_values.any(|value| value.as_str() == Some(label_value))
-                });
-            }
+            strip_entries_of_image(&mut labels, &image_files, "/config/Labels");
+            strip_entries_of_image(&mut annotations, &image_files, "/annotations");
         }
 
         labels.append(&mut annotations);
@@ -340,42 +359,54 @@ impl ContainerSearch {
     }
 }
 
+/// Strips the `entries` that one of the image's JSON files has at `json_pointer`, with the same value.
+fn strip_entries_of_image(entries: &mut PodmanLabels, image_files: &[Value], json_pointer: &str) {
+    strip_image_labels(entries, |name, label_value| {
+        let mut image_values = image_files
+            .iter()
+            .filter_map(|file| file.pointer(json_pointer)?.get(name));
+        image_values.any(|value| value.as_str() == Some(label_value))
+    });
+}
+
 /// Returns the candidate storage directories of the Podman process with this PID. Its options and
 /// configuration can put the storage anywhere.
 fn find_storage_roots(podman: u32) -> Vec<PathBuf> {
-    let open_database_dir = fs::read_dir(format!("/proc/{podman}/fd"))
-        .into_iter()
-        .flatten()
+    let mut roots = Vec::from_iter(find_open_database_dir(podman));
+    roots.push(read_root_option(podman).unwrap_or_else(read_default_storage_root));
+    roots.dedup();
+    roots
+}
+
+/// Returns the directory of the SQLite database that the process has open.
+fn find_open_database_dir(podman: u32) -> Option<PathBuf> {
+    fs::read_dir(format!("/proc/{podman}/fd"))
+        .ok()?
         .flatten()
         .filter_map(|entry| fs::read_link(entry.path()).ok())
         .filter(|path| path.ends_with(SQLITE_FILE))
-        .find_map(|path| Some(path.parent()?.to_owned()));
+        .find_map(|path| Some(path.parent()?.to_owned()))
+}
 
-    let cmdline = fs::read(format!("/proc/{podman}/cmdline")).unwrap_or_default();
+/// Returns the directory that the process was given with `--root`.
+fn read_root_option(podman: u32) -> Option<PathBuf> {
+    let cmdline = fs::read(format!("/proc/{podman}/cmdline")).ok()?;
     let cmdline = String::from_utf8_lossy(&cmdline).replace("\0--root=", "\0--root\0");
-    let root_option = cmdline
+    let path = cmdline
         .split('\0')
         .skip_while(|word| *word != "--root")
-        .nth(1);
-    let root_option = root_option.map(|path| Path::new(&format!("/proc/{podman}/cwd")).join(path));
+        .nth(1)?;
+    Some(Path::new(&format!("/proc/{podman}/cwd")).join(path))
+}
 
+/// Returns the `graphroot` of storage.conf, or Podman's default if none is set.
+fn read_default_storage_root() -> PathBuf {
     let settings = fs::read_to_string("/etc/containers/storage.conf").unwrap_or_default();
-    let graphroot = settings.lines().find_map(|line| {
-        let (key, value) = line.split_once('=')?;
-        if key.trim() == "graphroot" {
-            value.split('"').nth(1)
-        } else {
-            None
-        }
-    });
-    let default_root = graphroot.filter(|path| !path.is_empty());
-    let default_root = PathBuf::from(default_root.unwrap_or("/var/lib/containers/storage"));
-
-    let mut roots = Vec::from_iter(
-        open_database_dir
-            .into_iter()
-            .chain([root_option.unwrap_or(default_root)]),
-    );
-    roots.dedup();
-    roots
+    let graphroot = settings
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .filter(|(key, _)| key.trim() == "graphroot")
+        .find_map(|(_, value)| value.split('"').nth(1))
+        .filter(|path| !path.is_empty());
+    PathBuf::from(graphroot.unwrap_or("/var/lib/containers/storage"))
 }

@@ -2,8 +2,18 @@
 //!
 //! Source: "Database File Format" at sqlite.org, sections 1.3, 1.6, 1.7 and 2.1.
 
+use std::ops::Range;
+
 /// The type byte of a table leaf page, which is the kind of page that holds rows.
 const TABLE_LEAF_PAGE_TYPE: u8 = 13;
+
+// Fields of the database header.
+const PAGE_SIZE_FIELD: Range<usize> = 16..18;
+const RESERVED_BYTES_OFFSET: usize = 20;
+
+// The layout of a leaf page: a header, and then a two-byte offset for each cell.
+const CELL_COUNT_FIELD: Range<usize> = 3..5;
+const LEAF_HEADER_BYTES: usize = 8;
 
 /// The maximum size of a row. Larger rows are skipped.
 const MAX_ROW_BYTES: usize = 4 << 20;
@@ -14,13 +24,14 @@ pub(super) struct SqliteReader<'d> {
 
 impl<'d> SqliteReader<'d> {
     pub fn new(bytes: &'d [u8]) -> Option<Self> {
-        let page_size = match read_big_endian(bytes.get(16..18)?) {
+        let page_size = match read_big_endian(bytes.get(PAGE_SIZE_FIELD)?) {
+            // The value 1 means 65,536, which does not fit into the field.
             1 => 1 << 16,
             page_size @ 1024.. => page_size,
             _ => return None,
         };
 
-        let usable_size = page_size - usize::from(*bytes.get(20)?);
+        let usable_size = page_size - usize::from(*bytes.get(RESERVED_BYTES_OFFSET)?);
         let pages = bytes
             .chunks_exact(page_size)
             .map(|page| &page[..usable_size]);
@@ -36,7 +47,8 @@ impl<'d> SqliteReader<'d> {
             .rev()
             .filter(|page| page.first() == Some(&TABLE_LEAF_PAGE_TYPE))
             .flat_map(|page| {
-                let cell_offsets = page[8..].chunks_exact(2).take(read_big_endian(&page[3..5]));
+                let cell_count = read_big_endian(&page[CELL_COUNT_FIELD]);
+                let cell_offsets = page[LEAF_HEADER_BYTES..].chunks_exact(2).take(cell_count);
                 cell_offsets.filter_map(|offset| page.get(read_big_endian(offset)..))
             })
             .filter_map(|cell| self.read_row(cell))
@@ -54,9 +66,8 @@ impl<'d> SqliteReader<'d> {
         // of the next.
         let mut overflow_page = rest;
         while header_bytes + values.len() < length {
-            overflow_page = self
-                .pages
-                .get(read_big_endian(overflow_page.get(..4)?).checked_sub(1)?)?;
+            let page_number = read_big_endian(overflow_page.get(..4)?);
+            overflow_page = self.pages.get(page_number.checked_sub(1)?)?;
             values.extend(&overflow_page[4..]);
         }
 
@@ -64,7 +75,8 @@ impl<'d> SqliteReader<'d> {
         Some(values)
     }
 
-    /// Returns how many bytes of a row of this `length` are stored in its leaf page.
+    /// Returns how many bytes of a row of this `length` are stored in its leaf page. The formulas
+    /// are from section 1.6.
     fn payload_bytes_in_leaf(&self, length: usize) -> Option<usize> {
         let usable = self.pages.first()?.len();
         let min_local = (usable - 12) * 32 / 255 - 23;

@@ -151,24 +151,38 @@ fn inherit_labels_for_pre_start_container(
 /// container has a freshly written /etc/hosts (`setupResolutionFiles` in moby's libnetwork), and no
 /// process yet.
 pub fn read_labels_of_starting_containers(data_root: &Path) -> Vec<Result<EngineLabels>> {
-    const MAX_HOSTS_FILE_AGE: std::time::Duration = std::time::Duration::from_secs(5);
     let entries = fs::read_dir(data_root.join("containers"))
         .into_iter()
         .flatten()
         .flatten();
 
-    let starting = entries.filter_map(|entry| {
-        let modified_at = |name| fs::metadata(entry.path().join(name)).ok()?.modified().ok();
-        // Docker rewrites `config.v2.json` when a container has started or stopped, so it must not
-        // be newer than the hosts file.
-        let hosts_time = modified_at("hosts")
-            .filter(|time| time.elapsed().is_ok_and(|age| age < MAX_HOSTS_FILE_AGE))?;
-        modified_at(CONFIG_V2_FILE).filter(|time| *time <= hosts_time)?;
-        let is_running = read_json::<ConfigV2Summary>(&entry.path().join(CONFIG_V2_FILE))
-            .is_ok_and(|summary| summary.state.pid != 0);
-        (!is_running).then(|| read_labels_including_image(&entry.path()))
-    });
-    starting.collect()
+    entries
+        .map(|entry| entry.path())
+        .filter(|directory| may_be_connecting(directory))
+        .map(|directory| read_labels_including_image(&directory))
+        .collect()
+}
+
+/// Returns whether the container in `directory` has a freshly written hosts file, and no process.
+fn may_be_connecting(directory: &Path) -> bool {
+    const MAX_HOSTS_FILE_AGE: std::time::Duration = std::time::Duration::from_secs(5);
+
+    let modified_at = |name| fs::metadata(directory.join(name)).ok()?.modified().ok();
+    let Some(hosts_time) = modified_at("hosts") else {
+        return false;
+    };
+    let is_fresh = hosts_time
+        .elapsed()
+        .is_ok_and(|age| age < MAX_HOSTS_FILE_AGE);
+    // Docker rewrites `config.v2.json` when a container has started or stopped, so it must not be
+    // newer than the hosts file.
+    if !is_fresh || modified_at(CONFIG_V2_FILE).is_none_or(|time| time > hosts_time) {
+        return false;
+    }
+
+    let is_running = read_json::<ConfigV2Summary>(&directory.join(CONFIG_V2_FILE))
+        .is_ok_and(|summary| summary.state.pid != 0);
+    !is_running
 }
 
 /// Reads the labels of the container in `directory`, including labels inherited from its image.

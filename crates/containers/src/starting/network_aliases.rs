@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::network_settings::{ContainerEndpointSettings, is_user_defined_network};
+use crate::runc_init::SHORT_ID_LEN;
 
 #[derive(Debug, Clone, Default)]
 pub struct NetworkAliases {
@@ -30,35 +31,38 @@ impl NetworkAliases {
         likely_name: Option<&str>,
         query_name: impl FnOnce() -> Option<String>,
     ) -> &[String] {
-        let has_id = |(key, settings): &(&String, &ContainerEndpointSettings)| {
-            settings.network.as_deref() == Some(id)
-                || key.len() >= 12 && id.starts_with(key.as_str())
-        };
-
-        let endpoint = self
-            .networks
-            .iter()
-            .find(has_id)
-            .map(|(_, settings)| settings);
-        let endpoint = endpoint.or_else(|| {
-            // Docker stores a network's id only after first connecting the container to it, so look
-            // among the endpoints without an id.
-            let is_unconnected = |settings: &&ContainerEndpointSettings| {
-                settings.network.as_deref().is_none_or(str::is_empty)
-            };
-            let unconnected = Vec::from_iter(self.networks.values().filter(is_unconnected));
-            match unconnected.as_slice() {
-                [] => None,
-                [only] => Some(*only),
-                _ => likely_name
-                    .and_then(|name| self.networks.get(name))
-                    .or_else(|| self.networks.get(&query_name()?)),
-            }
-        });
-
-        endpoint
+        self.find_endpoint_by_network_id(id)
+            .or_else(|| self.find_unconnected_endpoint(likely_name, query_name))
             .and_then(|settings| settings.aliases.as_deref())
             .unwrap_or_default()
+    }
+
+    fn find_endpoint_by_network_id(&self, id: &str) -> Option<&ContainerEndpointSettings> {
+        self.networks.iter().find_map(|(key, settings)| {
+            let is_keyed_by_id = key.len() >= SHORT_ID_LEN && id.starts_with(key.as_str());
+            (is_keyed_by_id || settings.network.as_deref() == Some(id)).then_some(settings)
+        })
+    }
+
+    /// Looks among the endpoints without a network id, because Docker stores the id only after first
+    /// connecting the container. If there are several, the network's name decides.
+    fn find_unconnected_endpoint(
+        &self,
+        likely_name: Option<&str>,
+        query_name: impl FnOnce() -> Option<String>,
+    ) -> Option<&ContainerEndpointSettings> {
+        let unconnected: Vec<_> = self
+            .networks
+            .values()
+            .filter(|settings| settings.network.as_deref().is_none_or(str::is_empty))
+            .collect();
+        match unconnected.as_slice() {
+            [] => None,
+            [only] => Some(*only),
+            _ => likely_name
+                .and_then(|name| self.networks.get(name))
+                .or_else(|| self.networks.get(&query_name()?)),
+        }
     }
 }
 

@@ -55,13 +55,12 @@ pub(super) fn read_starting_container(
 
     let mut annotations = state.annotations.clone();
     let has_netpipe_annotations = annotations.keys().any(|name| is_netpipe_label(name));
-    if !has_netpipe_annotations
-        && bundle
-            .hooks
-            .create_runtime
-            .iter()
-            .any(is_hook_of_label_cdi_device)
-    {
+    let has_label_device = bundle
+        .hooks
+        .create_runtime
+        .iter()
+        .any(is_hook_of_label_cdi_device);
+    if has_label_device && !has_netpipe_annotations {
         return Err(Error::usage(format!(
             "`{}` has netpipe's device `label`, but no annotation says what to connect",
             escape_and_truncate(container_name(&entry))
