@@ -6,13 +6,14 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::binaries::InstallMethod;
+use super::checks::{self, KnownFabricHosts};
 use super::monitor::{COMMIT_TIMEOUT_MARGIN, FabricMonitor, MIN_HEALTHY_DURATION};
 use super::protocol::InstallerRequest;
 use super::release::{AvailableReleases, VERSION};
 use super::rollback_snapshot::PreInstallSnapshot;
 use super::session::InstallerSession;
 use super::ssh_destination::{self, SshDestination};
-use super::{HostDeployOutcome, checks, connectivity};
+use super::{HostDeployOutcome, connectivity};
 use netpipe_base::{Error, Result, unix_now_secs};
 use netpipe_context::{Context, HostGlobalOptions, agent};
 use netpipe_fabric::{FabricAdminClient, FabricPreflightConfig, JoinToken};
@@ -58,6 +59,15 @@ pub struct AddedHost {
     pub action: HostDeployOutcome,
 }
 
+impl FabricAddReport {
+    /// Returns the hosts that have joined, without those that were already in the fabric.
+    fn newly_added_hosts(&self) -> impl Iterator<Item = &AddedHost> {
+        self.hosts
+            .iter()
+            .filter(|host| host.action == HostDeployOutcome::Added)
+    }
+}
+
 /// A session to a host that has passed the checks, and how to install netpipe there. The method is
 /// `None` if the host is already in the fabric.
 type CheckedHost = (InstallerSession, Option<InstallMethod>);
@@ -88,28 +98,17 @@ impl FabricAddCommand<'_> {
         let mut baseline = None;
         let result = self
             .ensure_fabric(&requirements, &mut baseline)
-            .and_then(|()| {
-                for (destination, (session, method)) in self.destinations.iter().zip(hosts) {
-                    let added = self.add_host(destination, session, method);
-                    report
-                        .hosts
-                        .push(added.map_err(cannot_add_error_prefixer(destination))?);
-                }
-                Ok(())
-            });
+            .and_then(|()| self.add_hosts(hosts, report));
 
         let Err(mut error) = result else {
             report.created = baseline.is_some();
-            if report
-                .hosts
-                .iter()
-                .any(|host| host.action == HostDeployOutcome::Added)
-            {
+            if report.newly_added_hosts().next().is_some() {
                 self.warn_of_faults();
             }
             return Ok(());
         };
 
+        // If the first host failed, undo the new fabric too.
         if report.hosts.is_empty() {
             return Err(match baseline {
                 Some(baseline) => self.roll_back_new_fabric(&baseline, error),
@@ -117,12 +116,11 @@ impl FabricAddCommand<'_> {
             });
         }
 
+        // Otherwise keep what was done, and report how far the command got.
         report.created = baseline.is_some();
         let added = join_with_commas(
             report
-                .hosts
-                .iter()
-                .filter(|host| host.action == HostDeployOutcome::Added)
+                .newly_added_hosts()
                 .map(|host| escape_and_truncate(&host.host)),
         );
         if !added.is_empty() {
@@ -134,15 +132,25 @@ impl FabricAddCommand<'_> {
         )))
     }
 
-    /// Connects to all new hosts, and checks them and this host. Changes nothing except the hosts'
-    /// temporary directories.
-    fn connect_and_check_hosts(&self) -> Result<(Vec<CheckedHost>, FabricPreflightConfig)> {
-        let ctx = self.fabric_monitor().open_context()?;
+    /// Adds the hosts in order, and stops at the first failure.
+    fn add_hosts(&self, hosts: Vec<CheckedHost>, report: &mut FabricAddReport) -> Result<()> {
+        for (destination, (session, method)) in self.destinations.iter().zip(hosts) {
+            let added = self
+                .add_host(destination, session, method)
+                .map_err(cannot_add_error_prefixer(destination))?;
+            report.hosts.push(added);
+        }
+        Ok(())
+    }
+
+    /// Checks that this host can add others. Returns the configuration of its fabric, or `None` if it
+    /// is in no fabric yet.
+    fn check_this_host(&self, ctx: &Context) -> Result<Option<FabricPreflightConfig>> {
         let existing = match &ctx.membership {
-            Some(membership) => Some(
-                FabricAdminClient::open_for_command(&ctx, ADMIN_ACTION_LABEL)
-                    .map(|_| FabricPreflightConfig::from_membership(membership))?,
-            ),
+            Some(membership) => {
+                FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?;
+                Some(FabricPreflightConfig::from_membership(membership))
+            }
             None => None,
         };
 
@@ -164,34 +172,45 @@ impl FabricAddCommand<'_> {
             ));
         }
 
+        Ok(existing)
+    }
+
+    /// Opens a session to one host, and decides whether and how to install netpipe there.
+    fn connect_and_check_host(
+        &self,
+        destination: &SshDestination,
+        known_hosts: &KnownFabricHosts,
+        earlier_hosts: &[CheckedHost],
+    ) -> Result<CheckedHost> {
+        let label = destination.to_string();
+        let session =
+            InstallerSession::open(&label, Some(destination), self.releases, self.interrupt)?;
+
+        let earlier = Vec::from_iter(
+            earlier_hosts
+                .iter()
+                .map(|(session, _)| (&*session.label, &session.facts)),
+        );
+        if !known_hosts.check_host_needs_join(&session.facts, &earlier)? {
+            return Ok((session, None));
+        }
+
+        let method = checks::choose_install_method(&session.facts, session.is_package)?;
+        Ok((session, Some(method)))
+    }
+
+    /// Connects to all new hosts, and checks them and this host. Changes nothing except the hosts'
+    /// temporary directories.
+    fn connect_and_check_hosts(&self) -> Result<(Vec<CheckedHost>, FabricPreflightConfig)> {
+        let ctx = self.fabric_monitor().open_context()?;
+        let existing = self.check_this_host(&ctx)?;
+
         let known_hosts = self.fabric_monitor().read_known_hosts()?;
         let mut hosts = Vec::<CheckedHost>::new();
         for destination in self.destinations {
-            let connect_and_check = || {
-                let label = destination.to_string();
-                let session = InstallerSession::open(
-                    &label,
-                    Some(destination),
-                    self.releases,
-                    self.interrupt,
-                )?;
-                let earlier = Vec::from_iter(
-                    hosts
-                        .iter()
-                        .map(|(session, _)| (&*session.label, &session.facts)),
-                );
-                let must_join = known_hosts.check_host_needs_join(&session.facts, &earlier)?;
-                let method = if must_join {
-                    Some(checks::choose_install_method(
-                        &session.facts,
-                        session.is_package,
-                    )?)
-                } else {
-                    None
-                };
-                Ok((session, method))
-            };
-            let host = connect_and_check().map_err(cannot_add_error_prefixer(destination))?;
+            let host = self
+                .connect_and_check_host(destination, &known_hosts, &hosts)
+                .map_err(cannot_add_error_prefixer(destination))?;
             hosts.push(host);
         }
 
@@ -267,13 +286,7 @@ impl FabricAddCommand<'_> {
                 HostDeployOutcome::Added,
             ),
             None => {
-                let address =
-                    self.fabric_monitor()
-                        .poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
-                            let host = FabricHosts::read(ctx.records.kv()?)?.0.remove(&name);
-                            let left_error = || Error::failed("it has just left the fabric");
-                            host.map(|(_, vtep)| vtep.address).ok_or_else(left_error)
-                        })?;
+                let address = self.read_fabric_address(&name)?;
                 let version = session
                     .facts
                     .installed
@@ -305,6 +318,15 @@ impl FabricAddCommand<'_> {
             version,
             action,
         })
+    }
+
+    fn read_fabric_address(&self, name: &str) -> Result<IpAddr> {
+        self.fabric_monitor()
+            .poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
+                let host = FabricHosts::read(ctx.records.kv()?)?.0.remove(name);
+                let left_error = || Error::failed("it has just left the fabric");
+                host.map(|(_, vtep)| vtep.address).ok_or_else(left_error)
+            })
     }
 
     /// Installs netpipe on the host and joins it to the fabric, rolling back on failure. Returns
@@ -359,11 +381,11 @@ impl FabricAddCommand<'_> {
         let interrupt = &Interrupt::default();
         FabricMonitor { options, interrupt }.poll_until_ok(JOIN_TIMEOUT, Duration::ZERO, |ctx| {
             let admin = FabricAdminClient::open_for_command(ctx, ADMIN_ACTION_LABEL)?;
-            if admin
+            let is_unused = admin
                 .list_valid_tokens()?
                 .iter()
-                .any(|(id, _)| *id == token.id())
-            {
+                .any(|(id, _)| *id == token.id());
+            if is_unused {
                 return admin.revoke_token(token.id());
             }
 
@@ -379,11 +401,9 @@ impl FabricAddCommand<'_> {
     /// Removes the fabric that this command created, unless another host has joined it meanwhile.
     fn roll_back_new_fabric(&self, baseline: &PreInstallSnapshot, error: Error) -> Error {
         self.interrupt.clear_received_signal();
-        if !self
-            .fabric_monitor()
-            .read_known_hosts()
-            .is_ok_and(|fabric| fabric.hosts.len() <= 1)
-        {
+        let known_hosts = self.fabric_monitor().read_known_hosts();
+        let is_alone = known_hosts.is_ok_and(|fabric| fabric.hosts.len() <= 1);
+        if !is_alone {
             return error
                 .with_hint("this host stays in the new fabric; see `netpipe fabric status`");
         }

@@ -32,6 +32,18 @@ impl InstallMethod {
     }
 }
 
+/// Puts `backup` back at `path`, or removes `path` if it replaced no file.
+fn restore_file(path: &Path, backup: Option<&Path>) -> Result<()> {
+    let Some(backup) = backup else {
+        return file::remove_if_exists(path);
+    };
+
+    fs::rename(backup, path).or_file_error("restore", path)?;
+    // Remove the backup explicitly: renaming one hard link onto another link to the same file leaves
+    // both in place.
+    file::remove_if_exists(backup)
+}
+
 /// A record of the changes made by installing the binaries, so that they can be rolled back.
 #[derive(Default)]
 pub struct BinaryInstallUndoLog {
@@ -109,13 +121,7 @@ impl BinaryInstallUndoLog {
             .package
             .map_or(Ok(()), |package| package.restore(may_purge));
         for (path, backup) in self.files.iter().rev() {
-            let restored = backup
-                .as_ref()
-                .map_or(Ok(()), |backup| fs::rename(backup, path));
-            // Remove the backup explicitly: renaming one hard link onto another link to the same
-            // file leaves both in place.
-            let remove = |()| file::remove_if_exists(backup.as_ref().unwrap_or(path));
-            outcome = outcome.and(restored.or_file_error("restore", path).and_then(remove));
+            outcome = outcome.and(restore_file(path, backup.as_deref()));
         }
 
         for directory in &self.directories {

@@ -49,23 +49,25 @@ fn plan_manager_at_nat_ip_if_unreachable(
     let local_address = requirements.managers()[0];
     let is_alternative =
         |ip: &IpAddr| *ip != local_address && ip.is_ipv6() == local_address.is_ipv6();
-    if let Some(nat_address) = host.client.filter(is_alternative)
-        && host
-            .send_and_expect_done(&InstallerRequest::Connect(requirements.clone()))
-            .is_err()
-    {
-        requirements.set_manager_address(nat_address);
-        // If neither address works, keep the public one when NAT is likely, because the suggested
-        // firewall rules must name it.
-        let is_nat_likely = is_public_ip(nat_address) && !is_public_ip(local_address);
-        if !is_nat_likely
-            && host
-                .send_and_expect_done(&InstallerRequest::Connect(requirements.clone()))
-                .is_err()
-        {
-            requirements.set_manager_address(local_address);
-        }
+    let Some(nat_address) = host.client.filter(is_alternative) else {
+        return;
+    };
+    if can_reach_manager(host, requirements) {
+        return;
     }
+
+    requirements.set_manager_address(nat_address);
+    // If neither address works, keep the public one when NAT is likely, because the suggested
+    // firewall rules must name it.
+    let is_nat_likely = is_public_ip(nat_address) && !is_public_ip(local_address);
+    if !is_nat_likely && !can_reach_manager(host, requirements) {
+        requirements.set_manager_address(local_address);
+    }
+}
+
+fn can_reach_manager(host: &mut InstallerSession, requirements: &FabricPreflightConfig) -> bool {
+    host.send_and_expect_done(&InstallerRequest::Connect(requirements.clone()))
+        .is_ok()
 }
 
 /// Returns the hint for a host that cannot reach any manager. A different manager address is
@@ -107,6 +109,7 @@ pub fn check_new_hosts_can_reach_fabric(
     mut new_hosts: Vec<&mut InstallerSession>,
     advertise: Option<IpAddr>,
 ) -> Result<()> {
+    // Collect the addresses of the existing hosts, and then those of the new hosts.
     let planned = requirements.managers().to_vec();
     let mut addresses = if ctx.membership.is_some() {
         let hosts = FabricHosts::read(ctx.records.kv()?)?.0;
@@ -118,6 +121,7 @@ pub fn check_new_hosts_can_reach_fabric(
         requirements.managers().to_vec()
     };
     let existing_count = addresses.len();
+    let has_other_hosts = existing_count > 1;
     let is_guessed = requirements.managers() != planned;
 
     for host in &mut new_hosts {
@@ -129,6 +133,7 @@ pub fn check_new_hosts_can_reach_fabric(
         addresses.push(advertise.unwrap_or(address));
     }
 
+    // Check this host's firewall.
     let local_address = ctx
         .membership
         .as_ref()
@@ -142,29 +147,31 @@ pub fn check_new_hosts_can_reach_fabric(
     let mut missing_rules = vec![("this host".to_owned(), local_rules)];
     let mut failure = None;
 
+    // Check each new host's firewall, and its connection to a manager until one fails.
     for (host, address) in new_hosts.iter_mut().zip(&addresses[existing_count..]) {
         let request = InstallerRequest::Firewall(
             requirements.clone(),
             predict_peer_source_ips_after_nat(*address, &addresses),
         );
         if let InstallerReply::Closed(host_rules) = send_installer_request(host, &request)? {
-            is_fatal |= host_rules.blocked.contains(&local_address);
+            if host_rules.blocked.contains(&local_address) {
+                is_fatal = true;
+            }
             missing_rules.push((format!("`{}`", host.label), host_rules));
         }
 
-        failure = failure.or_else(|| {
-            let error =
-                send_installer_request(host, &InstallerRequest::Connect(requirements.clone()))
-                    .err()?;
-            Some(error.with_hint(unreachable_manager_hint(
-                requirements,
-                host.client,
-                existing_count > 1,
-                is_guessed,
-            )))
-        });
+        if failure.is_some() {
+            continue;
+        }
+        let connect = InstallerRequest::Connect(requirements.clone());
+        if let Err(error) = send_installer_request(host, &connect) {
+            let hint =
+                unreachable_manager_hint(requirements, host.client, has_other_hosts, is_guessed);
+            failure = Some(error.with_hint(hint));
+        }
     }
 
+    // Report the missing rules: as a hint if the hosts cannot join, and otherwise as warnings.
     missing_rules.retain(|(_, missing)| !missing.rules.is_empty());
     let rules = missing_rules.iter().map(|(host, missing)| {
         format!(
@@ -173,7 +180,7 @@ pub fn check_new_hosts_can_reach_fabric(
         )
     });
     let mut rules = Vec::from_iter(rules);
-    if existing_count > 1 && !rules.is_empty() {
+    if has_other_hosts && !rules.is_empty() {
         rules.push(
             "the fabric's other hosts need such rules for the new addresses too; `netpipe \
              status` prints them afterwards"
@@ -188,14 +195,16 @@ pub fn check_new_hosts_can_reach_fabric(
         None => {}
     }
 
-    let encryption_warning = requirements
-        .transport()
-        .unencrypted_traffic_warning(&addresses)
-        .filter(|_| !new_hosts.is_empty());
-    let encryption_warning = encryption_warning.map(|warning| {
-        format!("{warning}; to encrypt it, create the fabric with --transport wireguard")
-    });
-    for text in rules.into_iter().chain(encryption_warning) {
+    for text in rules {
+        print(&format!("warning: {text}"));
+    }
+    if !new_hosts.is_empty()
+        && let Some(warning) = requirements
+            .transport()
+            .unencrypted_traffic_warning(&addresses)
+    {
+        let text =
+            format!("{warning}; to encrypt it, create the fabric with --transport wireguard");
         print(&format!("warning: {text}"));
     }
     Ok(())

@@ -50,9 +50,10 @@ pub fn is_owned_by_dpkg(path: &Path) -> bool {
 pub fn is_installable() -> bool {
     let architecture = run_dpkg_command(Command::new("dpkg").arg("--print-architecture"));
     let pipework = run_dpkg_command(Command::new("dpkg-query").args(["--status", "pipework"]));
-    architecture.is_ok_and(|architecture| {
+    let has_own_architecture = architecture.is_ok_and(|architecture| {
         architecture.trim() == uname_to_release_arch(std::env::consts::ARCH)
-    }) && pipework.is_err()
+    });
+    has_own_architecture && pipework.is_err()
 }
 
 /// Rebuilds a package from the installed files, because dpkg does not keep the original package.
@@ -63,37 +64,45 @@ fn repack_installed_package(directory: &Path) -> Result<PathBuf> {
     let status = run_dpkg_query(&["--status"])?;
     let scripts = run_dpkg_query(&["--control-path"])?;
 
-    let copy_files = || {
-        let control = root.join("DEBIAN");
-        fs::create_dir_all(&control)?;
-        for line in files.lines().filter(|line| line.starts_with('/')) {
-            let source = Path::new(line);
-            let destination = root.join(line.trim_start_matches('/'));
-            // A listed file may be missing, because some hosts exclude documentation when
-            // installing packages.
-            if source.is_dir() {
-                fs::create_dir_all(destination)?;
-            } else if let Ok(target) = fs::read_link(source) {
-                std::os::unix::fs::symlink(target, destination)?;
-            } else if source.exists() {
-                fs::copy(source, destination)?;
-            }
-        }
-
-        for script in scripts.lines().map(Path::new) {
-            fs::copy(script, control.join(script.extension().unwrap_or_default()))?;
-        }
-
-        let is_state_field =
-            |line: &str| line.starts_with("Status:") || line.starts_with("Config-Version:");
-        let fields = Vec::from_iter(status.lines().filter(|line| !is_state_field(line)));
-        fs::write(control.join("control"), fields.join("\n") + "\n")
-    };
-
-    copy_files().or_fail_with(|| "cannot save the installed package".into())?;
+    write_package_tree(&root, &files, &status, &scripts)
+        .or_fail_with(|| "cannot save the installed package".into())?;
     let mut build = Command::new("dpkg-deb");
     run_dpkg_command(build.args(["-Znone", "--build"]).arg(&root).arg(&package))?;
     Ok(package)
+}
+
+/// Fills `root` with the input of `dpkg-deb --build`. The other arguments are the outputs of
+/// `dpkg-query` for the installed package.
+fn write_package_tree(
+    root: &Path,
+    files: &str,
+    status: &str,
+    scripts: &str,
+) -> std::io::Result<()> {
+    let control = root.join("DEBIAN");
+    fs::create_dir_all(&control)?;
+    for line in files.lines().filter(|line| line.starts_with('/')) {
+        let source = Path::new(line);
+        let destination = root.join(line.trim_start_matches('/'));
+        // A listed file may be missing, because some hosts exclude documentation when installing
+        // packages.
+        if source.is_dir() {
+            fs::create_dir_all(destination)?;
+        } else if let Ok(target) = fs::read_link(source) {
+            std::os::unix::fs::symlink(target, destination)?;
+        } else if source.exists() {
+            fs::copy(source, destination)?;
+        }
+    }
+
+    for script in scripts.lines().map(Path::new) {
+        fs::copy(script, control.join(script.extension().unwrap_or_default()))?;
+    }
+
+    let is_state_field =
+        |line: &str| line.starts_with("Status:") || line.starts_with("Config-Version:");
+    let fields = Vec::from_iter(status.lines().filter(|line| !is_state_field(line)));
+    fs::write(control.join("control"), fields.join("\n") + "\n")
 }
 
 /// The state of netpipe's Debian package before an installation, for rolling it back.
@@ -106,12 +115,15 @@ pub struct PackageBackup {
 
 impl PackageBackup {
     pub fn save(staged: &Path) -> Result<Self> {
-        let directory = staged
-            .parent()
-            .filter(|_| is_owned_by_dpkg(PROGRAM_PATH.as_ref()));
+        let is_installed = is_owned_by_dpkg(PROGRAM_PATH.as_ref());
+        let status = run_dpkg_query(&["--status"]).ok();
+        let package = match staged.parent() {
+            Some(directory) if is_installed => Some(repack_installed_package(directory)?),
+            _ => None,
+        };
         Ok(Self {
-            status: run_dpkg_query(&["--status"]).ok(),
-            package: directory.map(repack_installed_package).transpose()?,
+            status,
+            package,
             is_replaced: false,
         })
     }

@@ -176,23 +176,8 @@ impl Installer<'_> {
         pending.programs.install(method)?;
 
         let program = method.program_path();
-        if let Some(pid) = agent::running_pid(&state_dir) {
-            self.send_progress("restarting the services");
-            // Skip `setup` for a package: its own scripts have run it, leaving disabled services
-            // alone.
-            if *method != InstallMethod::Package {
-                self.run_installed_program(program, &["setup"], "")?;
-            }
-            if is_running_old_binary(pid, program) {
-                systemd::restart(units::AGENT_UNIT)?;
-            }
-            // Stopping the controller is enough: the agent restarts it, and the controller restarts
-            // its Raft member.
-            if netpipe_fabric::controller_process::running_pid(&state_dir)
-                .is_some_and(|pid| is_running_old_binary(pid, program))
-            {
-                netpipe_fabric::controller_process::stop(&state_dir)?;
-            }
+        if let Some(agent_pid) = agent::running_pid(&state_dir) {
+            self.restart_services(method, agent_pid, &state_dir)?;
         }
 
         let Some(token) = token else {
@@ -201,10 +186,38 @@ impl Installer<'_> {
 
         self.send_progress("joining the fabric");
         let advertise = advertise.map(|address| format!("--advertise={address}"));
-        let args = ["fabric", "join", "-"]
-            .into_iter()
-            .chain(advertise.as_deref());
-        self.run_installed_program(program, &Vec::from_iter(args), token)
+        let mut args = vec!["fabric", "join", "-"];
+        if let Some(option) = &advertise {
+            args.push(option);
+        }
+        self.run_installed_program(program, &args, token)
+    }
+
+    /// Restarts the agent and the controller, if they still run the previous executable.
+    fn restart_services(
+        &self,
+        method: &InstallMethod,
+        agent_pid: u32,
+        state_dir: &Path,
+    ) -> Result<()> {
+        let program = method.program_path();
+        self.send_progress("restarting the services");
+
+        // Skip `setup` for a package: its own scripts have run it, leaving disabled services alone.
+        if *method != InstallMethod::Package {
+            self.run_installed_program(program, &["setup"], "")?;
+        }
+        if is_running_old_binary(agent_pid, program) {
+            systemd::restart(units::AGENT_UNIT)?;
+        }
+
+        // Stopping the controller is enough: the agent restarts it, and the controller restarts its
+        // Raft member.
+        let controller_pid = netpipe_fabric::controller_process::running_pid(state_dir);
+        if controller_pid.is_some_and(|pid| is_running_old_binary(pid, program)) {
+            netpipe_fabric::controller_process::stop(state_dir)?;
+        }
+        Ok(())
     }
 
     /// Runs a command with the installed executable rather than this uploaded copy, because netpipe
