@@ -10,6 +10,7 @@ use netlink_packet_route::address::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::AddressMessageBuilder;
 
+use crate::firewall::IpFamily;
 use crate::netlink::{KernelResult, NetlinkSocket};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,16 +48,15 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<InterfaceAddress>> 
         .collect())
 }
 
-/// Lists all IPv6 addresses if `ipv6` is set, otherwise all IPv4 addresses.
+/// Lists the addresses of one family on all links.
 pub fn list_by_family(
     netlink: &mut NetlinkSocket,
-    ipv6: bool,
+    family: IpFamily,
 ) -> KernelResult<Vec<InterfaceAddress>> {
     let mut message = AddressMessage::default();
-    message.header.family = if ipv6 {
-        AddressFamily::Inet6
-    } else {
-        AddressFamily::Inet
+    message.header.family = match family {
+        IpFamily::V4 => AddressFamily::Inet,
+        IpFamily::V6 => AddressFamily::Inet6,
     };
     let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(message))?;
 
@@ -65,7 +65,7 @@ pub fn list_by_family(
     Ok(replies
         .into_iter()
         .filter_map(parse_address_message)
-        .filter(|address| address.ip.is_ipv6() == ipv6)
+        .filter(|address| IpFamily::from_ip(address.ip.ip()) == family)
         .collect())
 }
 

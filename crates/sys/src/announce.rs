@@ -17,6 +17,10 @@ const ANNOUNCEMENT_COUNT: usize = 3;
 /// The Ethernet address of ff02::1, all nodes (RFC 2464 section 7).
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 
+/// The type, and the length in units of 8 bytes, of the target link-layer address option (RFC 4861
+/// section 4.6.1).
+const TARGET_MAC_OPTION_HEADER: [u8; 2] = [2, 1];
+
 /// A packet socket that is no longer needed. Closing a packet socket blocks for about 15 ms, an RCU
 /// grace period (`packet_release` in net/packet/af_packet.c), so the caller chooses when to drop
 /// it.
@@ -60,7 +64,7 @@ fn build_unsolicited_na(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
     };
     let mut body = Vec::with_capacity(24);
     body.extend(ip.octets());
-    body.extend([2, 1]);
+    body.extend(TARGET_MAC_OPTION_HEADER);
     body.extend(mac.0);
 
     let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
@@ -96,9 +100,11 @@ mod tests {
     #[test]
     fn the_advertisement_has_override_set_and_a_right_checksum() {
         let frame = build_unsolicited_na(MAC, "fd00::5".parse().unwrap());
+        let icmp_type_and_code = &frame[54..56];
+        let advertisement_flags = &frame[58..62];
         assert_eq!(frame.len(), 14 + 40 + 32);
-        assert_eq!(&frame[54..56], &[136, 0]);
-        assert_eq!(&frame[58..62], &[0x20, 0, 0, 0]);
+        assert_eq!(icmp_type_and_code, &[136, 0]);
+        assert_eq!(advertisement_flags, &[0x20, 0, 0, 0]);
 
         // The one's-complement sum of the pseudo header and the message must be all ones.
         let mut sum: u32 = 32 + 58;

@@ -32,6 +32,31 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// could arrive faster than they are read.
 const MAX_FRAMES_PER_READ: u32 = 256;
 
+// Offsets from the start of an Ethernet frame.
+const SOURCE_MAC_OFFSET: usize = 6;
+const ETHER_TYPE_OFFSET: usize = 12;
+const ARP_PROTOCOL_OFFSET: usize = 16;
+const ARP_SENDER_IP_OFFSET: usize = 28;
+const NEXT_HEADER_OFFSET: usize = 20;
+const ICMPV6_TYPE_OFFSET: usize = 54;
+const ND_TARGET_IP_OFFSET: usize = 62;
+
+const ETHER_TYPE_ARP: [u8; 2] = [0x08, 0x06];
+const ETHER_TYPE_IPV6: [u8; 2] = [0x86, 0xdd];
+const IPPROTO_ICMPV6: u8 = 58;
+const ND_NEIGHBOR_ADVERT: u8 = 136;
+
+/// The fields of an ARP reply from its protocol type on: IPv4, address lengths of six and four
+/// octets, and the operation "reply" (RFC 826).
+const ARP_IPV4_REPLY_FIELDS: [u8; 6] = [8, 0, 6, 4, 0, 2];
+
+/// The type, and the length in units of 8 bytes, of the source link-layer address option (RFC 4861
+/// section 4.6.1).
+const SOURCE_MAC_OPTION_HEADER: [u8; 2] = [1, 1];
+
+/// The size of the shortest Ethernet frame, without its checksum.
+const MIN_FRAME_BYTES: usize = 60;
+
 /// An ARP request or neighbour solicitation to send: the address to resolve, and the source
 /// address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,9 +179,13 @@ fn read_macs_from_queued_replies(
 ) -> KernelResult<()> {
     for _ in 0..MAX_FRAMES_PER_READ {
         match read_reply_nonblocking(socket)? {
-            None => break,
-            Some(Some((sender, mac))) if sender == ip && !macs.contains(&mac) => macs.push(mac),
-            Some(_) => {}
+            FrameRead::QueueEmpty => break,
+            FrameRead::NotAReply => {}
+            FrameRead::Reply { sender, mac } => {
+                if sender == ip && !macs.contains(&mac) {
+                    macs.push(mac);
+                }
+            }
         }
     }
     Ok(())
@@ -184,16 +213,9 @@ fn query_with_retransmits(
         }
 
         if now >= next_send {
-            for query in unanswered {
-                let frame = query.build_frame(interface.mac);
-                // Any of the sockets can send any frame.
-                send_frame_ignoring_transient_errors(
-                    &replies.used_sockets[0],
-                    interface.index,
-                    &frame,
-                )
+            // Any of the sockets can send any frame.
+            send_queries(&replies.used_sockets[0], interface, &unanswered)
                 .or_fail_with(error_context)?;
-            }
             next_send = now + retransmit_interval;
         }
 
@@ -210,6 +232,18 @@ fn query_with_retransmits(
     }
 
     Ok(replies)
+}
+
+fn send_queries(
+    socket: &OwnedFd,
+    interface: ProbeSourceInterface,
+    queries: &[NeighbourQuery],
+) -> KernelResult<()> {
+    for query in queries {
+        let frame = query.build_frame(interface.mac);
+        send_frame_ignoring_transient_errors(socket, interface.index, &frame)?;
+    }
+    Ok(())
 }
 
 /// Opens one packet socket for each address family in `queries`.
@@ -233,10 +267,12 @@ fn collect_pending_replies(
     macs: &mut Vec<Mac>,
 ) -> KernelResult<()> {
     for _ in 0..MAX_FRAMES_PER_READ {
-        let Some(reply) = read_reply_nonblocking(socket)? else {
-            break;
+        let (ip, mac) = match read_reply_nonblocking(socket)? {
+            FrameRead::QueueEmpty => break,
+            FrameRead::NotAReply => continue,
+            FrameRead::Reply { sender, mac } => (sender, mac),
         };
-        let Some((ip, mac)) = reply else { continue };
+
         // One query may get several replies; keep the first.
         if queries.iter().any(|query| query.neighbour == ip) && !responders.contains(&ip) {
             responders.push(ip);
@@ -246,6 +282,7 @@ fn collect_pending_replies(
     Ok(())
 }
 
+/// Returns the queries that still need a reply, or `None` if all neighbours have replied.
 fn unanswered_queries(
     queries: &[NeighbourQuery],
     answered: &[IpAddr],
@@ -341,42 +378,49 @@ pub(super) fn send_raw_ethernet_frame(
     Errno::result(sent).map(drop)
 }
 
-/// Reads one frame. Returns `None` if no frame is queued, and `Some(None)` if the frame is not a
-/// reply.
-fn read_reply_nonblocking(socket: &OwnedFd) -> KernelResult<Option<Option<(IpAddr, Mac)>>> {
+/// The result of one attempt to read a frame.
+enum FrameRead {
+    QueueEmpty,
+    NotAReply,
+    Reply { sender: IpAddr, mac: Mac },
+}
+
+fn read_reply_nonblocking(socket: &OwnedFd) -> KernelResult<FrameRead> {
     let mut frame = [0; 128];
-    match nix::unistd::read(socket, &mut frame) {
-        Ok(length) => Ok(Some(frame.get(..length).and_then(parse_reply_sender))),
-        Err(Errno::EAGAIN | Errno::EINTR | Errno::ENETDOWN) => Ok(None),
-        Err(errno) => Err(errno.into()),
+    let length = match nix::unistd::read(socket, &mut frame) {
+        Ok(length) => length,
+        Err(Errno::EAGAIN | Errno::EINTR | Errno::ENETDOWN) => return Ok(FrameRead::QueueEmpty),
+        Err(errno) => return Err(errno.into()),
+    };
+
+    match frame.get(..length).and_then(parse_reply_sender) {
+        Some((sender, mac)) => Ok(FrameRead::Reply { sender, mac }),
+        None => Ok(FrameRead::NotAReply),
     }
 }
 
-const SOURCE_MAC_OFFSET: usize = 6;
-const ETHER_TYPE_OFFSET: usize = 12;
-const NEXT_HEADER_OFFSET: usize = 20;
-const IPPROTO_ICMPV6: u8 = 58;
-const ICMPV6_TYPE_OFFSET: usize = 54;
-const ND_NEIGHBOR_ADVERT: u8 = 136;
-
+/// Returns the address and MAC that an ARP reply or neighbour advertisement announces, or `None`
+/// for any other frame.
 pub(super) fn parse_reply_sender(frame: &[u8]) -> Option<(IpAddr, Mac)> {
-    let bytes = |offset: usize, length: usize| frame.get(offset..offset + length);
-    let mac = Mac(bytes(SOURCE_MAC_OFFSET, 6)?.try_into().ok()?);
-    match bytes(ETHER_TYPE_OFFSET, 2)? {
-        [8, 6] => {
-            let ip: [u8; 4] = bytes(28, 4)?.try_into().ok()?;
-            // Accept only an ARP reply for IPv4, with address lengths of six and four octets (RFC
-            // 826).
-            (bytes(16, 6)? == [8, 0, 6, 4, 0, 2]).then(|| (ip.into(), mac))
+    let mac = Mac(bytes_at(frame, SOURCE_MAC_OFFSET)?);
+    match bytes_at::<2>(frame, ETHER_TYPE_OFFSET)? {
+        ETHER_TYPE_ARP => {
+            let ip: [u8; 4] = bytes_at(frame, ARP_SENDER_IP_OFFSET)?;
+            let is_reply = bytes_at::<6>(frame, ARP_PROTOCOL_OFFSET)? == ARP_IPV4_REPLY_FIELDS;
+            is_reply.then(|| (ip.into(), mac))
         }
-        [0x86, 0xdd] => {
-            let ip: [u8; 16] = bytes(62, 16)?.try_into().ok()?;
+        ETHER_TYPE_IPV6 => {
+            let ip: [u8; 16] = bytes_at(frame, ND_TARGET_IP_OFFSET)?;
             let is_advertisement = frame.get(NEXT_HEADER_OFFSET) == Some(&IPPROTO_ICMPV6)
                 && frame.get(ICMPV6_TYPE_OFFSET) == Some(&ND_NEIGHBOR_ADVERT);
             is_advertisement.then(|| (ip.into(), mac))
         }
         _ => None,
     }
+}
+
+fn bytes_at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
+    frame.get(offset..offset + N)?.try_into().ok()
 }
 
 impl NeighbourQuery {
@@ -406,14 +450,14 @@ pub(super) fn build_arp_request(mac: Mac, neighbour: Ipv4Addr, source: Ipv4Addr)
         &neighbour.octets(),
     );
 
-    let mut frame = Vec::with_capacity(60);
+    let mut frame = Vec::with_capacity(MIN_FRAME_BYTES);
     if let Ok(body) = body {
         // Writing into a vector cannot fail.
         let _ = PacketBuilder::ethernet2(mac.0, [0xff; 6])
             .arp(body)
             .write(&mut frame);
     }
-    frame.resize(frame.len().max(60), 0);
+    frame.resize(frame.len().max(MIN_FRAME_BYTES), 0);
     frame
 }
 
@@ -427,7 +471,7 @@ fn build_neighbour_solicitation(mac: Mac, neighbour: Ipv6Addr, source: Ipv6Addr)
     let mut body = Vec::with_capacity(24);
     body.extend(neighbour.octets());
     if !source.is_unspecified() {
-        body.extend([1, 1]);
+        body.extend(SOURCE_MAC_OPTION_HEADER);
         body.extend(mac.0);
     }
 
@@ -470,12 +514,13 @@ mod tests {
             assert!(frame.len() >= 60);
             assert_eq!(parse_reply_sender(&frame), None);
 
-            let reply_marker = if query.source.is_ipv4() {
+            // Turn the query into a reply, by changing the ARP operation or the ICMPv6 type.
+            let (offset, reply_code) = if query.source.is_ipv4() {
                 (21, 2)
             } else {
                 (54, 136)
             };
-            frame[reply_marker.0] = reply_marker.1;
+            frame[offset] = reply_code;
             let sender = if query.source.is_ipv4() {
                 source
             } else {

@@ -101,7 +101,9 @@ pub fn can_rename_up_links(release: &str) -> bool {
     let mut parts = release
         .split(['.', '-'])
         .map(|part| part.parse::<u32>().ok());
-    (parts.next().flatten(), parts.next().flatten()) >= (Some(6), Some(2))
+    let major = parts.next().flatten();
+    let minor = parts.next().flatten();
+    (major, minor) >= (Some(6), Some(2))
 }
 
 #[cfg(test)]

@@ -176,11 +176,11 @@ fn vlan_message_builder(
 /// Parses one message of the bridge VLAN dump. A NIC with an embedded switch sends a second message
 /// with its own flags, for which this returns `None`.
 pub(super) fn parse_port_with_vlans(body: &[u8]) -> Option<BridgePortWithVlans> {
-    const IFLA_BRIDGE_FLAGS: u16 = 0;
-    const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
+    /// The position of `ifi_index` in `struct ifinfomsg`.
+    const IFI_INDEX_BYTES: std::ops::Range<usize> = 4..8;
 
     let mut port = BridgePortWithVlans {
-        index: parse_u32(body.get(4..8)?)?,
+        index: parse_u32(body.get(IFI_INDEX_BYTES)?)?,
         name: String::new(),
         bridge: 0,
         vlans: PortVlans::default(),
@@ -190,23 +190,29 @@ pub(super) fn parse_port_with_vlans(body: &[u8]) -> Option<BridgePortWithVlans> 
         match kind {
             libc::IFLA_IFNAME => port.name = parse_string_lossy(value),
             libc::IFLA_MASTER => port.bridge = parse_u32(value)?,
-            libc::IFLA_AF_SPEC => {
-                let mut range_start = 0;
-                for (kind, value) in AttributeReader(value) {
-                    match kind {
-                        IFLA_BRIDGE_FLAGS => return None,
-                        IFLA_BRIDGE_VLAN_INFO => {
-                            parse_vlan_info_into(&mut port.vlans, &mut range_start, value);
-                        }
-                        _ => {}
-                    }
-                }
-            }
+            libc::IFLA_AF_SPEC => parse_af_spec_into(&mut port.vlans, value)?,
             _ => {}
         }
     }
 
     (port.bridge != 0).then_some(port)
+}
+
+/// Adds the VLANs of an `IFLA_AF_SPEC` attribute to `vlans`. Returns `None` if the attribute has
+/// the flags of a NIC's embedded switch.
+fn parse_af_spec_into(vlans: &mut PortVlans, af_spec: &[u8]) -> Option<()> {
+    const IFLA_BRIDGE_FLAGS: u16 = 0;
+    const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
+
+    let mut range_start = 0;
+    for (kind, value) in AttributeReader(af_spec) {
+        match kind {
+            IFLA_BRIDGE_FLAGS => return None,
+            IFLA_BRIDGE_VLAN_INFO => parse_vlan_info_into(vlans, &mut range_start, value),
+            _ => {}
+        }
+    }
+    Some(())
 }
 
 /// Parses a `struct bridge_vlan_info` (linux/if_bridge.h), which is one VLAN or one end of a VLAN
@@ -243,6 +249,12 @@ mod tests {
     use super::parse_port_with_vlans;
     use crate::netlink::attribute::encode_attribute;
 
+    // The flags of `struct bridge_vlan_info`.
+    const PVID: u16 = 2;
+    const UNTAGGED: u16 = 4;
+    const RANGE_BEGIN: u16 = 8;
+    const RANGE_END: u16 = 16;
+
     fn encode_vlan_info(flags: u16, id: u16) -> Vec<u8> {
         encode_attribute(2, &[flags.to_ne_bytes(), id.to_ne_bytes()].concat())
     }
@@ -251,19 +263,19 @@ mod tests {
         let mut body = vec![7, 0, 1, 0];
         body.extend(5u32.to_ne_bytes());
         body.extend([0; 8]);
-        body.extend(encode_attribute(3, b"port0\0"));
-        body.extend(encode_attribute(10, &9u32.to_ne_bytes()));
-        body.extend(encode_attribute(26, &spec.concat()));
+        body.extend(encode_attribute(libc::IFLA_IFNAME, b"port0\0"));
+        body.extend(encode_attribute(libc::IFLA_MASTER, &9u32.to_ne_bytes()));
+        body.extend(encode_attribute(libc::IFLA_AF_SPEC, &spec.concat()));
         body
     }
 
     #[test]
     fn ranges_and_flags_are_read() {
         let port = parse_port_with_vlans(&build_port_message(&[
-            encode_vlan_info(2 | 4, 1),
-            encode_vlan_info(8, 10),
-            encode_vlan_info(16, 20),
-            encode_vlan_info(4, 30),
+            encode_vlan_info(PVID | UNTAGGED, 1),
+            encode_vlan_info(RANGE_BEGIN, 10),
+            encode_vlan_info(RANGE_END, 20),
+            encode_vlan_info(UNTAGGED, 30),
         ]))
         .unwrap();
 
@@ -284,7 +296,10 @@ mod tests {
             None
         );
 
-        let message = build_port_message(&[encode_vlan_info(8, 10), encode_vlan_info(16, 20)]);
+        let message = build_port_message(&[
+            encode_vlan_info(RANGE_BEGIN, 10),
+            encode_vlan_info(RANGE_END, 20),
+        ]);
         for end in 0..message.len() {
             let _ = parse_port_with_vlans(&message[..end]);
         }

@@ -29,7 +29,14 @@ impl Capability {
     }
 
     pub fn name(self) -> &'static str {
-        self.name_and_number().0
+        let (name, _) = self.name_and_number();
+        name
+    }
+
+    /// Returns whether the capability's bit is set in a mask from /proc.
+    fn is_in_mask(self, mask: u64) -> bool {
+        let (_, number) = self.name_and_number();
+        mask & (1 << number) != 0
     }
 }
 
@@ -40,20 +47,20 @@ pub fn read_effective_set() -> Result<Vec<Capability>> {
         .ok_or_else(|| Error::failed(format!("{path} has no CapEff")))?;
     Ok(Capability::ALL
         .into_iter()
-        .filter(|capability| bits >> capability.name_and_number().1 & 1 != 0)
+        .filter(|capability| capability.is_in_mask(bits))
         .collect())
 }
 
 /// Returns whether the process's bounding set lacks the capability, so that neither the process nor
 /// its children can gain it. False if the process has exited.
 pub fn is_outside_bounding_set(pid: u32, capability: Capability) -> bool {
-    read_bounding_set(pid).is_some_and(|bits| bits >> capability.name_and_number().1 & 1 == 0)
+    read_bounding_set(pid).is_some_and(|mask| !capability.is_in_mask(mask))
 }
 
 /// Returns whether the process or its children may gain the capability. False if the process has
 /// exited.
 pub fn is_in_bounding_set(pid: u32, capability: Capability) -> bool {
-    read_bounding_set(pid).is_some_and(|bits| bits >> capability.name_and_number().1 & 1 == 1)
+    read_bounding_set(pid).is_some_and(|mask| capability.is_in_mask(mask))
 }
 
 fn read_bounding_set(pid: u32) -> Option<u64> {

@@ -99,28 +99,37 @@ pub fn find_any_pid(files: &OpenFileCache, group: &Path) -> Option<u32> {
 /// is PID 1 of the container's PID namespace, or the cgroup's oldest process if the container
 /// shares a PID namespace.
 pub fn read_container_start_ticks(files: &OpenFileCache, group: &Path) -> Option<u64> {
-    let read_proc_file = |pid: u32, name: &str| procfile::read(format!("/proc/{pid}/{name}")).ok();
-    let is_init = |pid: &u32| {
-        let is_pid_one = |line: &str| line.starts_with("NSpid:") && line.ends_with("\t1");
-        read_proc_file(*pid, "status").is_some_and(|status| status.lines().any(is_pid_one))
-    };
-    // The start time is field 22 in proc_pid_stat(5). Count from the end of field 2, the command
-    // name, which may contain spaces and parentheses.
-    let start_ticks = |pid: u32| -> Option<u64> {
-        let stat = read_proc_file(pid, "stat")?;
-        stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
-    };
-
     let procs = files.read(group, CGROUP_PROCS_FILE);
-    if let Some(pid) = parse_pids(&procs).find(is_init) {
-        return start_ticks(pid);
+    if let Some(pid) = parse_pids(&procs).find(|pid| is_init_of_pid_namespace(*pid)) {
+        return read_start_ticks(pid);
     }
 
     list_subtree(group)
         .iter()
         .flat_map(|subgroup| list_pids(subgroup))
-        .filter_map(start_ticks)
+        .filter_map(read_start_ticks)
         .min()
+}
+
+fn read_proc_file(pid: u32, name: &str) -> Option<String> {
+    procfile::read(format!("/proc/{pid}/{name}")).ok()
+}
+
+/// Returns whether the process has PID 1 in its innermost PID namespace.
+fn is_init_of_pid_namespace(pid: u32) -> bool {
+    let is_pid_one = |line: &str| line.starts_with("NSpid:") && line.ends_with("\t1");
+    read_proc_file(pid, "status").is_some_and(|status| status.lines().any(is_pid_one))
+}
+
+/// Returns when the process started, in clock ticks since boot.
+fn read_start_ticks(pid: u32) -> Option<u64> {
+    // The start time is field 22 in proc_pid_stat(5). Count from field 3, because field 2 is the
+    // command name, which may contain spaces and parentheses.
+    const START_TIME_INDEX: usize = 22 - 3;
+
+    let stat = read_proc_file(pid, "stat")?;
+    let (_, after_command) = stat.rsplit_once(") ")?;
+    after_command.split(' ').nth(START_TIME_INDEX)?.parse().ok()
 }
 
 /// Returns a cgroup and all its descendants, with parents before their children.

@@ -294,16 +294,20 @@ fn position_in_block_device_stack(device: &str) -> BlockStackPosition {
 /// only once, returns the larger of the totals for the lowest and the top devices. Some I/O is
 /// counted only on the top device, because a kernel worker writes it to the lower device.
 fn sum_device_io_bytes(text: &str, bytes_in_line: impl Fn(&str) -> Option<u64>) -> u64 {
-    let mut sums = [0; 3];
-    for line in text.lines() {
-        if line.contains(':')
-            && let Some((device, rest)) = line.split_once(' ')
-        {
-            sums[position_in_block_device_stack(device) as usize] +=
-                bytes_in_line(rest).unwrap_or(0);
+    let mut lowest_total = 0;
+    let mut top_total = 0;
+    for line in text.lines().filter(|line| line.contains(':')) {
+        let Some((device, rest)) = line.split_once(' ') else {
+            continue;
+        };
+        let bytes = bytes_in_line(rest).unwrap_or(0);
+        match position_in_block_device_stack(device) {
+            BlockStackPosition::Lowest => lowest_total += bytes,
+            BlockStackPosition::Top => top_total += bytes,
+            BlockStackPosition::Between => {}
         }
     }
-    sums[BlockStackPosition::Lowest as usize].max(sums[BlockStackPosition::Top as usize])
+    u64::max(lowest_total, top_total)
 }
 
 /// Parses cgroup v1 I/O statistics, which have lines such as `8:0 Read 4096`.
@@ -327,16 +331,17 @@ fn parse_disk_io_v1(text: &str) -> DiskIoBytes {
 /// Parses cgroup v2's `io.stat`, which has lines such as `8:0 rbytes=4096 wbytes=0 rios=1 wios=0
 /// dbytes=0 dios=0`.
 fn parse_disk_io_v2(text: &str) -> DiskIoBytes {
-    let sum = |key: &str| {
-        sum_device_io_bytes(text, |line| {
-            let mut words = line.split(' ');
-            words.find_map(|word| word.strip_prefix(key)?.parse().ok())
-        })
-    };
+    let sum = |key: &str| sum_device_io_bytes(text, |line| find_io_stat_value(line, key));
     DiskIoBytes {
         read: sum("rbytes="),
         written: sum("wbytes="),
     }
+}
+
+/// Returns the number after `key`, such as `rbytes=`, in a line of cgroup v2's `io.stat`.
+fn find_io_stat_value(line: &str, key: &str) -> Option<u64> {
+    line.split(' ')
+        .find_map(|word| word.strip_prefix(key)?.parse().ok())
 }
 
 #[derive(Debug, Default)]
@@ -439,9 +444,8 @@ fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailed
     let mut cpu_max_fields = cpu_max
         .split_ascii_whitespace()
         .map(|field| field.parse().ok());
-    // This is the inverse of runc's conversion from CPU shares to a weight.
-    let weight_to_shares = |weight: u64| 2.0 + ((weight.max(1) - 1) * 262_142 / 9999) as f64;
     let cpu_quota = cpu_max_fields.next().flatten();
+    let cpu_period = cpu_max_fields.next().flatten();
 
     CgroupDetailedStats {
         by_processor: Vec::new(),
@@ -449,8 +453,8 @@ fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailed
         cpu_system: seconds("system_usec"),
         cpu_quota,
         throttling: cpu_quota.map(|_| CpuThrottling::parse_cpu_stat(&times)),
-        cpu_period: cpu_max_fields.next().flatten(),
-        cpu_shares: read_cached_u64_setting(files, group, "cpu.weight").map(weight_to_shares),
+        cpu_period,
+        cpu_shares: read_cached_u64_setting(files, group, "cpu.weight").map(cpu_weight_to_shares),
         limit_hits: find_stat_value(&files.read(group, "memory.events"), "max"),
         peak_memory: read_u64_file(files, group, "memory.peak").unwrap_or(0),
         reservation: read_cached_u64_setting(files, group, "memory.low").unwrap_or(0),
@@ -458,6 +462,12 @@ fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailed
         processes: files.read(group, "cgroup.procs").lines().count(),
         devices: parse_per_device_io_v2(&files.read(group, "io.stat")),
     }
+}
+
+/// Converts a cgroup v2 CPU weight to cgroup v1 shares. This is the inverse of runc's conversion,
+/// which maps the shares 2 to 262144 onto the weights 1 to 10000.
+fn cpu_weight_to_shares(weight: u64) -> f64 {
+    2.0 + ((weight.max(1) - 1) * 262_142 / 9999) as f64
 }
 
 fn parse_major_minor(text: &str) -> Option<(i32, i32)> {
@@ -478,20 +488,13 @@ fn read_per_device_io_v1(files: &OpenFileCache, group: &Path) -> Vec<BlockDevice
                 continue;
             };
 
-            let index = devices.iter().position(|device| device.number == number);
-            let index = index.unwrap_or_else(|| {
-                devices.push(BlockDeviceIo {
-                    number,
-                    ..BlockDeviceIo::default()
-                });
-                devices.len() - 1
-            });
-
-            match (operation, name == bytes_file) {
-                ("Read", true) => devices[index].read = value,
-                ("Write", true) => devices[index].written = value,
-                ("Read", false) => devices[index].reads = value,
-                ("Write", false) => devices[index].writes = value,
+            let device = find_or_add_device(&mut devices, number);
+            let counts_bytes = name == bytes_file;
+            match operation {
+                "Read" if counts_bytes => device.read = value,
+                "Write" if counts_bytes => device.written = value,
+                "Read" => device.reads = value,
+                "Write" => device.writes = value,
                 _ => {}
             }
         }
@@ -499,25 +502,34 @@ fn read_per_device_io_v1(files: &OpenFileCache, group: &Path) -> Vec<BlockDevice
     devices
 }
 
+fn find_or_add_device(devices: &mut Vec<BlockDeviceIo>, number: (i32, i32)) -> &mut BlockDeviceIo {
+    let index = devices
+        .iter()
+        .position(|device| device.number == number)
+        .unwrap_or(devices.len());
+    if index == devices.len() {
+        devices.push(BlockDeviceIo {
+            number,
+            ..BlockDeviceIo::default()
+        });
+    }
+    &mut devices[index]
+}
+
 fn parse_per_device_io_v2(text: &str) -> Vec<BlockDeviceIo> {
-    text.lines()
-        .filter_map(|line| {
-            let (number, values) = line.split_once(' ')?;
-            let value_of = |key: &str| {
-                values
-                    .split(' ')
-                    .find_map(|word| word.strip_prefix(key)?.parse().ok())
-                    .unwrap_or(0)
-            };
-            Some(BlockDeviceIo {
-                number: parse_major_minor(number)?,
-                read: value_of("rbytes="),
-                written: value_of("wbytes="),
-                reads: value_of("rios="),
-                writes: value_of("wios="),
-            })
-        })
-        .collect()
+    text.lines().filter_map(parse_device_io_line_v2).collect()
+}
+
+fn parse_device_io_line_v2(line: &str) -> Option<BlockDeviceIo> {
+    let (number, values) = line.split_once(' ')?;
+    let value_of = |key: &str| find_io_stat_value(values, key).unwrap_or(0);
+    Some(BlockDeviceIo {
+        number: parse_major_minor(number)?,
+        read: value_of("rbytes="),
+        written: value_of("wbytes="),
+        reads: value_of("rios="),
+        writes: value_of("wios="),
+    })
 }
 
 #[cfg(test)]

@@ -32,8 +32,15 @@ const CTA_FILTER_ORIG_FLAGS: u16 = 1;
 const CTA_FILTER_F_CTA_PROTO_NUM: u32 = 1 << 3;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
+const CTA_PROTO_ICMP_ID: u16 = 4;
+const CTA_PROTO_ICMPV6_ID: u16 = 7;
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 const IPS_SEEN_REPLY: u32 = 1 << 1;
@@ -50,8 +57,14 @@ const UDP_OPEN_MAX_IDLE_SECS: u32 = 5;
 /// reports whole seconds, so a value of 2 ensures that the SYN is more than 1 s old.
 const SYN_REPLY_TIMEOUT_SECS: u32 = 2;
 
+/// The size of `struct nfgenmsg`, the header that precedes the attributes of every message.
+const NFGENMSG_BYTES: usize = 4;
+
+const ICMP_ECHO_REQUEST: u8 = 8;
+const ICMPV6_ECHO_REQUEST: u8 = 128;
+
 /// The request body that dumps all conntrack entries.
-const DUMP_ALL_FILTER: [u8; 4] = [0; 4];
+const DUMP_ALL_FILTER: [u8; NFGENMSG_BYTES] = [0; NFGENMSG_BYTES];
 
 /// The sysctl for the size of the conntrack table. All network namespaces share its value.
 pub const MAX_ENTRIES_SYSCTL: &str = "net/netfilter/nf_conntrack_max";
@@ -119,7 +132,7 @@ pub struct ConntrackFlow {
 
 impl ConntrackFlow {
     fn parse(body: &[u8]) -> Option<Self> {
-        let attributes = AttributeReader(body.get(4..)?);
+        let attributes = entry_attributes(body)?;
         let original = attributes.find_nested(CTA_TUPLE_ORIG)?;
         let reply = attributes.find_nested(CTA_TUPLE_REPLY)?;
         let protocol = original.find_nested(CTA_TUPLE_PROTO)?.find(CTA_PROTO_NUM)?;
@@ -127,19 +140,23 @@ impl ConntrackFlow {
 
         Some(Self {
             transport,
-            source: tuple_socket_addr(original, 0)?,
-            destination: tuple_socket_addr(original, 1)?,
-            reply_source: tuple_socket_addr(reply, 0)?,
+            source: tuple_socket_addr(original, Endpoint::Source)?,
+            destination: tuple_socket_addr(original, Endpoint::Destination)?,
+            reply_source: tuple_socket_addr(reply, Endpoint::Source)?,
             is_source_translated: attributes.find_be32(CTA_STATUS)? & IPS_SRC_NAT != 0,
             key: build_flow_key(body)?,
         })
     }
 }
 
+fn entry_attributes(body: &[u8]) -> Option<AttributeReader<'_>> {
+    body.get(NFGENMSG_BYTES..).map(AttributeReader)
+}
+
 /// Builds a request body that identifies this conntrack entry, and does not match a later
 /// connection between the same endpoints.
 fn build_flow_key(body: &[u8]) -> Option<Vec<u8>> {
-    let attributes = AttributeReader(body.get(4..)?);
+    let attributes = entry_attributes(body)?;
     let original = attributes.find_nested(CTA_TUPLE_ORIG)?;
 
     let mut key = AttributeWriter::with_header(&[*body.first()?, 0, 0, 0]);
@@ -150,26 +167,33 @@ fn build_flow_key(body: &[u8]) -> Option<Vec<u8>> {
     Some(key.0)
 }
 
-/// Parses a tuple's source address (`endpoint` 0) or destination address (`endpoint` 1). The
-/// attribute types are 1 and 2 for IPv4, and 3 and 4 for IPv6.
-fn parse_tuple_src_or_dst_ip(tuple: AttributeReader<'_>, endpoint: u16) -> Option<IpAddr> {
-    let addresses = tuple.find_nested(CTA_TUPLE_IP)?;
-    attribute::parse_ip(
-        addresses
-            .find(1 + endpoint)
-            .or_else(|| addresses.find(3 + endpoint))?,
-    )
+/// One end of a conntrack tuple. A tuple has the addresses and ports of one direction of a flow.
+#[derive(Clone, Copy)]
+enum Endpoint {
+    Source,
+    Destination,
 }
 
-/// Parses the address and port of a tuple's source (`endpoint` 0) or destination (`endpoint` 1).
-fn tuple_socket_addr(tuple: AttributeReader<'_>, endpoint: u16) -> Option<SocketAddr> {
-    let port = tuple
-        .find_nested(CTA_TUPLE_PROTO)?
-        .find(CTA_PROTO_SRC_PORT + endpoint)?;
-    Some(SocketAddr::new(
-        parse_tuple_src_or_dst_ip(tuple, endpoint)?,
-        u16::from_be_bytes(*port.first_chunk()?),
-    ))
+fn tuple_ip(tuple: AttributeReader<'_>, endpoint: Endpoint) -> Option<IpAddr> {
+    let (v4_attribute, v6_attribute) = match endpoint {
+        Endpoint::Source => (CTA_IP_V4_SRC, CTA_IP_V6_SRC),
+        Endpoint::Destination => (CTA_IP_V4_DST, CTA_IP_V6_DST),
+    };
+    let addresses = tuple.find_nested(CTA_TUPLE_IP)?;
+    let octets = addresses
+        .find(v4_attribute)
+        .or_else(|| addresses.find(v6_attribute))?;
+    attribute::parse_ip(octets)
+}
+
+fn tuple_socket_addr(tuple: AttributeReader<'_>, endpoint: Endpoint) -> Option<SocketAddr> {
+    let port_attribute = match endpoint {
+        Endpoint::Source => CTA_PROTO_SRC_PORT,
+        Endpoint::Destination => CTA_PROTO_DST_PORT,
+    };
+    let port = tuple.find_nested(CTA_TUPLE_PROTO)?.find(port_attribute)?;
+    let port = u16::from_be_bytes(*port.first_chunk()?);
+    Some(SocketAddr::new(tuple_ip(tuple, endpoint)?, port))
 }
 
 /// Deletes this namespace's TCP and UDP flows for which `is_stale` is true, so that the current NAT
@@ -228,21 +252,25 @@ pub fn delete_unreplied_tcp_flows(
     filter.put(CTA_STATUS, &0_u32.to_be_bytes());
     filter.put(CTA_STATUS_MASK, &IPS_SEEN_REPLY.to_be_bytes());
 
+    // While the dump is parsed, note the servers that have left a SYN unanswered for too long.
     let silent_servers = RefCell::new(BTreeSet::new());
     let parse_entry = |body: &[u8]| {
         let flow = ConntrackFlow::parse(body)?;
-        let attributes = AttributeReader(body.get(4..)?);
+        let attributes = entry_attributes(body)?;
         let is_unanswered = attributes.find_be32(CTA_STATUS)? & IPS_SEEN_REPLY == 0;
         let is_candidate = flow.transport == L4Protocol::Tcp && is_unanswered && is_stale(&flow);
-        if is_candidate
-            && full_timeout.saturating_sub(attributes.find_be32(CTA_TIMEOUT)?)
-                >= SYN_REPLY_TIMEOUT_SECS
-        {
+        if !is_candidate {
+            return None;
+        }
+
+        let waited_secs = full_timeout.saturating_sub(attributes.find_be32(CTA_TIMEOUT)?);
+        if waited_secs >= SYN_REPLY_TIMEOUT_SECS {
             silent_servers.borrow_mut().insert(flow.reply_source.ip());
         }
-        is_candidate.then_some(flow)
+        Some(flow)
     };
 
+    // Once the dump is complete, delete every candidate whose server is silent.
     delete_matching_flows(&filter.0, parse_entry, |flow| {
         let is_silent = silent_servers.borrow().contains(&flow.reply_source.ip());
         is_silent.then_some(flow.key)
@@ -257,10 +285,10 @@ pub fn delete_flows_by_address(addresses: &BTreeSet<IpAddr>) -> KernelResult<usi
     }
 
     let parse_entry = |body: &[u8]| {
-        let entry = AttributeReader(body.get(4..)?);
+        let entry = entry_attributes(body)?;
         let mut client_and_server = [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY]
             .into_iter()
-            .filter_map(|kind| parse_tuple_src_or_dst_ip(entry.find_nested(kind)?, 0));
+            .filter_map(|kind| tuple_ip(entry.find_nested(kind)?, Endpoint::Source));
         if client_and_server.any(|ip| addresses.contains(&ip)) {
             build_flow_key(body)
         } else {
@@ -278,13 +306,16 @@ pub fn delete_flows_with_stale_snat(
     sources: &BTreeMap<IpAddr, Option<IpAddr>>,
 ) -> KernelResult<usize> {
     let parse_entry = |body: &[u8]| {
-        let entry = AttributeReader(body.get(4..)?);
+        let entry = entry_attributes(body)?;
         let original = entry.find_nested(CTA_TUPLE_ORIG)?;
         let reply = entry.find_nested(CTA_TUPLE_REPLY)?;
-        let expected_source = *sources.get(&parse_tuple_src_or_dst_ip(original, 0)?)?;
-        let is_stale = parse_tuple_src_or_dst_ip(original, 1)
-            == parse_tuple_src_or_dst_ip(reply, 0)
-            && parse_tuple_src_or_dst_ip(reply, 1) != expected_source;
+        let expected_source = *sources.get(&tuple_ip(original, Endpoint::Source)?)?;
+
+        // Replies come from the translated destination, and go to the translated source.
+        let has_dnat =
+            tuple_ip(original, Endpoint::Destination) != tuple_ip(reply, Endpoint::Source);
+        let translated_source = tuple_ip(reply, Endpoint::Destination);
+        let is_stale = !has_dnat && translated_source != expected_source;
         if is_stale { build_flow_key(body) } else { None }
     };
 
@@ -306,8 +337,7 @@ fn delete_matching_flows<T>(
         Ok((socket, flows))
     });
     let (mut socket, flows) = match dump_result {
-        // A kernel without connection tracking returns one of these errors.
-        Err(error) if matches!(error.errno, libc::EINVAL | libc::EPROTONOSUPPORT) => return Ok(0),
+        Err(error) if is_conntrack_unsupported(error.errno) => return Ok(0),
         dump_result => dump_result?,
     };
 
@@ -322,48 +352,58 @@ fn delete_matching_flows<T>(
     Ok(count)
 }
 
+/// Returns whether the errno means that the kernel has no connection tracking.
+fn is_conntrack_unsupported(errno: i32) -> bool {
+    matches!(errno, libc::EINVAL | libc::EPROTONOSUPPORT)
+}
+
+/// The timeouts, in seconds, to which each packet resets the entry of a UDP flow.
+struct UdpTimeouts {
+    unassured: u32,
+    assured: u32,
+}
+
+/// Returns the server's address if the conntrack entry is an open connection.
+fn parse_server_if_open(body: &[u8], udp_timeouts: &UdpTimeouts) -> Option<IpAddr> {
+    let flow = ConntrackFlow::parse(body)?;
+    let attributes = entry_attributes(body)?;
+    let status = attributes.find_be32(CTA_STATUS)?;
+
+    let is_open = match flow.transport {
+        L4Protocol::Tcp => {
+            let tcp = attributes
+                .find_nested(CTA_PROTOINFO)?
+                .find_nested(CTA_PROTOINFO_TCP)?;
+            let state = tcp.find(CTA_PROTOINFO_TCP_STATE)?.first()?;
+            status & IPS_SEEN_REPLY != 0 && TCP_OPEN_STATES.contains(state)
+        }
+        L4Protocol::Udp => {
+            let full_timeout = if status & IPS_ASSURED == 0 {
+                udp_timeouts.unassured
+            } else {
+                udp_timeouts.assured
+            };
+            let idle_secs = full_timeout.saturating_sub(attributes.find_be32(CTA_TIMEOUT)?);
+            idle_secs <= UDP_OPEN_MAX_IDLE_SECS
+        }
+    };
+    is_open.then(|| flow.reply_source.ip())
+}
+
 /// Counts the open connections in this namespace, by server address. A TCP connection is open until
 /// it starts closing; a UDP flow is open if it had a recent packet.
 pub fn count_open_flows_by_server() -> KernelResult<BTreeMap<IpAddr, usize>> {
-    // Each UDP packet resets its entry's timeout to one of these two sysctls, so the remaining time
-    // shows how long the flow has been idle.
-    let udp_timeout = read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout").unwrap_or(30);
-    let udp_stream_timeout =
-        read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout_stream").unwrap_or(120);
-
-    let server_if_open = |body: &[u8]| {
-        let flow = ConntrackFlow::parse(body)?;
-        let attributes = AttributeReader(body.get(4..)?);
-        let status = attributes.find_be32(CTA_STATUS)?;
-        let is_open = match flow.transport {
-            L4Protocol::Tcp => {
-                let tcp = attributes
-                    .find_nested(CTA_PROTOINFO)?
-                    .find_nested(CTA_PROTOINFO_TCP)?;
-                let state = tcp.find(CTA_PROTOINFO_TCP_STATE)?.first()?;
-                status & IPS_SEEN_REPLY != 0 && TCP_OPEN_STATES.contains(state)
-            }
-            L4Protocol::Udp => {
-                let full_timeout = if status & IPS_ASSURED == 0 {
-                    udp_timeout
-                } else {
-                    udp_stream_timeout
-                };
-                full_timeout.saturating_sub(attributes.find_be32(CTA_TIMEOUT)?)
-                    <= UDP_OPEN_MAX_IDLE_SECS
-            }
-        };
-        is_open.then(|| flow.reply_source.ip())
+    let udp_timeouts = UdpTimeouts {
+        unassured: read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout").unwrap_or(30),
+        assured: read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout_stream").unwrap_or(120),
     };
 
     let dump_result = NetlinkSocket::open_protocol(NETLINK_NETFILTER).and_then(|mut socket| {
-        socket.send_request(
-            NetlinkRequest::new(IPCTNL_MSG_CT_GET, NLM_F_DUMP, &[0; 4]),
-            server_if_open,
-        )
+        let request = NetlinkRequest::new(IPCTNL_MSG_CT_GET, NLM_F_DUMP, &DUMP_ALL_FILTER);
+        socket.send_request(request, |body| parse_server_if_open(body, &udp_timeouts))
     });
     let servers = match dump_result {
-        Err(error) if matches!(error.errno, libc::EINVAL | libc::EPROTONOSUPPORT) => Vec::new(),
+        Err(error) if is_conntrack_unsupported(error.errno) => Vec::new(),
         dump_result => dump_result?,
     };
 
@@ -380,8 +420,20 @@ pub fn is_ping_source_natted(source: IpAddr, destination: IpAddr, id: u16) -> Ke
     // `ip_attribute` is the attribute type of the source address; the destination's follows it.
     // `icmp_attribute` is the attribute type of the ICMP id; the ICMP type's and code's follow it.
     let (family, ip_attribute, icmp_attribute, protocol, echo_type) = match destination {
-        IpAddr::V4(_) => (libc::AF_INET, 1, 4, 1, 8),
-        IpAddr::V6(_) => (libc::AF_INET6, 3, 7, 58, 128),
+        IpAddr::V4(_) => (
+            libc::AF_INET,
+            CTA_IP_V4_SRC,
+            CTA_PROTO_ICMP_ID,
+            libc::IPPROTO_ICMP,
+            ICMP_ECHO_REQUEST,
+        ),
+        IpAddr::V6(_) => (
+            libc::AF_INET6,
+            CTA_IP_V6_SRC,
+            CTA_PROTO_ICMPV6_ID,
+            libc::IPPROTO_ICMPV6,
+            ICMPV6_ECHO_REQUEST,
+        ),
     };
 
     let mut body = AttributeWriter::with_header(&[family as u8, 0, 0, 0]);
@@ -391,14 +443,14 @@ pub fn is_ping_source_natted(source: IpAddr, destination: IpAddr, id: u16) -> Ke
             addresses.put(ip_attribute + 1, &ip_to_bytes(destination));
         });
         tuple.put_nested(CTA_TUPLE_PROTO, |ping| {
-            ping.put(CTA_PROTO_NUM, &[protocol]);
+            ping.put(CTA_PROTO_NUM, &[protocol as u8]);
             ping.put(icmp_attribute, &id.to_be_bytes());
             ping.put(icmp_attribute + 1, &[echo_type]);
             ping.put(icmp_attribute + 2, &[0]);
         });
     });
 
-    let parse_status = |body: &[u8]| AttributeReader(body.get(4..)?).find_be32(CTA_STATUS);
+    let parse_status = |body: &[u8]| entry_attributes(body)?.find_be32(CTA_STATUS);
     let request = NetlinkRequest::new(IPCTNL_MSG_CT_GET, NLM_F_ACK, &body.0);
     match NetlinkSocket::open_protocol(NETLINK_NETFILTER)?.send_request(request, parse_status) {
         // A kernel without connection tracking returns EINVAL.

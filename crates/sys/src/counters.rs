@@ -58,12 +58,14 @@ pub fn read_tcp_ext_counter(process: &Path, name: &str) -> u64 {
 /// for received traffic, then eight numbers for sent traffic. Returns `None` for the two header
 /// lines and for `lo`.
 fn parse_net_dev_line(line: &str) -> Option<InterfaceCounters> {
+    const COLUMNS_PER_DIRECTION: usize = 8;
+
     let (name, numbers) = line.rsplit_once(':')?;
     let numbers: Option<Vec<u64>> = numbers
         .split_ascii_whitespace()
         .map(|field| field.parse().ok())
         .collect();
-    let numbers = numbers.filter(|numbers| numbers.len() >= 16)?;
+    let numbers = numbers.filter(|numbers| numbers.len() >= 2 * COLUMNS_PER_DIRECTION)?;
 
     let counters_at = |offset: usize| OneWayTrafficCounters {
         bytes: numbers[offset],
@@ -75,7 +77,7 @@ fn parse_net_dev_line(line: &str) -> Option<InterfaceCounters> {
     (name != "lo").then(|| InterfaceCounters {
         name: name.to_owned(),
         received: counters_at(0),
-        sent: counters_at(8),
+        sent: counters_at(COLUMNS_PER_DIRECTION),
     })
 }
 

@@ -32,6 +32,7 @@ const INIT_REBOOT_TIMEOUT: Duration = Duration::from_secs(4);
 /// leases may answer only such a request, and only after a 3 s ping check.
 pub const SERVER_SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
 
+/// How long to wait for a server to confirm its offer, before starting again.
 const SELECTING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a client waits before retrying after a NAK or a send failure. The delay matches
@@ -69,10 +70,14 @@ pub struct Dhcp4Lease {
     pub address: Ipv4Addr,
     pub mask: Ipv4Addr,
     pub server: Ipv4Addr,
+    /// The lease time.
     pub seconds: u32,
+    /// The seconds until renewal (T1).
     pub renew: u32,
+    /// The seconds until rebinding (T2).
     pub rebind: u32,
     pub routers: Vec<Ipv4Addr>,
+    /// The classless static routes (RFC 3442), each as destination, prefix length and router.
     pub routes: Option<Vec<(Ipv4Addr, u8, Ipv4Addr)>>,
     pub mtu: Option<u16>,
     pub dns: Vec<Ipv4Addr>,
@@ -208,6 +213,7 @@ pub(super) async fn request_lease_async(
     let mut sniffer = OwnDhcpReplySniffer::open(client_config.link)
         .or_fail_with(|| format!("cannot watch `{}`", client_config.dev))?;
 
+    // First ask for the previous address, if there is one, until `phase_deadline`.
     let previous_lease = previous_address.map(build_init_reboot_lease);
     let confirm_timeout = if stop_on_silence {
         SERVER_SILENCE_TIMEOUT / 3
@@ -221,6 +227,7 @@ pub(super) async fn request_lease_async(
 
     loop {
         let mut active_client = client.map_err(dhcp_client_error)?;
+        // Advance the client by one step. `None` means that it has to start again.
         let state = tokio::select! {
             biased;
             () = sleep_until(silence_deadline), if stop_on_silence && sniffer.last_reply_problem.is_none() => match sniffer.last_reply_problem {

@@ -176,7 +176,8 @@ impl Dhcp6RenewalClient {
                     self.has_lease = true;
                     return DhcpClientEvent::Leased6(Dhcp6Lease::from(&*lease));
                 }
-                Ok(DhcpV6State::Solicit) if std::mem::take(&mut self.has_lease) => {
+                Ok(DhcpV6State::Solicit) if self.has_lease => {
+                    self.has_lease = false;
                     return DhcpClientEvent::Lost6;
                 }
                 Ok(_) => {}
@@ -184,7 +185,8 @@ impl Dhcp6RenewalClient {
                 Err(_) => {
                     self.client.clean_up();
                     self.not_before = Instant::now() + RETRY_DELAY;
-                    if std::mem::take(&mut self.has_lease) {
+                    if self.has_lease {
+                        self.has_lease = false;
                         return DhcpClientEvent::Lost6;
                     }
                 }

@@ -3,8 +3,10 @@
 //! servers ignore its renewal requests: they include the server id and requested address options,
 //! which section 4.3.2 forbids.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::ops::Range;
 
 use etherparse::PacketBuilder;
 
@@ -17,16 +19,57 @@ pub(super) const DHCPACK: u8 = 5;
 pub(super) const DHCPNAK: u8 = 6;
 pub(super) const DHCPRELEASE: u8 = 7;
 
+pub(super) const SERVER_PORT: u16 = 67;
+pub(super) const CLIENT_PORT: u16 = 68;
+
+// Option codes (RFC 2132, RFC 3397, RFC 3442).
+const OPTION_PAD: u8 = 0;
+const OPTION_SUBNET_MASK: u8 = 1;
+const OPTION_ROUTERS: u8 = 3;
+const OPTION_NAME_SERVERS: u8 = 6;
+const OPTION_HOSTNAME: u8 = 12;
+const OPTION_DOMAIN: u8 = 15;
+const OPTION_MTU: u8 = 26;
 pub(super) const OPTION_REQUESTED_IP: u8 = 50;
+pub(super) const OPTION_LEASE_TIME: u8 = 51;
+const OPTION_OVERLOAD: u8 = 52;
+pub(super) const OPTION_MESSAGE_TYPE: u8 = 53;
 pub(super) const OPTION_SERVER_ID: u8 = 54;
+const OPTION_PARAMETER_REQUEST_LIST: u8 = 55;
+pub(super) const OPTION_RENEWAL_TIME: u8 = 58;
+pub(super) const OPTION_REBINDING_TIME: u8 = 59;
+const OPTION_CLIENT_ID: u8 = 61;
+const OPTION_SEARCH_LIST: u8 = 119;
+const OPTION_CLASSLESS_ROUTES: u8 = 121;
+const OPTION_MICROSOFT_CLASSLESS_ROUTES: u8 = 249;
+const OPTION_END: u8 = 255;
+
+// The positions of a message's fixed fields (RFC 2131 figure 1).
+pub(super) const XID_FIELD: Range<usize> = 4..8;
+const CIADDR_FIELD: Range<usize> = 12..16;
+pub(super) const YIADDR_FIELD: Range<usize> = 16..20;
+const SIADDR_FIELD: Range<usize> = 20..24;
+const CHADDR_MAC_FIELD: Range<usize> = 28..34;
+const SNAME_FIELD: Range<usize> = 44..108;
+const FILE_FIELD: Range<usize> = 108..236;
+const MAGIC_COOKIE_FIELD: Range<usize> = 236..240;
 
 /// The offset of a DHCP message's options, just after the magic cookie.
-const OPTIONS_OFFSET: usize = 240;
+const OPTIONS_OFFSET: usize = MAGIC_COOKIE_FIELD.end;
 const MAGIC_COOKIE: [u8; 4] = [99, 130, 83, 99];
 
-/// The options that the client requests, as in mozim: subnet mask, routers, name servers, hostname,
-/// domain, MTU, search list, and classless routes (both option 121 and 249).
-const PARAMETER_REQUEST_LIST: [u8; 9] = [1, 3, 6, 12, 15, 26, 119, 121, 249];
+/// The options that the client requests, as in mozim.
+const PARAMETER_REQUEST_LIST: [u8; 9] = [
+    OPTION_SUBNET_MASK,
+    OPTION_ROUTERS,
+    OPTION_NAME_SERVERS,
+    OPTION_HOSTNAME,
+    OPTION_DOMAIN,
+    OPTION_MTU,
+    OPTION_SEARCH_LIST,
+    OPTION_CLASSLESS_ROUTES,
+    OPTION_MICROSOFT_CLASSLESS_ROUTES,
+];
 
 /// Builds a DHCP message of type `kind`, with the client id and the extra `options`.
 pub(super) fn build_client_message(
@@ -42,18 +85,18 @@ pub(super) fn build_client_message(
     let mut bytes = vec![0; OPTIONS_OFFSET];
     // BOOTREQUEST, hardware type Ethernet, hardware address length 6.
     bytes[..3].copy_from_slice(&[1, 1, 6]);
-    bytes[4..8].copy_from_slice(&xid.to_be_bytes());
-    bytes[12..16].copy_from_slice(&ciaddr.octets());
-    bytes[28..34].copy_from_slice(&client_config.mac.0);
-    bytes[236..].copy_from_slice(&MAGIC_COOKIE);
+    bytes[XID_FIELD].copy_from_slice(&xid.to_be_bytes());
+    bytes[CIADDR_FIELD].copy_from_slice(&ciaddr.octets());
+    bytes[CHADDR_MAC_FIELD].copy_from_slice(&client_config.mac.0);
+    bytes[MAGIC_COOKIE_FIELD].copy_from_slice(&MAGIC_COOKIE);
 
     let mut add_option = |code: u8, value: &[u8]| {
         bytes.extend([code, value.len().min(255) as u8]);
         bytes.extend(value.iter().take(255));
     };
-    add_option(53, &[kind]);
+    add_option(OPTION_MESSAGE_TYPE, &[kind]);
     add_option(
-        61,
+        OPTION_CLIENT_ID,
         &[&[client_config.id.type_byte()], client_config.id.value()].concat(),
     );
     for (code, address) in options {
@@ -61,12 +104,12 @@ pub(super) fn build_client_message(
     }
     if kind == DHCPREQUEST {
         if let Some(name) = &client_config.hostname {
-            add_option(12, name.as_bytes());
+            add_option(OPTION_HOSTNAME, name.as_bytes());
         }
-        add_option(55, &PARAMETER_REQUEST_LIST);
+        add_option(OPTION_PARAMETER_REQUEST_LIST, &PARAMETER_REQUEST_LIST);
     }
 
-    bytes.push(255);
+    bytes.push(OPTION_END);
     bytes.resize(bytes.len().max(MIN_MESSAGE_BYTES), 0);
     bytes
 }
@@ -84,7 +127,7 @@ pub(super) fn build_ethernet_frame(
     // Writing into a vector cannot fail.
     let _ = PacketBuilder::ethernet2(mac.0, next_hop.0)
         .ipv4(source.octets(), destination.octets(), 64)
-        .udp(68, 67)
+        .udp(CLIENT_PORT, SERVER_PORT)
         .write(&mut frame, message);
     frame
 }
@@ -94,8 +137,8 @@ pub(super) fn iter_options(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])>
     std::iter::from_fn(move || {
         loop {
             match *rest.first()? {
-                0 => rest = &rest[1..],
-                255 => return None,
+                OPTION_PAD => rest = &rest[1..],
+                OPTION_END => return None,
                 code => {
                     let length = usize::from(*rest.get(1)?);
                     let value = rest.get(2..2 + length)?;
@@ -110,7 +153,7 @@ pub(super) fn iter_options(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])>
 /// Parses a DHCP message's options, concatenating options that were split (RFC 3396). Returns
 /// `None` if `body` is not a DHCP message.
 pub(super) fn parse_concatenated_options(body: &[u8]) -> Option<BTreeMap<u8, Vec<u8>>> {
-    if body.get(236..OPTIONS_OFFSET)? != MAGIC_COOKIE {
+    if body.get(MAGIC_COOKIE_FIELD)? != MAGIC_COOKIE {
         return None;
     }
 
@@ -125,14 +168,14 @@ pub(super) fn parse_concatenated_options(body: &[u8]) -> Option<BTreeMap<u8, Vec
     // With option overload, the `file` and `sname` fields contain further options (RFC 2132 section
     // 9.3).
     let overload = iter_options(&body[OPTIONS_OFFSET..])
-        .find(|(code, _)| *code == 52)
+        .find(|(code, _)| *code == OPTION_OVERLOAD)
         .and_then(|(_, value)| value.first().copied())
         .unwrap_or_default();
     if overload & 1 != 0 {
-        append_options(&body[108..236]);
+        append_options(&body[FILE_FIELD]);
     }
     if overload & 2 != 0 {
-        append_options(&body[44..108]);
+        append_options(&body[SNAME_FIELD]);
     }
 
     Some(options)
@@ -144,36 +187,40 @@ pub(super) fn parse_lease(body: &[u8]) -> Option<Dhcp4Lease> {
     let value = |code: u8| options.get(&code).map(Vec::as_slice);
     let number = |code| Some(u32::from_be_bytes(value(code)?.try_into().ok()?));
     let addresses = |code| -> Vec<Ipv4Addr> {
-        let chunks = value(code).unwrap_or_default().as_chunks::<4>().0;
+        let (chunks, _) = value(code).unwrap_or_default().as_chunks::<4>();
         chunks.iter().copied().map(Ipv4Addr::from).collect()
     };
     let text = |code| Some(String::from_utf8_lossy(value(code)?).into_owned());
 
-    let seconds = number(51)?;
+    let seconds = number(OPTION_LEASE_TIME)?;
     // If T1 or T2 is missing or 0, use the default from RFC 2131 section 4.4.5.
     let time = |code, default: u32| number(code).filter(|time| *time != 0).unwrap_or(default);
-    let renew = time(58, seconds / 2);
-    let rebind = time(59, (u64::from(seconds) * 7 / 8) as u32);
+    let renew = time(OPTION_RENEWAL_TIME, seconds / 2);
+    let rebind = time(OPTION_REBINDING_TIME, (u64::from(seconds) * 7 / 8) as u32);
     if renew == 0 || renew >= rebind || rebind >= seconds {
         return None;
     }
 
     Some(Dhcp4Lease {
-        address: <[u8; 4]>::try_from(&body[16..20]).ok()?.into(),
-        mask: addresses(1).first().copied()?,
+        address: <[u8; 4]>::try_from(&body[YIADDR_FIELD]).ok()?.into(),
+        mask: addresses(OPTION_SUBNET_MASK).first().copied()?,
         server: match addresses(OPTION_SERVER_ID).first() {
             Some(server) => *server,
-            None => <[u8; 4]>::try_from(&body[20..24]).ok()?.into(),
+            None => <[u8; 4]>::try_from(&body[SIADDR_FIELD]).ok()?.into(),
         },
         seconds,
         renew,
         rebind,
-        routers: addresses(3),
-        routes: value(121).or(value(249)).map(parse_classless_routes),
-        mtu: value(26).and_then(|mtu| Some(u16::from_be_bytes(mtu.try_into().ok()?))),
-        dns: addresses(6),
-        search: value(119).map(parse_domain_search_list).unwrap_or_default(),
-        domain: text(15),
+        routers: addresses(OPTION_ROUTERS),
+        routes: value(OPTION_CLASSLESS_ROUTES)
+            .or(value(OPTION_MICROSOFT_CLASSLESS_ROUTES))
+            .map(parse_classless_routes),
+        mtu: value(OPTION_MTU).and_then(|mtu| Some(u16::from_be_bytes(mtu.try_into().ok()?))),
+        dns: addresses(OPTION_NAME_SERVERS),
+        search: value(OPTION_SEARCH_LIST)
+            .map(parse_domain_search_list)
+            .unwrap_or_default(),
+        domain: text(OPTION_DOMAIN),
     })
 }
 
@@ -207,41 +254,47 @@ fn parse_classless_routes(mut rest: &[u8]) -> Vec<(Ipv4Addr, u8, Ipv4Addr)> {
 fn parse_domain_search_list(bytes: &[u8]) -> Vec<String> {
     let mut names = Vec::new();
     let mut name_start = 0;
-    while name_start < bytes.len() {
-        let mut offset = name_start;
-        let mut name_end = None;
-        let mut labels = Vec::new();
-        // Each compression pointer must point further back than the previous one, so the loop
-        // terminates.
-        let mut pointer_limit = name_start;
-        loop {
-            match bytes.get(offset).copied() {
-                Some(0) => break,
-                Some(length @ 1..=63) => {
-                    let Some(label) = bytes.get(offset + 1..=offset + usize::from(length)) else {
-                        return names;
-                    };
-                    labels.push(String::from_utf8_lossy(label));
-                    offset += 1 + usize::from(length);
-                }
-                Some(high @ 192..) if offset + 1 < bytes.len() => {
-                    name_end = name_end.or(Some(offset + 2));
-                    offset = usize::from(high & 63) << 8 | usize::from(bytes[offset + 1]);
-                    if offset >= pointer_limit {
-                        return names;
-                    }
-                    pointer_limit = offset;
-                }
-                _ => return names,
-            }
-        }
-
-        name_start = name_end.unwrap_or(offset + 1);
+    while let Some((labels, name_end)) = parse_domain_labels(bytes, name_start) {
         if !labels.is_empty() {
             names.push(labels.join("."));
         }
+        name_start = name_end;
     }
     names
+}
+
+/// Parses the name at `name_start` (RFC 1035 section 4.1.4). Returns its labels and the offset of
+/// the next name, or `None` if the name is malformed or `bytes` has ended.
+fn parse_domain_labels(bytes: &[u8], name_start: usize) -> Option<(Vec<Cow<'_, str>>, usize)> {
+    const MAX_LABEL_BYTES: u8 = 63;
+    /// The two high bits that mark the first byte of a compression pointer.
+    const POINTER_MARK: u8 = 0xc0;
+
+    let mut labels = Vec::new();
+    let mut offset = name_start;
+    let mut after_first_pointer = None;
+    // Each pointer must point further back than the previous one, so the loop terminates.
+    let mut pointer_limit = name_start;
+    loop {
+        match *bytes.get(offset)? {
+            0 => return Some((labels, after_first_pointer.unwrap_or(offset + 1))),
+            length @ 1..=MAX_LABEL_BYTES => {
+                let label = bytes.get(offset + 1..=offset + usize::from(length))?;
+                labels.push(String::from_utf8_lossy(label));
+                offset += 1 + usize::from(length);
+            }
+            high @ POINTER_MARK.. => {
+                let low = *bytes.get(offset + 1)?;
+                after_first_pointer = after_first_pointer.or(Some(offset + 2));
+                offset = usize::from(u16::from_be_bytes([high & !POINTER_MARK, low]));
+                if offset >= pointer_limit {
+                    return None;
+                }
+                pointer_limit = offset;
+            }
+            _ => return None,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::dhcp::{
     Dhcp4Binding, Dhcp4ClientConfig, Dhcp4Lease, RETRY_DELAY, random_xid, request_lease_async,
     wait_for_interrupt,
 };
-use crate::dhcp_message::{DHCPREQUEST, build_client_message};
+use crate::dhcp_message::{CLIENT_PORT, DHCPREQUEST, SERVER_PORT, build_client_message};
 use crate::dhcp_sniffer::OwnDhcpReplySniffer;
 use crate::dhcp6::{Dhcp6Binding, Dhcp6ClientConfig, Dhcp6Lease, Dhcp6RenewalClient};
 use crate::signal::Interrupt;
@@ -210,6 +210,7 @@ pub fn renew_lease_now(
     interrupt: &Interrupt,
 ) -> Result<Option<Dhcp4Lease>> {
     interrupt.fail_if_interrupted()?;
+    // Renew at once, rebind after 2 s, and give up after 4 s.
     let binding = Dhcp4Binding {
         remaining_secs: (0, 2, 4),
         ..*binding
@@ -232,11 +233,12 @@ pub fn renew_lease_now(
 /// suspend, as the server's clock does.
 struct RenewalSchedule {
     binding: Dhcp4Binding,
-    /// When to renew (unicast to the server), when to rebind (broadcast), and when the lease
-    /// expires.
-    times: (Duration, Duration, Duration),
-    /// The transaction id of the unanswered renewal request, and when to retransmit it.
-    pending_request: Option<(u32, Duration)>,
+    /// When to renew, by unicast to the server.
+    renew_at: Duration,
+    /// When to rebind, by broadcast.
+    rebind_at: Duration,
+    expires_at: Duration,
+    pending_request: Option<PendingRequest>,
     /// The next retransmit delay, if the lease was already due for rebinding when this schedule was
     /// created; otherwise `None`. The delay starts short and doubles up to
     /// [`MIN_RETRANSMIT_INTERVAL`], so that a server that has lost its leases learns of this lease
@@ -247,6 +249,13 @@ struct RenewalSchedule {
     socket: Option<UdpSocket>,
 }
 
+/// A renewal request that no server has answered yet.
+#[derive(Clone, Copy)]
+struct PendingRequest {
+    xid: u32,
+    retransmit_at: Duration,
+}
+
 impl RenewalSchedule {
     fn from_binding(binding: &Dhcp4Binding) -> Result<Self> {
         let now = read_boottime_clock()?;
@@ -254,7 +263,9 @@ impl RenewalSchedule {
         let (renew, rebind, expiry) = binding.remaining_secs;
         Ok(Self {
             binding: *binding,
-            times: (after(renew), after(rebind), after(expiry)),
+            renew_at: after(renew),
+            rebind_at: after(rebind),
+            expires_at: after(expiry),
             pending_request: None,
             overdue_delay: (rebind == 0).then_some(RETRY_DELAY),
             socket: None,
@@ -270,19 +281,18 @@ impl RenewalSchedule {
     ) -> Result<Option<Dhcp4Lease>> {
         loop {
             let now = read_boottime_clock()?;
-            let (renew, rebind, expiry) = self.times;
-            if now >= expiry {
+            if now >= self.expires_at {
                 return Ok(None);
             }
 
-            let is_due = self
+            let may_send = self
                 .pending_request
-                .is_none_or(|(_, retransmit_at)| now >= retransmit_at);
-            if now >= renew && is_due {
-                let (server, phase_end) = if now < rebind {
-                    (Some(self.binding.server), rebind)
+                .is_none_or(|request| now >= request.retransmit_at);
+            if now >= self.renew_at && may_send {
+                let (server, phase_end) = if now < self.rebind_at {
+                    (Some(self.binding.server), self.rebind_at)
                 } else {
-                    (None, expiry)
+                    (None, self.expires_at)
                 };
                 let xid = random_xid();
                 match self.send_renew_request(client_config, server, xid) {
@@ -293,24 +303,33 @@ impl RenewalSchedule {
                     // Retry after other errors: a link that is down may come up again.
                     Ok(()) | Err(_) => {}
                 }
-
-                let retransmit_at = now
-                    + self
-                        .overdue_delay
-                        .unwrap_or(((phase_end - now) / 2).max(MIN_RETRANSMIT_INTERVAL));
-                self.overdue_delay = self
-                    .overdue_delay
-                    .map(|delay| MIN_RETRANSMIT_INTERVAL.min(delay * 2));
-                self.pending_request = Some((xid, retransmit_at.min(phase_end)));
+                self.schedule_retransmit(xid, now, phase_end);
             }
 
-            let (xid, retransmit_time) = self.pending_request.unzip();
+            let xid = self.pending_request.map(|request| request.xid);
+            let wake_at = self
+                .pending_request
+                .map_or(self.renew_at, |request| request.retransmit_at);
             tokio::select! {
                 biased;
                 result = sniffer.wait_for_reply(xid) => return Ok(result),
-                result = sleep_until_boottime(retransmit_time.unwrap_or(renew)) => result?,
+                result = sleep_until_boottime(wake_at) => result?,
             }
         }
+    }
+
+    /// Records the request `xid` as pending. Unless the lease is overdue, it is retransmitted after
+    /// half of the time until `phase_end` (RFC 2131 section 4.4.5).
+    fn schedule_retransmit(&mut self, xid: u32, now: Duration, phase_end: Duration) {
+        let delay = match self.overdue_delay {
+            Some(delay) => {
+                self.overdue_delay = Some(MIN_RETRANSMIT_INTERVAL.min(delay * 2));
+                delay
+            }
+            None => (phase_end.saturating_sub(now) / 2).max(MIN_RETRANSMIT_INTERVAL),
+        };
+        let retransmit_at = phase_end.min(now + delay);
+        self.pending_request = Some(PendingRequest { xid, retransmit_at });
     }
 
     /// Sends a renewal DHCPREQUEST to `server`, or by broadcast if it is `None`. The request has no
@@ -329,7 +348,7 @@ impl RenewalSchedule {
         let message =
             build_client_message(client_config, DHCPREQUEST, xid, self.binding.address, &[]);
         let destination = server.unwrap_or(Ipv4Addr::BROADCAST);
-        let result = socket.send_to(&message, (destination, 67));
+        let result = socket.send_to(&message, (destination, SERVER_PORT));
         self.socket = Some(socket);
         result.map(drop)
     }
@@ -347,7 +366,7 @@ fn open_client_socket(
     let dev = client_config.dev.as_str().into();
     setsockopt(&socket, sockopt::BindToDevice, &dev)?;
 
-    let local_address = SockaddrIn::from(SocketAddrV4::new(source, 68));
+    let local_address = SockaddrIn::from(SocketAddrV4::new(source, CLIENT_PORT));
     bind(socket.as_raw_fd(), &local_address)?;
     Ok(socket.into())
 }

@@ -10,7 +10,11 @@ use tokio::io::unix::AsyncFd;
 
 use crate::arp_probe::open_packet_socket;
 use crate::dhcp::Dhcp4Lease;
-use crate::dhcp_message::{DHCPACK, DHCPNAK, parse_concatenated_options, parse_lease};
+use crate::dhcp_message::{
+    CLIENT_PORT, DHCPACK, DHCPNAK, OPTION_LEASE_TIME, OPTION_MESSAGE_TYPE, OPTION_REBINDING_TIME,
+    OPTION_RENEWAL_TIME, OPTION_SERVER_ID, SERVER_PORT, XID_FIELD, YIADDR_FIELD,
+    parse_concatenated_options, parse_lease,
+};
 use crate::netlink::KernelResult;
 use crate::socket::bpf_instruction;
 
@@ -29,6 +33,9 @@ struct SniffedMessage {
 }
 
 const DHCPOFFER: u8 = 2;
+
+/// The first byte of every message from a server.
+const BOOTREPLY: u8 = 2;
 
 pub struct OwnDhcpReplySniffer {
     socket: AsyncFd<OwnedFd>,
@@ -53,8 +60,10 @@ impl OwnDhcpReplySniffer {
     pub async fn wait_for_nak(&mut self) {
         loop {
             let frame = self.receive_frame().await;
-            let message = udp_payload(&frame).and_then(parse_dhcp_message);
-            if message.is_some_and(|message| self.track_and_detect_nak(&message)) {
+            let Some(message) = udp_payload(&frame).and_then(parse_dhcp_message) else {
+                continue;
+            };
+            if self.track_and_detect_nak(&message) {
                 return;
             }
         }
@@ -69,18 +78,20 @@ impl OwnDhcpReplySniffer {
             let Some(body) = udp_payload(&frame) else {
                 continue;
             };
-            let Some(message) = parse_dhcp_message(body)
-                .filter(|message| message.is_reply && Some(message.xid) == xid)
-            else {
+            let Some(message) = parse_dhcp_message(body) else {
                 continue;
             };
+            if !message.is_reply || Some(message.xid) != xid {
+                continue;
+            }
 
             match message.kind {
                 DHCPNAK => return None,
-                DHCPACK => match parse_lease(body) {
-                    None => continue,
-                    lease => return lease,
-                },
+                DHCPACK => {
+                    if let Some(lease) = parse_lease(body) {
+                        return Some(lease);
+                    }
+                }
                 _ => {}
             }
         }
@@ -181,18 +192,21 @@ fn udp_payload(frame: &[u8]) -> Option<&[u8]> {
 fn parse_dhcp_message(body: &[u8]) -> Option<SniffedMessage> {
     let options = parse_concatenated_options(body)?;
     let four_bytes_at =
-        |offset: usize| -> Option<[u8; 4]> { body.get(offset..offset + 4)?.try_into().ok() };
+        |field: std::ops::Range<usize>| -> Option<[u8; 4]> { body.get(field)?.try_into().ok() };
     let value = |code: u8| options.get(&code).map_or(&[][..], Vec::as_slice);
     let number = |code| value(code).try_into().ok().map(u32::from_be_bytes);
 
     Some(SniffedMessage {
-        is_reply: body[0] == 2,
-        xid: u32::from_be_bytes(four_bytes_at(4)?),
-        kind: value(53).first().copied().unwrap_or(0),
-        yiaddr: four_bytes_at(16)?.into(),
-        server: value(54).first_chunk::<4>().copied().map(Ipv4Addr::from),
-        lease: number(51),
-        times: (number(58), number(59)),
+        is_reply: body[0] == BOOTREPLY,
+        xid: u32::from_be_bytes(four_bytes_at(XID_FIELD)?),
+        kind: value(OPTION_MESSAGE_TYPE).first().copied().unwrap_or(0),
+        yiaddr: four_bytes_at(YIADDR_FIELD)?.into(),
+        server: value(OPTION_SERVER_ID)
+            .first_chunk::<4>()
+            .copied()
+            .map(Ipv4Addr::from),
+        lease: number(OPTION_LEASE_TIME),
+        times: (number(OPTION_RENEWAL_TIME), number(OPTION_REBINDING_TIME)),
     })
 }
 
@@ -204,18 +218,22 @@ fn build_bpf_filter() -> [libc::sock_filter; 12] {
         BPF_RET,
     };
     [
+        // Drop the frame unless its EtherType is IPv4.
         bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
         bpf_instruction(BPF_JMP | BPF_JEQ, 0x0800, 0, 8),
+        // Drop it unless its IP protocol is UDP.
         bpf_instruction(BPF_LD | BPF_B | BPF_ABS, 23, 0, 0),
         bpf_instruction(BPF_JMP | BPF_JEQ, 17, 0, 6),
+        // Drop it if it has a fragment offset or the flag "more fragments".
         bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 20, 0, 0),
         bpf_instruction(BPF_JMP | BPF_JSET, 0x3fff, 4, 0),
+        // Skip the IP header, and test the UDP destination port.
         bpf_instruction(BPF_LDX | BPF_B | BPF_MSH, 14, 0, 0),
         bpf_instruction(BPF_LD | BPF_H | BPF_IND, 16, 0, 0),
-        bpf_instruction(BPF_JMP | BPF_JEQ, 68, 2, 0),
-        bpf_instruction(BPF_JMP | BPF_JEQ, 67, 1, 0),
-        bpf_instruction(BPF_RET, 0, 0, 0),
-        bpf_instruction(BPF_RET, u32::MAX, 0, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, CLIENT_PORT.into(), 2, 0),
+        bpf_instruction(BPF_JMP | BPF_JEQ, SERVER_PORT.into(), 1, 0),
+        bpf_instruction(BPF_RET, 0, 0, 0),        // drop
+        bpf_instruction(BPF_RET, u32::MAX, 0, 0), // accept
     ]
 }
 

@@ -22,6 +22,17 @@ use crate::socket::{self, bpf_instruction};
 /// The length of `struct nlmsghdr`.
 const NLMSGHDR_BYTES: usize = 16;
 
+// The positions of fields and attributes in the body of a notification (linux/rtnetlink.h,
+// linux/netconf.h, linux/net_namespace.h).
+const IFINDEX_FIELD: Range<usize> = 4..8;
+const RTM_PROTOCOL_OFFSET: usize = 5;
+const RTM_TYPE_OFFSET: usize = 7;
+const RTMSG_BYTES: usize = 12;
+/// The padded length of `struct netconfmsg` and `struct rtgenmsg`, which only hold a family.
+const FAMILY_HEADER_BYTES: usize = 4;
+const NETCONFA_IFINDEX: u16 = 1;
+const NETNSA_NSID: u16 = 1;
+
 /// The size of the largest notification that the kernel sends.
 const MAX_DATAGRAM_BYTES: usize = 32 << 10;
 
@@ -148,37 +159,57 @@ impl RtnetlinkSubscription {
                 Err(errno) => return Err(errno.into()),
             };
 
-            if self.datagram[4..6] == libc::RTM_NEWNSID.to_ne_bytes() {
+            if message_type(&self.datagram) == libc::RTM_NEWNSID {
                 // The new nsid may be the host's own. If the lookup fails, it is retried on the
                 // next RTM_NEWNSID.
                 self.host_nsid = self.host_nsid.or_else(|| get_own_nsid().ok()?);
                 continue;
             }
 
-            events.extend(match source_nsid.filter(|nsid| !self.is_host_nsid(*nsid)) {
-                // Skip changes made by the mesh sync socket. Bytes 12 to 15 of the header are
-                // `nlmsg_pid`.
-                Some(_)
-                    if self.datagram[12..NLMSGHDR_BYTES]
-                        == MESH_SYNC_NETLINK_PORT_ID.to_ne_bytes() =>
-                {
-                    None
-                }
-                Some(nsid) => Some(RtnetlinkEvent::OtherNamespace(
-                    nsid,
-                    parse_changed_ifindex(&self.datagram[..length]),
-                )),
-                None => parse_host_netns_event(&self.datagram[..length]),
-            });
+            if let Some(event) = self.parse_received_event(length, source_nsid) {
+                events.push(event);
+            }
         }
 
         Ok(events)
+    }
+
+    /// Parses the first `length` bytes of the receive buffer. Returns `None` for a notification that
+    /// is ignored.
+    fn parse_received_event(
+        &self,
+        length: usize,
+        source_nsid: Option<i32>,
+    ) -> Option<RtnetlinkEvent> {
+        let datagram = &self.datagram[..length];
+        let Some(nsid) = source_nsid.filter(|nsid| !self.is_host_nsid(*nsid)) else {
+            return parse_host_netns_event(datagram);
+        };
+
+        if sender_port_id(&self.datagram) == MESH_SYNC_NETLINK_PORT_ID {
+            return None;
+        }
+        Some(RtnetlinkEvent::OtherNamespace(
+            nsid,
+            parse_changed_ifindex(datagram),
+        ))
     }
 
     /// Returns whether `nsid` refers to the host's own namespace.
     pub fn is_host_nsid(&self, nsid: i32) -> bool {
         Some(nsid) == self.host_nsid
     }
+}
+
+/// Returns `nlmsg_type`. `header` must start with a whole `struct nlmsghdr`.
+fn message_type(header: &[u8]) -> u16 {
+    u16::from_ne_bytes([header[4], header[5]])
+}
+
+/// Returns `nlmsg_pid`, the port id of the socket that caused a notification. `header` must start
+/// with a whole `struct nlmsghdr`.
+fn sender_port_id(header: &[u8]) -> u32 {
+    u32::from_ne_bytes([header[12], header[13], header[14], header[15]])
 }
 
 /// Receives one datagram without blocking. Returns its length, and the nsid of the namespace that
@@ -210,16 +241,15 @@ fn enable_listen_all_nsid(socket: &Socket) -> io::Result<()> {
 /// address, route or netconf setting.
 fn parse_changed_ifindex(datagram: &[u8]) -> Option<u32> {
     let body = datagram.get(NLMSGHDR_BYTES..)?;
-    parse_u32(match u16::from_ne_bytes([datagram[4], datagram[5]]) {
-        libc::RTM_NEWLINK | libc::RTM_NEWADDR => body.get(4..8)?,
-        // Check `rtm_type`: for an unreachable or blackhole route, IPv6 reports the loopback as the
-        // link.
-        libc::RTM_NEWROUTE if *body.get(7)? > libc::RTN_MULTICAST => return None,
-        libc::RTM_NEWROUTE => find_attribute(body.get(12..)?, libc::RTA_OIF)?,
-        // Attribute type 1 is NETCONFA_IFINDEX (linux/netconf.h).
-        libc::RTM_NEWNETCONF => find_attribute(body.get(4..)?, 1)?,
+    let ifindex = match message_type(datagram) {
+        libc::RTM_NEWLINK | libc::RTM_NEWADDR => body.get(IFINDEX_FIELD)?,
+        // For an unreachable or blackhole route, IPv6 reports the loopback as the link.
+        libc::RTM_NEWROUTE if *body.get(RTM_TYPE_OFFSET)? > libc::RTN_MULTICAST => return None,
+        libc::RTM_NEWROUTE => find_attribute(body.get(RTMSG_BYTES..)?, libc::RTA_OIF)?,
+        libc::RTM_NEWNETCONF => find_attribute(body.get(FAMILY_HEADER_BYTES..)?, NETCONFA_IFINDEX)?,
         _ => return None,
-    })
+    };
+    parse_u32(ifindex)
 }
 
 /// Parses a notification from the host's namespace. Only the first message is read, because all
@@ -229,27 +259,27 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
     let body = datagram.get(NLMSGHDR_BYTES..length)?;
 
     let link = || link::parse_link_message(body).map(Box::new);
-    match u16::from_ne_bytes([datagram[4], datagram[5]]) {
+    match message_type(datagram) {
         libc::RTM_NEWLINK | libc::RTM_DELLINK if i32::from(*body.first()?) == libc::AF_BRIDGE => {
             link().map(RtnetlinkEvent::Port)
         }
         libc::RTM_NEWLINK => link().map(RtnetlinkEvent::Link),
         libc::RTM_DELLINK => link().map(RtnetlinkEvent::LinkDeleted),
-        // The nsid is in attribute type 1, NETNSA_NSID, after the four bytes of `struct rtgenmsg`
-        // (linux/net_namespace.h).
         libc::RTM_DELNSID => {
-            let id = parse_u32(find_attribute(body.get(4..)?, 1)?)?;
+            let id = parse_u32(find_attribute(
+                body.get(FAMILY_HEADER_BYTES..)?,
+                NETNSA_NSID,
+            )?)?;
             Some(RtnetlinkEvent::NamespaceDeleted(id.cast_signed()))
         }
         libc::RTM_NEWNETCONF | libc::RTM_DELNETCONF => Some(RtnetlinkEvent::Forwarding),
-        // Bytes 4 to 7 of the body are `ifa_index`.
-        libc::RTM_DELADDR => Some(RtnetlinkEvent::AddressDeleted(parse_u32(body.get(4..8)?)?)),
-        // Ignore the routes of routing daemons, which are numerous and change constantly. Byte 5 is
-        // `rtm_protocol`.
-        libc::RTM_NEWROUTE | libc::RTM_DELROUTE
-            if ROUTING_DAEMON_PROTOCOLS.contains(body.get(5)?) =>
-        {
-            None
+        libc::RTM_DELADDR => {
+            parse_u32(body.get(IFINDEX_FIELD)?).map(RtnetlinkEvent::AddressDeleted)
+        }
+        // Ignore the routes of routing daemons, which are numerous and change constantly.
+        libc::RTM_NEWROUTE | libc::RTM_DELROUTE => {
+            let is_from_daemon = ROUTING_DAEMON_PROTOCOLS.contains(body.get(RTM_PROTOCOL_OFFSET)?);
+            (!is_from_daemon).then_some(RtnetlinkEvent::Routing)
         }
         _ => Some(RtnetlinkEvent::Routing),
     }
@@ -323,24 +353,27 @@ impl FirewallSubscription {
     /// Returns the nsids of the namespaces whose firewall has changed since the last call, with
     /// `None` for the host. Does not block.
     pub fn take_changed_namespaces(&mut self) -> io::Result<BTreeSet<Option<i32>>> {
-        let mut changed = BTreeSet::from_iter(self.legacy.poll_changed().then_some(None));
-        for socket in self.nftables.iter().cycle().take(MAX_DATAGRAMS_PER_READ) {
+        let mut changed = BTreeSet::new();
+        if self.legacy.poll_changed() {
+            changed.insert(None);
+        }
+        let Some(socket) = &self.nftables else {
+            return Ok(changed);
+        };
+
+        for _ in 0..MAX_DATAGRAMS_PER_READ {
             let mut header = [0; NLMSGHDR_BYTES];
-            changed.insert(match receive_with_nsid(socket, &mut header) {
-                // Skip changes made by netpipe's table-patching sockets. Bytes 12 to 15 are
-                // `nlmsg_pid`.
-                Ok(_)
-                    if parse_u32(&header[12..])
-                        .is_some_and(|port_id| IGNORED_NETLINK_PORT_IDS.contains(&port_id)) =>
-                {
-                    continue;
-                }
+            let nsid = match receive_with_nsid(socket, &mut header) {
+                // Skip changes made by netpipe's table-patching sockets.
+                Ok(_) if IGNORED_NETLINK_PORT_IDS.contains(&sender_port_id(&header)) => continue,
                 Ok((_, nsid)) => nsid,
                 Err(Errno::EAGAIN) => break,
                 Err(Errno::EINTR) => continue,
+                // Notifications were lost, so assume that the host's firewall has changed.
                 Err(Errno::ENOBUFS) => None,
                 Err(errno) => return Err(errno.into()),
-            });
+            };
+            changed.insert(nsid);
         }
 
         Ok(changed)

@@ -36,18 +36,33 @@ struct StoredFd {
 }
 
 /// The stored descriptors by name. The service's activation socket has the empty name.
-static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> = LazyLock::new(|| {
-    let variable = |name| env::var(name).unwrap_or_default();
-    let names = variable("LISTEN_FDNAMES");
-    let numbers = variable(FD_NUMBERS_ENV_VAR);
-    let numbers: Vec<RawFd> = match variable("LISTEN_FDS").parse().unwrap_or(0) {
-        _ if variable("LISTEN_PID").parse() != Ok(std::process::id()) => Vec::new(),
-        count if numbers.is_empty() => (3..).take(count).collect(),
-        _ => numbers.split(':').flat_map(str::parse).collect(),
-    };
+static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> =
+    LazyLock::new(|| Mutex::new(adopt_inherited_fds()));
 
+/// Returns the numbers of the descriptors that systemd or the previous process passed on.
+fn inherited_fd_numbers() -> Vec<RawFd> {
+    const SD_LISTEN_FDS_START: RawFd = 3;
+
+    let variable = |name| env::var(name).unwrap_or_default();
+    let is_for_this_process = variable("LISTEN_PID").parse() == Ok(std::process::id());
+    if !is_for_this_process {
+        return Vec::new();
+    }
+
+    let listed_numbers = variable(FD_NUMBERS_ENV_VAR);
+    if listed_numbers.is_empty() {
+        let count = variable("LISTEN_FDS").parse().unwrap_or(0);
+        (SD_LISTEN_FDS_START..).take(count).collect()
+    } else {
+        listed_numbers.split(':').flat_map(str::parse).collect()
+    }
+}
+
+/// Takes ownership of the inherited descriptors, and returns them by name.
+fn adopt_inherited_fds() -> BTreeMap<String, StoredFd> {
+    let names = env::var("LISTEN_FDNAMES").unwrap_or_default();
     let mut stored_fds = BTreeMap::new();
-    for (name, number) in names.split(':').zip(numbers) {
+    for (name, number) in names.split(':').zip(inherited_fd_numbers()) {
         let fd = crate::netns::raw_fd_to_owned(number);
         let _ = fcntl(&fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC));
         let name = name
@@ -60,8 +75,8 @@ static STORED_FDS: LazyLock<Mutex<BTreeMap<String, StoredFd>>> = LazyLock::new(|
         });
     }
 
-    Mutex::new(stored_fds)
-});
+    stored_fds
+}
 
 static IS_SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
 

@@ -68,6 +68,8 @@ impl ConnectionKeptAcrossRestart {
         })
     }
 
+    /// Removes the bytes that were only peeked at from the socket. Returns the guard that keeps the
+    /// socket in the descriptor store, or `None` if they were already removed.
     fn consume_peeked_request(&mut self) -> Option<StoredFdGuard> {
         let guard = self.store_guard.take()?;
         let mut request = vec![0; self.peeked_bytes];
@@ -89,6 +91,9 @@ impl AsyncRead for ConnectionKeptAcrossRestart {
             let state = self.socket.ready(Interest::READABLE).now_or_never();
             let is_closed = state.transpose()?.is_some_and(Ready::is_read_closed);
 
+            // A peek always starts at the beginning of the request, so only the bytes after
+            // `peeked_bytes` are new. No new bytes on a closed connection mean the end of the
+            // stream.
             let mut peeked = vec![0; self.peeked_bytes + buffer.remaining()];
             let peek = || match recv(self.socket.as_raw_fd(), &mut peeked, MsgFlags::MSG_PEEK) {
                 Ok(count) if count > self.peeked_bytes => Ok(count),
@@ -96,11 +101,13 @@ impl AsyncRead for ConnectionKeptAcrossRestart {
                 _ => Err(io::ErrorKind::WouldBlock.into()),
             };
             if let Ok(count) = self.socket.try_io(Interest::READABLE, peek) {
-                buffer.put_slice(&peeked[std::mem::replace(&mut self.peeked_bytes, count)..count]);
+                buffer.put_slice(&peeked[self.peeked_bytes..count]);
+                self.peeked_bytes = count;
                 return Poll::Ready(Ok(()));
             }
         }
 
+        // The response has begun, or the request is too long to preserve: read normally.
         self.consume_peeked_request();
         Pin::new(&mut self.socket).poll_read(cx, buffer)
     }

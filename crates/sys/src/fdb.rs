@@ -31,6 +31,58 @@ const TICKS_PER_SECOND: u32 = 100;
 /// `NUD_PERMANENT` and `NUD_NOARP`: the states of static entries, as opposed to learned entries.
 const STATIC_NUD_STATES: u16 = 0x80 | 0x40;
 
+/// The body of a neighbour message, split into the fields of `struct ndmsg` and the attributes.
+struct RawNeighbourEntry<'a> {
+    link: u32,
+    state: u16,
+    attributes: &'a [u8],
+}
+
+impl<'a> RawNeighbourEntry<'a> {
+    fn parse(body: &'a [u8]) -> Option<Self> {
+        Some(Self {
+            link: parse_u32(body.get(4..8)?)?,
+            state: u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?),
+            attributes: body.get(NDMSG_BYTES..)?,
+        })
+    }
+
+    fn is_static(&self) -> bool {
+        self.state & STATIC_NUD_STATES != 0
+    }
+
+    fn mac(&self) -> Option<Mac> {
+        Some(Mac(find_attribute(self.attributes, NDA_LLADDR)?
+            .try_into()
+            .ok()?))
+    }
+
+    fn destination(&self) -> Option<IpAddr> {
+        parse_nonzero_ip(find_attribute(self.attributes, NDA_DST)?)
+    }
+
+    fn bridge(&self) -> Option<u32> {
+        parse_u32(find_attribute(self.attributes, NDA_MASTER)?)
+    }
+
+    fn vlan(&self) -> Option<VlanId> {
+        let id = find_attribute(self.attributes, NDA_VLAN)?.try_into().ok()?;
+        VlanId::new(u16::from_ne_bytes(id))
+    }
+
+    /// Returns the seconds since a learned entry was updated, or `None` for a static entry.
+    fn age_secs(&self) -> Option<u32> {
+        if self.is_static() {
+            return None;
+        }
+
+        let cache_info = find_attribute(self.attributes, NDA_CACHEINFO)?;
+        let ticks =
+            parse_u32(cache_info.get(CACHEINFO_UPDATED_OFFSET..CACHEINFO_UPDATED_OFFSET + 4)?)?;
+        Some(ticks / TICKS_PER_SECOND)
+    }
+}
+
 fn build_fdb_message(link: u32, entry: Option<(Mac, IpAddr)>) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
@@ -125,16 +177,14 @@ pub fn delete_learned_from_remote(
 ) -> KernelResult<()> {
     let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
     let learned_macs = netlink.dump_with_parser(&request, |body| {
-        let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
-        if state & STATIC_NUD_STATES != 0 {
-            return None;
+        let entry = RawNeighbourEntry::parse(body)?;
+        let is_learned_from_remote =
+            !entry.is_static() && entry.link == link && entry.destination() == Some(remote);
+        if is_learned_from_remote {
+            entry.mac()
+        } else {
+            None
         }
-
-        let attributes = body.get(NDMSG_BYTES..)?;
-        let mac = Mac(find_attribute(attributes, NDA_LLADDR)?.try_into().ok()?);
-        let entry_link = parse_u32(body.get(4..8)?)?;
-        let entry_remote = parse_nonzero_ip(find_attribute(attributes, NDA_DST)?)?;
-        (entry_link == link && entry_remote == remote).then_some(mac)
     })?;
 
     for mac in learned_macs {
@@ -165,18 +215,11 @@ pub fn list_permanent_vxlan_entries(
 /// Parses a permanent FDB or neighbour entry into its link index, MAC and IP address. Returns
 /// `None` for other entries.
 pub(super) fn parse_permanent_entry(body: &[u8]) -> Option<(u32, Mac, IpAddr)> {
-    let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
-    if state & libc::NUD_PERMANENT == 0 {
+    let entry = RawNeighbourEntry::parse(body)?;
+    if entry.state & libc::NUD_PERMANENT == 0 {
         return None;
     }
-
-    let attributes = body.get(NDMSG_BYTES..)?;
-    let mac = Mac(find_attribute(attributes, NDA_LLADDR)?.try_into().ok()?);
-    Some((
-        parse_u32(body.get(4..8)?)?,
-        mac,
-        parse_nonzero_ip(find_attribute(attributes, NDA_DST)?)?,
-    ))
+    Some((entry.link, entry.mac()?, entry.destination()?))
 }
 
 /// An entry in a bridge's forwarding table: the port on which a MAC was seen.
@@ -198,37 +241,27 @@ pub fn list_bridge_entries(
 ) -> KernelResult<Vec<BridgeFdbEntry>> {
     let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
     netlink.dump_with_parser(&request, |body| {
-        let port = parse_u32(body.get(4..8)?)?;
-        let attributes = body.get(NDMSG_BYTES..)?;
-        let master = find_attribute(attributes, NDA_MASTER).and_then(parse_u32);
-        let vlan = find_attribute(attributes, NDA_VLAN).and_then(|id| id.try_into().ok());
-        let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
-        let cache_info = find_attribute(attributes, NDA_CACHEINFO);
-        let updated = cache_info.and_then(|cache_info| {
-            parse_u32(cache_info.get(CACHEINFO_UPDATED_OFFSET..CACHEINFO_UPDATED_OFFSET + 4)?)
-        });
+        let entry = RawNeighbourEntry::parse(body)?;
+        if entry.bridge() != Some(bridge) && entry.link != bridge {
+            return None;
+        }
 
-        let entry = BridgeFdbEntry {
-            mac: Mac(find_attribute(attributes, NDA_LLADDR)?.try_into().ok()?),
-            port,
-            vlan: vlan.map(u16::from_ne_bytes).and_then(VlanId::new),
-            age_secs: updated
-                .map(|ticks| ticks / TICKS_PER_SECOND)
-                .filter(|_| state & STATIC_NUD_STATES == 0),
-        };
-        (master == Some(bridge) || port == bridge).then_some(entry)
+        Some(BridgeFdbEntry {
+            mac: entry.mac()?,
+            port: entry.link,
+            vlan: entry.vlan(),
+            age_secs: entry.age_secs(),
+        })
     })
 }
 
 pub fn list_flood_remotes(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<IpAddr>> {
     let request = RouteNetlinkMessage::GetNeighbour(build_fdb_message(0, None));
     netlink.dump_with_parser(&request, |body| {
-        let index = parse_u32(body.get(4..8)?)?;
-        let attributes = body.get(NDMSG_BYTES..)?;
-        let is_flood_entry = find_attribute(attributes, NDA_LLADDR)? == FLOOD_MAC.as_slice();
-        if !is_flood_entry || index != link {
+        let entry = RawNeighbourEntry::parse(body)?;
+        if entry.mac()? != Mac(FLOOD_MAC) || entry.link != link {
             return None;
         }
-        parse_nonzero_ip(find_attribute(attributes, NDA_DST)?)
+        entry.destination()
     })
 }

@@ -78,11 +78,13 @@ impl KernelLinkFeature {
     }
 
     pub fn name(self) -> &'static str {
-        self.name_kind_module_kconfig()[0]
+        let [name, ..] = self.name_kind_module_kconfig();
+        name
     }
 
     pub fn link_kind(self) -> &'static str {
-        self.name_kind_module_kconfig()[1]
+        let [_, kind, ..] = self.name_kind_module_kconfig();
+        kind
     }
 
     pub fn module_and_kconfig(self) -> (&'static str, &'static str) {
@@ -186,22 +188,24 @@ impl ScratchNetns {
             feature.build_test_link_message(self.parent),
         )?;
 
-        let test_link_message = || LinkUnspec::new_with_name(TEST_LINK_NAME).build();
         let verification = match feature {
-            // A kernel without VLAN filtering accepts the option and ignores it (`br_changelink` in
-            // net/bridge/br_netlink.c), so read the option back.
-            KernelLinkFeature::VlanFiltering => match link::find(&mut self.netlink, TEST_LINK_NAME)
-            {
-                Ok(Some(link)) if link.vlan_filtering => Ok(()),
-                Ok(_) => Err(Errno::EOPNOTSUPP.into()),
-                Err(error) => Err(error),
-            },
+            KernelLinkFeature::VlanFiltering => self.verify_test_link_filters_vlans(),
             _ => Ok(()),
         };
 
+        let test_link = LinkUnspec::new_with_name(TEST_LINK_NAME).build();
         self.netlink
-            .send_change(&RouteNetlinkMessage::DelLink(test_link_message()), 0)
-            .and(verification)
+            .send_change(&RouteNetlinkMessage::DelLink(test_link), 0)?;
+        verification
+    }
+
+    /// Reads the VLAN filtering option back, because a kernel without VLAN filtering accepts the
+    /// option and ignores it (`br_changelink` in net/bridge/br_netlink.c).
+    fn verify_test_link_filters_vlans(&mut self) -> KernelResult<()> {
+        match link::find(&mut self.netlink, TEST_LINK_NAME)? {
+            Some(link) if link.vlan_filtering => Ok(()),
+            _ => Err(Errno::EOPNOTSUPP.into()),
+        }
     }
 
     /// Adds a queueing discipline of this kind to the parent link, and deletes it again.

@@ -1,6 +1,7 @@
 //! The sysctls that decide whether the host forwards packets (see
 //! Documentation/networking/ip-sysctl.rst in Linux).
 
+use crate::firewall::IpFamily;
 use crate::sysctl;
 
 /// The pseudo interface name whose sysctl values new interfaces inherit.
@@ -27,17 +28,20 @@ pub fn link_sysctl_key(ipv6: bool, link: &str) -> String {
 
 /// Returns the sysctl that must be enabled for the host to forward packets that arrive on `link`,
 /// or `None` if the host already forwards them.
-pub fn find_disabled_sysctl(ipv6: bool, link: &str) -> Option<String> {
+pub fn find_disabled_sysctl(family: IpFamily, link: &str) -> Option<String> {
+    let ipv6 = family == IpFamily::V6;
     let is_off = |key: &str| sysctl::get(key).is_some_and(|value| value == "0");
     let is_on = |key: &str| sysctl::get(key).is_some_and(|value| value != "0");
     let global = global_sysctl_key(ipv6);
     let per_link = link_sysctl_key(ipv6, link);
 
     if is_off(global) {
-        (!is_on(&per_link)).then(|| global.to_owned())
-    } else {
-        // IPv4 checks only the per-interface sysctl; writing the global sysctl merely sets the
-        // value of every interface.
-        (!ipv6 && is_off(&per_link)).then_some(per_link)
+        let is_enabled_for_link = is_on(&per_link);
+        return (!is_enabled_for_link).then(|| global.to_owned());
     }
+
+    // IPv4 checks only the per-interface sysctl; writing the global sysctl merely sets the value of
+    // every interface.
+    let is_disabled_for_link = !ipv6 && is_off(&per_link);
+    is_disabled_for_link.then_some(per_link)
 }

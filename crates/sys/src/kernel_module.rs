@@ -24,12 +24,13 @@ pub fn list_unloaded_with_deps(module: &str) -> Vec<String> {
     let modules_dep = read_depmod_index("dep").unwrap_or_default();
     let loaded = read_proc_modules();
 
+    // A line of modules.dep lists the path of a module, and then the paths of its dependencies.
     let line = modules_dep
         .lines()
         .find(|line| is_in_modules_dep(line, module));
     line.unwrap_or(module)
         .split_ascii_whitespace()
-        .filter_map(|path| path.rsplit('/').next()?.split('.').next())
+        .filter_map(module_file_stem)
         .map(|name| name.replace('-', "_"))
         .filter(|name| !is_in_proc_modules(&loaded, name))
         .collect()
@@ -52,8 +53,13 @@ fn is_in_modules_dep(modules_dep: &str, module: &str) -> bool {
     modules_dep
         .lines()
         .filter_map(|line| line.split(':').next())
-        .filter_map(|path| path.rsplit('/').next())
-        .any(|file| file.split('.').next() == Some(module))
+        .any(|path| module_file_stem(path) == Some(module))
+}
+
+/// Returns `sch_tbf` for `kernel/net/sched/sch_tbf.ko.xz`.
+fn module_file_stem(path: &str) -> Option<&str> {
+    let file_name = path.rsplit('/').next()?;
+    file_name.split('.').next()
 }
 
 fn find_module_for_link_kind<'a>(aliases: &'a str, kind: &str) -> Option<&'a str> {

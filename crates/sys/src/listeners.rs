@@ -18,7 +18,7 @@ use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage,
 
 use crate::firewall::L4Protocol;
 use crate::netlink::attribute::{find_attribute, parse_ip};
-use crate::netlink::{NetlinkRequest, NetlinkSocket};
+use crate::netlink::{KernelResult, NetlinkRequest, NetlinkSocket};
 use crate::procfile;
 
 pub(crate) const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -27,6 +27,10 @@ const INET_DIAG_SKV6ONLY: u16 = 11;
 const INET_DIAG_REQ_BYTES: usize = 56;
 /// The length of `struct inet_diag_msg`, the kernel's description of one socket.
 pub(crate) const INET_DIAG_MSG_BYTES: usize = 72;
+// The offsets of `idiag_sport`, `idiag_src` and `idiag_if` in `struct inet_diag_msg`.
+const LOCAL_PORT_OFFSET: usize = 4;
+const LOCAL_ADDRESS_OFFSET: usize = 8;
+const IFINDEX_OFFSET: usize = 40;
 
 /// The state of an unconnected UDP socket (net/tcp_states.h).
 const TCP_CLOSE: u32 = 7;
@@ -106,7 +110,24 @@ pub(crate) fn parse_inet_diag_address(
     offset: usize,
 ) -> Option<IpAddr> {
     let is_ipv4 = i32::from(header[0]) == libc::AF_INET;
-    Some(parse_ip(&header[offset..offset + if is_ipv4 { 4 } else { 16 }])?.to_canonical())
+    let length = if is_ipv4 { 4 } else { 16 };
+    Some(parse_ip(&header[offset..offset + length])?.to_canonical())
+}
+
+/// Parses an address of /proc/net/udp or udp6, which is printed as one or four 32-bit words in
+/// hexadecimal, each in the host's byte order.
+fn parse_proc_net_address(hex: &str) -> Option<IpAddr> {
+    let word_at = |index: usize| u32::from_str_radix(hex.get(index * 8..index * 8 + 8)?, 16).ok();
+    let bytes = Vec::from_iter((0..4).map_while(word_at).flat_map(u32::to_ne_bytes));
+    Some(parse_ip(&bytes)?.to_canonical())
+}
+
+/// Returns whether a reservation holds this UDP port. A reservation conflicts with a socket on
+/// [`NONEXISTENT_IFINDEX`], but not with a socket on another nonexistent link.
+fn is_udp_port_reserved(address: SocketAddr) -> bool {
+    let can_bind = |link| open_bound_socket(L4Protocol::Udp, address, link, false).is_ok();
+    let other_nonexistent_link = NONEXISTENT_IFINDEX - nix::unistd::gettid().as_raw();
+    can_bind(other_nonexistent_link) && !can_bind(NONEXISTENT_IFINDEX)
 }
 
 struct ListeningSocket {
@@ -119,8 +140,9 @@ struct ListeningSocket {
 impl ListeningSocket {
     fn parse_inet_diag(body: &[u8]) -> Option<Self> {
         let (header, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
-        let address = parse_inet_diag_address(header, 8)?;
-        let is_reservation = header[40..44] == NONEXISTENT_IFINDEX.to_ne_bytes();
+        let address = parse_inet_diag_address(header, LOCAL_ADDRESS_OFFSET)?;
+        let is_reservation =
+            header[IFINDEX_OFFSET..IFINDEX_OFFSET + 4] == NONEXISTENT_IFINDEX.to_ne_bytes();
         if is_reservation {
             return None;
         }
@@ -130,7 +152,7 @@ impl ListeningSocket {
 
         Some(Self {
             address,
-            port: u16::from_be_bytes([header[4], header[5]]),
+            port: u16::from_be_bytes([header[LOCAL_PORT_OFFSET], header[LOCAL_PORT_OFFSET + 1]]),
             is_dual_stack: address.is_ipv6() && address.is_unspecified() && !is_ipv6_only,
             inode: u32::from_ne_bytes(*header.last_chunk()?),
         })
@@ -140,26 +162,23 @@ impl ListeningSocket {
     /// the socket's link, so two trial binds determine whether the link is [`NONEXISTENT_IFINDEX`].
     fn parse_proc_net_udp_line(line: &str, is_relevant_port: &dyn Fn(u16) -> bool) -> Option<Self> {
         let fields = Vec::from_iter(line.split_whitespace());
-        let inode = fields.get(9)?.parse().ok()?;
-        let is_unconnected = fields[3] == "07";
+        let [_, local_address, _, state, _, _, _, _, _, inode, ..] = fields[..] else {
+            return None;
+        };
+        let inode = inode.parse().ok()?;
+        let is_unconnected = state == "07";
         if !is_unconnected {
             return None;
         }
 
-        let (address_hex, port) = fields[1].split_once(':')?;
-        let address_word =
-            |index: usize| u32::from_str_radix(address_hex.get(index * 8..index * 8 + 8)?, 16).ok();
-        let bytes = Vec::from_iter((0..4).map_while(address_word).flat_map(u32::to_ne_bytes));
-        let address = parse_ip(&bytes)?.to_canonical();
-        let port = u16::from_str_radix(port, 16)
-            .ok()
-            .filter(|port| is_relevant_port(*port))?;
+        let (address_hex, port_hex) = local_address.split_once(':')?;
+        let address = parse_proc_net_address(address_hex)?;
+        let port = u16::from_str_radix(port_hex, 16).ok()?;
+        if !is_relevant_port(port) || is_udp_port_reserved((address, port).into()) {
+            return None;
+        }
 
-        let can_bind =
-            |link| open_bound_socket(L4Protocol::Udp, (address, port).into(), link, false).is_ok();
-        let is_reserved = can_bind(NONEXISTENT_IFINDEX - nix::unistd::gettid().as_raw())
-            && !can_bind(NONEXISTENT_IFINDEX);
-        (!is_reserved).then_some(Self {
+        Some(Self {
             address,
             port,
             is_dual_stack: address.is_ipv6() && address.is_unspecified(),
@@ -249,32 +268,38 @@ fn list_sockets_in_states(
         L4Protocol::Udp => 1 << TCP_CLOSE,
     };
 
-    let list_family = |(family, file): (i32, &str)| {
-        let body = build_inet_diag_request(family as u8, transport, states);
-        let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
-        let socket = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG);
-        let result = socket.and_then(|mut netlink| {
-            netlink.send_request(request, ListeningSocket::parse_inet_diag)
-        });
-        if result.is_ok() || transport == L4Protocol::Tcp {
-            return result.unwrap_or_default();
+    let mut sockets = Vec::new();
+    for (family, proc_file) in [(libc::AF_INET, "udp"), (libc::AF_INET6, "udp6")] {
+        match dump_sockets(family as u8, transport, states) {
+            Ok(dumped) => sockets.extend(dumped),
+            // Fall back to /proc, because some kernels, such as the Raspberry Pi's, lack
+            // CONFIG_INET_UDP_DIAG.
+            Err(_) if transport == L4Protocol::Udp => {
+                sockets.extend(read_proc_net_udp(proc_file, is_relevant_port));
+            }
+            Err(_) => {}
         }
+    }
 
-        // Fall back to /proc, because some kernels, such as the Raspberry Pi's, lack
-        // CONFIG_INET_UDP_DIAG.
-        let text = fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
-        Vec::from_iter(
-            text.lines().filter_map(|line| {
-                ListeningSocket::parse_proc_net_udp_line(line, is_relevant_port)
-            }),
-        )
-    };
+    sockets.retain(|socket| is_relevant_port(socket.port));
+    sockets
+}
 
-    let families = [(libc::AF_INET, "udp"), (libc::AF_INET6, "udp6")];
-    families
-        .into_iter()
-        .flat_map(list_family)
-        .filter(|socket| is_relevant_port(socket.port))
+fn dump_sockets(
+    family: u8,
+    transport: L4Protocol,
+    states: u32,
+) -> KernelResult<Vec<ListeningSocket>> {
+    let body = build_inet_diag_request(family, transport, states);
+    let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
+    NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?
+        .send_request(request, ListeningSocket::parse_inet_diag)
+}
+
+fn read_proc_net_udp(file: &str, is_relevant_port: &dyn Fn(u16) -> bool) -> Vec<ListeningSocket> {
+    let text = fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
+    text.lines()
+        .filter_map(|line| ListeningSocket::parse_proc_net_udp_line(line, is_relevant_port))
         .collect()
 }
 

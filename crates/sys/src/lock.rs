@@ -129,11 +129,7 @@ pub fn try_acquire_pid_lock(
             Ok(lock) => {
                 // The previous owner may have removed the file since it was opened. A lock on a
                 // removed file excludes nobody, so retry.
-                let is_locked_file = |on_disk: &std::fs::Metadata| {
-                    lock.metadata()
-                        .is_ok_and(|locked| locked.ino() == on_disk.ino())
-                };
-                if !std::fs::metadata(&path).is_ok_and(|on_disk| is_locked_file(&on_disk)) {
+                if !is_file_at_path(&lock, &path) {
                     continue;
                 }
 
@@ -152,6 +148,14 @@ pub fn try_acquire_pid_lock(
             Err((_, errno)) => return Err(lock_failed_error(&path, errno)),
         }
     }
+}
+
+fn is_file_at_path(file: &File, path: &Path) -> bool {
+    let Ok(on_disk) = std::fs::metadata(path) else {
+        return false;
+    };
+    file.metadata()
+        .is_ok_and(|opened| opened.ino() == on_disk.ino())
 }
 
 /// Returns the contents of a PID lock's file, or `None` if no process holds the lock.
@@ -264,9 +268,8 @@ fn print_holder_and_wait_for_lock(
     if !is_stuck {
         // The agent often does the same work as a command, so report waiting for the agent only if
         // it takes long.
-        if holder_description.starts_with("`netpipe agent`")
-            && interrupt.wait_readable(finished, 4 * wait_notice::NOTICE_DELAY)?
-        {
+        let is_held_by_agent = holder_description.starts_with("`netpipe agent`");
+        if is_held_by_agent && interrupt.wait_readable(finished, 4 * wait_notice::NOTICE_DELAY)? {
             return Ok(());
         }
 
@@ -280,7 +283,11 @@ fn print_holder_and_wait_for_lock(
         }
     }
 
-    timed_out_pids().extend(holder.filter(|pid| *pid != std::process::id()));
+    if let Some(pid) = holder
+        && pid != std::process::id()
+    {
+        timed_out_pids().insert(pid);
+    }
     Err(Error::unreachable(format!(
         "{holder_description} has been working on `{name}` for {} seconds",
         LOCK_WAIT_TIMEOUT.as_secs()

@@ -42,14 +42,16 @@ pub fn find_blocking_sysctl_cmdline_or_conf(name: &str, by_alias: bool) -> Optio
 }
 
 fn list_modprobe_config_files() -> Vec<PathBuf> {
-    let files_by_name: BTreeMap<_, _> = MODPROBE_CONFIG_DIRS
-        .iter()
-        .rev()
-        .flat_map(fs::read_dir)
-        .flatten()
-        .flatten()
-        .map(|entry| (entry.file_name(), entry.path()))
-        .collect();
+    // Start with the lowest precedence, so that an overriding file replaces its namesake.
+    let mut files_by_name = BTreeMap::new();
+    for directory in MODPROBE_CONFIG_DIRS.iter().rev() {
+        let Ok(entries) = fs::read_dir(directory) else {
+            continue;
+        };
+        for entry in entries.flatten() {
+            files_by_name.insert(entry.file_name(), entry.path());
+        }
+    }
 
     files_by_name
         .into_values()
@@ -99,10 +101,12 @@ fn find_blocking_modprobe_line(
             // An `install` command runs instead of loading the module, but may call modprobe or
             // insmod itself.
             "install" => {
-                needed_modules
+                let is_needed = needed_modules
                     .iter()
-                    .any(|module| is_same_module_name(module, name))
-                    && !words.any(|word| word.ends_with("modprobe") || word.ends_with("insmod"))
+                    .any(|module| is_same_module_name(module, name));
+                let loads_a_module =
+                    words.any(|word| word.ends_with("modprobe") || word.ends_with("insmod"));
+                is_needed && !loads_a_module
             }
             _ => false,
         };

@@ -54,6 +54,8 @@ pub fn path_on_host(path: &Path) -> Option<PathBuf> {
         return Some(path);
     }
 
+    // The file may be bind-mounted. Find its path within its file system, and then a mount of that
+    // file system on the host that contains the path.
     let own_mounts = list().ok()?;
     let host_mounts = read_mountinfo("/proc/1/mountinfo").ok()?;
     own_mounts.iter().find_map(|mount| {
@@ -140,20 +142,18 @@ pub fn topmost_mount_points_below<'a>(mounts: &'a [MountInfo], directory: &Path)
 /// lone `-`, type, source, and superblock options.
 fn parse_mountinfo_line(line: &[u8]) -> Option<MountInfo> {
     let mut fields = line.split(|byte| *byte == b' ');
-    let mut nth_field = |nth| std::str::from_utf8(fields.nth(nth)?).ok();
-    let id = nth_field(0)?.parse().ok()?;
-    let (major, minor) = nth_field(1)?.split_once(':')?;
+    let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
+    let _parent_id = fields.next()?;
+    let (major, minor) = std::str::from_utf8(fields.next()?).ok()?.split_once(':')?;
     let device = (major.parse().ok()?, minor.parse().ok()?);
     let root = unescape_octal(fields.next()?);
     let point = unescape_octal(fields.next()?);
+    let _mount_options = fields.next()?;
 
-    let mut shared = false;
-    for field in fields.by_ref().skip(1) {
-        match field {
-            b"-" => break,
-            field => shared |= field.starts_with(b"shared:"),
-        }
-    }
+    let optional_fields: Vec<&[u8]> = fields.by_ref().take_while(|field| *field != b"-").collect();
+    let shared = optional_fields
+        .iter()
+        .any(|field| field.starts_with(b"shared:"));
 
     let mut next_field = || fields.next().map(unescape_octal);
     let mut next_text = || next_field().map(|field| String::from_utf8_lossy(&field).into_owned());

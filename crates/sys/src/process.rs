@@ -87,48 +87,74 @@ pub fn set_cloexec_and_build_self_command(
 pub fn is_pid_listening_on_unix_socket(pid: u32, path: &str) -> Option<bool> {
     // /proc/net/unix grows with the number of containers, so first try the descriptor that matched
     // last time.
-    static LAST_FOUND_LISTENER_FD: Mutex<Option<(u32, String, PathBuf, PathBuf)>> =
-        Mutex::new(None);
-    let last_found = lock_ignoring_poison(&LAST_FOUND_LISTENER_FD).clone();
-    if let Some((last_pid, last_path, fd, socket)) = last_found
-        && (last_pid, &*last_path) == (pid, path)
-        && std::fs::read_link(fd).ok() == Some(socket)
-    {
+    static LAST_FOUND_LISTENER: Mutex<Option<ListenerFd>> = Mutex::new(None);
+    let last_found = lock_ignoring_poison(&LAST_FOUND_LISTENER).clone();
+    if last_found.is_some_and(|listener| listener.is_still_open_for(pid, path)) {
         return Some(true);
     }
 
+    let sockets = list_listening_unix_sockets(path)?;
+    if sockets.is_empty() {
+        return None;
+    }
+    let fds = match std::fs::read_dir(format!("/proc/{pid}/fd")) {
+        Ok(fds) => fds,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Some(false),
+        Err(_) => return None,
+    };
+
+    for fd in fds.flatten().map(|entry| entry.path()) {
+        if let Ok(socket) = std::fs::read_link(&fd)
+            && sockets.contains(&socket)
+        {
+            let listener = ListenerFd {
+                pid,
+                path: path.into(),
+                fd,
+                socket,
+            };
+            *lock_ignoring_poison(&LAST_FOUND_LISTENER) = Some(listener);
+            return Some(true);
+        }
+    }
+    Some(false)
+}
+
+/// A descriptor with which process `pid` listens on the Unix socket `path`.
+#[derive(Clone)]
+struct ListenerFd {
+    pid: u32,
+    path: String,
+    /// The descriptor's symbolic link in /proc.
+    fd: PathBuf,
+    /// The target of that link, `socket:[INODE]`.
+    socket: PathBuf,
+}
+
+impl ListenerFd {
+    fn is_still_open_for(&self, pid: u32, path: &str) -> bool {
+        self.pid == pid
+            && self.path == path
+            && std::fs::read_link(&self.fd).is_ok_and(|socket| socket == self.socket)
+    }
+}
+
+/// Returns `socket:[INODE]` for each listening Unix socket whose path ends with `path`, or `None`
+/// if /proc cannot be read.
+fn list_listening_unix_sockets(path: &str) -> Option<Vec<PathBuf>> {
     // The columns are `Num RefCount Protocol Flags Type St Inode Path` (proc_net(5)). Flag 00010000
     // is __SO_ACCEPTCON, which marks a listening socket.
     let socket_table = crate::procfile::read("/proc/net/unix").ok()?;
-    let sockets: Vec<PathBuf> = socket_table
-        .lines()
-        .filter_map(|line| {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            let [_, _, _, "00010000", _, _, inode, bound_path] = fields[..] else {
-                return None;
-            };
-            bound_path
-                .ends_with(path)
-                .then(|| format!("socket:[{inode}]").into())
-        })
-        .collect();
-
-    let remember_if_listener = |fd: &Path| {
-        let Some(socket) = std::fs::read_link(fd)
-            .ok()
-            .filter(|socket| sockets.contains(socket))
-        else {
-            return false;
-        };
-        *lock_ignoring_poison(&LAST_FOUND_LISTENER_FD) =
-            Some((pid, path.into(), fd.into(), socket));
-        true
-    };
-    match std::fs::read_dir(format!("/proc/{pid}/fd")) {
-        _ if sockets.is_empty() => None,
-        Ok(fds) => Some(fds.flatten().any(|fd| remember_if_listener(&fd.path()))),
-        Err(error) => (error.kind() == ErrorKind::NotFound).then_some(false),
+    let mut sockets = Vec::new();
+    for line in socket_table.lines() {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        if let [_, _, _, "00010000", _, _, inode, bound_path] = fields[..]
+            && bound_path.ends_with(path)
+        {
+            sockets.push(format!("socket:[{inode}]").into());
+        }
     }
+    Some(sockets)
 }
 
 fn is_path_of_own_executable(path: &Path) -> bool {
@@ -174,6 +200,7 @@ pub fn close_sockets_in_background(sockets: Vec<OwnedFd>) {
         return;
     };
 
+    // Reuse the stack of a child that has exited, if there is one.
     let mut children = lock_ignoring_poison(&SOCKET_CLOSER_CHILDREN);
     let finished_index = children.iter().position(|child| child.try_reap());
     let mut child = match finished_index {
@@ -231,6 +258,7 @@ impl SocketCloserChild {
         })
     }
 
+    /// Reaps the child if it has exited. Returns false if it is still running.
     fn try_reap(&self) -> bool {
         let flags = libc::WNOHANG | libc::__WALL;
         // SAFETY: the status pointer is null, so `waitpid` writes nothing.
@@ -239,6 +267,7 @@ impl SocketCloserChild {
         waited_pid != 0
     }
 
+    /// Starts the child with all signals blocked. Returns whether it is running.
     fn start(&mut self) -> bool {
         if !supports_close_range() {
             return false;

@@ -120,27 +120,37 @@ impl OpenFileCache {
     /// Opens `directory/name` relative to a cached handle of the directory's parent. Resolving the
     /// full path would be a third of the total work.
     fn open_via_parent_dir(&self, directory: &Path, name: &str) -> io::Result<File> {
-        let open_from_parent = || {
-            let (parent, directory_name) = directory.to_str()?.rsplit_once('/')?;
-            let open_parent = || (parent.into(), File::open(parent));
-            let mut parents = self
-                .parents
-                .iter()
-                .map(|slot| slot.get_or_init(open_parent));
-            let parent = parents.find(|(path, _)| path == parent)?.1.as_ref().ok()?;
-            let relative_path = [directory_name, name].join("/");
-            openat(
-                parent,
-                relative_path.as_str(),
-                OFlag::O_CLOEXEC,
-                Mode::empty(),
-            )
-            .ok()
-        };
+        match self.try_open_relative_to_parent(directory, name) {
+            Some(file) => Ok(file),
+            // Fall back to the full path: the parent directory may have been recreated since it was
+            // opened.
+            None => File::open(directory.join(name)),
+        }
+    }
 
-        // Fall back to the full path: the parent directory may have been recreated since it was
-        // opened.
-        open_from_parent().map_or_else(|| File::open(directory.join(name)), |file| Ok(file.into()))
+    fn try_open_relative_to_parent(&self, directory: &Path, name: &str) -> Option<File> {
+        let (parent_path, directory_name) = directory.to_str()?.rsplit_once('/')?;
+        let parent = self.find_or_open_parent(parent_path)?;
+        let relative_path = [directory_name, name].join("/");
+        let fd = openat(
+            parent,
+            relative_path.as_str(),
+            OFlag::O_CLOEXEC,
+            Mode::empty(),
+        );
+        fd.ok().map(File::from)
+    }
+
+    /// Returns the cached handle of the directory `path`, opening it in the first free slot if
+    /// necessary. Returns `None` if it could not be opened, or other directories fill all slots.
+    fn find_or_open_parent(&self, path: &str) -> Option<&File> {
+        for slot in &self.parents {
+            let (slot_path, handle) = slot.get_or_init(|| (path.into(), File::open(path)));
+            if slot_path == path {
+                return handle.as_ref().ok();
+            }
+        }
+        None
     }
 
     /// Reads the file `name` in `directory`. Returns an empty string if the file no longer exists.
@@ -156,7 +166,7 @@ impl OpenFileCache {
         // If the cached file cannot be read, its cgroup was deleted. Reopen the file, because a new
         // cgroup may have the same name.
         let open_file = find_cached_file(&entries.open, directory, name);
-        if let Some(Ok(text)) = open_file.map(|file| read_opened_file(OffsetReader(file, 0))) {
+        if let Some(Ok(text)) = open_file.map(|file| read_opened_file(OffsetReader::new(file))) {
             return text;
         }
 
@@ -165,7 +175,7 @@ impl OpenFileCache {
         let Ok(file) = File::open(directory.join(name)) else {
             return String::new();
         };
-        let text = read_opened_file(OffsetReader(&file, 0)).unwrap_or_default();
+        let text = read_opened_file(OffsetReader::new(&file)).unwrap_or_default();
 
         if has_room {
             let mut entries = self.lock_for_write();
@@ -215,12 +225,21 @@ impl OpenFileCache {
 }
 
 /// Reads a file at a private offset, so that several threads can share one open file.
-struct OffsetReader<'f>(&'f File, u64);
+struct OffsetReader<'f> {
+    file: &'f File,
+    offset: u64,
+}
+
+impl<'f> OffsetReader<'f> {
+    fn new(file: &'f File) -> Self {
+        Self { file, offset: 0 }
+    }
+}
 
 impl Read for OffsetReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let size = self.0.read_at(buffer, self.1)?;
-        self.1 += size as u64;
+        let size = self.file.read_at(buffer, self.offset)?;
+        self.offset += size as u64;
         Ok(size)
     }
 }
@@ -232,17 +251,22 @@ mod tests {
 
     /// Imitates a /proc file: each read returns the whole lines that fit into the buffer. Also
     /// counts the reads.
-    struct FakeSeqFile<'a>(&'a str, usize);
+    struct FakeSeqFile<'a> {
+        unread: &'a str,
+        reads: usize,
+    }
 
     impl Read for FakeSeqFile<'_> {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-            self.1 += 1;
-            let limit = self.0.len().min(buffer.len());
-            let size = self.0[..limit].rfind('\n').map_or(0, |index| index + 1);
-            let (page, rest) = self.0.split_at(size);
+            self.reads += 1;
+            let limit = self.unread.len().min(buffer.len());
+            let size = self.unread[..limit]
+                .rfind('\n')
+                .map_or(0, |index| index + 1);
+            let (page, rest) = self.unread.split_at(size);
 
             buffer[..size].copy_from_slice(page.as_bytes());
-            self.0 = rest;
+            self.unread = rest;
             Ok(size)
         }
     }
@@ -251,9 +275,12 @@ mod tests {
     fn a_small_file_is_one_read_and_a_large_one_is_read_whole() {
         for (lines, reads) in [(0, 1), (1, 1), (PAGE_BYTES / 2 / 7 - 1, 1), (10_000, 18)] {
             let text = "1:ab:/\n".repeat(lines);
-            let mut file = FakeSeqFile(&text, 0);
+            let mut file = FakeSeqFile {
+                unread: &text,
+                reads: 0,
+            };
             assert_eq!(read_opened_file(&mut file).unwrap(), text);
-            assert_eq!(file.1, reads, "{lines} lines");
+            assert_eq!(file.reads, reads, "{lines} lines");
         }
     }
 

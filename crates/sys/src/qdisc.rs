@@ -21,6 +21,9 @@ pub const TBF_HANDLE: u32 = 0x6e71_0000;
 const NETEM_CLASS_ID: u32 = NETEM_HANDLE | 1;
 /// The parent id that denotes a link's root qdisc.
 const TC_H_ROOT: u32 = 0xffff_ffff;
+/// The parent id and the handle of a link's ingress qdisc.
+const TC_H_INGRESS: u32 = 0xffff_fff1;
+const INGRESS_HANDLE: u32 = 0xffff_0000;
 
 /// The length of `struct tcmsg`, the header before a qdisc message's attributes.
 const TCMSG_BYTES: usize = 20;
@@ -35,6 +38,13 @@ const TCA_NETEM_JITTER64: u16 = 11;
 const TCA_NETEM_SLOT: u16 = 12;
 /// The length of `struct tc_netem_qopt`, the header before netem's option attributes.
 const NETEM_QOPT_BYTES: usize = 24;
+// The layout of `struct tc_tbf_qopt`: two `struct tc_ratespec` of 12 bytes each (the second is the
+// unused peak rate), then limit, buffer and mtu.
+const TBF_QOPT_BYTES: usize = 36;
+const TBF_LINKLAYER_OFFSET: usize = 1;
+const TBF_RATE_OFFSET: usize = 8;
+const TBF_LIMIT_OFFSET: usize = 24;
+const TBF_BUFFER_OFFSET: usize = 28;
 const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TCA_TBF_BURST: u16 = 6;
@@ -177,7 +187,9 @@ pub fn classify_root_qdisc_ownership(qdiscs: &[Qdisc], link: u32) -> RootQdiscOw
         .filter(|qdisc| qdisc.handle == TBF_HANDLE)
         .and_then(|qdisc| qdisc.tbf);
     // Another program has attached a different child qdisc to the netem.
-    netem.has_foreign_options |= child.is_some() && tbf.is_none();
+    if child.is_some() && tbf.is_none() {
+        netem.has_foreign_options = true;
+    }
 
     RootQdiscOwnership::Netpipe(ShapingQdiscs {
         netem: Some(netem),
@@ -234,38 +246,46 @@ fn parse_netem_options(options: &[u8]) -> Option<Netem> {
             TCA_NETEM_JITTER64 => netem.jitter = parse_u64(value)?,
             TCA_NETEM_CORRUPT => netem.corrupt = parse_u32_at(value, 0)?,
             TCA_NETEM_REORDER => netem.reorder = parse_u32_at(value, 0)?,
-            TCA_NETEM_CORR => netem.has_foreign_options |= value.iter().any(|byte| *byte != 0),
-            TCA_NETEM_RATE => netem.has_foreign_options |= parse_u32_at(value, 0) != Some(0),
-            // The kernel reports a loss model only if it is not plain random loss
-            // (`dump_loss_model` in net/sched/sch_netem.c). An empty attribute also means random
-            // loss.
-            TCA_NETEM_LOSS => netem.has_foreign_options |= !value.is_empty(),
-            TCA_NETEM_SLOT => netem.has_foreign_options = true,
             _ => {}
         }
-
-        // In the corrupt and reorder attributes, a correlation follows the probability.
-        let correlated = matches!(kind, TCA_NETEM_CORRUPT | TCA_NETEM_REORDER);
-        netem.has_foreign_options |=
-            correlated && parse_u32_at(value, 4).is_some_and(|number| number != 0);
+        if is_foreign_netem_option(kind, value) {
+            netem.has_foreign_options = true;
+        }
     }
 
     Some(netem)
 }
 
+/// Returns whether a netem attribute has a setting that netpipe never configures.
+fn is_foreign_netem_option(kind: u16, value: &[u8]) -> bool {
+    match kind {
+        TCA_NETEM_CORR => value.iter().any(|byte| *byte != 0),
+        TCA_NETEM_RATE => parse_u32_at(value, 0) != Some(0),
+        // The kernel reports a loss model only if it is not plain random loss (`dump_loss_model` in
+        // net/sched/sch_netem.c). An empty attribute also means random loss.
+        TCA_NETEM_LOSS => !value.is_empty(),
+        TCA_NETEM_SLOT => true,
+        // In these two attributes, a correlation follows the probability.
+        TCA_NETEM_CORRUPT | TCA_NETEM_REORDER => {
+            parse_u32_at(value, 4).is_some_and(|correlation| correlation != 0)
+        }
+        _ => false,
+    }
+}
+
 fn parse_tbf_options(options: &[u8]) -> Option<Tbf> {
     let parms = find_attribute(options, TCA_TBF_PARMS)?;
-    let rate32 = parse_u32_at(parms, 8).map(u64::from)?;
+    let rate32 = parse_u32_at(parms, TBF_RATE_OFFSET).map(u64::from)?;
     let rate = find_attribute(options, TCA_TBF_RATE64)
         .and_then(parse_u64)
         .unwrap_or(rate32);
 
-    let ticks = u128::from(parse_u32_at(parms, 28)?);
+    let ticks = u128::from(parse_u32_at(parms, TBF_BUFFER_OFFSET)?);
     let burst = ticks * u128::from(PSCHED_TICK_NANOS) * u128::from(rate) / 1_000_000_000;
     Some(Tbf {
         rate,
         burst: u32::try_from(burst).unwrap_or(u32::MAX),
-        limit: parse_u32_at(parms, 24)?,
+        limit: parse_u32_at(parms, TBF_LIMIT_OFFSET)?,
     })
 }
 
@@ -303,15 +323,17 @@ pub(super) fn encode_netem_options(netem: &Netem) -> Vec<u8> {
 }
 
 pub(super) fn encode_tbf_options(tbf: &Tbf) -> Vec<u8> {
-    // Build a `struct tc_tbf_qopt`: two `struct tc_ratespec` of 12 bytes each (the second is the
-    // unused peak rate), then limit, buffer and mtu.
-    let mut parms = vec![0; 36];
-    parms[1] = TC_LINKLAYER_ETHERNET;
     let rate32 = u32::try_from(tbf.rate).unwrap_or(u32::MAX);
     let buffer = u32::try_from(burst_to_ticks(tbf.rate, tbf.burst)).unwrap_or(u32::MAX);
-    parms[8..12].copy_from_slice(&rate32.to_ne_bytes());
-    parms[24..28].copy_from_slice(&tbf.limit.to_ne_bytes());
-    parms[28..32].copy_from_slice(&buffer.to_ne_bytes());
+    let mut parms = vec![0; TBF_QOPT_BYTES];
+    parms[TBF_LINKLAYER_OFFSET] = TC_LINKLAYER_ETHERNET;
+    for (offset, value) in [
+        (TBF_RATE_OFFSET, rate32),
+        (TBF_LIMIT_OFFSET, tbf.limit),
+        (TBF_BUFFER_OFFSET, buffer),
+    ] {
+        parms[offset..offset + 4].copy_from_slice(&value.to_ne_bytes());
+    }
 
     let mut out = AttributeWriter::default();
     out.put(TCA_TBF_PARMS, &parms);
@@ -381,14 +403,14 @@ pub fn set_tbf(
     )
 }
 
-/// Adds an empty ingress qdisc to a link (`TC_H_INGRESS` in linux/pkt_sched.h).
+/// Adds an empty ingress qdisc to a link.
 pub fn ensure_ingress_qdisc(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
-    let message = build_tc_message(link, 0xffff_0000, 0xffff_fff1);
+    let message = build_tc_message(link, INGRESS_HANDLE, TC_H_INGRESS);
     replace(netlink, message, "ingress", Vec::new())
 }
 
 pub fn has_ingress_filters(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
-    let filters = RouteNetlinkMessage::GetTrafficFilter(build_tc_message(link, 0, 0xffff_0000));
+    let filters = RouteNetlinkMessage::GetTrafficFilter(build_tc_message(link, 0, INGRESS_HANDLE));
     Ok(!netlink.dump_with_parser(&filters, |_| Some(()))?.is_empty())
 }
 

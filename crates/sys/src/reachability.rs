@@ -19,9 +19,33 @@ use nix::sys::time::{TimeVal, TimeValLike};
 
 use netpipe_spec::{TunnelEncapParams, TunnelKind};
 
+// Header sizes and offsets (RFC 791, RFC 8200, RFC 792). The IPv4 size is without options.
+const IPV4_HEADER_BYTES: usize = 20;
+const IPV4_TTL_OFFSET: usize = 8;
+const IPV4_SOURCE_OFFSET: usize = 12;
+const IPV4_DESTINATION_OFFSET: usize = 16;
+const IPV6_HEADER_BYTES: usize = 40;
+const IPV6_DESTINATION_OFFSET: usize = 24;
+const ICMP_HEADER_BYTES: usize = 8;
+const ICMP_ECHO_ID_OFFSET: usize = 4;
+
+// ICMP types (RFC 792, RFC 4443).
+const ICMP_ECHO_REPLY: u8 = 0;
+const ICMP_UNREACHABLE: u8 = 3;
+const ICMP_ECHO_REQUEST: u8 = 8;
+const ICMPV6_UNREACHABLE: u8 = 1;
+const ICMPV6_PARAMETER_PROBLEM: u8 = 4;
+const ICMPV6_ECHO_REQUEST: u8 = 128;
+const ICMPV6_ECHO_REPLY: u8 = 129;
+
 /// Returns the combined size of the IP and ICMP headers for this address family, in bytes.
 pub fn ip_and_icmp_header_bytes(destination: IpAddr) -> u32 {
-    if destination.is_ipv4() { 28 } else { 48 }
+    let ip_header_bytes = if destination.is_ipv4() {
+        IPV4_HEADER_BYTES
+    } else {
+        IPV6_HEADER_BYTES
+    };
+    (ip_header_bytes + ICMP_HEADER_BYTES) as u32
 }
 
 /// How long to wait for the reply to a ping.
@@ -33,28 +57,19 @@ pub const ECHO_ATTEMPTS: u64 = 3;
 /// Returns whether `destination` itself replies to any of a few ICMP echo requests with `size`
 /// bytes of payload. Each request is sent as one packet if it fits the interface's MTU.
 pub fn answers_ping(destination: IpAddr, size: usize) -> bool {
-    (1..=ECHO_ATTEMPTS as u16).any(|sequence| {
-        ping_once(
-            None,
-            destination,
-            size,
-            wrap_echo_id_and_seq(own_echo_id(), sequence),
-        )
-        .is_ok()
-    })
+    answers_any_echo_request(None, destination, size)
 }
 
 /// Returns whether `destination` replies to any of a few small echo requests sent from the local
 /// address `source`.
 pub fn answers_ping_from_source_ip(source: IpAddr, destination: IpAddr) -> bool {
+    answers_any_echo_request(Some(source), destination, 0)
+}
+
+fn answers_any_echo_request(source: Option<IpAddr>, destination: IpAddr, size: usize) -> bool {
     (1..=ECHO_ATTEMPTS as u16).any(|sequence| {
-        ping_once(
-            Some(source),
-            destination,
-            0,
-            wrap_echo_id_and_seq(own_echo_id(), sequence),
-        )
-        .is_ok()
+        let id = wrap_echo_id_and_seq(own_echo_id(), sequence);
+        ping_once(source, destination, size, id).is_ok()
     })
 }
 
@@ -68,21 +83,25 @@ pub fn measure_unfragmented_rtt(destination: IpAddr, mtu: u32) -> Option<Duratio
     // A late reply to an earlier request also counts, so only the last attempt needs the full
     // timeout.
     let timeouts = [REPLY_TIMEOUT / 2, REPLY_TIMEOUT / 2, REPLY_TIMEOUT];
-    (1..).zip(timeouts).find_map(|(sequence, timeout)| {
+    for (sequence, timeout) in (1..).zip(timeouts) {
         // Mix the size into the id, so that a late reply to a probe of another size does not match.
         let id = wrap_echo_id_and_seq(own_echo_id() ^ mtu as u16, sequence);
         sent_requests.push((id, Instant::now()));
         let packet = build_echo_request(destination, size, id);
-        send(socket.as_raw_fd(), &packet, MsgFlags::empty()).ok()?;
+        if send(socket.as_raw_fd(), &packet, MsgFlags::empty()).is_err() {
+            continue;
+        }
 
         let find_request = |reply: &[u8]| {
             sent_requests
                 .iter()
                 .find(|(id, _)| is_matching_echo_reply(destination, reply, *id))
         };
-        let (_, sent_at) = wait_for_matching_packet(&socket, timeout, find_request).ok()?;
-        Some(sent_at.elapsed())
-    })
+        if let Ok((_, sent_at)) = wait_for_matching_packet(&socket, timeout, find_request) {
+            return Some(sent_at.elapsed());
+        }
+    }
+    None
 }
 
 /// Sends a burst of pings, and returns the percentage that gets no reply. `round_trip` is the
@@ -107,18 +126,24 @@ pub fn measure_loss_percent(destination: IpAddr, round_trip: Duration) -> Option
             .any(|id| is_matching_echo_reply(destination, packet, *id))
             .then_some(())
     };
-    let answered = ids.iter().take_while(|_| {
-        wait_for_matching_packet(&socket, REPLY_TIMEOUT + round_trip, match_reply).is_ok()
-    });
-    Some(100 - u16::try_from(answered.count()).ok()? * 100 / BURST_PING_COUNT)
+    let timeout = REPLY_TIMEOUT + round_trip;
+    let mut reply_count = 0;
+    while reply_count < BURST_PING_COUNT
+        && wait_for_matching_packet(&socket, timeout, match_reply).is_ok()
+    {
+        reply_count += 1;
+    }
+    Some(100 - reply_count * 100 / BURST_PING_COUNT)
 }
 
 /// Finds the path MTU: returns the largest packet size for which `passes` is true. The start of
 /// `sizes` must pass, and its end must fail. Several sizes are tried in parallel, because each
 /// failure takes a full timeout.
 pub fn find_path_mtu(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync) -> u32 {
+    const MAX_STEPS_PER_ROUND: u32 = 24;
+
     while sizes.len() > 1 {
-        let step = (sizes.end - sizes.start).div_ceil(24);
+        let step = (sizes.end - sizes.start).div_ceil(MAX_STEPS_PER_ROUND);
         let candidates = sizes.clone().step_by(step as usize).skip(1);
         let largest_passing = std::thread::scope(|scope| {
             let passes = &passes;
@@ -158,12 +183,13 @@ pub fn ping_all_and_collect_reply_ttls(
     let collect_replies = |ttls: &mut BTreeMap<IpAddr, u8>| {
         let mut buffer = [0; 128];
         while let Ok(length) = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
-            // The IPv4 header has the source address at offset 12, and the TTL at offset 8 (RFC
-            // 791).
-            let source = IpAddr::from([buffer[12], buffer[13], buffer[14], buffer[15]]);
+            let Some(&source) = buffer[IPV4_SOURCE_OFFSET..].first_chunk::<4>() else {
+                continue;
+            };
+            let source = IpAddr::from(source);
             if addresses.contains(&source) && is_matching_echo_reply(source, &buffer[..length], id)
             {
-                ttls.insert(source, buffer[8]);
+                ttls.insert(source, buffer[IPV4_TTL_OFFSET]);
             }
         }
     };
@@ -184,15 +210,20 @@ pub fn ping_all_and_collect_reply_ttls(
 
         let deadline = Instant::now() + timeout / 2;
         while ttls.len() < addresses.len() && Instant::now() < deadline {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            let poll_timeout = PollTimeout::try_from(remaining.max(Duration::from_millis(1)));
-            let mut watched = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
-            let _ = poll(&mut watched, poll_timeout.unwrap_or(PollTimeout::MAX));
+            wait_until_readable(&socket, deadline);
             collect_replies(&mut ttls);
         }
     }
 
     Ok(ttls)
+}
+
+/// Waits until `socket` is readable or `deadline` passes, with a timeout of at least 1 ms.
+fn wait_until_readable(socket: &OwnedFd, deadline: Instant) {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let poll_timeout = PollTimeout::try_from(remaining.max(Duration::from_millis(1)));
+    let mut watched = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
+    let _ = poll(&mut watched, poll_timeout.unwrap_or(PollTimeout::MAX));
 }
 
 /// Returns the ICMP identifier for this process's echo requests.
@@ -296,7 +327,13 @@ fn build_echo_request(
     size: usize,
     EchoIdAndSeq { id, sequence }: EchoIdAndSeq,
 ) -> Vec<u8> {
-    let kind: u8 = if destination.is_ipv4() { 8 } else { 128 };
+    let kind = if destination.is_ipv4() {
+        ICMP_ECHO_REQUEST
+    } else {
+        ICMPV6_ECHO_REQUEST
+    };
+
+    // The payload is all zeros, so only the header counts towards the checksum (RFC 1071).
     let sum = u32::from(u16::from_be_bytes([kind, 0])) + u32::from(id) + u32::from(sequence);
     let folded = (sum & 0xffff) + (sum >> 16);
     let checksum = !((folded & 0xffff) + (folded >> 16)) as u16;
@@ -314,19 +351,20 @@ fn is_matching_echo_reply(
     packet: &[u8],
     EchoIdAndSeq { id, sequence }: EchoIdAndSeq,
 ) -> bool {
-    let (start, kind) = match source {
-        IpAddr::V4(_) => (
-            packet.first().map_or(0, |byte| usize::from(byte & 15) * 4),
-            0,
-        ),
-        IpAddr::V6(_) => (0, 129),
+    let (icmp_start, reply_type) = match source {
+        IpAddr::V4(_) => {
+            // The low four bits of the first byte are the header's length in 32-bit words.
+            let header_words = packet.first().map_or(0, |byte| usize::from(byte & 0x0f));
+            (header_words * 4, ICMP_ECHO_REPLY)
+        }
+        IpAddr::V6(_) => (0, ICMPV6_ECHO_REPLY),
+    };
+    let Some(icmp) = packet.get(icmp_start..icmp_start + ICMP_HEADER_BYTES) else {
+        return false;
     };
 
-    let id_and_sequence: Vec<u8> = [id, sequence]
-        .into_iter()
-        .flat_map(u16::to_be_bytes)
-        .collect();
-    packet.get(start) == Some(&kind) && packet.get(start + 4..start + 8) == Some(&id_and_sequence)
+    let id_and_sequence = [id.to_be_bytes(), sequence.to_be_bytes()].concat();
+    icmp[0] == reply_type && icmp[ICMP_ECHO_ID_OFFSET..] == id_and_sequence[..]
 }
 
 /// The kind of ICMP error with which a tunnel's packets are rejected.
@@ -378,15 +416,29 @@ pub fn probe_tunnel_for_icmp_error(
 
 /// Builds the encapsulation header for GRE (RFC 2890), VXLAN (RFC 7348) or Geneve (RFC 8926).
 fn build_encap_header(encap: &TunnelEncapParams) -> Vec<u8> {
-    let keyed = u32::from(encap.id.is_some()) << 29;
-    let vni = encap.id.map(|id| id << 8);
-    let (first, second) = match encap.kind {
-        TunnelKind::Gre => (keyed | 0x0800, encap.id),
-        TunnelKind::Gretap | TunnelKind::Ip6gretap => (keyed | 0x6558, encap.id),
-        TunnelKind::Vxlan => (0x0800_0000, vni),
-        TunnelKind::Geneve => (0x6558, vni),
+    const GRE_KEY_PRESENT: u32 = 1 << 29;
+    const VXLAN_VNI_PRESENT: u32 = 1 << 27;
+    const PAYLOAD_IPV4: u32 = 0x0800;
+    const PAYLOAD_ETHERNET: u32 = 0x6558;
+
+    let gre_flags = if encap.id.is_some() {
+        GRE_KEY_PRESENT
+    } else {
+        0
     };
-    Vec::from_iter([first].into_iter().chain(second).flat_map(u32::to_be_bytes))
+    let vni_word = encap.id.map(|id| id << 8);
+    let (first_word, id_word) = match encap.kind {
+        TunnelKind::Gre => (gre_flags | PAYLOAD_IPV4, encap.id),
+        TunnelKind::Gretap | TunnelKind::Ip6gretap => (gre_flags | PAYLOAD_ETHERNET, encap.id),
+        TunnelKind::Vxlan => (VXLAN_VNI_PRESENT, vni_word),
+        TunnelKind::Geneve => (PAYLOAD_ETHERNET, vni_word),
+    };
+
+    let mut header = first_word.to_be_bytes().to_vec();
+    if let Some(id_word) = id_word {
+        header.extend(id_word.to_be_bytes());
+    }
+    header
 }
 
 /// Parses an ICMP error (RFC 792, RFC 4443). Returns `None` unless it quotes a packet to
@@ -397,22 +449,70 @@ fn parse_tunnel_probe_icmp_error(
     port: Option<u16>,
     header: &[u8],
 ) -> Option<TunnelProbeIcmpError> {
-    let (icmp, quoted) = match destination {
-        IpAddr::V4(ip) if packet.get(44..48)? == ip.octets() => (&packet[20..], &packet[48..]),
-        IpAddr::V6(ip) if packet.get(32..48)? == ip.octets() => (packet, &packet[48..]),
-        _ => return None,
+    // A raw socket delivers the outer IP header only for IPv4.
+    let (icmp, ip_header_bytes, destination_offset) = match destination {
+        IpAddr::V4(_) => (
+            packet.get(IPV4_HEADER_BYTES..)?,
+            IPV4_HEADER_BYTES,
+            IPV4_DESTINATION_OFFSET,
+        ),
+        IpAddr::V6(_) => (packet, IPV6_HEADER_BYTES, IPV6_DESTINATION_OFFSET),
     };
+    let (quoted_header, quoted_payload) = icmp
+        .get(ICMP_HEADER_BYTES..)?
+        .split_at_checked(ip_header_bytes)?;
 
-    let quotes_probe = match port {
-        Some(port) => quoted.get(2..4)? == port.to_be_bytes(),
-        None => quoted.starts_with(header),
+    let quoted_destination = &quoted_header[destination_offset..];
+    let is_to_destination = match destination {
+        IpAddr::V4(ip) => quoted_destination == ip.octets(),
+        IpAddr::V6(ip) => quoted_destination == ip.octets(),
     };
+    let is_of_tunnel = match port {
+        // Bytes 2 and 3 of a UDP header are the destination port.
+        Some(port) => quoted_payload.get(2..4)? == port.to_be_bytes(),
+        None => quoted_payload.starts_with(header),
+    };
+    if !is_to_destination || !is_of_tunnel {
+        return None;
+    }
 
-    match (destination.is_ipv4(), icmp[0], icmp[1]) {
-        (true, 3, 2 | 3) | (false, 1, 4) | (false, 4, 1) if quotes_probe => {
+    let (icmp_type, code) = (icmp[0], icmp[1]);
+    match destination {
+        IpAddr::V4(_) => classify_icmpv4_error(icmp_type, code),
+        IpAddr::V6(_) => classify_icmpv6_error(icmp_type, code),
+    }
+}
+
+/// Classifies an ICMP error by its type and code (RFC 792, RFC 1812 section 5.2.7.1).
+fn classify_icmpv4_error(icmp_type: u8, code: u8) -> Option<TunnelProbeIcmpError> {
+    const NO_PROTOCOL: u8 = 2;
+    const NO_PORT: u8 = 3;
+    const NETWORK_PROHIBITED: u8 = 9;
+    const HOST_PROHIBITED: u8 = 10;
+    const FILTERED: u8 = 13;
+
+    match (icmp_type, code) {
+        (ICMP_UNREACHABLE, NO_PROTOCOL | NO_PORT) => Some(TunnelProbeIcmpError::Unexpected),
+        (ICMP_UNREACHABLE, NETWORK_PROHIBITED | HOST_PROHIBITED | FILTERED) => {
+            Some(TunnelProbeIcmpError::Prohibited)
+        }
+        _ => None,
+    }
+}
+
+/// Classifies an ICMPv6 error by its type and code (RFC 4443 sections 3.1 and 3.4).
+fn classify_icmpv6_error(icmp_type: u8, code: u8) -> Option<TunnelProbeIcmpError> {
+    const PROHIBITED: u8 = 1;
+    const NO_PORT: u8 = 4;
+    const POLICY_FAILED: u8 = 5;
+    const REJECT_ROUTE: u8 = 6;
+    const UNKNOWN_NEXT_HEADER: u8 = 1;
+
+    match (icmp_type, code) {
+        (ICMPV6_UNREACHABLE, NO_PORT) | (ICMPV6_PARAMETER_PROBLEM, UNKNOWN_NEXT_HEADER) => {
             Some(TunnelProbeIcmpError::Unexpected)
         }
-        (true, 3, 9 | 10 | 13) | (false, 1, 1 | 5 | 6) if quotes_probe => {
+        (ICMPV6_UNREACHABLE, PROHIBITED | POLICY_FAILED | REJECT_ROUTE) => {
             Some(TunnelProbeIcmpError::Prohibited)
         }
         _ => None,
@@ -490,6 +590,7 @@ mod tests {
                 && !is_matching_echo_reply(source, &packet, wrap_echo_id_and_seq(7, 2))
         );
 
+        // Turn the echo reply into a "destination unreachable" error.
         packet[20] = 3;
         assert!(
             !is_matching_echo_reply(source, &packet, wrap_echo_id_and_seq(7, 1))
@@ -501,6 +602,7 @@ mod tests {
     fn only_an_error_about_the_tunnels_own_key_counts() {
         let destination = Ipv4Addr::new(192, 0, 2, 2);
         let header = [0x20, 0, 0x65, 0x58, 0, 0, 0, 7];
+        // An IP header, "port unreachable", and a quoted GRE packet with key 7.
         let mut error = [
             &[0; 20][..],
             &[3, 3],
@@ -516,6 +618,7 @@ mod tests {
         assert_eq!(parse(&error), Some(super::TunnelProbeIcmpError::Unexpected));
         assert!((0..error.len()).all(|length| parse(&error[..length]).is_none()));
 
+        // Change the quoted GRE key.
         error[55] = 8;
         assert_eq!(parse(&error), None);
     }

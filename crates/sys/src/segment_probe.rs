@@ -38,6 +38,11 @@ const LATE_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// of the link (IEEE 802.1Q, table 8-1).
 const NEAREST_BRIDGE_GROUP_MAC: [u8; 6] = [1, 0x80, 0xc2, 0, 0, 0x0e];
 
+/// The length of an Ethernet frame's two MACs, after which the VLAN tag or the EtherType follows.
+const MACS_BYTES: usize = 12;
+const VLAN_TAG_BYTES: usize = 4;
+const MIN_FRAME_BYTES: usize = 60;
+
 /// The link on which a probe frame is sent, and the frame's VLAN tag.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ProbeLinkAndVlanTag<'a> {
@@ -48,8 +53,14 @@ pub struct ProbeLinkAndVlanTag<'a> {
 
 impl ProbeLinkAndVlanTag<'_> {
     fn send_frame(&self, socket: &OwnedFd, mut frame: Vec<u8>) {
-        let tag = self.tag.map(|id| [self.protocol.ethertype(), id.get()]);
-        frame.splice(12..12, tag.into_iter().flatten().flat_map(u16::to_be_bytes));
+        if let Some(id) = self.tag {
+            let tag = [
+                self.protocol.ethertype().to_be_bytes(),
+                id.get().to_be_bytes(),
+            ]
+            .concat();
+            frame.splice(MACS_BYTES..MACS_BYTES, tag);
+        }
         // Treat a frame that cannot be sent as lost.
         let _ = send_raw_ethernet_frame(socket, self.link.index, &frame);
     }
@@ -64,68 +75,122 @@ pub fn probe_for_broadcast_loop(
     expects_storm: bool,
     interrupt: &Interrupt,
 ) -> Option<usize> {
-    // Watch the four newest links for a storm: they are the most likely to have closed a loop.
-    let links = BTreeSet::from_iter(outlets.iter().map(|outlet| outlet.link.index));
-    let mut taps = links
-        .iter()
-        .rev()
-        .take(4)
-        .map(|link| {
-            open_filtered_packet_socket(*link, EXPERIMENTAL_ETHERTYPE, FrameFilter::OtherMulticast)
-        })
-        .collect::<Option<Vec<_>>>()
-        .filter(|taps| !taps.is_empty())?;
-    let socket = open_filtered_packet_socket(0, EXPERIMENTAL_ETHERTYPE, FrameFilter::Ethertype)?;
-
-    let token = crate::dhcp::random_xid().to_be_bytes();
-    let seen = RefCell::new(BTreeSet::new());
-    let detect_loop = |frame: &[u8], link: usize| {
-        let token_offset = frame.windows(4).position(|bytes| bytes == token)?;
-        let [round, high, low] = *frame[token_offset + 4..].first_chunk()?;
-        let outlet_index = usize::from(u16::from_be_bytes([high, low]));
-        let is_on_own_link = outlets.get(outlet_index)?.link.index as usize == link;
-        let is_repeated = is_on_own_link && !seen.borrow_mut().insert((round, outlet_index));
-        is_repeated.then_some(outlet_index)
+    let mut taps = open_storm_taps(outlets)?;
+    let probe = LoopProbe {
+        outlets,
+        socket: open_filtered_packet_socket(0, EXPERIMENTAL_ETHERTYPE, FrameFilter::Ethertype)?,
+        token: crate::dhcp::random_xid().to_be_bytes(),
+        seen: RefCell::default(),
+        interrupt,
     };
 
-    let looping_outlet = (0..)
-        .zip(PROBE_ROUND_TIMEOUTS)
-        .find_map(|(round, timeout)| {
-            for (outlet_index, outlet) in (0..=u16::MAX).zip(outlets) {
-                let source_mac = outlet.link.mac?.0;
-                let ethertype = EXPERIMENTAL_ETHERTYPE.to_be_bytes();
-                let mut frame =
-                    [&[0xff; 6][..], &source_mac, &ethertype, &token, &[round]].concat();
-                frame.extend(outlet_index.to_be_bytes());
-                frame.resize(60, 0);
-                outlet.send_frame(&socket, frame);
-            }
-            wait_for_matching_frame(&socket, timeout, interrupt, detect_loop)
-        });
+    let looping_outlet = probe
+        .run_rounds()
+        .or_else(|| probe.find_loop_hidden_by_storm(&taps, expects_storm));
 
-    let looping_outlet = looping_outlet.or_else(|| {
+    taps.push(probe.socket);
+    close_sockets_in_background(taps);
+    looping_outlet
+}
+
+/// Opens sockets that watch the four newest links for a storm: those links are the most likely to
+/// have closed a loop. Returns `None` if there are no outlets, or a socket cannot be opened.
+fn open_storm_taps(outlets: &[ProbeLinkAndVlanTag<'_>]) -> Option<Vec<OwnedFd>> {
+    let links = BTreeSet::from_iter(outlets.iter().map(|outlet| outlet.link.index));
+    if links.is_empty() {
+        return None;
+    }
+
+    let open_tap = |link: &u32| {
+        open_filtered_packet_socket(*link, EXPERIMENTAL_ETHERTYPE, FrameFilter::OtherMulticast)
+    };
+    links.iter().rev().take(4).map(open_tap).collect()
+}
+
+/// A running check for a loop. Each frame carries `token`, its round, and its outlet's index. The
+/// methods that look for a loop return the index of the looping outlet.
+struct LoopProbe<'a> {
+    outlets: &'a [ProbeLinkAndVlanTag<'a>],
+    socket: OwnedFd,
+    /// Random bytes that identify this probe's frames.
+    token: [u8; 4],
+    /// The round and outlet index of each frame that has been seen on its outlet's link.
+    seen: RefCell<BTreeSet<(u8, usize)>>,
+    interrupt: &'a Interrupt,
+}
+
+impl LoopProbe<'_> {
+    fn run_rounds(&self) -> Option<usize> {
+        (0..)
+            .zip(PROBE_ROUND_TIMEOUTS)
+            .find_map(|(round, timeout)| {
+                self.send_broadcasts(round)?;
+                self.wait_for_loop(timeout)
+            })
+    }
+
+    /// Sends a broadcast from each outlet. Stops and returns `None` at a link that has no MAC.
+    fn send_broadcasts(&self, round: u8) -> Option<()> {
+        for (outlet_index, outlet) in (0..=u16::MAX).zip(self.outlets) {
+            let source_mac = outlet.link.mac?.0;
+            let ethertype = EXPERIMENTAL_ETHERTYPE.to_be_bytes();
+            let mut frame = [
+                &[0xff; 6][..],
+                &source_mac,
+                &ethertype,
+                &self.token,
+                &[round],
+            ]
+            .concat();
+            frame.extend(outlet_index.to_be_bytes());
+            frame.resize(MIN_FRAME_BYTES, 0);
+            outlet.send_frame(&self.socket, frame);
+        }
+        Some(())
+    }
+
+    fn wait_for_loop(&self, timeout: Duration) -> Option<usize> {
+        wait_for_matching_frame(&self.socket, timeout, self.interrupt, |frame, link| {
+            self.record_frame(frame, link)
+        })
+    }
+
+    /// Records a frame seen on `link`. Returns its outlet's index if the frame was seen there before.
+    fn record_frame(&self, frame: &[u8], link: usize) -> Option<usize> {
+        let token_offset = frame
+            .windows(self.token.len())
+            .position(|bytes| bytes == self.token)?;
+        let [round, high, low] = *frame[token_offset + self.token.len()..].first_chunk()?;
+        let outlet_index = usize::from(u16::from_be_bytes([high, low]));
+        if self.outlets.get(outlet_index)?.link.index as usize != link {
+            return None;
+        }
+
+        let is_first_sighting = self.seen.borrow_mut().insert((round, outlet_index));
+        (!is_first_sighting).then_some(outlet_index)
+    }
+
+    /// Looks for a loop whose broadcast storm has delayed or dropped the probe's frames.
+    fn find_loop_hidden_by_storm(&self, taps: &[OwnedFd], expects_storm: bool) -> Option<usize> {
         let is_busy =
             |tap| (0..STORM_THRESHOLD_FRAMES).all(|_| nix::unistd::read(tap, &mut [0]).is_ok());
-        let was_seen = !seen.borrow().is_empty();
+        let was_seen = !self.seen.borrow().is_empty();
         let should_wait = was_seen || (expects_storm && taps.iter().any(is_busy));
         let late_outlet = if should_wait {
-            wait_for_matching_frame(&socket, LATE_PROBE_TIMEOUT, interrupt, detect_loop)
+            self.wait_for_loop(LATE_PROBE_TIMEOUT)
         } else {
             None
         };
 
-        let storm_link = taps
+        // A storm counts as a loop only if none of the probe's frames got through.
+        let storm_link = taps.iter().find_map(sniff_for_link_with_broadcast_storm);
+        if was_seen || late_outlet.is_some() {
+            return late_outlet;
+        }
+        self.outlets
             .iter()
-            .find_map(sniff_for_link_with_broadcast_storm)
-            .filter(|_| !was_seen);
-        let is_on_link =
-            |outlet: &ProbeLinkAndVlanTag<'_>| Some(outlet.link.index as usize) == storm_link;
-        late_outlet.or(outlets.iter().position(is_on_link))
-    });
-
-    taps.push(socket);
-    close_sockets_in_background(taps);
-    looping_outlet
+            .position(|outlet| Some(outlet.link.index as usize) == storm_link)
+    }
 }
 
 /// Returns the index of a link on which the same broadcast has passed in both directions. This
@@ -135,14 +200,21 @@ fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<usize> {
     let mut frame = [0; 64];
     for _ in 0..1000 {
         frame.fill(0);
-        let link_address = recvfrom::<LinkAddr>(tap.as_raw_fd(), &mut frame).ok()?.1?;
+        let (_, link_address) = recvfrom::<LinkAddr>(tap.as_raw_fd(), &mut frame).ok()?;
+        let link_address = link_address?;
 
         // Compare frames without their VLAN tag, which only an outgoing frame may still have.
-        let tag_bytes = VlanProtocol::from_ethertype(u16::from_be_bytes([frame[12], frame[13]]))
-            .map_or(0, |_| 4);
+        let ethertype = u16::from_be_bytes([frame[MACS_BYTES], frame[MACS_BYTES + 1]]);
+        let tag_bytes = VlanProtocol::from_ethertype(ethertype).map_or(0, |_| VLAN_TAG_BYTES);
+        let untagged = [
+            &frame[..MACS_BYTES],
+            &frame[MACS_BYTES + tag_bytes..MIN_FRAME_BYTES + tag_bytes],
+        ]
+        .concat();
+
         let is_outgoing = link_address.pkttype() == libc::PACKET_OUTGOING;
-        let untagged = [&frame[..12], &frame[12 + tag_bytes..60 + tag_bytes]].concat();
-        if seen.insert(untagged, is_outgoing) == Some(!is_outgoing) {
+        let was_outgoing = seen.insert(untagged, is_outgoing);
+        if was_outgoing == Some(!is_outgoing) {
             return Some(link_address.ifindex());
         }
     }
@@ -157,7 +229,8 @@ pub fn probe_for_arp_reply(
     host: Option<Ipv4Addr>,
     interrupt: &Interrupt,
 ) -> Option<bool> {
-    let link = probes.first()?.0.link;
+    let (first_outlet, _) = probes.first()?;
+    let link = first_outlet.link;
     let source_mac = link.mac?;
     let socket =
         open_filtered_packet_socket(link.index, libc::ETH_P_ARP as u16, FrameFilter::Ethertype)?;
@@ -197,11 +270,13 @@ fn open_filtered_packet_socket(link: u32, ethertype: u16, frames: FrameFilter) -
     let wants_ethertype = frames == FrameFilter::Ethertype;
     let capture_length = |is_accepted| if is_accepted { 64 } else { 0 };
     let mut filter = [
+        // Compare the EtherType of an untagged frame, and then that of a tagged frame.
         bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
         bpf_instruction(BPF_JMP | BPF_JEQ, ethertype.into(), 2, 0),
         bpf_instruction(BPF_LD | BPF_H | BPF_ABS, 16, 0, 0),
         bpf_instruction(BPF_JMP | BPF_JEQ, ethertype.into(), 0, 1),
         bpf_instruction(BPF_RET, capture_length(wants_ethertype), 0, 0),
+        // For other EtherTypes, test the multicast bit of the destination MAC.
         bpf_instruction(BPF_LD | BPF_B | BPF_ABS, 0, 0, 0),
         bpf_instruction(BPF_JMP | BPF_JSET, 1, 0, 1),
         bpf_instruction(BPF_RET, capture_length(!wants_ethertype), 0, 0),

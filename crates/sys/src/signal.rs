@@ -143,10 +143,9 @@ impl Interrupt {
 
             let remaining = deadline.saturating_duration_since(Instant::now());
             let mut fds = vec![PollFd::new(fd.as_fd(), events)];
-            fds.extend(
-                self.wakeup_socket()
-                    .map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN)),
-            );
+            if let Some(socket) = self.wakeup_socket() {
+                fds.push(PollFd::new(socket.as_fd(), PollFlags::POLLIN));
+            }
 
             let timeout = PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX);
             match poll(&mut fds, timeout) {

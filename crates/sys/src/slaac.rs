@@ -109,15 +109,19 @@ fn wait_for_usable_addresses<T>(
     loop {
         interrupt.fail_if_interrupted()?;
         let addresses = addr::list(&mut netlink).or_fail_with(address_read_error_text)?;
-        let (tentative, usable): (Vec<_>, Vec<_>) = addresses
-            .iter()
-            .filter(|address| address.link == link)
-            .filter_map(|address| Some((select(address)?, address.tentative)))
-            .partition(|(_, is_tentative)| *is_tentative);
-        let usable: Vec<T> = usable.into_iter().map(|(selected, _)| selected).collect();
+        let mut usable = Vec::new();
+        let mut has_tentative = false;
+        for address in addresses.iter().filter(|address| address.link == link) {
+            match select(address) {
+                Some(_) if address.tentative => has_tentative = true,
+                Some(selected) => usable.push(selected),
+                None => {}
+            }
+        }
 
         let now = Instant::now();
-        if !usable.is_empty() && tentative.is_empty() || now >= deadline {
+        let is_ready = !usable.is_empty() && !has_tentative;
+        if is_ready || now >= deadline {
             return Ok(usable);
         }
 

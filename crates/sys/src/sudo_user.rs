@@ -26,10 +26,16 @@ fn is_sudo_process(pid: u32) -> bool {
     matches!(name.trim_end(), "sudo" | "sudo-rs")
 }
 
-/// Returns the uid and gid of the user who started this process with sudo, and that sudo's PID.
-/// Returns `None` for a command typed in a `sudo -i` root shell, even though sudo's environment
-/// variables are set there.
-fn find_sudo_invoker() -> Option<(Uid, Gid, u32)> {
+/// The user who started this process with sudo.
+struct SudoInvoker {
+    user: Uid,
+    group: Gid,
+    sudo_pid: u32,
+}
+
+/// Returns `None` without sudo. Also returns `None` for a command typed in a `sudo -i` root shell,
+/// even though sudo's environment variables are set there.
+fn find_sudo_invoker() -> Option<SudoInvoker> {
     let env_number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
     let user = env_number("SUDO_UID").filter(|id| *id != 0)?;
     let group = env_number("SUDO_GID")?;
@@ -38,7 +44,11 @@ fn find_sudo_invoker() -> Option<(Uid, Gid, u32)> {
     let parent_of = |pid: &u32| read_proc_status_numbers(*pid, "PPid:").first().copied();
     let ancestors = std::iter::successors(Some(parent_id()), parent_of);
     let outermost = ancestors.take_while(|pid| is_sudo_process(*pid)).last()?;
-    Some((user.into(), group.into(), outermost))
+    Some(SudoInvoker {
+        user: user.into(),
+        group: group.into(),
+        sudo_pid: outermost,
+    })
 }
 
 /// Returns the user's supplementary groups. They are read from the process that called sudo if
@@ -63,22 +73,33 @@ fn supplementary_groups(user: Uid, group: Gid, sudo_pid: u32) -> Vec<Gid> {
         .unwrap_or_default()
 }
 
+/// Replaces the environment of `command` with the one that sudo was started with.
+fn copy_environment_of_sudo(command: &mut Command, sudo_pid: u32) -> Result<()> {
+    let variables = fs::read(format!("/proc/{sudo_pid}/environ"))
+        .or_fail_with(|| "cannot read the environment of sudo".into())?;
+
+    command.env_clear();
+    for pair in variables.split(|byte| *byte == 0) {
+        if let Some(equals @ 1..) = pair.iter().position(|byte| *byte == b'=') {
+            let name = OsStr::from_bytes(&pair[..equals]);
+            let value = OsStr::from_bytes(&pair[equals + 1..]);
+            command.env(name, value);
+        }
+    }
+    Ok(())
+}
+
 /// Configures `command` to ignore Ctrl-C. Under sudo, also restores the invoking user's identity
 /// and environment, which includes the SSH agent's socket.
 pub fn set_command_to_run_as_invoker(command: &mut Command) -> Result<()> {
     let mut identity = None;
-    if let Some((user, group, sudo_pid)) = find_sudo_invoker() {
-        let variables = fs::read(format!("/proc/{sudo_pid}/environ"))
-            .or_fail_with(|| "cannot read the environment of sudo".into())?;
-        command.env_clear();
-        for pair in variables.split(|byte| *byte == 0) {
-            if let Some(equals @ 1..) = pair.iter().position(|byte| *byte == b'=') {
-                command.env(
-                    OsStr::from_bytes(&pair[..equals]),
-                    OsStr::from_bytes(&pair[equals + 1..]),
-                );
-            }
-        }
+    if let Some(SudoInvoker {
+        user,
+        group,
+        sudo_pid,
+    }) = find_sudo_invoker()
+    {
+        copy_environment_of_sudo(command, sudo_pid)?;
         identity = Some((user, group, supplementary_groups(user, group, sudo_pid)));
     }
 

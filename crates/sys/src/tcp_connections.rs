@@ -6,6 +6,7 @@
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
@@ -31,6 +32,20 @@ const LAST_ACK_RECV_OFFSET: usize = 56;
 const SEGS_OUT_OFFSET: usize = 136;
 const DATA_SEGS_IN_OFFSET: usize = 152;
 const DATA_SEGS_OUT_OFFSET: usize = 156;
+
+// The positions of fields in `struct inet_diag_msg`.
+const SOCKET_ID_FIELD: Range<usize> = 4..52;
+const LOCAL_ADDRESS_OFFSET: usize = 8;
+const REMOTE_ADDRESS_OFFSET: usize = 24;
+const SEND_QUEUE_FIELD: Range<usize> = 60..64;
+const INODE_FIELD: Range<usize> = 68..72;
+
+// The offsets of `idiag_ext` and `id` in `struct inet_diag_req_v2`.
+const REQUEST_EXTENSIONS_OFFSET: usize = 2;
+const REQUEST_SOCKET_ID_OFFSET: usize = 8;
+
+/// How many milliseconds after the data an acknowledgement must arrive to count as delayed.
+const DELAYED_ACK_MS: Range<u32> = 20..500;
 
 #[derive(Debug, Clone)]
 pub struct AcceptedConnection {
@@ -58,32 +73,34 @@ impl AcceptedConnection {
         let last_received_ms = field(LAST_DATA_RECV_OFFSET)?;
         let data_in = field(DATA_SEGS_IN_OFFSET)?;
         let data_out = field(DATA_SEGS_OUT_OFFSET)?;
-        let has_delayed_ack =
-            (20..500).contains(&last_sent_ms.saturating_sub(field(LAST_ACK_RECV_OFFSET)?));
+        let ack_delay_ms = last_sent_ms.saturating_sub(field(LAST_ACK_RECV_OFFSET)?);
+        let has_delayed_ack = DELAYED_ACK_MS.contains(&ack_delay_ms);
+        let has_unacknowledged_data = parse_u32(&header[SEND_QUEUE_FIELD])? > 0;
 
         // The timestamps have tick resolution. If both fall in the same tick, only the
         // acknowledgements reveal the order; see docs/design/discovery.md.
-        let awaits_answer = if parse_u32(&header[60..64])? > 0 {
+        let awaits_answer = if has_unacknowledged_data {
             Some(true)
         } else if data_in == 0 || data_out == 0 {
             Some(data_in > 0)
         } else if last_received_ms != last_sent_ms || has_delayed_ack {
             Some(last_received_ms < last_sent_ms)
-        } else if is_interactive(parse_u32(&header[68..72])?) {
-            (field(SEGS_OUT_OFFSET)?.wrapping_sub(data_out) <= 1 || data_in == data_out)
-                .then_some(false)
+        } else if is_interactive(parse_u32(&header[INODE_FIELD])?) {
+            let segments_without_data = field(SEGS_OUT_OFFSET)?.wrapping_sub(data_out);
+            let is_answered = segments_without_data <= 1 || data_in == data_out;
+            if is_answered { Some(false) } else { None }
         } else {
             Some(true)
         };
 
         Some(Self {
-            server: parse_inet_diag_address(header, 8)?,
-            client: parse_inet_diag_address(header, 24)?,
+            server: parse_inet_diag_address(header, LOCAL_ADDRESS_OFFSET)?,
+            client: parse_inet_diag_address(header, REMOTE_ADDRESS_OFFSET)?,
             idle_time: Duration::from_millis(last_sent_ms.min(last_received_ms).into()),
             awaits_answer,
             port: u16::from_be_bytes([header[4], header[5]]),
             family: header[0],
-            id: header[4..52].to_vec(),
+            id: header[SOCKET_ID_FIELD].to_vec(),
         })
     }
 }
@@ -91,10 +108,15 @@ impl AcceptedConnection {
 /// Returns the inodes of the TCP sockets in ping-pong (interactive) mode. Reads /proc, because
 /// netlink does not report this mode (`get_tcp4_sock` in net/ipv4/tcp_ipv4.c).
 fn read_pingpong_mode_socket_inodes(table: &str) -> BTreeSet<u32> {
+    const INODE_COLUMN: usize = 9;
+    /// The column whose lowest bit is the ping-pong flag.
+    const ACK_MODE_COLUMN: usize = 14;
+
     let text = std::fs::read_to_string(format!("/proc/thread-self/net/{table}"));
     let inode_if_pingpong = |line: &str| {
         let column = |nth| line.split_whitespace().nth(nth)?.parse::<u32>().ok();
-        (column(14)? & 1 == 1).then_some(column(9)?)
+        let is_pingpong = column(ACK_MODE_COLUMN)? & 1 == 1;
+        is_pingpong.then_some(column(INODE_COLUMN)?)
     };
     text.unwrap_or_default()
         .lines()
@@ -109,7 +131,7 @@ pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
     for (family, table) in [(libc::AF_INET, "tcp"), (libc::AF_INET6, "tcp6")] {
         let inodes = LazyCell::new(|| read_pingpong_mode_socket_inodes(table));
         let mut body = build_inet_diag_request(family as u8, L4Protocol::Tcp, 1 << TCP_ESTABLISHED);
-        body[2] = 1 << (INET_DIAG_INFO - 1);
+        body[REQUEST_EXTENSIONS_OFFSET] = 1 << (INET_DIAG_INFO - 1);
         let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
         connections.extend(socket.send_request(request, |message| {
             AcceptedConnection::parse_inet_diag(message, |inode| inodes.contains(&inode))
@@ -128,10 +150,9 @@ pub fn reset(connections: &[AcceptedConnection]) -> KernelResult<usize> {
     let mut count = 0;
     for connection in connections {
         let mut body = build_inet_diag_request(connection.family, L4Protocol::Tcp, u32::MAX);
-        body[8..].copy_from_slice(&connection.id);
-        match socket.send_request(NetlinkRequest::new(SOCK_DESTROY, NLM_F_ACK, &body), |_| {
-            None::<()>
-        }) {
+        body[REQUEST_SOCKET_ID_OFFSET..].copy_from_slice(&connection.id);
+        let request = NetlinkRequest::new(SOCK_DESTROY, NLM_F_ACK, &body);
+        match socket.send_request(request, |_| None::<()>) {
             // The connection has already closed: the kernel found the listening socket instead,
             // whose cookie differs.
             Err(error) if error.errno == libc::ESTALE => {}

@@ -68,6 +68,12 @@ mod ifla_geneve {
     pub const TTL_INHERIT: u16 = 12;
 }
 
+/// The TOS value that makes the outer header inherit the inner packet's traffic class.
+const TOS_INHERIT: u8 = 1;
+
+/// The position of the traffic class in an IPv6 header's first word (RFC 8200 section 3).
+const TRAFFIC_CLASS_SHIFT: u32 = 20;
+
 #[derive(Debug)]
 pub struct NewTunnelParams<'a> {
     pub name: &'a IfName,
@@ -241,12 +247,14 @@ fn put_gre_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, de
         return;
     }
 
-    // A TOS of 1 means that the outer header inherits the inner packet's traffic class.
     let (class, flag) = match encap.tos {
-        1 => (0, ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS),
+        TOS_INHERIT => (0, ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS),
         tos => (tos, 0),
     };
-    attrs.put(ifla_gre::FLOWINFO, &(u32::from(class) << 20).to_be_bytes());
+    attrs.put(
+        ifla_gre::FLOWINFO,
+        &(u32::from(class) << TRAFFIC_CLASS_SHIFT).to_be_bytes(),
+    );
     attrs.put(
         ifla_gre::FLAGS,
         &(ifla_gre::IP6_TNL_F_IGN_ENCAP_LIMIT | flag).to_ne_bytes(),
@@ -333,11 +341,12 @@ pub const fn empty_encap_params(kind: TunnelKind) -> TunnelEncapParams {
     }
 }
 
+/// Parses a GRE link's settings, and the index of the link that it is bound to.
 fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Option<u32>) {
     let mut encap = empty_encap_params(kind);
     let mut dev = None;
     let mut keyed = false;
-    let mut class = None;
+    let mut flow_info = None;
     let mut flags = 0;
 
     for (kind, value) in AttributeReader(data) {
@@ -351,18 +360,18 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
                 keyed = parse_be16(value).is_some_and(|bits| bits & ifla_gre::GRE_KEY_FLAG != 0);
             }
             ifla_gre::IKEY => encap.id = parse_u32(value).map(u32::from_be),
-            ifla_gre::FLOWINFO => class = parse_u32(value).map(u32::from_be),
+            ifla_gre::FLOWINFO => flow_info = parse_u32(value).map(u32::from_be),
             ifla_gre::FLAGS => flags = parse_u32(value).unwrap_or_default(),
             _ => {}
         }
     }
 
-    if let Some(class) = class {
+    if let Some(flow_info) = flow_info {
         let inherits_class = flags & ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS != 0;
         encap.tos = if inherits_class {
-            1
+            TOS_INHERIT
         } else {
-            (class >> 20) as u8
+            (flow_info >> TRAFFIC_CLASS_SHIFT) as u8
         };
     }
     if !keyed {

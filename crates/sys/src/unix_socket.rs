@@ -36,7 +36,11 @@ pub fn connect_with_deadline(
     loop {
         interrupt.fail_if_interrupted()?;
         match connect_nonblocking(path) {
-            Err(Errno::EAGAIN) if timer.sleep_before_retry()? => {}
+            Err(Errno::EAGAIN) => {
+                if !timer.sleep_before_retry()? {
+                    return Ok(Err(Errno::EAGAIN.into()));
+                }
+            }
             Err(Errno::EINTR) => {}
             outcome => return Ok(outcome.map_err(io::Error::from)),
         }

@@ -30,6 +30,9 @@ const HANG_LIMIT_CENTISECS: u64 = 1600;
 const IDLE_CHECK_PENALTY_CENTISECS: u64 = 200;
 const BUSY_CHECK_PENALTY_CENTISECS: u64 = 5;
 
+/// How much more time each ping asks systemd for while the process is starting.
+const START_TIMEOUT_EXTENSION_MICROS: u32 = 20_000_000;
+
 /// Watches the main thread of another process, and kills the process if it hangs. Returns when
 /// `pidfd` reports that the process has exited.
 pub fn watch_process_and_kill_if_hung(pid: u32, pidfd: &OwnedFd) {
@@ -54,13 +57,17 @@ pub fn start_systemd_pings_and_hang_killer() -> impl Future<Output = ()> {
 /// Returns the heartbeat future, which the thread's runtime must poll.
 pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Output = ()> {
     let thread = gettid();
+    // `starting` lives until the heartbeat future is first polled.
     let starting = Arc::new(());
     let starting_weak = Arc::downgrade(&starting);
     let ping_systemd = move || {
-        let extend_timeout = starting_weak
-            .upgrade()
-            .map(|_| ExtendTimeoutUsec(20_000_000));
-        let _ = sd_notify::notify(false, &[extend_timeout.unwrap_or(Watchdog)]);
+        let is_starting = starting_weak.strong_count() > 0;
+        let notification = if is_starting {
+            ExtendTimeoutUsec(START_TIMEOUT_EXTENSION_MICROS)
+        } else {
+            Watchdog
+        };
+        let _ = sd_notify::notify(false, &[notification]);
         std::thread::sleep(CHECK_INTERVAL);
         true
     };
@@ -88,28 +95,19 @@ fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: imp
     let mut last_sleep_count = None;
     let mut penalty = 0;
     let mut ticks_at_heartbeat = 0;
-    let mut files =
-        ["status", "stat"].map(|name| File::open(format!("/proc/{pid}/task/{thread}/{name}")).ok());
-    let reread = |file: &mut File| file.rewind().and_then(|()| read_opened_file(file)).ok();
+    let open = |name: &str| File::open(format!("/proc/{pid}/task/{thread}/{name}")).ok();
+    let mut status_file = open("status");
+    let mut stat_file = open("stat");
 
     while wait_for_next_check() {
-        let [status, stat] = files
-            .each_mut()
-            .map(|file| file.as_mut().and_then(reread).unwrap_or_default());
-        // Sum the thread's `utime` and `stime`, fields 14 and 15 in proc_pid_stat(5).
-        let ticks: u64 = stat
-            .rsplit(')')
-            .take(1)
-            .flat_map(str::split_whitespace)
-            .skip(11)
-            .take(2)
-            .flat_map(str::parse::<u64>)
-            .sum();
+        let status = reread(status_file.as_mut()).unwrap_or_default();
+        let ticks = parse_cpu_ticks(&reread(stat_file.as_mut()).unwrap_or_default());
         let sleep_count = status
             .lines()
             .find(|line| line.starts_with("voluntary_ctxt"));
 
-        if sleep_count.is_none() || sleep_count != last_sleep_count.as_deref() {
+        let has_heartbeat = sleep_count.is_none() || sleep_count != last_sleep_count.as_deref();
+        if has_heartbeat {
             last_sleep_count = sleep_count.map(str::to_owned);
             penalty = 0;
             ticks_at_heartbeat = ticks;
@@ -131,6 +129,23 @@ fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: imp
     }
 }
 
+fn reread(file: Option<&mut File>) -> Option<String> {
+    let file = file?;
+    file.rewind().ok()?;
+    read_opened_file(file).ok()
+}
+
+/// Sums a thread's `utime` and `stime`, fields 14 and 15 in proc_pid_stat(5).
+fn parse_cpu_ticks(stat: &str) -> u64 {
+    // Count from field 3, because field 2 is the command name, which may contain spaces.
+    const UTIME_INDEX: usize = 14 - 3;
+
+    let after_command = stat.rsplit(')').next().unwrap_or_default();
+    let times = after_command.split_whitespace().skip(UTIME_INDEX).take(2);
+    times.flat_map(str::parse::<u64>).sum()
+}
+
+/// Returns whether a thread other than the watchdog is running (`R`) or waiting for a disk (`D`).
 fn has_busy_thread(pid: Pid) -> bool {
     read_dir(format!("/proc/{pid}/task"))
         .into_iter()

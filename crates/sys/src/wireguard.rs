@@ -144,20 +144,24 @@ fn parse_allowed_ip(allowed_ip: &WireguardAllowedIp) -> Option<IpNetwork> {
     IpNetwork::new(ip?, length?).ok()
 }
 
-fn encode_peer(peer: &KernelWireguardPeer, replace_allowed_ips: bool) -> WireguardPeer {
-    let encode_allowed_ip = |subnet: &IpNetwork| {
-        let family = match subnet.ip() {
-            IpAddr::V4(_) => WireguardAddressFamily::Ipv4,
-            IpAddr::V6(_) => WireguardAddressFamily::Ipv6,
-        };
-        let parts = [
-            AllowedIpAttribute::Family(family),
-            AllowedIpAttribute::IpAddr(subnet.ip()),
-            AllowedIpAttribute::Cidr(subnet.prefix()),
-        ];
-        WireguardAllowedIp(parts.into())
+fn encode_allowed_ip(subnet: &IpNetwork) -> WireguardAllowedIp {
+    let family = match subnet.ip() {
+        IpAddr::V4(_) => WireguardAddressFamily::Ipv4,
+        IpAddr::V6(_) => WireguardAddressFamily::Ipv6,
     };
+    WireguardAllowedIp(vec![
+        AllowedIpAttribute::Family(family),
+        AllowedIpAttribute::IpAddr(subnet.ip()),
+        AllowedIpAttribute::Cidr(subnet.prefix()),
+    ])
+}
 
+fn encode_peer_removal(key: &HexBytes32) -> WireguardPeer {
+    let flags = PeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
+    WireguardPeer(vec![PeerAttribute::PublicKey(key.0), flags])
+}
+
+fn encode_peer(peer: &KernelWireguardPeer, replace_allowed_ips: bool) -> WireguardPeer {
     let mut attributes = vec![
         PeerAttribute::PublicKey(peer.key.0),
         PeerAttribute::AllowedIps(peer.allowed.iter().map(encode_allowed_ip).collect()),
@@ -166,7 +170,9 @@ fn encode_peer(peer: &KernelWireguardPeer, replace_allowed_ips: bool) -> Wiregua
     if replace_allowed_ips {
         attributes.push(PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps));
     }
-    attributes.extend(peer.endpoint.map(PeerAttribute::Endpoint));
+    if let Some(endpoint) = peer.endpoint {
+        attributes.push(PeerAttribute::Endpoint(endpoint));
+    }
     WireguardPeer(attributes)
 }
 
@@ -181,34 +187,24 @@ pub fn configure_device(
 ) -> KernelResult<()> {
     let (mut netlink, family) =
         open_socket_and_resolve_family("wireguard")?.ok_or(Errno::EOPNOTSUPP)?;
-    let encode_removal = |key: &HexBytes32| {
-        let flags = PeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
-        WireguardPeer(vec![PeerAttribute::PublicKey(key.0), flags])
-    };
+    let mut peers: Vec<_> = removed_keys.iter().map(encode_peer_removal).collect();
 
     // Replace a peer's allowed IPs only if one must be dropped, because the peer has none for a
     // moment during the replacement. Moving an address to another peer is atomic, and needs no
     // replacement.
     let current_peers = get_device(name)?.peers;
     let desired_ips = BTreeSet::from_iter(updated_peers.iter().flat_map(|peer| &peer.allowed));
-    let has_surplus = |peer: &KernelWireguardPeer| {
-        let mut current_ips = current_peers
-            .get(&peer.key)
-            .into_iter()
-            .flat_map(|current_peer| &current_peer.allowed);
-        current_ips.any(|subnet| !desired_ips.contains(subnet))
-    };
-
-    let peers: Vec<_> = removed_keys
-        .iter()
-        .map(encode_removal)
-        .chain(
-            updated_peers
+    for peer in updated_peers {
+        let loses_an_ip = current_peers.get(&peer.key).is_some_and(|current| {
+            current
+                .allowed
                 .iter()
-                .map(|peer| encode_peer(peer, has_surplus(peer))),
-        )
-        .collect();
+                .any(|subnet| !desired_ips.contains(subnet))
+        });
+        peers.push(encode_peer(peer, loses_an_ip));
+    }
 
+    // Send the key and port first, and then the peers in as many messages as they need.
     let device_attributes = vec![
         Attribute::PrivateKey(private_key.0),
         Attribute::ListenPort(port),

@@ -68,9 +68,9 @@ fn encode_domain_search_list(names: &[String]) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a lease as a DHCPACK. Options are randomly split (RFC 3396), and may overflow into the
-/// `file` and `sname` fields.
-fn encode_lease_as_ack(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> Vec<u8> {
+/// Returns the code and value of each option of a DHCPACK for `lease`. The codes are literals, so
+/// that the test also checks the parser's constants.
+fn lease_to_options(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> Vec<(u8, Vec<u8>)> {
     let octets = |addresses: &[Ipv4Addr]| addresses.iter().flat_map(Ipv4Addr::octets).collect();
     let mut options: Vec<(u8, Vec<u8>)> = vec![
         (53, vec![DHCPACK]),
@@ -98,8 +98,17 @@ fn encode_lease_as_ack(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -
         options.push((generator.pick_one(&[121, 249]), encoded_routes.collect()));
     }
 
+    options
+}
+
+/// Encodes `options`, starting at a random one. Each is randomly split (RFC 3396) and padded.
+fn encode_options_in_parts(
+    mut options: Vec<(u8, Vec<u8>)>,
+    generator: &mut ValueGenerator<'_>,
+) -> Vec<Vec<u8>> {
     let first = generator.gen_below(options.len());
     options.rotate_left(first);
+
     let mut parts = Vec::new();
     for (code, value) in options {
         let size = generator.pick_one(&[255, 255, 3, 100]);
@@ -110,11 +119,21 @@ fn encode_lease_as_ack(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -
         }
     }
 
+    parts
+}
+
+/// Encodes a lease as a DHCPACK, whose options may overflow into the `file` and `sname` fields.
+fn encode_lease_as_ack(lease: &Dhcp4Lease, generator: &mut ValueGenerator<'_>) -> Vec<u8> {
+    let options = lease_to_options(lease, generator);
+    let mut parts = encode_options_in_parts(options, generator);
+
+    // The fixed fields: BOOTREPLY for Ethernet, `yiaddr`, and the magic cookie.
     let mut message = vec![0; 236];
     message[..3].copy_from_slice(&[2, 1, 6]);
     message[16..20].copy_from_slice(&lease.address.octets());
     message.extend([99, 130, 83, 99]);
 
+    // Move some of the last parts into `sname` and `file`, and announce that in option 52.
     let mut overload = 0;
     for (bit, start, capacity) in [(2, 44, 64), (1, 108, 128)] {
         let mut field = vec![255];
@@ -169,7 +188,11 @@ fn damaged_messages_yield_only_valid_leases() {
         assert_eq!(sniffed.unwrap().lease, Some(lease.seconds));
         assert!(0 < lease.renew && lease.renew < lease.rebind && lease.rebind < lease.seconds);
         let routes = lease.routes.unwrap_or_default();
-        assert!(routes.iter().all(|route| route.1 <= 32));
+        assert!(
+            routes
+                .iter()
+                .all(|(_, prefix_length, _)| *prefix_length <= 32)
+        );
         let min_encoded_bytes = 5 * routes.len() + 4 * lease.dns.len() + 2 * lease.search.len();
         assert!(min_encoded_bytes <= message.len());
     });
@@ -211,11 +234,8 @@ fn client_requests_round_trip() {
             (false, xid, DHCPREQUEST)
         );
         let value = |code| {
-            Some(
-                iter_options(&message[240..])
-                    .find(|option| option.0 == code)?
-                    .1,
-            )
+            let (_, value) = iter_options(&message[240..]).find(|(option, _)| *option == code)?;
+            Some(value)
         };
         assert_eq!(value(OPTION_REQUESTED_IP), Some(&requested_ip.octets()[..]));
         assert_eq!(

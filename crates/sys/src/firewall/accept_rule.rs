@@ -148,6 +148,7 @@ impl fmt::Display for BridgeAcceptRule {
     }
 }
 
+/// The traffic that an accept rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AcceptRuleMatch {
     Bridge(IptablesSafeBridgeName),
@@ -212,8 +213,9 @@ impl ForwardAcceptRule {
     }
 
     pub(super) fn accepts_same_traffic(&self, other: &Self) -> bool {
-        let key = |rule: &Self| (rule.family, rule.backend);
-        key(self) == key(other) && self.subject == other.subject
+        self.family == other.family
+            && self.backend == other.backend
+            && self.subject == other.subject
     }
 
     /// Returns the iptables arguments that follow `-I CHAIN`, `-D CHAIN` or `-A CHAIN`, in the

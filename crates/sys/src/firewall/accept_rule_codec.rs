@@ -104,6 +104,7 @@ pub(super) fn parse_userdata_comment(mut data: &[u8]) -> Option<&str> {
     None
 }
 
+/// What the previous expression has loaded into the register for the next comparison.
 #[derive(Clone, Copy)]
 enum LoadedRegister {
     Meta(u32),
@@ -116,6 +117,8 @@ enum LoadedRegister {
     },
 }
 
+/// Collects a rule's conditions, one expression at a time. Each `consume_*` method returns `None`
+/// if the expression shows that the rule is not netpipe's.
 #[derive(Default)]
 struct AcceptRuleParser<'a> {
     loaded: Option<LoadedRegister>,
@@ -226,7 +229,7 @@ impl<'a> AcceptRuleParser<'a> {
                     return None;
                 }
                 let subnet_match = parse_subnet_match(offset, value, bits)?;
-                self.route.replace(subnet_match).is_none().then_some(())
+                set_once(&mut self.route, subnet_match)
             }
         }
     }
@@ -234,6 +237,7 @@ impl<'a> AcceptRuleParser<'a> {
     fn consume_ifname_cmp(&mut self, key: u32, value: &'a [u8]) -> Option<()> {
         let name =
             parse_c_string(value).filter(|name| !name.ends_with('*') && value.len() <= IFNAMSIZ)?;
+        // With a trailing NUL, the kernel compares the whole name; without it, only a prefix.
         let name = match value.last()? {
             0 => name.to_owned(),
             _ if name.len() == value.len() => format!("{name}*"),
@@ -245,8 +249,14 @@ impl<'a> AcceptRuleParser<'a> {
             NFT_META_OIFNAME => &mut self.output,
             _ => return None,
         };
-        slot.replace(name).is_none().then_some(())
+        set_once(slot, name)
     }
+}
+
+/// Fills `slot`. Returns `None` if it was already filled: netpipe's rules repeat no condition.
+fn set_once<T>(slot: &mut Option<T>, value: T) -> Option<()> {
+    let previous = slot.replace(value);
+    previous.is_none().then_some(())
 }
 
 /// Reconstructs the subnet, and whether it is matched as source or destination, from a header

@@ -23,13 +23,15 @@ pub(super) fn read_filter_forward_policy(
 ) -> KernelResult<Option<FilterTableForwardPolicy>> {
     let forward = query_chain_policy(nf, family, IptablesChainName::Forward)?;
     let docker_user = query_chain_policy(nf, family, IptablesChainName::DockerUser)?;
-    Ok(
-        (forward.is_some() || docker_user.is_some()).then(|| FilterTableForwardPolicy {
-            backend: FirewallBackend::Nft,
-            forward_policy: forward.flatten(),
-            docker_user: docker_user.is_some(),
-        }),
-    )
+    if forward.is_none() && docker_user.is_none() {
+        return Ok(None);
+    }
+
+    Ok(Some(FilterTableForwardPolicy {
+        backend: FirewallBackend::Nft,
+        forward_policy: forward.flatten(),
+        docker_user: docker_user.is_some(),
+    }))
 }
 
 /// Returns whether the FORWARD chain of the iptables-nft `filter` table has policy DROP.
@@ -41,6 +43,7 @@ pub(super) fn is_forward_policy_drop(
     Ok(forward.flatten() == Some(ChainPolicy::Drop))
 }
 
+/// Returns `None` if the chain does not exist, and `Some(None)` if it is not on the forward hook.
 fn query_chain_policy(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,
@@ -55,12 +58,14 @@ fn parse_forward_policy(chain: AttributeReader<'_>) -> Option<ChainPolicy> {
     let hook = chain
         .find_nested(NFTA_CHAIN_HOOK)?
         .find_be32(NFTA_HOOK_HOOKNUM)?;
-    let drops = chain.find_be32(NFTA_CHAIN_POLICY) == Some(NF_DROP);
-    (hook == HOOK_FORWARD).then_some(if drops {
-        ChainPolicy::Drop
-    } else {
-        ChainPolicy::Accept
-    })
+    if hook != HOOK_FORWARD {
+        return None;
+    }
+
+    match chain.find_be32(NFTA_CHAIN_POLICY) {
+        Some(NF_DROP) => Some(ChainPolicy::Drop),
+        _ => Some(ChainPolicy::Accept),
+    }
 }
 
 /// An nf_tables chain that is attached to a netfilter hook.
@@ -109,13 +114,11 @@ pub(super) fn list_foreign_tables(
 pub(super) fn list_foreign_base_chains(nf: &mut NfnetlinkSocket) -> KernelResult<Vec<BaseChain>> {
     let tables = list_foreign_tables(nf)?;
     let parse = |family, chain: AttributeReader<'_>| {
-        let table = (
-            nfproto_to_nft_family_name(family),
-            chain.find_str(NFTA_TABLE)?.to_owned(),
-        );
-        tables.contains(&table).then_some(BaseChain {
+        let table = chain.find_str(NFTA_TABLE)?.to_owned();
+        let is_foreign = tables.contains(&(nfproto_to_nft_family_name(family), table.clone()));
+        is_foreign.then_some(BaseChain {
             family,
-            table: table.1,
+            table,
             name: chain.find_str(NFTA_CHAIN_NAME)?.to_owned(),
             hook: chain
                 .find_nested(NFTA_CHAIN_HOOK)?

@@ -63,6 +63,26 @@ pub fn rules_with_new_drops(
     now
 }
 
+/// Returns whether the expression drops or rejects packets, or `None` if it is malformed.
+fn is_drop_expression(name: &str, data: Option<AttributeReader<'_>>) -> Option<bool> {
+    match name {
+        "reject" => Some(true),
+        "target" => Some(matches!(
+            data?.find_str(NFTA_TARGET_NAME),
+            Some("REJECT" | "DROP")
+        )),
+        "immediate" => {
+            let verdict = data?
+                .find_nested(NFTA_IMMEDIATE_DATA)?
+                .find_nested(NFTA_DATA_VERDICT);
+            let code = verdict.and_then(|verdict| verdict.find_be32(NFTA_VERDICT_CODE));
+            Some(code == Some(NF_DROP))
+        }
+        _ => Some(false),
+    }
+}
+
+/// Returns `None` unless the rule drops or rejects packets, and has a counter.
 pub(super) fn parse_drop_rule(family: u8, rule: AttributeReader<'_>) -> Option<DropRule> {
     let mut drops_packets = false;
     let mut packets = None;
@@ -72,21 +92,10 @@ pub(super) fn parse_drop_rule(family: u8, rule: AttributeReader<'_>) -> Option<D
             continue;
         };
         let data = element.find_nested(NFTA_EXPR_DATA);
-        match name {
-            "counter" => packets = data?.find_be64(NFTA_COUNTER_PACKETS),
-            "reject" => drops_packets = true,
-            "target" => {
-                drops_packets |=
-                    matches!(data?.find_str(NFTA_TARGET_NAME), Some("REJECT" | "DROP"));
-            }
-            "immediate" => {
-                let verdict = data?
-                    .find_nested(NFTA_IMMEDIATE_DATA)?
-                    .find_nested(NFTA_DATA_VERDICT);
-                let code = verdict.and_then(|verdict| verdict.find_be32(NFTA_VERDICT_CODE));
-                drops_packets |= code == Some(NF_DROP);
-            }
-            _ => {}
+        if name == "counter" {
+            packets = data?.find_be64(NFTA_COUNTER_PACKETS);
+        } else if is_drop_expression(name, data)? {
+            drops_packets = true;
         }
     }
 

@@ -58,19 +58,18 @@ impl ForwardChainEntry {
         target: Option<&str>,
         blocking_rule: ForeignBlockingRule,
     ) -> Option<Self> {
+        let is_engine_chain = |name: &str| {
+            ENGINE_CHAIN_PREFIXES
+                .iter()
+                .any(|prefix| name.starts_with(prefix))
+        };
         match target {
             Some(name) if name == IptablesChainName::DockerUser.as_str() => {
                 Some(Self::ToDockerUser)
             }
             Some("ACCEPT" | "RETURN") => None,
             Some(name) if NON_TERMINATING_TARGETS.contains(&name) => None,
-            Some(name)
-                if ENGINE_CHAIN_PREFIXES
-                    .iter()
-                    .any(|prefix| name.starts_with(prefix)) =>
-            {
-                None
-            }
+            Some(name) if is_engine_chain(name) => None,
             _ => Some(Self::Foreign(blocking_rule)),
         }
     }
@@ -116,16 +115,19 @@ impl ForeignBlockingRule {
                     MatchDirection::From => input,
                     MatchDirection::To => output,
                 };
-                match flow.link.strip_suffix('*') {
-                    Some(prefix) => {
-                        matches_ifname_pattern(pattern, prefix)
-                            || pattern.is_some_and(|name| name.starts_with(prefix))
-                    }
-                    None => matches_ifname_pattern(pattern, &flow.link),
-                }
+                pattern_may_match_link(pattern, &flow.link)
             }
         }
     }
+}
+
+/// Returns whether an iptables interface `pattern` and netpipe's `link` have a name in common.
+/// `link` may end in the wildcard `*`.
+fn pattern_may_match_link(pattern: Option<&str>, link: &str) -> bool {
+    let Some(prefix) = link.strip_suffix('*') else {
+        return matches_ifname_pattern(pattern, link);
+    };
+    matches_ifname_pattern(pattern, prefix) || pattern.is_some_and(|name| name.starts_with(prefix))
 }
 
 pub(super) fn matches_ifname_pattern(pattern: Option<&str>, name: &str) -> bool {
@@ -142,6 +144,7 @@ pub(super) fn is_own_rule_after_blockers(
     rules: &[ForwardChainEntry],
     subject: &AcceptRuleMatch,
 ) -> bool {
+    // Advance to netpipe's first rule for `subject`, so that `rules` keeps only the later rules.
     let mut rules = rules.iter();
     let own_chain = rules.find_map(|rule| match rule {
         ForwardChainEntry::Own {
@@ -170,6 +173,9 @@ pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<Fo
     let mut has_verdict = false;
 
     for (kind, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
+        if kind != NFTA_LIST_ELEM {
+            continue;
+        }
         let element = AttributeReader(element);
         let (Some(name), Some(data)) = (
             element.find_str(NFTA_EXPR_NAME),
@@ -178,7 +184,6 @@ pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<Fo
             continue;
         };
         match name {
-            _ if kind != NFTA_LIST_ELEM => {}
             "meta" => loaded_meta_key = data.find_be32(NFTA_META_KEY),
             "cmp" => match loaded_meta_key.take() {
                 Some(NFT_META_IIFNAME) => blocking_rule.input = parse_ifname_match(data),
@@ -186,7 +191,9 @@ pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<Fo
                 _ => {}
             },
             "immediate" => {
-                has_verdict |= find_verdict_attribute(data).is_some();
+                if find_verdict_attribute(data).is_some() {
+                    has_verdict = true;
+                }
                 target = verdict_to_iptables_target(data);
             }
             "target" => {

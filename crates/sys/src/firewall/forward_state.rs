@@ -55,6 +55,7 @@ pub struct IpFamilyFilterState {
     /// the global sysctl.
     pub bridges: Vec<String>,
     pub filters: Vec<FilterTableForwardPolicy>,
+    /// Why the legacy table could not be read; `None` if it was read, or is not in use.
     pub unread: Option<UnreadableTableWarning>,
 }
 
@@ -100,7 +101,8 @@ fn read_policy_and_br_netfilter(
         .collect();
     let mut unread = None;
     match iptables_legacy::read_forward_policy_and_rules(family) {
-        Ok(legacy) => filters.extend(legacy.map(|legacy| legacy.filter)),
+        Ok(Some(legacy)) => filters.push(legacy.filter),
+        Ok(None) => {}
         Err(error) => {
             unread = Some(UnreadableTableWarning {
                 detail: error.to_string(),

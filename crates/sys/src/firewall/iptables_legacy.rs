@@ -91,7 +91,9 @@ const NAT_TABLE_ARG: &str = "--table=nat";
 /// cannot be read.
 pub(super) fn dump_ipv4_nat_table() -> Option<String> {
     let names = procfile::read("/proc/thread-self/net/ip_tables_names").ok()?;
-    names.lines().find(|name| *name == "nat")?;
+    if !names.lines().any(|name| name == "nat") {
+        return None;
+    }
 
     let save = format!("{}-save", find_iptables_binary(IpFamily::V4)?.display());
     run_iptables(save.as_ref(), None, &[NAT_TABLE_ARG.into()]).ok()
@@ -159,8 +161,10 @@ fn append_or_delete_rule(action: &str, rule: &ForwardAcceptRule) -> Result<()> {
         Vec::from(["-w", LOCK_WAIT_SECS, action, rule.chain.as_str()].map(str::to_owned));
     args.extend(rule.iptables_args(&rule.subject.owner_comment()));
 
-    let lock = host_xtables_lock_path(Path::new("/proc/1/root/run"))
-        .filter(|_| env::var_os(LOCK_FILE_ENV_VAR).is_none());
+    let lock = match env::var_os(LOCK_FILE_ENV_VAR) {
+        Some(_) => None,
+        None => host_xtables_lock_path(Path::new("/proc/1/root/run")),
+    };
     run_iptables(&require_iptables_binary(rule.family)?, lock, &args).map(drop)
 }
 
@@ -176,33 +180,40 @@ pub(super) fn parse_forward_policy_and_rules(
         docker_user: false,
     };
 
-    let mut chains = IptablesChainName::ALL.map(|_| Vec::new());
     for line in listing.lines() {
-        let chain_declaration = line.split_once(" [").filter(|_| line.starts_with(':'));
-        match chain_declaration.map_or(line, |(chain, _counters)| chain) {
+        match strip_chain_counters(line) {
             "-P FORWARD DROP" | ":FORWARD DROP" => filter.forward_policy = Some(ChainPolicy::Drop),
             "-P FORWARD ACCEPT" | ":FORWARD ACCEPT" => {
                 filter.forward_policy = Some(ChainPolicy::Accept);
             }
             "-N DOCKER-USER" | ":DOCKER-USER -" => filter.docker_user = true,
-            _ => {
-                let strip_chain_prefix = |chain: &IptablesChainName| {
-                    line.strip_prefix("-A ")?.strip_prefix(chain.as_str())
-                };
-                for (chain, rules) in IptablesChainName::ALL.iter().zip(&mut chains) {
-                    let rest = strip_chain_prefix(chain).filter(|rest| rest.starts_with(' '));
-                    rules.extend(
-                        rest.and_then(|rest| parse_own_or_blocking_rule(family, line, rest)),
-                    );
-                }
-            }
+            _ => {}
         }
     }
 
-    ForwardRulesSnapshot {
-        filter,
-        entries: chains.into_iter().flatten().collect(),
+    let mut entries = Vec::new();
+    for chain in IptablesChainName::ALL {
+        entries.extend(listing.lines().filter_map(|line| {
+            let rest = strip_append_command(line, chain)?;
+            parse_own_or_blocking_rule(family, line, rest)
+        }));
     }
+
+    ForwardRulesSnapshot { filter, entries }
+}
+
+/// Removes the counters from a chain declaration such as `:FORWARD DROP [0:0]`.
+fn strip_chain_counters(line: &str) -> &str {
+    match line.split_once(" [") {
+        Some((declaration, _counters)) if line.starts_with(':') => declaration,
+        _ => line,
+    }
+}
+
+/// Returns the part of `line` after `-A CHAIN`, or `None` if it is not a rule of `chain`.
+fn strip_append_command(line: &str, chain: IptablesChainName) -> Option<&str> {
+    let rest = line.strip_prefix("-A ")?.strip_prefix(chain.as_str())?;
+    rest.starts_with(' ').then_some(rest)
 }
 
 /// Parses a listed rule if it is netpipe's, or may block packets. `rest` is the part of `line`
@@ -220,17 +231,20 @@ fn parse_own_or_blocking_rule(
         });
     }
 
-    let jump = rest
+    let (_, after_jump) = rest
         .rsplit_once(" -j ")
-        .or_else(|| rest.rsplit_once(" -g "));
-    let target = jump?.1.split(' ').next();
+        .or_else(|| rest.rsplit_once(" -g "))?;
+    let target = after_jump.split(' ').next();
 
     // iptables lists the interfaces before any `-m` module match.
     let words: Vec<_> = rest.split(" -m ").next()?.split(' ').collect();
     let interface_after = |option: &str| {
-        let mut windows = words.windows(3);
-        let window = windows.find(|window| window[1] == option && window[0] != "!")?;
-        Some(window[2].to_owned())
+        words.windows(3).find_map(|window| match *window {
+            [before, flag, interface] if flag == option && before != "!" => {
+                Some(interface.to_owned())
+            }
+            _ => None,
+        })
     };
 
     let blocking_rule = ForeignBlockingRule {
@@ -240,6 +254,8 @@ fn parse_own_or_blocking_rule(
     ForwardChainEntry::from_foreign_target(target, blocking_rule)
 }
 
+/// Guesses the rule from the first options of `line`. Returns it only if netpipe would write
+/// exactly this line for it.
 fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
     let mut words = line.strip_prefix("-A ")?.splitn(6, ' ');
     let chain = IptablesChainName::from_name(words.next()?)?;

@@ -75,20 +75,22 @@ impl NftFeature {
         let per_minute = 1;
         let burst = 1;
 
-        let (hook, is_nat, expression) = match self {
-            Self::Tables | Self::Arp | Self::Bridge => (NfHook::Input, false, NftExpr::Accept),
-            Self::ConnLimit => (NfHook::Input, false, too_many),
-            Self::RateLimit => (
-                NfHook::Input,
-                false,
-                NftExpr::OverRateLimit { per_minute, burst },
-            ),
-            Self::PayloadRewrite => (NfHook::Input, false, NftExpr::SetHops(IpFamily::V4, 1)),
-            Self::Conntrack => (NfHook::Input, false, NftExpr::Established),
-            Self::FibLookup => (NfHook::Prerouting, false, NftExpr::FailsReversePath),
-            Self::Dnat => (NfHook::Prerouting, true, dnat),
-            Self::Masquerade => (NfHook::Postrouting, true, NftExpr::Masquerade),
+        let expression = match self {
+            Self::Tables | Self::Arp | Self::Bridge => NftExpr::Accept,
+            Self::ConnLimit => too_many,
+            Self::RateLimit => NftExpr::OverRateLimit { per_minute, burst },
+            Self::PayloadRewrite => NftExpr::SetHops(IpFamily::V4, 1),
+            Self::Conntrack => NftExpr::Established,
+            Self::FibLookup => NftExpr::FailsReversePath,
+            Self::Dnat => dnat,
+            Self::Masquerade => NftExpr::Masquerade,
         };
+        let hook = match self {
+            Self::FibLookup | Self::Dnat => NfHook::Prerouting,
+            Self::Masquerade => NfHook::Postrouting,
+            _ => NfHook::Input,
+        };
+        let is_nat = matches!(self, Self::Dnat | Self::Masquerade);
 
         let (name, _) = self.module_and_kconfig();
         let chain = NftChain {

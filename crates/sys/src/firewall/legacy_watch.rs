@@ -59,15 +59,25 @@ impl XtablesLockWatcher {
     pub fn poll_changed(&mut self) -> bool {
         let now = Instant::now();
         let events = self.inotify.read_events().unwrap_or_default();
-        let mut names = events.iter().map(|event| event.name.as_ref());
-        if names.any(|name| name.is_none_or(|name| name == XTABLES_LOCK_FILE)) {
+        // An event without a name is about the lock file itself; the others are about /run.
+        let was_lock_used = events.iter().any(|event| {
+            event
+                .name
+                .as_ref()
+                .is_none_or(|name| name == XTABLES_LOCK_FILE)
+        });
+        if was_lock_used {
             self.add_lock_file_watch();
-            self.unreported_uses =
-                Some((self.unreported_uses.map_or(now, |(first, _)| first), now));
+            let first_use = self.unreported_uses.map_or(now, |(first, _)| first);
+            self.unreported_uses = Some((first_use, now));
         }
 
-        self.debounce_deadline()
-            .is_some_and(|deadline| deadline <= now)
-            && self.unreported_uses.take().is_some()
+        let is_due = self
+            .debounce_deadline()
+            .is_some_and(|deadline| deadline <= now);
+        if is_due {
+            self.unreported_uses = None;
+        }
+        is_due
     }
 }

@@ -69,6 +69,7 @@ pub use forward_state::{
 pub use kernel_features::NftFeature;
 pub use legacy_watch::XtablesLockWatcher;
 pub use nat_subnet_accept::LinkAndSubnetMatch;
+pub use nfnetlink::AgentRecheck;
 pub use nft_expr::{
     ConnlimitGrouping, ConntrackExpr, FwmarkExpr, L4Protocol, NftExpr, PacketSide, SetKeyField,
 };
@@ -80,10 +81,17 @@ pub use simulate::{
     FirewallSimulator, FlowProtocol, SimulatedFlow,
 };
 pub use table::{
-    DesiredChainsAndElements, ExpiringSetElement, NfHook, NftChain, NftFamily, NftRule, NftTable,
-    NftTableDiff, NftTablePatch, NftTableSnapshot, OpenNftTable, PortIngressTable,
-    SocketOwnedTable, build_skip_if_allowed_nft_rules, docker_dns,
+    DesiredChainsAndElements, ExpiringSetElement, NfHook, NftChain, NftFamily, NftReadScope,
+    NftRule, NftTable, NftTableDiff, NftTablePatch, NftTableSnapshot, OpenNftTable,
+    PortIngressTable, SocketOwnedTable, build_skip_if_allowed_nft_rules, docker_dns,
 };
+
+/// Which of the needed accept rules a plan lists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RuleSelection {
+    All,
+    MissingOrMisplaced,
+}
 
 /// Returns the accept rules that the bridge needs, and that are missing or misplaced. Changes
 /// nothing.
@@ -101,11 +109,10 @@ pub fn missing_bridge_accept_rules(
         }
 
         let subjects = || {
-            Ok(vec![AcceptRuleMatch::Bridge(IptablesSafeBridgeName::new(
-                bridge,
-            )?)])
+            let name = IptablesSafeBridgeName::new(bridge)?;
+            Ok(vec![AcceptRuleMatch::Bridge(name)])
         };
-        let rules = plan_forward_accept_rules(family, subjects, true)?;
+        let rules = plan_forward_accept_rules(family, subjects, RuleSelection::MissingOrMisplaced)?;
         missing.extend(
             rules
                 .into_iter()
@@ -118,11 +125,10 @@ pub fn missing_bridge_accept_rules(
 /// Returns whether br_netfilter passes this family's packets to the firewall, for a bridge with
 /// these `nf_call_*` options.
 pub fn is_bridge_netfilter_on(family: IpFamily, bridge_flags: BridgeNfCallFlags) -> Result<bool> {
-    Ok(
-        forward_state::read_bridge_nf_call_sysctl(family)?.is_some_and(|for_all_bridges| {
-            for_all_bridges || family.is_bridge_nf_call_enabled(bridge_flags)
-        }),
-    )
+    let Some(is_on_for_all_bridges) = forward_state::read_bridge_nf_call_sysctl(family)? else {
+        return Ok(false);
+    };
+    Ok(is_on_for_all_bridges || family.is_bridge_nf_call_enabled(bridge_flags))
 }
 
 /// Returns whether nf_tables has a foreign table that does not belong to iptables or a container
@@ -153,17 +159,20 @@ pub fn has_tables_besides_iptables_and_engines() -> Result<bool> {
 /// Returns all accept rules that a route's subnet needs, including rules that are already
 /// installed.
 pub fn required_route_accept_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptRule>> {
-    plan_route_accept_rules(subnet, false)
+    plan_route_accept_rules(subnet, RuleSelection::All)
 }
 
 /// Returns the accept rules for a route's subnet that are missing or misplaced.
 pub fn missing_route_accept_rules(subnet: RuleSubnet) -> Result<Vec<RouteAcceptRule>> {
-    plan_route_accept_rules(subnet, true)
+    plan_route_accept_rules(subnet, RuleSelection::MissingOrMisplaced)
 }
 
-fn plan_route_accept_rules(subnet: RuleSubnet, only_missing: bool) -> Result<Vec<RouteAcceptRule>> {
+fn plan_route_accept_rules(
+    subnet: RuleSubnet,
+    selection: RuleSelection,
+) -> Result<Vec<RouteAcceptRule>> {
     let subjects = MatchDirection::BOTH.map(|direction| AcceptRuleMatch::Route(subnet, direction));
-    let rules = plan_forward_accept_rules(subnet.family(), || Ok(subjects.to_vec()), only_missing)?;
+    let rules = plan_forward_accept_rules(subnet.family(), || Ok(subjects.to_vec()), selection)?;
     Ok(rules
         .into_iter()
         .filter_map(ForwardAcceptRule::into_route_rule)
@@ -186,7 +195,7 @@ pub fn missing_nat_subnet_accept_rules(
         missing.extend(plan_forward_accept_rules(
             family,
             || family_flows().map(to_subject).collect(),
-            true,
+            RuleSelection::MissingOrMisplaced,
         )?);
     }
     Ok(missing.into_iter().collect())
@@ -198,21 +207,25 @@ pub fn missing_nat_subnet_accept_rules(
 fn plan_forward_accept_rules(
     family: IpFamily,
     subjects: impl Fn() -> Result<Vec<AcceptRuleMatch>>,
-    only_missing: bool,
+    selection: RuleSelection,
 ) -> Result<Vec<ForwardAcceptRule>> {
     let mut nft = NftBackend::open()?;
     let mut dropping_filters = Vec::new();
     if nft.is_forward_policy_drop(family)? {
         dropping_filters.push((FirewallBackend::Nft, nft.list_forward_rules(family)?));
     }
-    let legacy = iptables_legacy::read_forward_policy_and_rules(family)?
-        .filter(|legacy| legacy.filter.is_forward_policy_drop());
-    dropping_filters.extend(legacy.map(|legacy| (FirewallBackend::Legacy, legacy.entries)));
+    if let Some(legacy) = iptables_legacy::read_forward_policy_and_rules(family)?
+        && legacy.filter.is_forward_policy_drop()
+    {
+        dropping_filters.push((FirewallBackend::Legacy, legacy.entries));
+    }
 
     let mut rules = Vec::new();
     for (backend, chain_entries) in dropping_filters {
         for subject in subjects()? {
-            if !(only_missing && is_own_rule_after_blockers(&chain_entries, &subject)) {
+            let is_left_out = selection == RuleSelection::MissingOrMisplaced
+                && is_own_rule_after_blockers(&chain_entries, &subject);
+            if !is_left_out {
                 rules.push(ForwardAcceptRule::new(
                     family,
                     backend,
@@ -290,6 +303,7 @@ where
     let rules: BTreeSet<_> = rules.iter().map(ForwardAcceptRule::from).collect();
     let (nft_rules, legacy_rules) = partition_by_backend(&rules);
 
+    // Try every removal even if one fails, and return the first error.
     let mut outcome = Ok(());
     if !nft_rules.is_empty() {
         outcome = NftBackend::open().and_then(|mut nft| nft.remove_rules(&nft_rules));

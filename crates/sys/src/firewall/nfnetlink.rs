@@ -50,23 +50,38 @@ pub(super) fn is_nftables_unsupported(error: &KernelError) -> bool {
     )
 }
 
+/// Whether a change to the ruleset makes netpipe's agent recheck the firewall.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AgentRecheck {
+    Trigger,
+    /// The change is sent from a netlink port whose events the agent ignores.
+    Skip,
+}
+
+/// What the kernel does with a valid batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BatchMode {
+    Commit,
+    DryRun,
+}
+
 /// A netfilter netlink socket, in the network namespace of the thread that opened it.
 pub(super) struct NfnetlinkSocket(pub(super) NetlinkSocket);
 
 impl NfnetlinkSocket {
     pub(super) fn open() -> KernelResult<Self> {
-        Self::open_optionally_ignored_by_agent(false)
+        Self::open_with(AgentRecheck::Trigger)
     }
 
-    /// Opens a netfilter socket. With `ignored_by_agent`, changes made through the socket do not
-    /// make the agent recheck the firewall.
-    pub(super) fn open_optionally_ignored_by_agent(ignored_by_agent: bool) -> KernelResult<Self> {
-        if ignored_by_agent {
-            NetlinkSocket::open_in_port_id_range(NETLINK_NETFILTER, IGNORED_NETLINK_PORT_IDS)
-                .map(Self)
-        } else {
-            NetlinkSocket::open_protocol(NETLINK_NETFILTER).map(Self)
-        }
+    /// Opens a netfilter socket. `recheck` applies to every change made through the socket.
+    pub(super) fn open_with(recheck: AgentRecheck) -> KernelResult<Self> {
+        let socket = match recheck {
+            AgentRecheck::Trigger => NetlinkSocket::open_protocol(NETLINK_NETFILTER)?,
+            AgentRecheck::Skip => {
+                NetlinkSocket::open_in_port_id_range(NETLINK_NETFILTER, IGNORED_NETLINK_PORT_IDS)?
+            }
+        };
+        Ok(Self(socket))
     }
 
     /// Closes the socket on another thread, because closing takes about 15 ms after a deletion
@@ -135,7 +150,7 @@ impl NfnetlinkSocket {
         generation: u32,
         changes: impl Iterator<Item = NetlinkRequest>,
     ) -> KernelResult<()> {
-        self.send_batch(generation, changes, true)
+        self.send_batch(generation, changes, BatchMode::Commit)
     }
 
     /// Validates `changes` without applying them, by sending a batch with no end message, which the
@@ -144,24 +159,27 @@ impl NfnetlinkSocket {
         &mut self,
         changes: impl Iterator<Item = NetlinkRequest>,
     ) -> KernelResult<()> {
-        self.send_batch(0, changes, false)
+        self.send_batch(0, changes, BatchMode::DryRun)
     }
 
     fn send_batch(
         &mut self,
         generation: u32,
         changes: impl Iterator<Item = NetlinkRequest>,
-        should_commit: bool,
+        mode: BatchMode,
     ) -> KernelResult<()> {
+        // In the `nfgenmsg` header of a batch's first and last message, the resource id names the
+        // subsystem.
         let [high, low] = NFNL_SUBSYS_NFTABLES.to_be_bytes();
-        let mut begin = AttributeWriter::with_header(&[0, 0, high, low]);
+        let header = [0, 0, high, low];
+        let mut begin = AttributeWriter::with_header(&header);
         begin.put_be32(NFNL_BATCH_GENID, generation);
-        let begin = NetlinkRequest::new(NFNL_MSG_BATCH_BEGIN, 0, &begin.0);
-        let end = NetlinkRequest::new(NFNL_MSG_BATCH_END, 0, &[0, 0, high, low]);
 
-        let batch = std::iter::once(begin)
-            .chain(changes)
-            .chain(should_commit.then_some(end));
-        self.0.send_batch(batch.collect())
+        let mut batch = vec![NetlinkRequest::new(NFNL_MSG_BATCH_BEGIN, 0, &begin.0)];
+        batch.extend(changes);
+        if mode == BatchMode::Commit {
+            batch.push(NetlinkRequest::new(NFNL_MSG_BATCH_END, 0, &header));
+        }
+        self.0.send_batch(batch)
     }
 }

@@ -171,19 +171,23 @@ fn list_forward_rules(
     let mut table = nf.table_reader(family.nfproto(), IptablesFilterTable::Filter.as_str());
     let mut entries = Vec::new();
     for chain in IptablesChainName::ALL {
-        let parse_entry = |rule: AttributeReader<'_>| {
-            let own_rule = accept_rule_codec::parse_own_rule(rule).map(|(handle, subject)| {
-                ForwardChainEntry::Own {
-                    chain,
-                    handle,
-                    subject,
-                }
-            });
-            own_rule.or_else(|| foreign_rules::parse_rule_if_it_may_block(rule))
-        };
-        entries.extend(table.list_rules(chain.as_str(), &parse_entry)?);
+        entries.extend(table.list_rules(chain.as_str(), &|rule| parse_chain_entry(chain, rule))?);
     }
     Ok(entries)
+}
+
+fn parse_chain_entry(
+    chain: IptablesChainName,
+    rule: AttributeReader<'_>,
+) -> Option<ForwardChainEntry> {
+    match accept_rule_codec::parse_own_rule(rule) {
+        Some((handle, subject)) => Some(ForwardChainEntry::Own {
+            chain,
+            handle,
+            subject,
+        }),
+        None => foreign_rules::parse_rule_if_it_may_block(rule),
+    }
 }
 
 /// Builds the requests that delete, from `chains`, netpipe's rules for the same traffic as `rule`.
@@ -192,26 +196,31 @@ fn build_own_rule_delete_requests(
     entries: &[ForwardChainEntry],
     chains: &[IptablesChainName],
 ) -> Vec<NetlinkRequest> {
-    let to_delete_request = |entry: &ForwardChainEntry| match entry {
-        ForwardChainEntry::Own {
+    let mut requests = Vec::new();
+    for entry in entries {
+        if let ForwardChainEntry::Own {
             chain,
             handle,
             subject,
-        } if *subject == rule.subject && chains.contains(chain) => {
-            let family = rule.family.nfproto();
-            Some(nfnetlink::build_acked_nft_request(
-                NFT_MSG_DELRULE,
-                0,
-                family,
-                |body| {
-                    encode_table_and_chain(body, rule.table, *chain);
-                    body.put(NFTA_RULE_HANDLE, &handle.to_be_bytes());
-                },
-            ))
+        } = entry
+            && *subject == rule.subject
+            && chains.contains(chain)
+        {
+            requests.push(build_delete_request(rule, *chain, *handle));
         }
-        _ => None,
-    };
-    entries.iter().filter_map(to_delete_request).collect()
+    }
+    requests
+}
+
+fn build_delete_request(
+    rule: &ForwardAcceptRule,
+    chain: IptablesChainName,
+    handle: u64,
+) -> NetlinkRequest {
+    nfnetlink::build_acked_nft_request(NFT_MSG_DELRULE, 0, rule.family.nfproto(), |body| {
+        encode_table_and_chain(body, rule.table, chain);
+        body.put(NFTA_RULE_HANDLE, &handle.to_be_bytes());
+    })
 }
 
 fn build_append_request(rule: &ForwardAcceptRule) -> NetlinkRequest {

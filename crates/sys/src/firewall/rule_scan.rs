@@ -15,15 +15,7 @@ use netpipe_spec::OWNER_MARK_PREFIX;
 /// Returns each address that a foreign rule compares a packet's source or destination with; for a
 /// subnet, its first address. Sets are not searched, and IPv6 subnets may be missed.
 pub fn addresses_in_foreign_rules(family: IpFamily) -> Result<Vec<(PacketSide, IpAddr)>> {
-    let nft_addresses =
-        NftBackend::open()?.query_or_default("cannot list the nf_tables rules", |nf| {
-            nf.dump(
-                NFT_MSG_GETRULE,
-                0,
-                |_| {},
-                |_, rule| addresses_in_nft_rule(rule, family),
-            )
-        })?;
+    let nft_addresses = scan_all_nft_rules(|rule| addresses_in_nft_rule(rule, family))?;
 
     let listing = iptables_legacy::dump_filter_table(family)?.unwrap_or_default();
     let lines = listing
@@ -36,6 +28,14 @@ pub fn addresses_in_foreign_rules(family: IpFamily) -> Result<Vec<(PacketSide, I
     ))
 }
 
+/// Parses the rules of all nf_tables tables, and skips those for which `parse` returns `None`.
+fn scan_all_nft_rules<T>(parse: impl Fn(AttributeReader<'_>) -> Option<T>) -> Result<Vec<T>> {
+    NftBackend::open()?.query_or_default("cannot list the nf_tables rules", |nf| {
+        nf.dump(NFT_MSG_GETRULE, 0, |_| {}, |_, rule| parse(rule))
+    })
+}
+
+/// Returns the addresses that a rule compares with, or `None` if the rule is netpipe's.
 fn addresses_in_nft_rule(
     rule: AttributeReader<'_>,
     family: IpFamily,
@@ -52,45 +52,51 @@ fn addresses_in_nft_rule(
         return None;
     }
 
+    // A `payload` expression loads a header field, and the next `cmp` compares that field.
     let mut side = PacketSide::Destination;
-    let compared_address = |(_, element)| {
+    let mut addresses = Vec::new();
+    for (_, element) in rule.find_nested(NFTA_RULE_EXPRESSIONS)? {
         let element = AttributeReader(element);
-        let data = element.find_nested(NFTA_EXPR_DATA)?;
-        match element.find_str(NFTA_EXPR_NAME)? {
-            "payload" => {
-                let base_and_offset = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET]
-                    .map(|attribute| data.find_be32(attribute));
-                let source = [
-                    NFT_PAYLOAD_NETWORK_HEADER,
-                    PacketSide::Source.ip_header_offset(family),
-                ];
-                side = if base_and_offset == source.map(Some) {
-                    PacketSide::Source
-                } else {
-                    PacketSide::Destination
-                };
-                None
-            }
-            "cmp" => {
-                // A prefix that ends on a byte boundary is compared without the remaining bytes, so
-                // pad it with zeros.
-                let value = data.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?;
-                let mut ip = [0; 4];
-                if family == IpFamily::V6 {
-                    return Some((side, <[u8; 16]>::try_from(value).ok()?.into()));
+        let Some(data) = element.find_nested(NFTA_EXPR_DATA) else {
+            continue;
+        };
+        match element.find_str(NFTA_EXPR_NAME) {
+            Some("payload") => side = loaded_packet_side(data, family),
+            Some("cmp") => {
+                if let Some(ip) = parse_compared_address(data, family) {
+                    addresses.push((side, ip));
                 }
-                ip.get_mut(..value.len())?.copy_from_slice(value);
-                Some((side, ip.into()))
             }
-            _ => None,
+            _ => {}
         }
-    };
+    }
+    Some(addresses)
+}
 
-    Some(
-        rule.find_nested(NFTA_RULE_EXPRESSIONS)?
-            .filter_map(compared_address)
-            .collect(),
-    )
+/// Returns `Source` if the `payload` expression loads the source address. Any other field counts as
+/// the destination.
+fn loaded_packet_side(payload: AttributeReader<'_>, family: IpFamily) -> PacketSide {
+    let loads_source = payload.find_be32(NFTA_PAYLOAD_BASE) == Some(NFT_PAYLOAD_NETWORK_HEADER)
+        && payload.find_be32(NFTA_PAYLOAD_OFFSET)
+            == Some(PacketSide::Source.ip_header_offset(family));
+    if loads_source {
+        PacketSide::Source
+    } else {
+        PacketSide::Destination
+    }
+}
+
+fn parse_compared_address(cmp: AttributeReader<'_>, family: IpFamily) -> Option<IpAddr> {
+    let value = cmp.find_nested(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?;
+    if family == IpFamily::V6 {
+        return Some(<[u8; 16]>::try_from(value).ok()?.into());
+    }
+
+    // A prefix that ends on a byte boundary is compared without the remaining bytes, so pad it with
+    // zeros.
+    let mut octets = [0_u8; 4];
+    octets.get_mut(..value.len())?.copy_from_slice(value);
+    Some(octets.into())
 }
 
 fn addresses_in_iptables_line(line: &str) -> impl Iterator<Item = (PacketSide, IpAddr)> {
@@ -111,29 +117,25 @@ fn addresses_in_iptables_line(line: &str) -> impl Iterator<Item = (PacketSide, I
 /// Lists the ports that container engines publish: the IP protocol, first port and last port of
 /// each DNAT or redirect rule.
 pub fn list_dnat_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
-    let mut ranges =
-        NftBackend::open()?.query_or_default("cannot list the nf_tables rules", |nf| {
-            nf.dump(
-                NFT_MSG_GETRULE,
-                0,
-                |_| {},
-                |_, rule| parse_dnat_port_range(rule),
-            )
-        })?;
-
-    ranges.extend(
-        iptables_legacy::dump_ipv4_nat_table()
-            .unwrap_or_default()
-            .lines()
-            .filter_map(|line| {
-                let (matches, _) = line.split_once(" -j DNAT")?;
-                let ports = matches.split_once(" --dport ")?.1.split(' ').next()?;
-                let (first, last) = ports.split_once(':').unwrap_or((ports, ports));
-                let protocol = if line.contains(" -p udp ") { 17 } else { 6 };
-                Some((protocol, first.parse().ok()?, last.parse().ok()?))
-            }),
-    );
+    let mut ranges = scan_all_nft_rules(parse_dnat_port_range)?;
+    if let Some(listing) = iptables_legacy::dump_ipv4_nat_table() {
+        ranges.extend(listing.lines().filter_map(parse_legacy_dnat_port_range));
+    }
     Ok(ranges.into_iter().collect())
+}
+
+/// Parses a listed iptables DNAT rule into protocol, first port and last port.
+fn parse_legacy_dnat_port_range(line: &str) -> Option<(u8, u16, u16)> {
+    let (matches, _) = line.split_once(" -j DNAT")?;
+    let (_, after_option) = matches.split_once(" --dport ")?;
+    let ports = after_option.split(' ').next()?;
+    let (first, last) = ports.split_once(':').unwrap_or((ports, ports));
+    let protocol = if line.contains(" -p udp ") {
+        libc::IPPROTO_UDP
+    } else {
+        libc::IPPROTO_TCP
+    };
+    Some((protocol as u8, first.parse().ok()?, last.parse().ok()?))
 }
 
 /// Parses a container engine's DNAT rule into protocol, first port and last port. In such rules,

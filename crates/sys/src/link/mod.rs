@@ -451,10 +451,11 @@ pub fn find_unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
 pub fn delete_batch(netlink: &mut NetlinkSocket, names: &[IfName], group: u32) -> KernelResult<()> {
     let mut any_grouped = false;
     for name in names {
-        any_grouped |= false_if_not_found(send_setlink(
-            netlink,
-            message_builder_for_name(name).link_group(group),
-        ))?;
+        let move_to_group = message_builder_for_name(name).link_group(group);
+        let exists = false_if_not_found(send_setlink(netlink, move_to_group))?;
+        if exists {
+            any_grouped = true;
+        }
     }
     if !any_grouped {
         return Ok(());

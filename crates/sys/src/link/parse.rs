@@ -38,18 +38,32 @@ const IFLA_BRPORT_MODE: u16 = 4;
 const IFLA_BRPORT_ISOLATED: u16 = 33;
 const BRIDGE_LINK_KIND: &[u8] = b"bridge";
 
+const IPVLAN_MODE_L2: u16 = 0;
+const IPVLAN_MODE_L3: u16 = 1;
+const IPVLAN_MODE_L3S: u16 = 2;
+const MACVLAN_MODE_PRIVATE: u32 = 1;
+const MACVLAN_MODE_VEPA: u32 = 2;
+const MACVLAN_MODE_BRIDGE: u32 = 4;
+const MACVLAN_MODE_PASSTHRU: u32 = 8;
+const MACVLAN_MODE_SOURCE: u32 = 16;
+
 pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
+    // Read `ifi_type`, `ifi_index` and `ifi_flags` from `struct ifinfomsg`.
+    let hardware = u16::from_ne_bytes([*body.get(2)?, *body.get(3)?]);
+    let index = parse_u32(body.get(4..8)?)?;
     let flags = parse_u32(body.get(8..12)?)?;
+    let has_flag = |flag: i32| flags & flag.cast_unsigned() != 0;
+
     let mut link = Link {
-        index: parse_u32(body.get(4..8)?)?,
-        hardware: u16::from_ne_bytes([*body.get(2)?, *body.get(3)?]),
-        up: flags & libc::IFF_UP as u32 != 0,
-        carrier: flags & libc::IFF_LOWER_UP as u32 != 0,
-        flags: Vec::from_iter(
-            (flags & libc::IFF_PROMISC as u32 != 0).then_some(BridgeOrPortFlag::Promiscuous),
-        ),
+        index,
+        hardware,
+        up: has_flag(libc::IFF_UP),
+        carrier: has_flag(libc::IFF_LOWER_UP),
         ..Link::default()
     };
+    if has_flag(libc::IFF_PROMISC) {
+        link.flags.push(BridgeOrPortFlag::Promiscuous);
+    }
 
     let mut oper_state = IF_OPER_UNKNOWN;
     for (kind, value) in AttributeReader(body.get(IFINFOMSG_BYTES..)?) {
@@ -80,7 +94,7 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
     // Some link kinds never report an operational state. A veth does, shortly after creation, so it
     // is not running until then (`rfc2863_policy` in net/core/link_watch.c).
     let is_state_known = oper_state != IF_OPER_UNKNOWN || link.kind.as_deref() != Some("veth");
-    link.running = flags & libc::IFF_RUNNING as u32 != 0 && is_state_known;
+    link.running = has_flag(libc::IFF_RUNNING) && is_state_known;
     Some(link)
 }
 
@@ -100,35 +114,39 @@ fn fill_from_linkinfo(link: &mut Link, info: &[u8]) {
     match kind {
         Some(BRIDGE_LINK_KIND) => fill_bridge_fields(link, data),
         Some(b"macvlan" | b"macvtap") => fill_macvlan_fields(link, data),
-        Some(b"ipvlan" | b"ipvtap") => {
-            link.nic_mode =
-                match find_two_byte_attribute(data, IFLA_IPVLAN_MODE).map(u16::from_ne_bytes) {
-                    Some(0) => Some(NicSubinterfaceMode::L2),
-                    Some(1) => Some(NicSubinterfaceMode::L3),
-                    Some(2) => Some(NicSubinterfaceMode::L3s),
-                    _ => None,
-                };
-        }
+        Some(b"ipvlan" | b"ipvtap") => link.nic_mode = parse_ipvlan_mode(data),
         Some(b"vlan") => {
             let id = find_two_byte_attribute(data, IFLA_VLAN_ID).map(u16::from_ne_bytes);
             let protocol = parse_vlan_protocol(find_two_byte_attribute(data, IFLA_VLAN_PROTOCOL));
-            link.vlan = id.and_then(VlanId::new).zip(Some(protocol));
+            link.vlan = id.and_then(VlanId::new).map(|id| (id, protocol));
         }
         _ => {}
     }
 
-    if find_attribute(info, libc::IFLA_INFO_SLAVE_KIND).map(strip_trailing_nul)
-        == Some(BRIDGE_LINK_KIND)
-    {
-        let port = find_attribute(info, libc::IFLA_INFO_SLAVE_DATA);
-        let state = port.and_then(|port| find_attribute(port, IFLA_BRPORT_STATE));
-        link.port_state = state.and_then(|state| state.first().copied());
-        for (kind, value) in AttributeReader(port.unwrap_or_default()) {
-            match (kind, value) {
-                (IFLA_BRPORT_MODE, [1]) => link.flags.push(BridgeOrPortFlag::Hairpin),
-                (IFLA_BRPORT_ISOLATED, [1]) => link.flags.push(BridgeOrPortFlag::Isolated),
-                _ => {}
-            }
+    let master_kind = find_attribute(info, libc::IFLA_INFO_SLAVE_KIND).map(strip_trailing_nul);
+    if master_kind == Some(BRIDGE_LINK_KIND) {
+        let port = find_attribute(info, libc::IFLA_INFO_SLAVE_DATA).unwrap_or_default();
+        fill_bridge_port_fields(link, AttributeReader(port));
+    }
+}
+
+fn parse_ipvlan_mode(attrs: AttributeReader<'_>) -> Option<NicSubinterfaceMode> {
+    match u16::from_ne_bytes(find_two_byte_attribute(attrs, IFLA_IPVLAN_MODE)?) {
+        IPVLAN_MODE_L2 => Some(NicSubinterfaceMode::L2),
+        IPVLAN_MODE_L3 => Some(NicSubinterfaceMode::L3),
+        IPVLAN_MODE_L3S => Some(NicSubinterfaceMode::L3s),
+        _ => None,
+    }
+}
+
+fn fill_bridge_port_fields(link: &mut Link, attrs: AttributeReader<'_>) {
+    let state = attrs.find(IFLA_BRPORT_STATE);
+    link.port_state = state.and_then(|state| state.first().copied());
+    for (kind, value) in attrs {
+        match (kind, value) {
+            (IFLA_BRPORT_MODE, [1]) => link.flags.push(BridgeOrPortFlag::Hairpin),
+            (IFLA_BRPORT_ISOLATED, [1]) => link.flags.push(BridgeOrPortFlag::Isolated),
+            _ => {}
         }
     }
 }
@@ -179,11 +197,11 @@ fn fill_bridge_fields(link: &mut Link, attrs: AttributeReader<'_>) {
 
 fn fill_macvlan_fields(link: &mut Link, attrs: AttributeReader<'_>) {
     link.nic_mode = match attrs.find(IFLA_MACVLAN_MODE).and_then(parse_u32) {
-        Some(1) => Some(NicSubinterfaceMode::Private),
-        Some(2) => Some(NicSubinterfaceMode::Vepa),
-        Some(4) => Some(NicSubinterfaceMode::Bridge),
-        Some(8) => Some(NicSubinterfaceMode::Passthru),
-        Some(16) => Some(NicSubinterfaceMode::Source),
+        Some(MACVLAN_MODE_PRIVATE) => Some(NicSubinterfaceMode::Private),
+        Some(MACVLAN_MODE_VEPA) => Some(NicSubinterfaceMode::Vepa),
+        Some(MACVLAN_MODE_BRIDGE) => Some(NicSubinterfaceMode::Bridge),
+        Some(MACVLAN_MODE_PASSTHRU) => Some(NicSubinterfaceMode::Passthru),
+        Some(MACVLAN_MODE_SOURCE) => Some(NicSubinterfaceMode::Source),
         _ => None,
     };
 

@@ -64,6 +64,13 @@ impl NetlinkRequest {
     }
 }
 
+/// Whether all replies to a request have arrived.
+#[derive(PartialEq, Eq)]
+enum Replies {
+    Complete,
+    Incomplete,
+}
+
 /// A netlink socket. It stays in the network namespace of the thread that opened it, and can then
 /// be used from any thread (netlink(7)).
 pub struct NetlinkSocket {
@@ -92,12 +99,13 @@ impl NetlinkSocket {
 
     /// Opens a socket with the first free port id in `ports`, or with an automatic id if none is
     /// free.
-    pub(super) fn open_in_port_id_range(
-        protocol: isize,
-        mut ports: Range<u32>,
-    ) -> KernelResult<Self> {
+    pub(super) fn open_in_port_id_range(protocol: isize, ports: Range<u32>) -> KernelResult<Self> {
         let mut socket = Socket::new(protocol)?;
-        let _ = ports.find(|port| socket.bind(&SocketAddr::new(*port, 0)).is_ok());
+        for port in ports {
+            if socket.bind(&SocketAddr::new(port, 0)).is_ok() {
+                break;
+            }
+        }
         Self::connect_to_kernel(socket)
     }
 
@@ -235,7 +243,9 @@ impl NetlinkSocket {
         for _ in 0..MAX_REQUEST_ATTEMPTS {
             let mut replies = Vec::new();
             let outcome = self.send_and_receive(&mut request, |reply| {
-                replies.extend(parse(reply)?);
+                if let Some(parsed) = parse(reply)? {
+                    replies.push(parsed);
+                }
                 Ok(())
             });
             match outcome {
@@ -262,11 +272,16 @@ impl NetlinkSocket {
         let expects_single_reply = request.flags & (NLM_F_ACK | NLM_F_DUMP) == 0;
         let mut interrupted = false;
         self.receive_responses(self.sequence, |reply| {
-            interrupted |= reply.flags & NLM_F_DUMP_INTR != 0;
+            if reply.flags & NLM_F_DUMP_INTR != 0 {
+                interrupted = true;
+            }
             match reply.kind {
-                NLMSG_ERROR | NLMSG_DONE => reply.parse_ack_or_error().map(|()| true),
-                NLMSG_MIN_TYPE.. => on_message(reply).map(|()| expects_single_reply),
-                _ => Ok(false),
+                NLMSG_ERROR | NLMSG_DONE => reply.parse_ack_or_error().map(|()| Replies::Complete),
+                NLMSG_MIN_TYPE.. if expects_single_reply => {
+                    on_message(reply).map(|()| Replies::Complete)
+                }
+                NLMSG_MIN_TYPE.. => on_message(reply).map(|()| Replies::Incomplete),
+                _ => Ok(Replies::Incomplete),
             }
         })?;
 
@@ -284,6 +299,7 @@ impl NetlinkSocket {
         // The socket's buffer holds about two hundred replies. If there are more errors than that,
         // the first ones are enough.
         let _ = self.socket.set_no_enobufs(true);
+        // Keep the acknowledgement only for the last request that asks for one.
         let acked_requests = requests
             .iter_mut()
             .filter(|request| request.flags & NLM_F_ACK != 0);
@@ -301,29 +317,38 @@ impl NetlinkSocket {
             .collect::<Vec<_>>()
             .concat();
 
-        // Enlarge the send buffer. In a user namespace, only SO_SNDBUF is allowed, up to
-        // `net.core.wmem_max`.
-        if bytes.len() > RECEIVE_BUFFER_BYTES
-            && setsockopt(&self.socket, sockopt::SndBufForce, &bytes.len()).is_err()
-        {
-            let _ = setsockopt(&self.socket, sockopt::SndBuf, &bytes.len());
+        if bytes.len() > RECEIVE_BUFFER_BYTES {
+            self.enlarge_send_buffer(bytes.len());
         }
         self.socket.send(&bytes, 0)?;
 
         // An error for the whole batch carries the sequence number of the batch's first message.
         let outcome = self.receive_responses(first_sequence, |reply| match reply.kind {
-            NLMSG_ERROR => reply.parse_ack_or_error().map(|()| true),
-            _ => Ok(false),
+            NLMSG_ERROR => reply.parse_ack_or_error().map(|()| Replies::Complete),
+            _ => Ok(Replies::Incomplete),
         });
 
         // Discard any further errors, which would leave no buffer space for the next reply.
-        while outcome.is_err()
-            && self
-                .socket
-                .recv(&mut &mut [0u8; NLMSGHDR_BYTES][..], libc::MSG_DONTWAIT)
-                .is_ok()
-        {}
+        if outcome.is_err() {
+            self.discard_queued_replies();
+        }
         outcome
+    }
+
+    fn enlarge_send_buffer(&self, size: usize) {
+        // In a user namespace, only SO_SNDBUF is allowed, up to `net.core.wmem_max`.
+        if setsockopt(&self.socket, sockopt::SndBufForce, &size).is_err() {
+            let _ = setsockopt(&self.socket, sockopt::SndBuf, &size);
+        }
+    }
+
+    fn discard_queued_replies(&self) {
+        let mut header = [0u8; NLMSGHDR_BYTES];
+        while self
+            .socket
+            .recv(&mut &mut header[..], libc::MSG_DONTWAIT)
+            .is_ok()
+        {}
     }
 
     /// Assigns the next sequence number to a request, and writes its header. The port id stays 0,
@@ -338,20 +363,23 @@ impl NetlinkSocket {
         request.bytes[8..12].copy_from_slice(&self.sequence.to_ne_bytes());
     }
 
-    /// Passes replies to `on_message` until it returns true. Only replies with a sequence number
-    /// from `first_sequence` on are passed; leftover replies to earlier requests are discarded.
+    /// Passes replies to `on_message` until it reports that they are complete. Only replies with a
+    /// sequence number from `first_sequence` on are passed; leftover replies to earlier requests
+    /// are discarded.
     fn receive_responses(
         &mut self,
         first_sequence: u32,
-        mut on_message: impl FnMut(&RawMessage<'_>) -> KernelResult<bool>,
+        mut on_message: impl FnMut(&RawMessage<'_>) -> KernelResult<Replies>,
     ) -> KernelResult<()> {
         let sequence_span = self.sequence.wrapping_sub(first_sequence);
         loop {
             self.read_datagram()?;
             for reply in RawMessageIter(&self.buffer) {
-                if reply.sequence.wrapping_sub(first_sequence) <= sequence_span
-                    && on_message(&reply)?
-                {
+                let is_leftover = reply.sequence.wrapping_sub(first_sequence) > sequence_span;
+                if is_leftover {
+                    continue;
+                }
+                if on_message(&reply)? == Replies::Complete {
                     return Ok(());
                 }
             }

@@ -88,19 +88,22 @@ pub fn bind_mount_etc_netns(name: &str) -> Vec<String> {
     let Ok(entries) = std::fs::read_dir(Path::new("/etc/netns").join(name)) else {
         return Vec::new();
     };
-    entries
-        .flatten()
-        .filter_map(|entry| {
-            bind_mount_or_return_warning(&entry.path(), &Path::new("/etc").join(entry.file_name()))
-        })
-        .collect()
-}
-
-fn bind_mount_or_return_warning(source: &Path, target: &Path) -> Option<String> {
     let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
-    mount(Some(source), target, None::<&str>, flags, None::<&str>)
-        .err()
-        .map(|errno| format!("cannot mount over `{}`: {errno}", target.display()))
+    let mut warnings = Vec::new();
+    for entry in entries.flatten() {
+        let source = entry.path();
+        let target = Path::new("/etc").join(entry.file_name());
+        if let Err(errno) = mount(
+            Some(source.as_path()),
+            target.as_path(),
+            None::<&str>,
+            flags,
+            None::<&str>,
+        ) {
+            warnings.push(format!("cannot mount over `{}`: {errno}", target.display()));
+        }
+    }
+    warnings
 }
 
 fn error_with_root_hint(message: &str, errno: Errno) -> Error {

@@ -40,10 +40,19 @@ pub fn list_netns_paths_except_current() -> Vec<PathBuf> {
 
     let current_inode = netns::inode_at_path(Path::new("/proc/thread-self/ns/net"));
     let mut seen: HashSet<u64> = current_inode.into_iter().collect();
-    paths
-        .filter(|path| netns::inode_at_path(path).is_some_and(|inode| seen.insert(inode)))
-        .take(MAX_NAMESPACES)
-        .collect()
+    let mut distinct_paths = Vec::new();
+    for path in paths {
+        let Some(inode) = netns::inode_at_path(&path) else {
+            continue;
+        };
+        if seen.insert(inode) {
+            distinct_paths.push(path);
+        }
+        if distinct_paths.len() == MAX_NAMESPACES {
+            break;
+        }
+    }
+    distinct_paths
 }
 
 /// Runs `work`, which enters other namespaces, on a separate thread. /proc reports a process's
@@ -58,23 +67,46 @@ pub fn run_on_helper_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 /// its result is cached for all threads. The cache is trusted if the scan began after `since`, or
 /// if the cached path still has this cookie.
 pub fn find_path_by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
-    static COOKIE_SCAN_CACHE: Mutex<Option<(Instant, HashMap<u64, PathBuf>)>> = Mutex::new(None);
-    // A namespace may have been deleted meanwhile, or this process may not be allowed to enter it.
-    let cookie_of = |path: &PathBuf| Netns::open(path).ok()?.cookie().ok();
+    static LAST_SCAN: Mutex<Option<CookieScan>> = Mutex::new(None);
 
     run_on_helper_thread(|| {
-        let mut scan = lock_ignoring_poison(&COOKIE_SCAN_CACHE);
-        scan.take_if(|(scanned_at, paths)| {
-            *scanned_at < since && paths.get(&cookie).and_then(cookie_of) != Some(cookie)
-        });
-        let scan_cookies = || {
-            list_netns_paths_except_current()
-                .into_iter()
-                .filter_map(|path| Some((cookie_of(&path)?, path)))
-        };
-        let (_, paths) = scan.get_or_insert_with(|| (Instant::now(), scan_cookies().collect()));
-        paths.get(&cookie).cloned()
+        let mut last_scan = lock_ignoring_poison(&LAST_SCAN);
+        let is_trusted = last_scan
+            .as_ref()
+            .is_some_and(|scan| scan.started_at >= since || scan.still_has_cookie(cookie));
+        if !is_trusted {
+            *last_scan = Some(CookieScan::run());
+        }
+        last_scan.as_ref()?.paths.get(&cookie).cloned()
     })
+}
+
+/// The paths of the other namespaces, by cookie.
+struct CookieScan {
+    started_at: Instant,
+    paths: HashMap<u64, PathBuf>,
+}
+
+impl CookieScan {
+    fn run() -> Self {
+        let started_at = Instant::now();
+        let paths = list_netns_paths_except_current()
+            .into_iter()
+            .filter_map(|path| Some((read_cookie(&path)?, path)))
+            .collect();
+        Self { started_at, paths }
+    }
+
+    fn still_has_cookie(&self, cookie: u64) -> bool {
+        self.paths
+            .get(&cookie)
+            .is_some_and(|path| read_cookie(path) == Some(cookie))
+    }
+}
+
+/// Returns `None` if the namespace has been deleted, or this process may not enter it.
+fn read_cookie(path: &Path) -> Option<u64> {
+    Netns::open(path).ok()?.cookie().ok()
 }
 
 /// Lists the links in other namespaces whose parent is this namespace's link `index`, such as

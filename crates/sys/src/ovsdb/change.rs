@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::client::{OvsdbClient, OvsdbTransactionError, VSWITCHD_APPLY_TIMEOUT};
+use super::client::{
+    OvsdbClient, OvsdbTransactionError, TransactionOutcome, VSWITCHD_APPLY_TIMEOUT,
+};
 use super::read::{self, OWNER_MARK_EXTERNAL_ID};
 use super::{value, vlan};
 use crate::signal::Interrupt;
@@ -52,6 +54,27 @@ pub enum OvsBridgeSetting {
     Mac(Mac),
     /// The bridge's MTU. With `None`, the MTU is derived from the ports.
     Mtu(Option<u32>),
+}
+
+impl OvsBridgeSetting {
+    /// Builds the OVSDB operation that gives the bridge `name` this setting.
+    fn build_op(self, name: &str) -> Value {
+        match self {
+            Self::Stp(on) => build_update_op("Bridge", name, &json!({ "stp_enable": on })),
+            Self::Mtu(mtu) => {
+                let mtu = value::encode_set(mtu.map(Value::from));
+                build_update_op("Interface", name, &json!({ "mtu_request": mtu }))
+            }
+            Self::Mac(mac) => {
+                let hwaddr = BTreeMap::from([("hwaddr".to_owned(), mac.to_string())]);
+                let old_keys = value::encode_set([json!("hwaddr")]);
+                let delete = json!(["other_config", "delete", old_keys]);
+                let insert = json!(["other_config", "insert", value::encode_map(&hwaddr)]);
+                let by_name = json!([["name", "==", name]]);
+                build_mutate_op("Bridge", &by_name, &json!([delete, insert]))
+            }
+        }
+    }
 }
 
 impl OvsBridgeConfig {
@@ -145,7 +168,12 @@ pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<
          switch in userspace: --datapath netdev";
     wait_applied_and_check_interface(client, cfg_number, name, &error_context, hint).map_err(
         |error| {
-            let deleted = delete_bridge_if_owned(client, &bridge.name, &bridge.mark, true);
+            let deleted = delete_bridge_if_owned(
+                client,
+                &bridge.name,
+                &bridge.mark,
+                OvsBridgeDeletion::OnlyIfUnused,
+            );
             with_failed_undo_hint(error, deleted)
         },
     )
@@ -178,27 +206,7 @@ pub fn apply_bridge_setting(
     setting: OvsBridgeSetting,
     previous: OvsBridgeSetting,
 ) -> Result<()> {
-    let by_name = json!([["name", "==", name.as_str()]]);
-    let update = |table: &str, row: Value| json!({ "op": "update", "table": table, "where": by_name, "row": row });
-    let operation_for = |setting| match setting {
-        OvsBridgeSetting::Stp(on) => update("Bridge", json!({ "stp_enable": on })),
-        OvsBridgeSetting::Mtu(mtu) => {
-            let mtu = value::encode_set(mtu.map(Value::from));
-            update("Interface", json!({ "mtu_request": mtu }))
-        }
-        OvsBridgeSetting::Mac(mac) => {
-            let hwaddr = BTreeMap::from([("hwaddr".to_owned(), mac.to_string())]);
-            let mutations = json!([
-                [
-                    "other_config",
-                    "delete",
-                    value::encode_set([json!("hwaddr")])
-                ],
-                ["other_config", "insert", value::encode_map(&hwaddr)],
-            ]);
-            build_mutate_op("Bridge", &by_name, &mutations)
-        }
-    };
+    let operation_for = |setting: OvsBridgeSetting| setting.build_op(name.as_str());
 
     let error_context = format!("cannot change the Open vSwitch bridge `{name}`");
     let cfg_number = commit_and_bump_next_cfg(client, &[operation_for(setting)])?
@@ -236,9 +244,10 @@ pub fn update_port(
         }
         let interface =
             json!({ "type": target.kind, "options": value::encode_map(&target.options) });
-        [("Port", row), ("Interface", interface)].map(|(table, row)| {
-            json!({ "op": "update", "table": table, "where": [["name", "==", name]], "row": row })
-        })
+        [
+            build_update_op("Port", name, &row),
+            build_update_op("Interface", name, &interface),
+        ]
     };
 
     let error_context = format!("cannot change the port `{name}`");
@@ -277,19 +286,28 @@ pub fn delete_port_if_owned(client: &mut OvsdbClient, name: &IfName, mark: &str)
     )
 }
 
-/// Deletes the bridge if it has the owner `mark`, and returns whether it did. With `only_unused`,
-/// the bridge must have no port besides its internal port. Signals do not interrupt the wait.
+/// Whether a bridge's ports prevent its deletion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OvsBridgeDeletion {
+    /// Keep the bridge if it has any port besides its internal port.
+    OnlyIfUnused,
+    WithPorts,
+}
+
+/// Deletes the bridge if it has the owner `mark`, and returns whether it did. Signals do not
+/// interrupt the wait for ovs-vswitchd.
 pub fn delete_bridge_if_owned(
     client: &mut OvsdbClient,
     name: &IfName,
     mark: &str,
-    only_unused: bool,
+    deletion: OvsBridgeDeletion,
 ) -> Result<bool> {
     client.set_interrupt(&Interrupt::default());
     let Some((bridge, ports)) = read::find_bridge_with_port_uuids(client, name.as_str())? else {
         return Ok(false);
     };
-    if bridge.owner_mark() != Some(mark) || only_unused && ports.len() > 1 {
+    let is_kept_for_ports = deletion == OvsBridgeDeletion::OnlyIfUnused && ports.len() > 1;
+    if bridge.owner_mark() != Some(mark) || is_kept_for_ports {
         tracing::info!(%name, "the bridge is in use or not managed by netpipe, so it was not deleted");
         return Ok(false);
     }
@@ -326,10 +344,11 @@ pub fn set_bridge_owner_mark(client: &mut OvsdbClient, name: &IfName, mark: &str
         build_assert_rows_op("Bridge", &by_name, "name", &json!([{ "name": name }])),
         build_mutate_op("Bridge", &by_name, &json!(mutations)),
     ];
-    let result = client.transact(&operations)?;
-    result
-        .map(drop)
-        .or_fail_with(|| format!("cannot mark the Open vSwitch bridge `{name}`"))
+    match client.transact(&operations)? {
+        TransactionOutcome::Committed(_) => Ok(()),
+        TransactionOutcome::Rejected(transaction_error) => Err(transaction_error)
+            .or_fail_with(|| format!("cannot mark the Open vSwitch bridge `{name}`")),
+    }
 }
 
 /// The database's response to a configuration change.
@@ -369,8 +388,10 @@ fn commit_and_bump_next_cfg(
     }));
 
     let results = match client.transact(&all_operations)? {
-        Ok(results) => results,
-        Err(transaction_error) => return Ok(CommitOutcome::Rejected(transaction_error)),
+        TransactionOutcome::Committed(results) => results,
+        TransactionOutcome::Rejected(transaction_error) => {
+            return Ok(CommitOutcome::Rejected(transaction_error));
+        }
     };
 
     let cfg_number = results
@@ -433,12 +454,12 @@ fn wait_applied_and_check_interface(
         .with_hint("check that ovs-vswitchd is running, and see its log"));
     }
 
-    let reason = match read::find_interface(client, name)?
-        .map(|interface| (interface.error, interface.ofport))
-    {
-        Some((Some(text), _)) => escape_and_truncate(&text),
-        Some((None, Some(0..))) => return Ok(()),
-        Some(_) => "ovs-vswitchd cannot use it".into(),
+    let reason = match read::find_interface(client, name)? {
+        Some(interface) => match (interface.error, interface.ofport) {
+            (Some(text), _) => escape_and_truncate(&text),
+            (None, Some(ofport)) if ofport >= 0 => return Ok(()),
+            (None, _) => "ovs-vswitchd cannot use it".into(),
+        },
         None => "another program deleted it in the meantime".into(),
     };
     Err(Error::failed(format!("{error_context}: {reason}")).with_hint(hint))
@@ -498,6 +519,10 @@ fn build_assert_rows_op(table: &str, condition: &Value, column: &str, rows: &Val
 /// Builds an operation that fails the transaction immediately if `table` has a row with this name.
 fn build_assert_absent_op(table: &str, name: &str) -> Value {
     build_assert_rows_op(table, &json!([["name", "==", name]]), "name", &json!([]))
+}
+
+fn build_update_op(table: &str, name: &str, row: &Value) -> Value {
+    json!({ "op": "update", "table": table, "where": [["name", "==", name]], "row": row })
 }
 
 fn build_insert_op(table: &str, name: &str, row: &Value) -> Value {

@@ -68,6 +68,13 @@ impl fmt::Display for OvsdbTransactionError {
 
 impl std::error::Error for OvsdbTransactionError {}
 
+/// The database's response to a transaction.
+pub(super) enum TransactionOutcome {
+    /// The result of each operation, in order.
+    Committed(Vec<Value>),
+    Rejected(OvsdbTransactionError),
+}
+
 impl OvsdbClient {
     pub fn connect(remote: &OvsdbRemote, interrupt: &Interrupt) -> Result<Self> {
         Ok(Self {
@@ -93,12 +100,9 @@ impl OvsdbClient {
         self.transport.interrupt = interrupt.clone();
     }
 
-    /// Runs `operations` as one transaction. Returns their results, or the error that aborted the
-    /// whole transaction.
-    pub(super) fn transact(
-        &mut self,
-        operations: &[Value],
-    ) -> Result<Result<Vec<Value>, OvsdbTransactionError>> {
+    /// Runs `operations` as one transaction. Fails only if the database gives no valid response; a
+    /// rejected transaction is an outcome.
+    pub(super) fn transact(&mut self, operations: &[Value]) -> Result<TransactionOutcome> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut params = vec![json!(DATABASE_NAME)];
         params.extend_from_slice(operations);
@@ -119,10 +123,10 @@ impl OvsdbClient {
             return Err(self.transport.protocol_error());
         };
         if let Some(transaction_error) = find_transaction_error(results) {
-            return Ok(Err(transaction_error));
+            return Ok(TransactionOutcome::Rejected(transaction_error));
         }
         if results.len() == operations.len() {
-            Ok(Ok(results.clone()))
+            Ok(TransactionOutcome::Committed(results.clone()))
         } else {
             Err(self.transport.protocol_error())
         }
@@ -176,6 +180,7 @@ impl OvsdbClient {
                 Some(_) => &message["params"][1],
                 None => &message["result"],
             };
+            // Descend from the tables to their rows, and then to each row's old and new version.
             let names = json_object_values(tables)
                 .flat_map(json_object_values)
                 .flat_map(json_object_values)
@@ -194,16 +199,12 @@ impl OvsdbClient {
     ) -> Result<bool> {
         let deadline = Instant::now() + timeout;
         while self.cur_cfg < cfg_number {
-            match self.receive_message(deadline) {
-                Ok(_) => {}
-                Err(_)
-                    if Instant::now() >= deadline
-                        && self.transport.interrupt.fail_if_interrupted().is_ok() =>
-                {
-                    return Ok(false);
-                }
-                Err(error) => return Err(error),
-            }
+            let Err(error) = self.receive_message(deadline) else {
+                continue;
+            };
+            let is_timeout = Instant::now() >= deadline
+                && self.transport.interrupt.fail_if_interrupted().is_ok();
+            return if is_timeout { Ok(false) } else { Err(error) };
         }
         Ok(true)
     }

@@ -10,8 +10,9 @@ mod value;
 mod vlan;
 
 pub use change::{
-    OvsBridgeConfig, OvsBridgeSetting, OvsPortConfig, add_bridge, add_port, apply_bridge_setting,
-    delete_bridge_if_owned, delete_port_if_owned, set_bridge_owner_mark, update_port,
+    OvsBridgeConfig, OvsBridgeDeletion, OvsBridgeSetting, OvsPortConfig, add_bridge, add_port,
+    apply_bridge_setting, delete_bridge_if_owned, delete_port_if_owned, set_bridge_owner_mark,
+    update_port,
 };
 pub use client::{OvsdbClient, OvsdbTransactionError};
 pub use read::{

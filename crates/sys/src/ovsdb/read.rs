@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::client::OvsdbClient;
+use super::client::{OvsdbClient, TransactionOutcome};
 use super::value;
 use netpipe_base::{Error, Result};
 
@@ -76,19 +76,19 @@ impl OvsPortRow {
     /// marked before Docker has named the container, so its mark may have the provisional target
     /// `docker-<ENDPOINT_ID>`.
     pub fn matches_owner_mark(&self, mark: &str) -> bool {
+        let Some(port_mark) = self.owner_mark() else {
+            return false;
+        };
+        if port_mark == mark {
+            return true;
+        }
+
+        let Some((host, rest)) = port_mark.rsplit_once("/docker-") else {
+            return false;
+        };
         let is_endpoint_id =
             |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let is_provisional_mark = |(host, rest): (&str, &str)| {
-            mark.starts_with(&format!("{host}/"))
-                && rest.split('/').next().is_some_and(is_endpoint_id)
-        };
-
-        self.owner_mark().is_some_and(|port_mark| {
-            port_mark == mark
-                || port_mark
-                    .rsplit_once("/docker-")
-                    .is_some_and(is_provisional_mark)
-        })
+        mark.starts_with(&format!("{host}/")) && rest.split('/').next().is_some_and(is_endpoint_id)
     }
 
     pub fn owner_mark(&self) -> Option<&str> {
@@ -144,25 +144,24 @@ pub fn query_bridge_and_datapaths(
     );
     let results = run_selects(client, &selects)?;
 
-    let types = select_result_rows(&results[0])
-        .next()
-        .map(|row| &row["datapath_types"]);
-    let to_string = |value: &Value| value.as_str().map(str::to_owned);
+    // The results are in the order of `selects`.
+    let switch_row = select_result_rows(&results[0]).next();
+    let bridge_row = select_result_rows(&results[1]).next();
+    let tunnels = results[2..]
+        .iter()
+        .any(|result| select_result_rows(result).next().is_some());
+
+    let types = switch_row
+        .map(|row| value::parse_set(&row["datapath_types"]))
+        .unwrap_or_default();
     Ok(OvsBridgeAndDatapathTypes {
         datapath_types: types
-            .map(|types| {
-                value::parse_set(types)
-                    .into_iter()
-                    .filter_map(to_string)
-                    .collect()
-            })
-            .unwrap_or_default(),
-        bridge: select_result_rows(&results[1])
-            .next()
-            .map(|row| parse_bridge_row(row, Vec::new())),
-        tunnels: results[2..]
-            .iter()
-            .any(|result| select_result_rows(result).next().is_some()),
+            .into_iter()
+            .filter_map(Value::as_str)
+            .map(str::to_owned)
+            .collect(),
+        bridge: bridge_row.map(|row| parse_bridge_row(row, Vec::new())),
+        tunnels,
     })
 }
 
@@ -177,6 +176,8 @@ pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
         ],
     )?;
 
+    // Rows refer to each other by UUID. Move each interface into its port, and each port into its
+    // bridge.
     let mut interfaces: BTreeMap<String, OvsInterfaceRow> = select_result_rows(&results[2])
         .map(|row| (row_uuid(row), parse_interface_row(row)))
         .collect();
@@ -184,17 +185,16 @@ pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
         .map(|row| (row_uuid(row), parse_port_row(row, &mut interfaces)))
         .collect();
 
-    let mut bridges: Vec<OvsBridgeRow> = select_result_rows(&results[0])
-        .map(|row| {
-            let port_uuids = parse_uuid_set(&row["ports"]);
-            let mut bridge_ports: Vec<_> = port_uuids
-                .iter()
-                .filter_map(|uuid| ports.remove(uuid))
-                .collect();
-            bridge_ports.sort_by(|a, b| a.name.cmp(&b.name));
-            parse_bridge_row(row, bridge_ports)
-        })
-        .collect();
+    let mut bridges = Vec::new();
+    for row in select_result_rows(&results[0]) {
+        let port_uuids = parse_uuid_set(&row["ports"]);
+        let mut bridge_ports: Vec<_> = port_uuids
+            .iter()
+            .filter_map(|uuid| ports.remove(uuid))
+            .collect();
+        bridge_ports.sort_by(|a, b| a.name.cmp(&b.name));
+        bridges.push(parse_bridge_row(row, bridge_ports));
+    }
     bridges.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(bridges)
 }
@@ -276,11 +276,15 @@ fn build_select_ports_op(condition: &Value) -> Value {
 }
 
 fn run_selects(client: &mut OvsdbClient, operations: &[Value]) -> Result<Vec<Value>> {
-    client.transact(operations)?.map_err(|transaction_error| {
-        Error::failed(format!("cannot read the database at `{}`", client.remote()))
-            .with_cause(transaction_error)
-            .with_hint("it may be older than Open vSwitch 2.4, or belong to another program")
-    })
+    match client.transact(operations)? {
+        TransactionOutcome::Committed(results) => Ok(results),
+        TransactionOutcome::Rejected(transaction_error) => Err(Error::failed(format!(
+            "cannot read the database at `{}`",
+            client.remote()
+        ))
+        .with_cause(transaction_error)
+        .with_hint("it may be older than Open vSwitch 2.4, or belong to another program")),
+    }
 }
 
 fn select_result_rows(result: &Value) -> impl Iterator<Item = &Value> {

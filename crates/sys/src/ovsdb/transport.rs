@@ -205,6 +205,7 @@ impl JsonMessageSplitter {
         }
     }
 
+    /// Advances the scan by one byte. Returns whether that byte ends a message.
     fn consume_byte(&mut self, byte: u8) -> Result<bool, JsonFramingError> {
         if self.in_string {
             match byte {
@@ -216,15 +217,18 @@ impl JsonMessageSplitter {
             return Ok(false);
         }
 
+        let is_between_messages = self.depth == 0;
         match byte {
-            b'{' | b'[' if self.depth > 0 || byte == b'{' => self.depth += 1,
-            b'}' | b']' if self.depth > 0 => {
+            b'{' => self.depth += 1,
+            _ if b" \t\n\r".contains(&byte) => {}
+            _ if is_between_messages => return Err(JsonFramingError::NotJson),
+            b'[' => self.depth += 1,
+            b'}' | b']' => {
                 self.depth -= 1;
                 return Ok(self.depth == 0);
             }
-            b'"' if self.depth > 0 => self.in_string = true,
-            _ if self.depth > 0 || b" \t\n\r".contains(&byte) => {}
-            _ => return Err(JsonFramingError::NotJson),
+            b'"' => self.in_string = true,
+            _ => {}
         }
 
         if self.depth > MAX_JSON_DEPTH {

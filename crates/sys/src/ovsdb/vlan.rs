@@ -23,7 +23,9 @@ pub fn vsctl_vlan_column_values(vlan: Option<&PortVlanMode>) -> Vec<(&'static st
             let native = trunk.native();
             let tagged_ids: Vec<_> = trunk.tagged().ids().map(|id| id.to_string()).collect();
             let mut columns = vec![("vlan_mode", trunk_vlan_mode(native).to_owned())];
-            columns.extend(native.map(|native| ("tag", native.to_string())));
+            if let Some(native) = native {
+                columns.push(("tag", native.to_string()));
+            }
             columns.push(("trunks", tagged_ids.join(",")));
             columns
         }
@@ -48,7 +50,11 @@ impl OvsPortRow {
     /// Returns the port's access VLAN or trunk list, or `None` if it carries all VLANs.
     pub fn access_or_trunk_vlan(&self) -> Option<PortVlanMode> {
         let mode = self.vlan_mode.as_deref().unwrap_or_default();
-        let tag = self.tag.and_then(VlanId::new).filter(|_| mode != "trunk");
+        // In mode `trunk`, Open vSwitch ignores the tag.
+        let tag = match mode {
+            "trunk" => None,
+            _ => self.tag.and_then(VlanId::new),
+        };
         if tag.is_some() && !mode.starts_with("native") {
             return tag.map(PortVlanMode::Access);
         }

@@ -24,9 +24,10 @@ const IFADDRMSG_BYTES: usize = 8;
 
 /// The attribute with the metric of the route to the address's subnet.
 const IFA_RT_PRIORITY: u16 = 9;
-/// The attributes that are restored without being interpreted: IFA_BROADCAST, IFA_RT_PRIORITY and
-/// IFA_PROTO.
-const PRESERVED_ATTRIBUTES: [u16; 3] = [4, IFA_RT_PRIORITY, 11];
+const IFA_BROADCAST: u16 = 4;
+const IFA_PROTO: u16 = 11;
+/// The attributes that are restored without being interpreted.
+const PRESERVED_ATTRIBUTES: [u16; 3] = [IFA_BROADCAST, IFA_RT_PRIORITY, IFA_PROTO];
 
 /// The flag for a temporary IPv6 address. For IPv4, the same bit is IFA_F_SECONDARY.
 const IFA_F_TEMPORARY: u32 = 0x01;
@@ -130,9 +131,9 @@ impl fmt::Display for RawAddress {
         }
         for (kind, value) in &self.kept {
             let value = super::from_hex(value).unwrap_or_default();
-            match (kind, parse_ip(&value), parse_u32(&value)) {
-                (4, Some(broadcast), _) => write!(f, " brd {broadcast}")?,
-                (9, _, Some(metric)) => write!(f, " metric {metric}")?,
+            match (*kind, parse_ip(&value), parse_u32(&value)) {
+                (IFA_BROADCAST, Some(broadcast), _) => write!(f, " brd {broadcast}")?,
+                (IFA_RT_PRIORITY, _, Some(metric)) => write!(f, " metric {metric}")?,
                 _ => {}
             }
         }
@@ -165,10 +166,13 @@ pub fn list_addresses_of_all_links(
 }
 
 pub(super) fn parse_address_message(body: &[u8]) -> Option<(u32, RawAddress)> {
+    // The fields of `struct ifaddrmsg`.
+    let [_family, prefix, header_flags, scope] = *body.first_chunk::<4>()?;
     let link = parse_u32(body.get(4..IFADDRMSG_BYTES)?)?;
+
     let mut address = None;
     let mut local = None;
-    let mut flags = u32::from(*body.get(2)?);
+    let mut flags = u32::from(header_flags);
     let mut label = None;
     let mut lifetime = None;
     let mut preserved = Vec::new();
@@ -197,9 +201,9 @@ pub(super) fn parse_address_message(body: &[u8]) -> Option<(u32, RawAddress)> {
         SETTABLE_IPV6_FLAGS
     };
     let address = RawAddress {
-        ip: IpNetwork::new(local_ip, *body.get(1)?).ok()?,
+        ip: IpNetwork::new(local_ip, prefix).ok()?,
         peer: address.filter(|peer| *peer != local_ip),
-        scope: *body.get(3)?,
+        scope,
         flags: flags & settable_flags,
         label,
         lifetime,

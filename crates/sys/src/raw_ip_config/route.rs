@@ -26,6 +26,10 @@ const RTA_NH_ID: u16 = 30;
 /// RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP and RTA_TTL_PROPAGATE.
 const PRESERVED_ATTRIBUTES: [u16; 8] = [2, RTA_METRICS, 11, 18, 20, 21, 22, 26];
 
+const RTPROT_BOOT: u8 = 3;
+const RTPROT_RA: u8 = 9;
+const RTPROT_DHCP: u8 = 16;
+
 const RTNH_F_ONLINK: u32 = 4;
 pub const MAIN_TABLE: u32 = 254;
 const LOCAL_TABLE: u32 = 255;
@@ -121,13 +125,11 @@ impl RawRoute {
 
     /// Returns whether a DHCP client added this route.
     pub fn is_proto_dhcp(&self) -> bool {
-        const RTPROT_DHCP: u8 = 16;
         self.protocol == RTPROT_DHCP
     }
 
     /// Returns whether this route came from a router advertisement.
     pub fn is_proto_ra(&self) -> bool {
-        const RTPROT_RA: u8 = 9;
         self.protocol == RTPROT_RA
     }
 
@@ -204,12 +206,12 @@ impl fmt::Display for RawRoute {
         }
 
         match self.protocol {
-            // Protocol 3 (`boot`) is iproute2's default, so it is not shown.
-            3 => {}
+            // `boot` is iproute2's default, so it is not shown.
+            RTPROT_BOOT => {}
             RTPROT_KERNEL => f.write_str(" proto kernel")?,
-            4 => f.write_str(" proto static")?,
-            9 => f.write_str(" proto ra")?,
-            16 => f.write_str(" proto dhcp")?,
+            RTPROT_STATIC => f.write_str(" proto static")?,
+            RTPROT_RA => f.write_str(" proto ra")?,
+            RTPROT_DHCP => f.write_str(" proto dhcp")?,
             other => write!(f, " proto {other}")?,
         }
 
@@ -240,20 +242,21 @@ pub fn list_routes_of_all_links(netlink: &mut NetlinkSocket) -> KernelResult<Vec
 /// Parses the fixed header of a route message. The destination is a default route until the
 /// attributes are parsed.
 fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
-    let byte = |offset: usize| body.get(offset).copied();
-    let unspecified: IpAddr = match i32::from(byte(0)?) {
+    // The one-byte fields of `struct rtmsg`, which its flags follow.
+    let [family, _, source_prefix, tos, table, protocol, scope, kind] = *body.first_chunk::<8>()?;
+    let unspecified: IpAddr = match i32::from(family) {
         libc::AF_INET => Ipv4Addr::UNSPECIFIED.into(),
         libc::AF_INET6 => Ipv6Addr::UNSPECIFIED.into(),
         _ => return None,
     };
 
     Some(RawRoute {
-        table: byte(4)?.into(),
-        protocol: byte(5)?,
-        scope: byte(6)?,
-        kind: byte(7)?,
-        tos: byte(3)?,
-        source_prefix: byte(2)?,
+        table: table.into(),
+        protocol,
+        scope,
+        kind,
+        tos,
+        source_prefix,
         onlink: parse_u32(body.get(8..RTMSG_BYTES)?)? & RTNH_F_ONLINK != 0,
         ..RawRoute::new_connected(IpNetwork::new(unspecified, 0).ok()?, 0)
     })
@@ -289,7 +292,8 @@ pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<(u32, R
     }
 
     route.destination = IpNetwork::new(destination, *body.get(1)?).ok()?;
-    if route.next_hop_id.is_some() && !(route.is_proto_ra() && links.len() == 1) {
+    let has_per_link_next_hop_object = route.is_proto_ra() && links.len() == 1;
+    if route.next_hop_id.is_some() && !has_per_link_next_hop_object {
         route.next_hop_id = None;
         route.shared = true;
     }
@@ -303,7 +307,9 @@ pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<(u32, R
         let mut hop_route = route.clone();
         hop_route.gateway = hop.gateway;
         hop_route.onlink = hop.onlink;
-        hop_route.shared |= destination.is_ipv4() || !hop.is_plain;
+        if destination.is_ipv4() || !hop.is_plain {
+            hop_route.shared = true;
+        }
         (hop.link, hop_route)
     });
     Some(single_hop_routes.chain(multipath_routes).collect())
@@ -313,9 +319,12 @@ struct MultipathNextHop {
     link: u32,
     gateway: Option<IpAddr>,
     onlink: bool,
+    /// Whether the hop has the default weight, and no attribute other than its gateway.
     is_plain: bool,
 }
 
+/// Parses a list of `struct rtnexthop`: length (2 bytes), flags, weight minus one, and link index
+/// (4 bytes), each followed by its attributes.
 fn parse_multipath_hops(mut rest: &[u8]) -> Vec<MultipathNextHop> {
     const RTNEXTHOP_BYTES: usize = 8;
     let mut hops = Vec::new();

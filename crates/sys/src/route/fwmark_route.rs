@@ -68,5 +68,6 @@ pub fn delete_route_and_rule(
         static_route::build_route_message(route),
         mark,
     ));
-    Ok(had_rule | netlink.delete_object(&request)?)
+    let had_route = netlink.delete_object(&request)?;
+    Ok(had_rule || had_route)
 }

@@ -20,6 +20,7 @@ use netlink_packet_route::route::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use serde::{Deserialize, Serialize};
 
+use crate::firewall::IpFamily;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter, parse_u32};
 use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::raw_ip_config::{
@@ -129,12 +130,23 @@ impl Route {
     /// Creates the route that the kernel adds for an address's subnet. Returns `None` for a host
     /// address, which has no such route.
     fn new_connected(address: IpNetwork) -> Option<Self> {
+        /// The default metric of an IPv6 subnet route (net/ip6_route.h).
+        const IP6_RT_PRIO_ADDRCONF: u32 = 256;
+
         let subnet = IpNetwork::new(address.network(), address.prefix()).ok()?;
-        let is_host = address.prefix() == if address.is_ipv4() { 32 } else { 128 };
-        (!is_host).then(|| Self {
-            source: address.is_ipv4().then(|| address.ip()),
+        let is_host = address == IpNetwork::from(address.ip());
+        if is_host {
+            return None;
+        }
+
+        let (source, metric) = match address.ip() {
+            ip @ IpAddr::V4(_) => (Some(ip), None),
+            IpAddr::V6(_) => (None, Some(IP6_RT_PRIO_ADDRCONF)),
+        };
+        Some(Self {
+            source,
             protocol: RouteProtocol::Kernel.into(),
-            ..Self::new(subnet, None, 0, address.is_ipv6().then_some(256))
+            ..Self::new(subnet, None, 0, metric)
         })
     }
 
@@ -206,11 +218,11 @@ pub fn missing_connected_routes(
 ) -> Vec<Route> {
     let mut missing: Vec<Route> = Vec::new();
     for route in addresses.filter_map(Route::new_connected) {
-        if existing
+        let has_route = existing
             .iter()
             .chain(&missing)
-            .all(|other| other.destination != route.destination)
-        {
+            .any(|other| other.destination == route.destination);
+        if !has_route {
             missing.push(route);
         }
     }
@@ -253,13 +265,12 @@ pub fn list_destinations_in_all_tables(
 
 /// Lists the main table's routes of one family. The kernel is asked to omit the other tables, which
 /// have a route for each of the host's addresses.
-pub fn list_by_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<Route>> {
+pub fn list_by_family(netlink: &mut NetlinkSocket, family: IpFamily) -> KernelResult<Vec<Route>> {
     let mut message = RouteMessage::default();
     message.header.table = RouteHeader::RT_TABLE_MAIN;
-    message.header.address_family = if ipv6 {
-        AddressFamily::Inet6
-    } else {
-        AddressFamily::Inet
+    message.header.address_family = match family {
+        IpFamily::V4 => AddressFamily::Inet,
+        IpFamily::V6 => AddressFamily::Inet6,
     };
 
     netlink.set_strict_check(true);
@@ -273,7 +284,7 @@ pub fn list_by_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<V
 
     // A kernel without support for the requested family returns the routes of all other families.
     Ok(routes
-        .filter(|route| route.destination.is_ipv6() == ipv6)
+        .filter(|route| IpFamily::from_ip(route.destination.ip()) == family)
         .collect())
 }
 
@@ -293,8 +304,11 @@ pub(super) fn route_address_to_ip(address: &RouteAddress) -> Option<IpAddr> {
 /// Converts a route message's header into a default route without attributes. Returns `None` unless
 /// it is an IPv4 or IPv6 unicast route.
 fn header_to_route(header: &RouteHeader) -> Option<Route> {
+    if header.kind != RouteType::Unicast {
+        return None;
+    }
+
     let unspecified: IpAddr = match header.address_family {
-        _ if header.kind != RouteType::Unicast => return None,
         AddressFamily::Inet => std::net::Ipv4Addr::UNSPECIFIED.into(),
         AddressFamily::Inet6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
         _ => return None,

@@ -33,7 +33,9 @@ pub fn lookup_route_to_ip(
     message.header.address_family = destination.into();
     message.header.destination_prefix_length = if destination.is_ipv4() { 32 } else { 128 };
     message.attributes = vec![RouteAttribute::Destination(destination.into())];
-    message.attributes.extend(link.map(RouteAttribute::Oif));
+    if let Some(link) = link {
+        message.attributes.push(RouteAttribute::Oif(link));
+    }
 
     let replies = netlink.get_object(&RouteNetlinkMessage::GetRoute(message))?;
     let result = replies.into_iter().find_map(|reply| match reply {

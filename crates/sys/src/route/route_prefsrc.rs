@@ -87,9 +87,12 @@ fn route_identity_key(route: &RouteMessage) -> (u8, Vec<RouteAttribute>) {
 /// accept, such as `linkdown`.
 fn build_restore_request(mut route: RouteMessage) -> RouteMessage {
     route.header.flags &= RouteFlags::Onlink;
-    route.attributes.retain_mut(|attribute| {
+    route.attributes.retain(
+        |attribute| !matches!(attribute, RouteAttribute::CacheInfo(info) if info.expires == 0),
+    );
+
+    for attribute in &mut route.attributes {
         match attribute {
-            RouteAttribute::CacheInfo(info) if info.expires == 0 => return false,
             RouteAttribute::CacheInfo(info) => {
                 // The field is really signed: an expired route stays listed until it is
                 // garbage-collected.
@@ -103,7 +106,6 @@ fn build_restore_request(mut route: RouteMessage) -> RouteMessage {
             }
             _ => {}
         }
-        true
-    });
+    }
     route
 }

@@ -69,17 +69,21 @@ impl RoutingRule {
 
         // Keep the attribute order of earlier releases: the table comes right after the protocol if
         // there is one, and otherwise last.
-        let mut table = self.table.map(RuleAttribute::Table);
+        let table = self.table.map(RuleAttribute::Table);
+        let (table_after_protocol, table_at_end) = match self.protocol {
+            Some(_) => (table, None),
+            None => (None, table),
+        };
         let attributes = [
             self.priority.map(RuleAttribute::Priority),
             self.protocol
                 .map(|protocol| RuleAttribute::Protocol(protocol.into())),
-            table.take_if(|_| self.protocol.is_some()),
+            table_after_protocol,
             self.from.map(|from| RuleAttribute::Source(from.ip())),
             self.to.map(|to| RuleAttribute::Destination(to.ip())),
             self.mark.map(RuleAttribute::FwMark),
             self.mask.map(RuleAttribute::FwMask),
-            table,
+            table_at_end,
         ];
 
         message.attributes.extend(attributes.into_iter().flatten());

@@ -72,32 +72,42 @@ pub(super) fn list_in_all_tables(
     link: Option<u32>,
 ) -> KernelResult<Vec<(u32, StaticRoute<u32>)>> {
     let mut message = RouteMessage::default();
-    message.attributes.extend(link.map(RouteAttribute::Oif));
+    if let Some(link) = link {
+        message.attributes.push(RouteAttribute::Oif(link));
+    }
     netlink.set_strict_check(link.is_some());
     let replies = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
     netlink.set_strict_check(false);
 
-    let parse = |reply| {
-        let RouteNetlinkMessage::NewRoute(mut message) = reply else {
-            return None;
-        };
-        let is_static = message.header.protocol == RouteProtocol::Static;
-        let is_unreachable = message.header.kind == RouteType::Unreachable;
-        if is_unreachable {
-            message.header.kind = RouteType::Unicast;
-        }
+    Ok(replies?
+        .into_iter()
+        .filter_map(parse_static_route)
+        .collect())
+}
 
-        let (table, parsed) = route::parse_route_message(RouteNetlinkMessage::NewRoute(message))?;
-        let route = StaticRoute {
-            to: parsed.destination,
-            link: (!is_unreachable).then_some(parsed.link),
-            via: parsed.gateway,
-            mtu: parsed.mtu(),
-        };
-        is_static.then_some((table, route))
+/// Parses a unicast or `unreachable` route with protocol `static`, and returns it with its table id.
+fn parse_static_route(reply: RouteNetlinkMessage) -> Option<(u32, StaticRoute<u32>)> {
+    let RouteNetlinkMessage::NewRoute(mut message) = reply else {
+        return None;
     };
+    if message.header.protocol != RouteProtocol::Static {
+        return None;
+    }
 
-    Ok(replies?.into_iter().filter_map(parse).collect())
+    // `parse_route_message` accepts only unicast routes.
+    let is_unreachable = message.header.kind == RouteType::Unreachable;
+    if is_unreachable {
+        message.header.kind = RouteType::Unicast;
+    }
+
+    let (table, parsed) = route::parse_route_message(RouteNetlinkMessage::NewRoute(message))?;
+    let route = StaticRoute {
+        to: parsed.destination,
+        link: (!is_unreachable).then_some(parsed.link),
+        via: parsed.gateway,
+        mtu: parsed.mtu(),
+    };
+    Some((table, route))
 }
 
 pub(super) fn build_route_message(route: &StaticRoute<u32>) -> RouteMessage {
@@ -111,10 +121,11 @@ pub(super) fn build_route_message(route: &StaticRoute<u32>) -> RouteMessage {
             .retain(|attribute| !matches!(attribute, RouteAttribute::Oif(_)));
     }
 
-    let metrics = route.mtu.map(|mtu| vec![RouteMetric::Mtu(mtu)]);
-    message
-        .attributes
-        .extend(metrics.map(RouteAttribute::Metrics));
+    if let Some(mtu) = route.mtu {
+        message
+            .attributes
+            .push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
+    }
     message
 }
 

@@ -1,4 +1,5 @@
-//! The host's IP rules for tenants that have an exit (ip-rule(8)).
+//! The host's IP rules for tenants that have an exit (ip-rule(8)). An exit gives a tenant its own
+//! outbound address, or sends its outbound traffic through one interface, such as a VPN.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -44,18 +45,25 @@ impl fmt::Display for TenantExitRule {
 
 impl TenantExitRule {
     fn to_routing_rule(self) -> RoutingRule {
-        let address = Some(self.address.into());
-        let is_marked = self.table.is_some();
-        RoutingRule {
+        let rule = RoutingRule {
             ipv6: self.address.is_ipv6(),
             priority: Some(self.priority),
-            from: address.filter(|_| is_marked),
-            to: address.filter(|_| !is_marked),
-            mark: is_marked.then_some(EXIT_FWMARK),
-            mask: is_marked.then_some(EXIT_FWMARK),
-            table: self.table.or(Some(MAIN_TABLE)),
             protocol: Some(NETPIPE_RTPROT),
             ..RoutingRule::default()
+        };
+        match self.table {
+            Some(table) => RoutingRule {
+                from: Some(self.address.into()),
+                mark: Some(EXIT_FWMARK),
+                mask: Some(EXIT_FWMARK),
+                table: Some(table),
+                ..rule
+            },
+            None => RoutingRule {
+                to: Some(self.address.into()),
+                table: Some(MAIN_TABLE),
+                ..rule
+            },
         }
     }
 }

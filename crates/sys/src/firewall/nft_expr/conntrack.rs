@@ -80,17 +80,11 @@ impl ConntrackExpr {
             Self::AddBits(bits) => {
                 emit_ct_load(attrs, NFT_CT_MARK, None, 0);
                 emit_bitwise_or(attrs, bits);
-                emit_named_expr_element(attrs, "ct", |data| {
-                    data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
-                    data.put_be32(NFTA_CT_SREG, NFT_REG32_00);
-                });
+                emit_ct_mark_store(attrs);
             }
             Self::SetMark(mark) => {
                 emit_immediate(attrs, &mark.to_ne_bytes());
-                emit_named_expr_element(attrs, "ct", |data| {
-                    data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
-                    data.put_be32(NFTA_CT_SREG, NFT_REG32_00);
-                });
+                emit_ct_mark_store(attrs);
             }
         }
     }
@@ -102,6 +96,14 @@ fn side_to_ct_direction(side: PacketSide) -> u8 {
         PacketSide::Source => IP_CT_DIR_ORIGINAL,
         PacketSide::Destination => IP_CT_DIR_REPLY,
     }
+}
+
+/// Sets the connection's mark to the value in the first register.
+fn emit_ct_mark_store(attrs: &mut AttributeWriter) {
+    emit_named_expr_element(attrs, "ct", |data| {
+        data.put_be32(NFTA_CT_KEY, NFT_CT_MARK);
+        data.put_be32(NFTA_CT_SREG, NFT_REG32_00);
+    });
 }
 
 fn emit_ct_load(attrs: &mut AttributeWriter, key: u32, direction: Option<u8>, register: u32) {

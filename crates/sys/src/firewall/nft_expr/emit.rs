@@ -1,6 +1,10 @@
 //! Writes the netlink attributes for individual nf_tables loads, comparisons and statements. The
 //! `encode` module combines them into rules.
 //!
+//! A rule loads packet fields into registers, and then tests or uses them. A `register` parameter
+//! counts 32-bit registers from the first one. Only
+//! `emit_bitwise` takes the kernel's own register number.
+//!
 //! Source: linux/netfilter/nf_tables.h.
 
 use std::net::Ipv4Addr;
@@ -20,6 +24,14 @@ const TCPOPT_MAXSEG: u8 = 2;
 /// The offset of the sender's MAC in an Ethernet ARP packet (RFC 826).
 pub(super) const ARP_SENDER_MAC_OFFSET: u32 = 8;
 const ARP_SENDER_IP_OFFSET: u32 = 14;
+
+// The offsets of the checksum in each header (RFC 791, RFC 9293, RFC 768).
+const IPV4_CHECKSUM_OFFSET: u32 = 10;
+const TCP_CHECKSUM_OFFSET: u32 = 16;
+const UDP_CHECKSUM_OFFSET: u32 = 6;
+
+const PORT_BYTES: u32 = 2;
+const MAC_BYTES: u32 = 6;
 
 pub(super) fn emit_address_load(
     attrs: &mut AttributeWriter,
@@ -67,28 +79,12 @@ pub(super) fn emit_set_key_load(attrs: &mut AttributeWriter, key: &[SetKeyField]
     let mut register = 0;
     for field in key {
         match *field {
-            SetKeyField::SenderMac => emit_named_expr_element(attrs, "payload", |data| {
-                data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
-                put_payload_base_offset_len(
-                    data,
-                    NFT_PAYLOAD_LL_HEADER,
-                    super::fwmark::SOURCE_MAC_OFFSET,
-                    6,
-                );
-            }),
-            SetKeyField::NextHop(family) => emit_named_expr_element(attrs, "rt", |data| {
-                let key = if family == IpFamily::V4 {
-                    NFT_RT_NEXTHOP4
-                } else {
-                    NFT_RT_NEXTHOP6
-                };
-                data.put_be32(NFTA_RT_DREG, NFT_REG32_00 + register);
-                data.put_be32(NFTA_RT_KEY, key);
-            }),
+            SetKeyField::SenderMac => emit_source_mac_load(attrs, register),
+            SetKeyField::NextHop(family) => emit_next_hop_load(attrs, family, register),
             SetKeyField::Address(family, side) => emit_address_load(attrs, family, side, register),
             SetKeyField::Protocol => emit_meta_load(attrs, NFT_META_L4PROTO, register),
             SetKeyField::Port(side) => {
-                emit_transport_header_load(attrs, 2 * side as u32, 2, register);
+                emit_transport_header_load(attrs, side.port_offset(), PORT_BYTES, register);
             }
             SetKeyField::Link(side) => emit_ifname_load(attrs, side, register),
             SetKeyField::Peer(family, side) => {
@@ -103,6 +99,25 @@ pub(super) fn emit_set_key_load(attrs: &mut AttributeWriter, key: &[SetKeyField]
         }
         register += field.key_type().register_count();
     }
+}
+
+fn emit_source_mac_load(attrs: &mut AttributeWriter, register: u32) {
+    let offset = super::fwmark::SOURCE_MAC_OFFSET;
+    emit_named_expr_element(attrs, "payload", |data| {
+        data.put_be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
+        put_payload_base_offset_len(data, NFT_PAYLOAD_LL_HEADER, offset, MAC_BYTES);
+    });
+}
+
+fn emit_next_hop_load(attrs: &mut AttributeWriter, family: IpFamily, register: u32) {
+    let key = match family {
+        IpFamily::V4 => NFT_RT_NEXTHOP4,
+        IpFamily::V6 => NFT_RT_NEXTHOP6,
+    };
+    emit_named_expr_element(attrs, "rt", |data| {
+        data.put_be32(NFTA_RT_DREG, NFT_REG32_00 + register);
+        data.put_be32(NFTA_RT_KEY, key);
+    });
 }
 
 /// Looks up `key` in a set or map. For a map, the value is stored in the register `result`.
@@ -144,11 +159,15 @@ pub(super) fn emit_ifname_match(
     emit_cmp(attrs, operation, &ifname_pattern_to_bytes(name));
 }
 
+/// Returns the bytes to compare a link name with: only the prefix for a pattern that ends in `*`,
+/// and otherwise the whole name, padded with zeros.
 pub(super) fn ifname_pattern_to_bytes(name: &str) -> Vec<u8> {
-    let mut bytes = name.as_bytes().to_vec();
-    if bytes.pop_if(|last| *last == b'*').is_none() {
-        bytes.resize(IFNAMSIZ, 0);
+    if let Some(prefix) = name.strip_suffix('*') {
+        return prefix.as_bytes().to_vec();
     }
+
+    let mut bytes = name.as_bytes().to_vec();
+    bytes.resize(IFNAMSIZ, 0);
     bytes
 }
 
@@ -189,7 +208,7 @@ pub(super) fn emit_ttl_range_match(
 
 pub(super) fn emit_ttl_rewrite(attrs: &mut AttributeWriter, family: IpFamily, hops: u8) {
     NftExpr::IsFamily(family).encode(attrs);
-    let checksum = (family == IpFamily::V4).then_some(10);
+    let checksum = (family == IpFamily::V4).then_some(IPV4_CHECKSUM_OFFSET);
     emit_network_header_rewrite(attrs, ttl_header_offset(family), &[hops], checksum);
 }
 
@@ -368,23 +387,57 @@ pub(super) fn emit_port_rewrite(
     port: u16,
 ) {
     emit_immediate(attrs, &port.to_be_bytes());
-    let checksum = if transport == L4Protocol::Tcp { 16 } else { 6 };
+    let checksum = match transport {
+        L4Protocol::Tcp => TCP_CHECKSUM_OFFSET,
+        L4Protocol::Udp => UDP_CHECKSUM_OFFSET,
+    };
     emit_named_expr_element(attrs, "payload", |data| {
         data.put_be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
-        put_payload_base_offset_len(data, NFT_PAYLOAD_TRANSPORT_HEADER, 2 * side as u32, 2);
+        put_payload_base_offset_len(
+            data,
+            NFT_PAYLOAD_TRANSPORT_HEADER,
+            side.port_offset(),
+            PORT_BYTES,
+        );
         data.put_be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
         data.put_be32(NFTA_PAYLOAD_CSUM_OFFSET, checksum);
     });
 }
 
+/// Matches a UDP datagram whose checksum is 0, which means that it has none, and rewrites its port.
+pub(super) fn emit_port_rewrite_without_checksum(
+    attrs: &mut AttributeWriter,
+    side: PacketSide,
+    port: u16,
+) {
+    emit_transport_header_match(attrs, UDP_CHECKSUM_OFFSET, &[0, 0]);
+    emit_immediate(attrs, &port.to_be_bytes());
+    emit_named_expr_element(attrs, "payload", |data| {
+        data.put_be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
+        put_payload_base_offset_len(
+            data,
+            NFT_PAYLOAD_TRANSPORT_HEADER,
+            side.port_offset(),
+            PORT_BYTES,
+        );
+    });
+}
+
+/// What a NAT statement translates.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NatScope {
+    Address,
+    AddressAndPort,
+}
+
 /// Applies SNAT or DNAT to the address in the first registers, and optionally to the port in the
 /// following register.
-pub(super) fn emit_nat(attrs: &mut AttributeWriter, kind: u32, family: IpFamily, with_port: bool) {
+pub(super) fn emit_nat(attrs: &mut AttributeWriter, kind: u32, family: IpFamily, scope: NatScope) {
     emit_named_expr_element(attrs, "nat", |data| {
         data.put_be32(NFTA_NAT_TYPE, kind);
         data.put_be32(NFTA_NAT_FAMILY, family.nfproto().into());
         data.put_be32(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00);
-        if with_port {
+        if scope == NatScope::AddressAndPort {
             let port = NFT_REG32_00 + NftDataType::Address(family).register_count();
             data.put_be32(NFTA_NAT_REG_PROTO_MIN, port);
         }
@@ -489,12 +542,7 @@ pub(super) fn emit_transport_header_match(attrs: &mut AttributeWriter, offset: u
     emit_cmp(attrs, NFT_CMP_EQ, bytes);
 }
 
-pub(super) fn put_payload_base_offset_len(
-    attrs: &mut AttributeWriter,
-    base: u32,
-    offset: u32,
-    length: u32,
-) {
+fn put_payload_base_offset_len(attrs: &mut AttributeWriter, base: u32, offset: u32, length: u32) {
     attrs.put_be32(NFTA_PAYLOAD_BASE, base);
     attrs.put_be32(NFTA_PAYLOAD_OFFSET, offset);
     attrs.put_be32(NFTA_PAYLOAD_LEN, length);

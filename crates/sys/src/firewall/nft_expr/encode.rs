@@ -5,18 +5,18 @@
 use std::net::Ipv4Addr;
 
 use super::emit::{
-    ARP_SENDER_MAC_OFFSET, emit_address_load, emit_arp_sender_match, emit_bitwise_and,
+    ARP_SENDER_MAC_OFFSET, NatScope, emit_address_load, emit_arp_sender_match, emit_bitwise_and,
     emit_bitwise_or, emit_cmp, emit_connlimit, emit_ct_bits_match, emit_dynset_update,
     emit_fib_match, emit_fragment_nexthdr_match, emit_icmp_reject, emit_ifname_match,
     emit_immediate, emit_immediate_to_register, emit_inverted_set_lookup, emit_meta_byte_match,
     emit_meta_load, emit_meta_set_from_register, emit_meta_set_to_constant, emit_mss_clamp,
     emit_named_expr_element, emit_nat, emit_network_header_rewrite, emit_over_rate_limit_match,
-    emit_payload_load, emit_payload_match, emit_port_rewrite, emit_set_key_load, emit_set_lookup,
-    emit_socket_exists_match, emit_subnet_match, emit_transport_header_load,
-    emit_transport_header_match, emit_ttl_range_match, emit_ttl_rewrite, emit_verdict,
-    ifname_pattern_to_bytes, put_payload_base_offset_len, put_rate_limit_attributes,
+    emit_payload_load, emit_payload_match, emit_port_rewrite, emit_port_rewrite_without_checksum,
+    emit_set_key_load, emit_set_lookup, emit_socket_exists_match, emit_subnet_match,
+    emit_transport_header_load, emit_transport_header_match, emit_ttl_range_match,
+    emit_ttl_rewrite, emit_verdict, ifname_pattern_to_bytes, put_rate_limit_attributes,
 };
-use super::{NftExpr, PacketSide, conntrack};
+use super::{NftExpr, PacketSide, SetKeyField, conntrack};
 use crate::firewall::accept_rule::IpFamily;
 use crate::firewall::set::NftVerdict;
 use crate::firewall::uapi::*;
@@ -33,6 +33,13 @@ pub(super) const CT_STATE_RELATED: u32 = 1 << 2;
 pub(in crate::firewall) const IPS_DST_NAT: u32 = 1 << 5;
 
 const UDP_HEADER_BYTES: u32 = 8;
+
+/// Restricts the rule to the family of the key's first packet address, if the key has one.
+fn emit_family_match_for_key(attrs: &mut AttributeWriter, key: &[SetKeyField]) {
+    if let Some(family) = key.iter().find_map(|field| field.family()) {
+        NftExpr::IsFamily(family).encode(attrs);
+    }
+}
 
 impl NftExpr {
     #[expect(clippy::too_many_lines, reason = "one arm for each term")]
@@ -88,19 +95,18 @@ impl NftExpr {
             }
             Self::Port(transport, side, port) => {
                 emit_meta_byte_match(attrs, NFT_META_L4PROTO, transport as u8);
-                emit_transport_header_match(attrs, 2 * side as u32, &port.to_be_bytes());
+                emit_transport_header_match(attrs, side.port_offset(), &port.to_be_bytes());
             }
-            Self::In(ref set, ref key) | Self::VerdictMap(ref set, ref key) => {
-                if let Some(family) = key.iter().find_map(|field| field.family()) {
-                    Self::IsFamily(family).encode(attrs);
-                }
-                let is_map = matches!(self, Self::VerdictMap(..));
-                emit_set_lookup(attrs, set, key, is_map.then_some(NFT_REG_VERDICT));
+            Self::In(ref set, ref key) => {
+                emit_family_match_for_key(attrs, key);
+                emit_set_lookup(attrs, set, key, None);
+            }
+            Self::VerdictMap(ref map, ref key) => {
+                emit_family_match_for_key(attrs, key);
+                emit_set_lookup(attrs, map, key, Some(NFT_REG_VERDICT));
             }
             Self::MarkMap(ref map, ref key) => {
-                if let Some(family) = key.iter().find_map(|field| field.family()) {
-                    Self::IsFamily(family).encode(attrs);
-                }
+                emit_family_match_for_key(attrs, key);
                 emit_set_lookup(attrs, map, key, Some(NFT_REG32_00));
                 emit_meta_set_from_register(attrs, NFT_META_MARK);
             }
@@ -202,51 +208,44 @@ impl NftExpr {
             Self::Count => emit_named_expr_element(attrs, "counter", |_| {}),
             Self::SetPort(transport, side, port) => emit_port_rewrite(attrs, transport, side, port),
             Self::SetPortWithoutChecksum(side, port) => {
-                emit_transport_header_match(attrs, 6, &[0, 0]);
-                emit_immediate(attrs, &port.to_be_bytes());
-                emit_named_expr_element(attrs, "payload", |data| {
-                    data.put_be32(NFTA_PAYLOAD_SREG, NFT_REG32_00);
-                    put_payload_base_offset_len(
-                        data,
-                        NFT_PAYLOAD_TRANSPORT_HEADER,
-                        2 * side as u32,
-                        2,
-                    );
-                });
+                emit_port_rewrite_without_checksum(attrs, side, port);
             }
             Self::KeepDestination(family) => {
                 emit_address_load(attrs, family, PacketSide::Destination, 0);
-                emit_nat(attrs, NFT_NAT_DNAT, family, false);
+                emit_nat(attrs, NFT_NAT_DNAT, family, NatScope::Address);
             }
             Self::KeepSource(family) => {
                 emit_address_load(attrs, family, PacketSide::Source, 0);
-                emit_nat(attrs, NFT_NAT_SNAT, family, false);
+                emit_nat(attrs, NFT_NAT_SNAT, family, NatScope::Address);
             }
             Self::Dnat(ip, port) => {
                 emit_immediate(attrs, &ip.octets());
                 emit_immediate_to_register(attrs, 1, &port.to_be_bytes());
-                emit_nat(attrs, NFT_NAT_DNAT, IpFamily::V4, true);
+                emit_nat(attrs, NFT_NAT_DNAT, IpFamily::V4, NatScope::AddressAndPort);
             }
             Self::DnatMap(family, ref map, ref key)
             | Self::DnatAddressMap(family, ref map, ref key) => {
                 Self::IsFamily(family).encode(attrs);
                 emit_set_lookup(attrs, map, key, Some(NFT_REG32_00));
-                let with_port = matches!(self, Self::DnatMap(..));
-                emit_nat(attrs, NFT_NAT_DNAT, family, with_port);
+                let scope = match self {
+                    Self::DnatMap(..) => NatScope::AddressAndPort,
+                    _ => NatScope::Address,
+                };
+                emit_nat(attrs, NFT_NAT_DNAT, family, scope);
             }
             Self::SnatToDestination(family) => {
                 conntrack::emit_original_daddr_load(attrs, family);
-                emit_nat(attrs, NFT_NAT_SNAT, family, false);
+                emit_nat(attrs, NFT_NAT_SNAT, family, NatScope::Address);
             }
             Self::Snat(ip) => {
                 Self::IsFamily(IpFamily::V4).encode(attrs);
                 emit_immediate(attrs, &ip.octets());
-                emit_nat(attrs, NFT_NAT_SNAT, IpFamily::V4, false);
+                emit_nat(attrs, NFT_NAT_SNAT, IpFamily::V4, NatScope::Address);
             }
             Self::Snat6(ip) => {
                 Self::IsFamily(IpFamily::V6).encode(attrs);
                 emit_immediate(attrs, &ip.octets());
-                emit_nat(attrs, NFT_NAT_SNAT, IpFamily::V6, false);
+                emit_nat(attrs, NFT_NAT_SNAT, IpFamily::V6, NatScope::Address);
             }
             Self::SetHelper(helper) => helper.encode_objref(attrs),
             Self::Masquerade => emit_named_expr_element(attrs, "masq", |_| {}),

@@ -29,9 +29,19 @@ impl PacketSide {
     /// Returns the offset of the source or destination address in the IP header (RFC 791 section
     /// 3.1, RFC 8200 section 3).
     pub(super) fn ip_header_offset(self, family: IpFamily) -> u32 {
-        match family {
-            IpFamily::V4 => 12 + 4 * self as u32,
-            IpFamily::V6 => 8 + 16 * self as u32,
+        match (family, self) {
+            (IpFamily::V4, Self::Source) => 12,
+            (IpFamily::V4, Self::Destination) => 16,
+            (IpFamily::V6, Self::Source) => 8,
+            (IpFamily::V6, Self::Destination) => 24,
+        }
+    }
+
+    /// Returns the offset of the source or destination port in a TCP or UDP header.
+    fn port_offset(self) -> u32 {
+        match self {
+            Self::Source => 0,
+            Self::Destination => 2,
         }
     }
 }

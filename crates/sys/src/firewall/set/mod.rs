@@ -50,42 +50,52 @@ impl NftDataType {
         Self::Random,
     ];
 
-    /// Returns nft's id for this type, and the type's length in bytes.
-    fn type_id_and_len(self) -> (u32, usize) {
+    /// Returns nft's id for this type.
+    fn nft_type_id(self) -> u32 {
         match self {
-            Self::Address(IpFamily::V4) => (7, 4),
-            Self::Address(IpFamily::V6) => (8, 16),
-            Self::Protocol => (12, 1),
-            Self::Port => (13, 2),
-            Self::Mac => (9, 6),
-            Self::Link => (41, IFNAMSIZ),
-            Self::Number => (19, 4),
-            Self::Random => (4, 4),
-            Self::Verdict => (NFT_DATA_VERDICT, 0),
+            Self::Address(IpFamily::V4) => 7,
+            Self::Address(IpFamily::V6) => 8,
+            Self::Protocol => 12,
+            Self::Port => 13,
+            Self::Mac => 9,
+            Self::Link => 41,
+            Self::Number => 19,
+            Self::Random => 4,
+            Self::Verdict => NFT_DATA_VERDICT,
+        }
+    }
+
+    fn byte_count(self) -> usize {
+        match self {
+            Self::Address(IpFamily::V4) | Self::Number | Self::Random => 4,
+            Self::Address(IpFamily::V6) => 16,
+            Self::Protocol => 1,
+            Self::Port => 2,
+            Self::Mac => 6,
+            Self::Link => IFNAMSIZ,
+            Self::Verdict => 0,
         }
     }
 
     /// Returns how many 32-bit registers this type occupies in a concatenation.
     pub(super) fn register_count(self) -> u32 {
-        self.type_id_and_len().1.div_ceil(4) as u32
+        self.byte_count().div_ceil(4) as u32
     }
 }
 
 /// Returns nft's type id and the length in bytes for a key or value with these components.
 fn concat_type_id_and_len(parts: &[NftDataType]) -> (u32, u32) {
     if let [single] = parts {
-        return (
-            single.type_id_and_len().0,
-            single.type_id_and_len().1 as u32,
-        );
+        return (single.nft_type_id(), single.byte_count() as u32);
     }
 
-    parts.iter().fold((0, 0), |(type_id, length), part| {
-        (
-            type_id << BITS_PER_CONCAT_TYPE | part.type_id_and_len().0,
-            length + 4 * part.register_count(),
-        )
-    })
+    let mut type_id = 0;
+    let mut length = 0;
+    for part in parts {
+        type_id = type_id << BITS_PER_CONCAT_TYPE | part.nft_type_id();
+        length += 4 * part.register_count();
+    }
+    (type_id, length)
 }
 
 /// Splits nft's id for a concatenated type into its components. Returns `None` if a component is
@@ -98,11 +108,10 @@ fn decode_concat_type_id(mut type_id: u32) -> Option<Vec<NftDataType>> {
     let mut parts = Vec::new();
     while type_id != 0 {
         let last_part_id = type_id % (1 << BITS_PER_CONCAT_TYPE);
-        let mut candidates = NftDataType::CONCATENABLE.into_iter();
-        parts.insert(
-            0,
-            candidates.find(|part| part.type_id_and_len().0 == last_part_id)?,
-        );
+        let last_part = NftDataType::CONCATENABLE
+            .into_iter()
+            .find(|part| part.nft_type_id() == last_part_id)?;
+        parts.insert(0, last_part);
         type_id >>= BITS_PER_CONCAT_TYPE;
     }
     Some(parts)
@@ -326,32 +335,40 @@ fn decode_concatenated_values(
     parts: &[NftDataType],
     attrs: AttributeReader<'_>,
 ) -> Option<Vec<NftValue>> {
+    let mut values = Vec::with_capacity(parts.len());
     let mut offset = 0;
-    let decode_part = |part: &NftDataType| {
-        let start = offset;
+    for &part in parts {
+        values.push(decode_value_at(part, attrs, offset)?);
         offset += 4 * part.register_count() as usize;
-        let bytes = || {
-            attrs
-                .find(NFTA_DATA_VALUE)?
-                .get(start..start + part.type_id_and_len().1)
-        };
-        Some(match part {
-            NftDataType::Address(_) => NftValue::Address(parse_ip(bytes()?)?),
-            NftDataType::Protocol => NftValue::Protocol(*bytes()?.first()?),
-            NftDataType::Port => NftValue::Port(u16::from_be_bytes(bytes()?.try_into().ok()?)),
-            NftDataType::Mac => NftValue::Mac(Mac(bytes()?.try_into().ok()?)),
-            NftDataType::Link => {
-                let name = bytes()?.split(|byte| *byte == 0).next()?;
-                NftValue::Link(String::from_utf8(name.to_vec()).ok()?)
-            }
-            NftDataType::Number | NftDataType::Random => {
-                NftValue::Number(u32::from_ne_bytes(bytes()?.try_into().ok()?))
-            }
-            NftDataType::Verdict => NftValue::Verdict(NftVerdict::parse(attrs)?),
-        })
-    };
+    }
+    Some(values)
+}
 
-    parts.iter().map(decode_part).collect()
+/// Decodes the component of type `part` that starts at byte `offset` of a key or value.
+fn decode_value_at(
+    part: NftDataType,
+    attrs: AttributeReader<'_>,
+    offset: usize,
+) -> Option<NftValue> {
+    let bytes = || {
+        attrs
+            .find(NFTA_DATA_VALUE)?
+            .get(offset..offset + part.byte_count())
+    };
+    Some(match part {
+        NftDataType::Address(_) => NftValue::Address(parse_ip(bytes()?)?),
+        NftDataType::Protocol => NftValue::Protocol(*bytes()?.first()?),
+        NftDataType::Port => NftValue::Port(u16::from_be_bytes(bytes()?.try_into().ok()?)),
+        NftDataType::Mac => NftValue::Mac(Mac(bytes()?.try_into().ok()?)),
+        NftDataType::Link => {
+            let name = bytes()?.split(|byte| *byte == 0).next()?;
+            NftValue::Link(String::from_utf8(name.to_vec()).ok()?)
+        }
+        NftDataType::Number | NftDataType::Random => {
+            NftValue::Number(u32::from_ne_bytes(bytes()?.try_into().ok()?))
+        }
+        NftDataType::Verdict => NftValue::Verdict(NftVerdict::parse(attrs)?),
+    })
 }
 
 /// An element of an nftables set or map, together with the set's name.

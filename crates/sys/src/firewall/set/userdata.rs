@@ -6,12 +6,12 @@
 use super::{NftDataType, NftSet};
 use crate::firewall::accept_rule::IpFamily;
 
-/// The user data types that hold the byte order of a set's key and of its value, in that order
-/// (`NFTNL_UDATA_SET_*BYTEORDER`).
-const UDATA_SET_BYTEORDER: [u8; 2] = [0, 1];
-/// The user data types that hold the `typeof` expression of a set's key and of its value, in that
-/// order (`NFTNL_UDATA_SET_*_TYPEOF`).
-const UDATA_SET_TYPEOF: [u8; 2] = [3, 4];
+// The user data types for the byte order and the `typeof` expression of a set's key and value
+// (`NFTNL_UDATA_SET_*`).
+const UDATA_KEY_BYTEORDER: u8 = 0;
+const UDATA_VALUE_BYTEORDER: u8 = 1;
+const UDATA_KEY_TYPEOF: u8 = 3;
+const UDATA_VALUE_TYPEOF: u8 = 4;
 
 const BYTEORDER_HOST_ENDIAN: u32 = 1;
 
@@ -23,10 +23,14 @@ const EXPR_NUMGEN: u32 = 23;
 
 pub(super) fn encode_byteorder_and_typeof(set: &NftSet) -> Vec<u8> {
     let mut entries = Vec::new();
-    for (index, parts) in [&set.key, &set.value].into_iter().enumerate() {
-        if matches!(parts[..], [NftDataType::Link | NftDataType::Number]) && !set.is_dynamic {
+    for (parts, byteorder_kind, typeof_kind) in [
+        (&set.key, UDATA_KEY_BYTEORDER, UDATA_KEY_TYPEOF),
+        (&set.value, UDATA_VALUE_BYTEORDER, UDATA_VALUE_TYPEOF),
+    ] {
+        let is_host_endian = matches!(parts[..], [NftDataType::Link | NftDataType::Number]);
+        if is_host_endian && !set.is_dynamic {
             entries.extend(encode_tlv(
-                UDATA_SET_BYTEORDER[index],
+                byteorder_kind,
                 &BYTEORDER_HOST_ENDIAN.to_ne_bytes(),
             ));
         }
@@ -34,10 +38,7 @@ pub(super) fn encode_byteorder_and_typeof(set: &NftSet) -> Vec<u8> {
         // nft has no type name for a random number, so describe such a map with `typeof`
         // expressions.
         if set.key.contains(&NftDataType::Random) {
-            entries.extend(encode_tlv(
-                UDATA_SET_TYPEOF[index],
-                &encode_typeof_expression(parts),
-            ));
+            entries.extend(encode_tlv(typeof_kind, &encode_typeof_expression(parts)));
         }
     }
     entries

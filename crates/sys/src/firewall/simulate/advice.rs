@@ -56,29 +56,11 @@ impl FirewallBlockerAdvice {
     ) -> Self {
         let chain = drop_location.chain.as_str();
         let cause = drop_location.cause;
-        let position = (
-            drop_location.accept_position.0.as_str(),
-            drop_location.accept_position.1,
-        );
         if base.table == DOCKER_NFT_TABLE {
             return Self::from_docker_isolation(flow, chain);
         }
 
-        // Suggest allowing all protocols for bridged traffic, and for forwarded pings, which
-        // represent all traffic. Also allow all protocols for published ports, because netpipe's
-        // own table lets nothing else in.
-        let allows_all_protocols = flow.is_bridged
-            || flow.is_translated
-            || (flow.hook, flow.service) == (FilterHook::Forward, FlowProtocol::Ping);
-        let service = if allows_all_protocols {
-            FlowProtocol::Any
-        } else {
-            flow.service
-        };
-        let flow = &SimulatedFlow {
-            service,
-            ..flow.clone()
-        };
+        let flow = &widen_flow_for_allow_rule(flow);
 
         let table = format!("{} {}", base.family_name(), base.table);
         // Look for ufw's user chains, because a disabled ufw leaves its top-level chains in place,
@@ -114,24 +96,11 @@ impl FirewallBlockerAdvice {
                 format_ufw_allow_command(flow, is_ufw_user_chain(chain)),
             )
         } else {
-            let (legacy, fix) = match backend {
-                FirewallBackend::Legacy => (
-                    "the legacy ",
-                    format_iptables_allow_command(flow, "-legacy", position),
-                ),
-                FirewallBackend::Nft if base.is_iptables_filter_chain() => {
-                    ("", format_iptables_allow_command(flow, "", position))
-                }
-                FirewallBackend::Nft => (
-                    "",
-                    format_nft_allow_command(
-                        flow,
-                        &table,
-                        position,
-                        cause,
-                        find_nftables_conf_with_chain(&table, position.0),
-                    ),
-                ),
+            let fix =
+                format_iptables_or_nft_allow_command(flow, backend, base, &table, drop_location);
+            let legacy = match backend {
+                FirewallBackend::Legacy => "the legacy ",
+                FirewallBackend::Nft => "",
             };
             let chain = escape_and_truncate(chain);
             let table = escape_and_truncate(&table);
@@ -156,16 +125,18 @@ impl FirewallBlockerAdvice {
     /// Returns whether running this fix first would change the rule number that `other`'s fix
     /// refers to.
     pub fn would_shift_rule_index_of(&self, other: &Self) -> bool {
-        let positions = self.position.as_ref().zip(other.position.as_ref());
-        positions.is_some_and(|(own_position, other_position)| {
-            own_position.0 == other_position.0 && own_position.1 < other_position.1
-        })
+        let (Some((chain, after_rule)), Some((other_chain, other_after_rule))) =
+            (&self.position, &other.position)
+        else {
+            return false;
+        };
+        chain == other_chain && after_rule < other_after_rule
     }
 
     /// Builds the advice for a rule in `chain` that is meant to guard published ports: the rule
     /// covers Docker's ports, but misses `flow`, which goes to a tenant's `port`.
     pub fn from_bypassed_rule(flow: &SimulatedFlow, chain: &str, port: u16) -> Self {
-        let protocol = flow.protocol().1;
+        let (_, protocol) = flow.protocol();
         let family = flow.family();
         Self {
             cause: DropCause::Missed,
@@ -197,6 +168,40 @@ impl FirewallBlockerAdvice {
                 .to_owned(),
             is_command: false,
             position: None,
+        }
+    }
+}
+
+/// Returns the flow that the suggested rule should allow. It covers all protocols for bridged
+/// traffic, and for forwarded pings, which represent all traffic. It does so for published ports
+/// too, because netpipe's own table lets nothing else in.
+fn widen_flow_for_allow_rule(flow: &SimulatedFlow) -> SimulatedFlow {
+    let is_forwarded_ping = flow.hook == FilterHook::Forward && flow.service == FlowProtocol::Ping;
+    let mut widened = flow.clone();
+    if flow.is_bridged || flow.is_translated || is_forwarded_ping {
+        widened.service = FlowProtocol::Any;
+    }
+    widened
+}
+
+/// Formats the command that allows the flow in a table that neither ufw nor firewalld manages.
+fn format_iptables_or_nft_allow_command(
+    flow: &SimulatedFlow,
+    backend: FirewallBackend,
+    base: &BaseChain,
+    table: &str,
+    drop_location: &DropLocation,
+) -> String {
+    let (chain, after_rule) = &drop_location.accept_position;
+    let position = (chain.as_str(), *after_rule);
+    match backend {
+        FirewallBackend::Legacy => format_iptables_allow_command(flow, "-legacy", position),
+        FirewallBackend::Nft if base.is_iptables_filter_chain() => {
+            format_iptables_allow_command(flow, "", position)
+        }
+        FirewallBackend::Nft => {
+            let file = find_nftables_conf_with_chain(table, chain);
+            format_nft_allow_command(flow, table, position, drop_location.cause, file)
         }
     }
 }
@@ -340,6 +345,7 @@ fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
     let mut statement = String::new();
     let mut rest = script.chars();
 
+    // Track the headings of the enclosing `{ }` blocks. Skip comments and quoted strings.
     while let Some(character) = rest.next() {
         match character {
             '{' => blocks.push(statement.split_whitespace().collect::<Vec<_>>().join(" ")),

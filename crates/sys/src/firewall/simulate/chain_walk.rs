@@ -65,10 +65,12 @@ impl RuleVerdictWithCertainty {
         let end = (Some(Self::new_unconditional(NftVerdict::Return)), false);
 
         for ((matched, may_drop), number) in rules.chain([end]).zip(1..) {
-            matching_rules.extend(matched.map(|matched| Self {
-                last_drop_rule,
-                ..matched
-            }));
+            if let Some(matched) = matched {
+                matching_rules.push(Self {
+                    last_drop_rule,
+                    ..matched
+                });
+            }
             if may_drop {
                 last_drop_rule = number;
             }
@@ -80,7 +82,9 @@ impl RuleVerdictWithCertainty {
     /// Returns `None` if the condition is certainly false.
     pub(super) fn add_condition(&mut self, matches: Option<bool>) -> Option<()> {
         self.has_condition = true;
-        self.is_certain &= matches.is_some();
+        if matches.is_none() {
+            self.is_certain = false;
+        }
         (matches != Some(false)).then_some(())
     }
 }
@@ -115,6 +119,12 @@ impl DropLocation {
             cause,
             accept_position: (chain.to_owned(), last_drop_rule),
         }
+    }
+
+    /// Returns whether the drop is unconditional, and no earlier rule of its chain may drop a packet.
+    fn is_only_drop_of_chain(&self) -> bool {
+        let (_, earlier_drop_rule) = self.accept_position;
+        self.cause == DropCause::LastRule && earlier_drop_rule == 0
     }
 }
 
@@ -176,11 +186,11 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         let mut dropping_chains = Vec::new();
 
         while let Some(chain) = pending.pop() {
-            if self
+            let was_visited = self
                 .seen
                 .insert(chain.clone(), ChainOutcome::default())
-                .is_some()
-            {
+                .is_some();
+            if was_visited {
                 continue;
             }
 
@@ -212,59 +222,81 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
             may_pass: depth > MAX_JUMP_DEPTH,
             ..ChainOutcome::default()
         };
-        let mut continues = !outcome.may_pass;
-
         for rule in (self.rules)(chain)? {
-            if !continues || outcome.may_pass {
+            if outcome.may_pass {
                 break;
             }
-            continues = !rule.is_certain;
-            match &rule.verdict {
-                NftVerdict::Accept => outcome.may_pass = true,
-                NftVerdict::Return => {
-                    outcome.returns = outcome.returns.or(Some(rule.last_drop_rule));
-                }
-                NftVerdict::Drop if rule.has_condition => {
-                    outcome.drop_location = Some(DropLocation::new(
-                        chain,
-                        DropCause::Rule,
-                        rule.last_drop_rule,
-                    ));
-                }
-                NftVerdict::Drop => {
-                    outcome.drop_location = Some(DropLocation::new(
-                        chain,
-                        DropCause::LastRule,
-                        rule.last_drop_rule,
-                    ));
-                }
-                NftVerdict::Jump(target) | NftVerdict::Goto(target) => {
-                    let mut target_outcome = self.evaluate_chain(target, depth + 1)?;
-                    // Put the accept rule in the calling chain: a chain that only logs and drops
-                    // may be shared by other rules.
-                    if let Some(drop_location) = &mut target_outcome.drop_location
-                        && (drop_location.cause, drop_location.accept_position.1)
-                            == (DropCause::LastRule, 0)
-                    {
-                        drop_location.accept_position = (chain.to_owned(), rule.last_drop_rule);
-                    }
-
-                    outcome.may_pass |= target_outcome.may_pass;
-                    outcome.drop_location = target_outcome.drop_location.or(outcome.drop_location);
-                    match rule.verdict {
-                        NftVerdict::Jump(_) => continues |= target_outcome.returns.is_some(),
-                        _ => {
-                            outcome.returns = outcome
-                                .returns
-                                .or(target_outcome.returns.and(Some(rule.last_drop_rule)));
-                        }
-                    }
-                }
+            let may_come_back = self.follow_rule(chain, &rule, depth, &mut outcome)?;
+            if rule.is_certain && !may_come_back {
+                break;
             }
         }
 
         self.seen.insert(chain.to_owned(), outcome.clone());
         Ok(outcome)
+    }
+
+    /// Adds to `outcome` what happens to a packet that matches `rule`. Returns whether the packet may
+    /// come back from a jump, and so reach the next rule of `chain`.
+    fn follow_rule(
+        &mut self,
+        chain: &str,
+        rule: &RuleVerdictWithCertainty,
+        depth: usize,
+        outcome: &mut ChainOutcome,
+    ) -> Result<bool> {
+        let mut leaves_chain = false;
+        let mut may_come_back = false;
+        match &rule.verdict {
+            NftVerdict::Accept => outcome.may_pass = true,
+            NftVerdict::Return => leaves_chain = true,
+            NftVerdict::Drop => {
+                let cause = if rule.has_condition {
+                    DropCause::Rule
+                } else {
+                    DropCause::LastRule
+                };
+                outcome.drop_location = Some(DropLocation::new(chain, cause, rule.last_drop_rule));
+            }
+            NftVerdict::Jump(target) => {
+                may_come_back = self.enter_chain(target, chain, rule, depth, outcome)?;
+            }
+            // After a `goto`, returning from the target also returns from this chain.
+            NftVerdict::Goto(target) => {
+                leaves_chain = self.enter_chain(target, chain, rule, depth, outcome)?;
+            }
+        }
+
+        if leaves_chain && outcome.returns.is_none() {
+            outcome.returns = Some(rule.last_drop_rule);
+        }
+        Ok(may_come_back)
+    }
+
+    /// Follows `rule` from `chain` into `target`, and adds the accepts and drops there to `outcome`.
+    /// Returns whether the packet may return from `target`.
+    fn enter_chain(
+        &mut self,
+        target: &str,
+        chain: &str,
+        rule: &RuleVerdictWithCertainty,
+        depth: usize,
+        outcome: &mut ChainOutcome,
+    ) -> Result<bool> {
+        let target_outcome = self.evaluate_chain(target, depth + 1)?;
+        if target_outcome.may_pass {
+            outcome.may_pass = true;
+        }
+
+        if let Some(mut drop_location) = target_outcome.drop_location {
+            // Put the accept rule in the calling chain: a chain that only logs and drops may be
+            // shared by other rules.
+            if drop_location.is_only_drop_of_chain() {
+                drop_location.accept_position = (chain.to_owned(), rule.last_drop_rule);
+            }
+            outcome.drop_location = Some(drop_location);
+        }
+        Ok(target_outcome.returns.is_some())
     }
 }
 

@@ -16,6 +16,25 @@ struct StatefulDropSummary {
     may_return: bool,
 }
 
+impl StatefulDropSummary {
+    /// Adds one rule of the chain. `target` is what may happen to a packet that matches the rule.
+    fn add_rule(&mut self, rule: &RuleVerdictWithCertainty, target: Self) {
+        let is_at_or_after_stateful_rule = self.has_stateful_rule || rule.is_stateful;
+        if target.may_drop_by_state || (is_at_or_after_stateful_rule && target.may_drop) {
+            self.may_drop_by_state = true;
+        }
+        if target.may_drop {
+            self.may_drop = true;
+        }
+
+        // A rule that exempts a port applies to a datagram's later fragments only if connection
+        // tracking has reassembled it.
+        let exempts_port = rule.reads_transport_header && !target.may_drop;
+        self.has_stateful_rule =
+            is_at_or_after_stateful_rule || target.has_stateful_rule || exempts_port;
+    }
+}
+
 pub(super) fn drops_depend_on_conntrack(
     mut read_rules: impl FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>,
     base: &str,
@@ -31,10 +50,8 @@ pub(super) fn drops_depend_on_conntrack(
         &mut [(NO_VERDICT_JUMP_TARGET.into(), empty)].into(),
     )?;
 
-    Ok(
-        summary.may_drop_by_state
-            || policy_drops && summary.may_return && summary.has_stateful_rule,
-    )
+    let policy_drops_by_state = policy_drops && summary.may_return && summary.has_stateful_rule;
+    Ok(summary.may_drop_by_state || policy_drops_by_state)
 }
 
 fn scan_chain_for_ct_state_drops(
@@ -63,19 +80,15 @@ fn scan_chain_for_ct_state_drops(
             },
         };
 
-        summary.has_stateful_rule |= rule.is_stateful;
-        summary.may_drop_by_state |=
-            target.may_drop_by_state || summary.has_stateful_rule && target.may_drop;
-        summary.has_stateful_rule |= target.has_stateful_rule;
-        // A rule that exempts a port applies to a datagram's later fragments only if connection
-        // tracking has reassembled it.
-        summary.has_stateful_rule |= rule.reads_transport_header && !target.may_drop;
-        summary.may_drop |= target.may_drop;
+        summary.add_rule(&rule, target);
 
-        if target.may_return && matches!(rule.verdict, NftVerdict::Jump(_)) {
-            continue;
+        // Returning from a jump leads to the next rule. Any other return leaves this chain.
+        if target.may_return {
+            if matches!(rule.verdict, NftVerdict::Jump(_)) {
+                continue;
+            }
+            summary.may_return = true;
         }
-        summary.may_return |= target.may_return;
         if rule.is_certain && !rule.is_stateful {
             break;
         }

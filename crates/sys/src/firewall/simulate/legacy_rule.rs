@@ -14,6 +14,7 @@ pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<RuleVerd
     let mut words = words.iter().map(String::as_str).peekable();
     let mut matched = RuleVerdictWithCertainty::new_unconditional(NftVerdict::Accept);
 
+    // Each option is a condition, until `-j` or `-g` gives the verdict.
     loop {
         let is_inverted = words.next_if_eq(&"!").is_some();
         let option = words.next()?;
@@ -21,8 +22,12 @@ pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<RuleVerd
 
         let verdict = match (option, value.unwrap_or_default()) {
             ("-m", name) => {
-                matched.is_stateful |= STATEFUL_MATCHES.contains(&name);
-                matched.reads_transport_header |= TRANSPORT_HEADER_MATCHES.contains(&name);
+                if STATEFUL_MATCHES.contains(&name) {
+                    matched.is_stateful = true;
+                }
+                if TRANSPORT_HEADER_MATCHES.contains(&name) {
+                    matched.reads_transport_header = true;
+                }
                 continue;
             }
             ("--comment", _) => continue,
@@ -62,21 +67,24 @@ fn evaluate_match_option(option: &str, value: &str, flow: &SimulatedFlow) -> Opt
         };
         value.split(',').any(|range| is_within(range) == Some(true))
     };
+    let (_, state_name) = flow.conntrack_state();
+    let (protocol_number, protocol_name) = flow.protocol();
+    let (_, address_type_name) = flow.destination_addr_type();
 
     Some(match option {
         "-i" => matches_link(&flow.input),
         "-o" => matches_link(&flow.output),
         "--ctstate" | "--state" => {
-            is_listed(flow.conntrack_state().1) || (flow.is_translated && is_listed("DNAT"))
+            is_listed(state_name) || (flow.is_translated && is_listed("DNAT"))
         }
         _ if flow.is_any_packet => return None,
         "-s" if flow.has_any_source => return None,
         "-s" => value.parse::<IpNetwork>().ok()?.contains(flow.source),
         "-d" => value.parse::<IpNetwork>().ok()?.contains(flow.destination),
-        "-p" => is_listed(flow.protocol().1) || is_listed(&flow.protocol().0.to_string()),
+        "-p" => is_listed(protocol_name) || is_listed(&protocol_number.to_string()),
         "--sport" | "--sports" => has_port(flow.source_port()),
         "--dport" | "--dports" => has_port(flow.destination_port()?),
-        "--dst-type" => is_listed(flow.destination_addr_type().1),
+        "--dst-type" => is_listed(address_type_name),
         "--icmp-type" | "--icmpv6-type" => {
             is_listed("any") || value.split('/').next()?.parse() == Ok(flow.icmp_echo_type())
         }

@@ -20,7 +20,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::base_chains::{self, BaseChain};
 use super::nft_backend::NftBackend;
 use super::uapi::*;
-use super::{FirewallBackend, IpFamily, NfHook, NftVerdict, forward_state, iptables_legacy};
+use super::{FirewallBackend, IpFamily, NfHook, NftVerdict, iptables_legacy};
 use crate::link::BridgeNfCallFlags;
 use crate::netlink::attribute::AttributeWriter;
 use chain_walk::{ChainWalker, RuleVerdictWithCertainty};
@@ -104,9 +104,8 @@ impl FirewallSimulator {
     ) -> Result<Vec<String>> {
         let mut chains = Vec::new();
         self.visit_base_chains(flow, BridgeNfCallFlags::default(), |_, base, mut walker| {
-            walker
-                .find_chains_that_may_drop(&base.name, past_accepts)
-                .map(|dropping| chains.extend(dropping))
+            chains.extend(walker.find_chains_that_may_drop(&base.name, past_accepts)?);
+            Ok(())
         })?;
         Ok(chains)
     }
@@ -160,11 +159,11 @@ impl FirewallSimulator {
         }
 
         let mut bases = self.bases.clone();
+        let forwarding_hooks =
+            [NfHook::Prerouting, NfHook::Forward, NfHook::Postrouting].map(|hook| hook as u32);
         bases.retain(|base| {
-            [NFPROTO_INET, family.nfproto()].contains(&base.family)
-                && [NfHook::Prerouting, NfHook::Forward, NfHook::Postrouting]
-                    .map(|hook| hook as u32)
-                    .contains(&base.hook)
+            let sees_family = base.family == NFPROTO_INET || base.family == family.nfproto();
+            sees_family && forwarding_hooks.contains(&base.hook)
         });
 
         let mut needs_conntrack = false;
@@ -172,8 +171,9 @@ impl FirewallSimulator {
                          base: &BaseChain,
                          walker: ChainWalker<ChainRulesFn<'_>>|
          -> Result<()> {
-            needs_conntrack |=
-                conntrack_need::drops_depend_on_conntrack(walker.rules, &base.name, base.drops)?;
+            if conntrack_need::drops_depend_on_conntrack(walker.rules, &base.name, base.drops)? {
+                needs_conntrack = true;
+            }
             Ok(())
         };
 
@@ -194,19 +194,22 @@ impl FirewallSimulator {
         mut visit: impl BaseChainVisitor,
     ) -> Result<()> {
         let family = flow.family();
-        let reaches_ip_filters = !flow.is_bridged
-            || forward_state::read_bridge_nf_call_sysctl(family)?.is_some_and(|for_all_bridges| {
-                for_all_bridges || family.is_bridge_nf_call_enabled(bridge_flags)
-            });
+        let reaches_ip_filters =
+            !flow.is_bridged || super::is_bridge_netfilter_on(family, bridge_flags)?;
 
-        let is_traversed = |base: &&BaseChain| match base.family_name() {
-            _ if base.hook != flow.hook as u32 => false,
+        let sees_flow = |base: &BaseChain| match base.family_name() {
             "bridge" => flow.is_bridged,
             "inet" => reaches_ip_filters,
             _ => reaches_ip_filters && base.family == family.nfproto(),
         };
+        let traversed: Vec<BaseChain> = self
+            .bases
+            .iter()
+            .filter(|base| base.hook == flow.hook as u32 && sees_flow(base))
+            .cloned()
+            .collect();
 
-        for base in Vec::from_iter(self.bases.iter().filter(is_traversed).cloned()) {
+        for base in traversed {
             self.visit_nft_chain(&base, flow, &mut visit)?;
         }
         if reaches_ip_filters {
@@ -225,13 +228,7 @@ impl FirewallSimulator {
         let mut read_rules = |chain: &str| -> Result<Vec<RuleVerdictWithCertainty>> {
             let rules = match chains.entry((base.family, base.table.clone(), chain.to_owned())) {
                 Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => entry.insert(nft.query_or_default(
-                    "cannot list the nf_tables rules",
-                    |nf| {
-                        let mut table = nf.table_reader(base.family, &base.table);
-                        table.list_rules(chain, &|rule| Some(rule.0.to_vec()))
-                    },
-                )?),
+                Entry::Vacant(entry) => entry.insert(read_raw_rules(nft, base, chain)?),
             };
 
             let mut lookup_set =
@@ -269,20 +266,7 @@ impl FirewallSimulator {
             ),
         };
 
-        let name = match flow.hook {
-            FilterHook::Input => "INPUT",
-            FilterHook::Forward => "FORWARD",
-            FilterHook::Output => "OUTPUT",
-        };
-        let policies = [format!(":{name} DROP"), format!("-P {name} DROP")];
-        let is_drop_policy = |line: &str| policies.iter().any(|policy| line.starts_with(policy));
-        let base = BaseChain {
-            family: family.nfproto(),
-            table: "filter".to_owned(),
-            name: name.to_owned(),
-            hook: flow.hook as u32,
-            drops: listing.lines().any(is_drop_policy),
-        };
+        let base = parse_legacy_base_chain(listing, flow);
 
         let mut read_rules = |chain: &str| -> Result<Vec<RuleVerdictWithCertainty>> {
             let prefix = format!("-A {chain} ");
@@ -306,6 +290,32 @@ impl FirewallSimulator {
     }
 }
 
+/// Reads the unparsed rules of `chain`, which is in the same table as `base`.
+fn read_raw_rules(nft: &mut NftBackend, base: &BaseChain, chain: &str) -> Result<Vec<Vec<u8>>> {
+    nft.query_or_default("cannot list the nf_tables rules", |nf| {
+        let mut table = nf.table_reader(base.family, &base.table);
+        table.list_rules(chain, &|rule| Some(rule.0.to_vec()))
+    })
+}
+
+/// Describes the built-in chain of the legacy `filter` table at which `flow` enters.
+fn parse_legacy_base_chain(listing: &str, flow: &SimulatedFlow) -> BaseChain {
+    let name = match flow.hook {
+        FilterHook::Input => "INPUT",
+        FilterHook::Forward => "FORWARD",
+        FilterHook::Output => "OUTPUT",
+    };
+    let policies = [format!(":{name} DROP"), format!("-P {name} DROP")];
+    let is_drop_policy = |line: &str| policies.iter().any(|policy| line.starts_with(policy));
+    BaseChain {
+        family: flow.family().nfproto(),
+        table: "filter".to_owned(),
+        name: name.to_owned(),
+        hook: flow.hook as u32,
+        drops: listing.lines().any(is_drop_policy),
+    }
+}
+
 /// Returns whether the chain's policy would still drop the flow after netpipe has added its own
 /// accept rule.
 fn is_dropped_by_policy(base: &BaseChain, flow: &SimulatedFlow) -> bool {
@@ -322,23 +332,24 @@ fn lookup_key_in_kernel_set(
 ) -> SetLookupResult {
     let result = nft.query_or_default("cannot read an nf_tables set", |nf| {
         let mut table = nf.table_reader(base.family, &base.table);
-        let length = table.get_set(set, &|set| set.find_be32(NFTA_SET_KEY_LEN))?;
-        let key = length.and_then(|length| key.get(..length as usize));
-        let Some(key) = key.and_then(|key| key.iter().copied().collect::<Option<Vec<_>>>()) else {
+        let Some(length) = table.get_set(set, &|set| set.find_be32(NFTA_SET_KEY_LEN))? else {
+            return Ok(None);
+        };
+        let known_key: Option<Vec<u8>> = key
+            .get(..length as usize)
+            .and_then(|bytes| bytes.iter().copied().collect());
+        let Some(known_key) = known_key else {
             return Ok(None);
         };
 
-        let key = |value: &mut AttributeWriter| value.put(NFTA_DATA_VALUE, &key);
-        let element = table.get_set_element(set, key, &|element| {
-            Some(
-                element
-                    .find_nested(NFTA_SET_ELEM_DATA)
-                    .and_then(nft_rule::parse_verdict),
-            )
+        let write_key = |value: &mut AttributeWriter| value.put(NFTA_DATA_VALUE, &known_key);
+        let lookup = table.get_set_element(set, write_key, &|element| {
+            let data = element.find_nested(NFTA_SET_ELEM_DATA);
+            Some(SetLookupResult::Present(
+                data.and_then(nft_rule::parse_verdict),
+            ))
         })?;
-        Ok(Some(
-            element.map_or(SetLookupResult::Absent, SetLookupResult::Present),
-        ))
+        Ok(Some(lookup.unwrap_or(SetLookupResult::Absent)))
     });
 
     result.ok().flatten().unwrap_or(SetLookupResult::Unknown)

@@ -18,6 +18,13 @@ use crate::netlink::attribute::{AttributeReader, ip_to_bytes};
 /// The total size of the nf_tables data registers (`NFT_REG32_COUNT` registers of four bytes).
 const DATA_REGISTER_BYTES: usize = 64;
 
+const NFTA_BITWISE_OP: u16 = 6;
+const NFT_BITWISE_MASK_XOR: u32 = 0;
+const NFTA_RANGE_SREG: u16 = 1;
+const NFTA_RANGE_OP: u16 = 2;
+const NFTA_RANGE_FROM_DATA: u16 = 3;
+const NFTA_RANGE_TO_DATA: u16 = 4;
+
 /// A byte string in which `None` marks a byte whose value is unknown.
 type PartlyKnownBytes = Vec<Option<u8>>;
 
@@ -61,72 +68,69 @@ pub(super) fn evaluate_rule(
 
     for (_, element) in AttributeReader(rule).find_nested(NFTA_RULE_EXPRESSIONS)? {
         let element = AttributeReader(element);
-        let data = element
-            .find_nested(NFTA_EXPR_DATA)
-            .unwrap_or(AttributeReader(&[]));
-        matched.is_stateful |= reads_conntrack_state(element);
-        matched.reads_transport_header |= reads_transport_header(element);
+        let data = expression_data(element);
+        if reads_conntrack_state(element) {
+            matched.is_stateful = true;
+        }
+        if reads_transport_header(element) {
+            matched.reads_transport_header = true;
+        }
 
         let mut final_verdict = None;
         match element.find_str(NFTA_EXPR_NAME)? {
             "counter" | "log" => {}
+
+            // Loads.
             "meta" => {
-                registers.set_register(
-                    data.find_be32(1),
-                    simulate_meta_load(data, flow, sees_ports),
-                );
+                let value = simulate_meta_load(data, flow, sees_ports);
+                registers.set_register(data.find_be32(NFTA_META_DREG), value);
             }
             "payload" => {
-                registers.set_register(data.find_be32(1), simulate_payload_load(data, flow));
+                let value = simulate_payload_load(data, flow);
+                registers.set_register(data.find_be32(NFTA_PAYLOAD_DREG), value);
             }
-            "ct" => registers.set_register(data.find_be32(1), simulate_ct_load(data, flow)),
+            "ct" => {
+                let value = simulate_ct_load(data, flow);
+                registers.set_register(data.find_be32(NFTA_CT_DREG), value);
+            }
             "fib" => {
-                registers.set_register(data.find_be32(1), simulate_fib_addrtype_load(data, flow));
+                let value = simulate_fib_addrtype_load(data, flow);
+                registers.set_register(data.find_be32(NFTA_FIB_DREG), value);
             }
             "bitwise" => {
-                registers.set_register(data.find_be32(2), registers.evaluate_bitwise(data));
+                let value = registers.evaluate_bitwise(data);
+                registers.set_register(data.find_be32(NFTA_BITWISE_DREG), value);
             }
+
+            // Conditions.
             "cmp" => matched.add_condition(registers.evaluate_cmp(data))?,
             "range" => matched.add_condition(registers.evaluate_range(data))?,
-            "match" if data.find_str(1) == Some("comment") => {}
+            "match" if data.find_str(NFTA_MATCH_NAME) == Some("comment") => {}
             "match" => matched.add_condition(xt_match::evaluate_match(data, flow))?,
             "lookup" => {
-                let is_inverted = data.find_be32(5) == Some(1);
-                match lookup_set(
-                    data.find_str(1)?,
-                    registers.bytes_from_register(data.find_be32(2)),
-                ) {
-                    SetLookupResult::Absent => matched.add_condition(Some(is_inverted))?,
-                    SetLookupResult::Present(verdict) => {
-                        matched.add_condition(Some(!is_inverted))?;
-                        final_verdict = verdict;
-                    }
-                    SetLookupResult::Unknown => {
-                        matched.add_condition(None)?;
-                        // If the flow represents all packets, assume that a verdict map drops some
-                        // of them.
-                        let assumed = if flow.is_any_packet {
-                            NftVerdict::Drop
-                        } else {
-                            NftVerdict::Accept
-                        };
-                        final_verdict = (data.find_be32(3) == Some(0)).then_some(assumed);
-                    }
-                }
-                registers.set_register(data.find_be32(3), None);
+                let key = registers.bytes_from_register(data.find_be32(NFTA_LOOKUP_SREG));
+                let result = lookup_set(data.find_str(NFTA_LOOKUP_SET)?, key);
+                let (matches, verdict) = interpret_set_lookup(result, data, flow);
+                matched.add_condition(matches)?;
+                final_verdict = verdict;
+                registers.set_register(data.find_be32(NFTA_LOOKUP_DREG), None);
             }
-            "immediate" if data.find_be32(1) == Some(0) => {
-                final_verdict = parse_verdict(data.find_nested(2)?);
+
+            // Verdicts.
+            "immediate" if data.find_be32(NFTA_IMMEDIATE_DREG) == Some(NFT_REG_VERDICT) => {
+                final_verdict = parse_verdict(data.find_nested(NFTA_IMMEDIATE_DATA)?);
             }
             "reject" => final_verdict = Some(NftVerdict::Drop),
-            "target" if data.find_str(1) == Some("REJECT") => {
+            "target" if data.find_str(NFTA_TARGET_NAME) == Some("REJECT") => {
                 final_verdict = Some(NftVerdict::Drop);
             }
             // A user-space program decides on queued packets; assume that it accepts them.
             "queue" => final_verdict = Some(NftVerdict::Accept),
-            "target" if data.find_str(1) == Some("NFQUEUE") => {
+            "target" if data.find_str(NFTA_TARGET_NAME) == Some("NFQUEUE") => {
                 final_verdict = Some(NftVerdict::Accept);
             }
+
+            // An unknown expression may overwrite any register, and may or may not match.
             _ => {
                 registers.0.fill(None);
                 matched.add_condition(None)?;
@@ -143,10 +147,36 @@ pub(super) fn evaluate_rule(
         .then_some(RuleVerdictWithCertainty { verdict, ..matched })
 }
 
-fn reads_transport_header(expression: AttributeReader<'_>) -> bool {
-    let data = expression
+fn expression_data(expression: AttributeReader<'_>) -> AttributeReader<'_> {
+    expression
         .find_nested(NFTA_EXPR_DATA)
-        .unwrap_or(AttributeReader(&[]));
+        .unwrap_or(AttributeReader(&[]))
+}
+
+fn is_verdict_map_lookup(lookup: AttributeReader<'_>) -> bool {
+    lookup.find_be32(NFTA_LOOKUP_DREG) == Some(NFT_REG_VERDICT)
+}
+
+/// Returns whether a `lookup` expression matches (`None` if unknown), and the verdict that it
+/// applies, if any.
+fn interpret_set_lookup(
+    result: SetLookupResult,
+    lookup: AttributeReader<'_>,
+    flow: &SimulatedFlow,
+) -> (Option<bool>, Option<NftVerdict>) {
+    let is_inverted = lookup.find_be32(NFTA_LOOKUP_FLAGS) == Some(NFT_LOOKUP_F_INV);
+    match result {
+        SetLookupResult::Absent => (Some(is_inverted), None),
+        SetLookupResult::Present(verdict) => (Some(!is_inverted), verdict),
+        SetLookupResult::Unknown if !is_verdict_map_lookup(lookup) => (None, None),
+        // If the flow represents all packets, assume that a verdict map drops some of them.
+        SetLookupResult::Unknown if flow.is_any_packet => (None, Some(NftVerdict::Drop)),
+        SetLookupResult::Unknown => (None, Some(NftVerdict::Accept)),
+    }
+}
+
+fn reads_transport_header(expression: AttributeReader<'_>) -> bool {
+    let data = expression_data(expression);
     match expression.find_str(NFTA_EXPR_NAME) {
         Some("match") => data
             .find_str(NFTA_MATCH_NAME)
@@ -158,9 +188,7 @@ fn reads_transport_header(expression: AttributeReader<'_>) -> bool {
 
 /// Returns whether the expression depends on connection tracking.
 fn reads_conntrack_state(expression: AttributeReader<'_>) -> bool {
-    let data = expression
-        .find_nested(NFTA_EXPR_DATA)
-        .unwrap_or(AttributeReader(&[]));
+    let data = expression_data(expression);
     match expression.find_str(NFTA_EXPR_NAME) {
         Some("match") => data
             .find_str(NFTA_MATCH_NAME)
@@ -174,24 +202,25 @@ fn reads_conntrack_state(expression: AttributeReader<'_>) -> bool {
 
 /// Returns whether the rule may have a verdict other than `accept`, for any packet.
 pub(super) fn rule_may_drop_packets(rule: &[u8]) -> bool {
-    AttributeReader(rule)
-        .find_nested(NFTA_RULE_EXPRESSIONS)
-        .into_iter()
-        .flatten()
-        .map(|(_, element)| AttributeReader(element))
-        .any(|element| {
-            let data = element
-                .find_nested(NFTA_EXPR_DATA)
-                .unwrap_or(AttributeReader(&[]));
-            match element.find_str(NFTA_EXPR_NAME) {
-                Some("immediate") => {
-                    data.find_nested(2).and_then(parse_verdict) != Some(NftVerdict::Accept)
-                }
-                Some("lookup") => data.find_be32(3) == Some(0),
-                Some("target") => matches!(data.find_str(1), Some("REJECT" | "NFQUEUE")),
-                name => matches!(name, Some("reject" | "queue")),
-            }
-        })
+    let Some(mut expressions) = AttributeReader(rule).find_nested(NFTA_RULE_EXPRESSIONS) else {
+        return false;
+    };
+    expressions.any(|(_, element)| expression_may_drop_packets(AttributeReader(element)))
+}
+
+fn expression_may_drop_packets(expression: AttributeReader<'_>) -> bool {
+    let data = expression_data(expression);
+    match expression.find_str(NFTA_EXPR_NAME) {
+        Some("immediate") => {
+            let verdict = data
+                .find_nested(NFTA_IMMEDIATE_DATA)
+                .and_then(parse_verdict);
+            verdict != Some(NftVerdict::Accept)
+        }
+        Some("lookup") => is_verdict_map_lookup(data),
+        Some("target") => matches!(data.find_str(NFTA_TARGET_NAME), Some("REJECT" | "NFQUEUE")),
+        name => matches!(name, Some("reject" | "queue")),
+    }
 }
 
 struct NftRegisters(PartlyKnownBytes);
@@ -228,35 +257,28 @@ impl NftRegisters {
     }
 
     fn evaluate_bitwise(&self, attrs: AttributeReader<'_>) -> Option<PartlyKnownBytes> {
-        // Only operation 0 (mask and xor) is simulated. The others shift, or combine two registers.
-        if attrs.find_be32(6).unwrap_or(0) != 0 {
+        // Only mask-and-xor is simulated. The other operations shift, or combine two registers.
+        let operation = attrs.find_be32(NFTA_BITWISE_OP);
+        if operation.is_some_and(|operation| operation != NFT_BITWISE_MASK_XOR) {
             return None;
         }
 
-        let mask = find_nfta_data_value(attrs, 4)?;
-        let operands = self
-            .bytes_from_register(attrs.find_be32(1))
-            .iter()
-            .zip(mask)
-            .zip(find_nfta_data_value(attrs, 5)?);
+        let source = self.bytes_from_register(attrs.find_be32(NFTA_BITWISE_SREG));
+        let masks = find_nfta_data_value(attrs, NFTA_BITWISE_MASK)?;
+        let xors = find_nfta_data_value(attrs, NFTA_BITWISE_XOR)?;
 
-        let apply_mask = |byte: Option<u8>, mask: u8| {
-            byte.or((mask == 0).then_some(0)).map(|known| known & mask)
-        };
-        Some(
-            operands
-                .map(|((byte, mask), xor)| Some(apply_mask(*byte, *mask)? ^ xor))
-                .collect(),
-        )
+        let mut result = Vec::new();
+        for ((&byte, &mask), &xor) in source.iter().zip(masks).zip(xors) {
+            // A mask of zero makes even an unknown byte known.
+            let byte = if mask == 0 { Some(0) } else { byte };
+            result.push(byte.map(|known| (known & mask) ^ xor));
+        }
+        Some(result)
     }
 
     fn compare_register(&self, register: Option<u32>, other: &[u8]) -> Option<Ordering> {
-        for (byte, other) in self
-            .bytes_from_register(register)
-            .get(..other.len())?
-            .iter()
-            .zip(other)
-        {
+        let bytes = self.bytes_from_register(register).get(..other.len())?;
+        for (byte, other) in bytes.iter().zip(other) {
             match (*byte)?.cmp(other) {
                 Ordering::Equal => {}
                 order => return Some(order),
@@ -266,8 +288,9 @@ impl NftRegisters {
     }
 
     fn evaluate_cmp(&self, attrs: AttributeReader<'_>) -> Option<bool> {
-        let order = self.compare_register(attrs.find_be32(1), find_nfta_data_value(attrs, 3)?)?;
-        Some(match attrs.find_be32(2)?.cast_signed() {
+        let value = find_nfta_data_value(attrs, NFTA_CMP_DATA)?;
+        let order = self.compare_register(attrs.find_be32(NFTA_CMP_SREG), value)?;
+        Some(match attrs.find_be32(NFTA_CMP_OP)?.cast_signed() {
             libc::NFT_CMP_EQ => order.is_eq(),
             libc::NFT_CMP_NEQ => order.is_ne(),
             libc::NFT_CMP_LT => order.is_lt(),
@@ -278,10 +301,15 @@ impl NftRegisters {
     }
 
     fn evaluate_range(&self, attrs: AttributeReader<'_>) -> Option<bool> {
-        let compare_with =
-            |bound| self.compare_register(attrs.find_be32(1), find_nfta_data_value(attrs, bound)?);
-        let is_within = compare_with(3)?.is_ge() && compare_with(4)?.is_le();
-        Some(is_within == (attrs.find_be32(2)?.cast_signed() == libc::NFT_RANGE_EQ))
+        let compare_with = |bound| {
+            self.compare_register(
+                attrs.find_be32(NFTA_RANGE_SREG),
+                find_nfta_data_value(attrs, bound)?,
+            )
+        };
+        let is_within = compare_with(NFTA_RANGE_FROM_DATA)?.is_ge()
+            && compare_with(NFTA_RANGE_TO_DATA)?.is_le();
+        Some(is_within == (attrs.find_be32(NFTA_RANGE_OP)?.cast_signed() == libc::NFT_RANGE_EQ))
     }
 }
 
@@ -322,7 +350,7 @@ fn simulate_meta_load(
         )
     };
 
-    Some(match attrs.find_be32(2)?.cast_signed() {
+    Some(match attrs.find_be32(NFTA_META_KEY)?.cast_signed() {
         libc::NFT_META_PROTOCOL => wrap_each_byte_as_known(&flow_ether_type(flow)),
         libc::NFT_META_L4PROTO | libc::NFT_META_PKTTYPE if flow.is_any_packet => return None,
         libc::NFT_META_L4PROTO => wrap_each_byte_as_known(&[flow.protocol().0]),
@@ -348,12 +376,16 @@ fn simulate_payload_load(
     attrs: AttributeReader<'_>,
     flow: &SimulatedFlow,
 ) -> Option<PartlyKnownBytes> {
+    // Build the sample packet's header, and then cut out the bytes that the expression loads.
     let mut header: PartlyKnownBytes = vec![None; 40];
     let mut put = |offset: usize, bytes: &[u8]| {
         header[offset..offset + bytes.len()].copy_from_slice(&wrap_each_byte_as_known(bytes));
     };
 
-    match (attrs.find_be32(2)?.cast_signed(), flow.destination_port()) {
+    match (
+        attrs.find_be32(NFTA_PAYLOAD_BASE)?.cast_signed(),
+        flow.destination_port(),
+    ) {
         (libc::NFT_PAYLOAD_LL_HEADER, _) => put(12, &flow_ether_type(flow)),
         _ if flow.is_any_packet => return None,
         (libc::NFT_PAYLOAD_NETWORK_HEADER, _) => {
@@ -384,12 +416,15 @@ fn simulate_payload_load(
         _ => return None,
     }
 
-    let rest = header.get(attrs.find_be32(3)? as usize..)?;
-    Some(rest.get(..attrs.find_be32(4)? as usize)?.to_vec())
+    let rest = header.get(attrs.find_be32(NFTA_PAYLOAD_OFFSET)? as usize..)?;
+    Some(
+        rest.get(..attrs.find_be32(NFTA_PAYLOAD_LEN)? as usize)?
+            .to_vec(),
+    )
 }
 
 fn simulate_ct_load(attrs: AttributeReader<'_>, flow: &SimulatedFlow) -> Option<PartlyKnownBytes> {
-    match attrs.find_be32(2)?.cast_signed() {
+    match attrs.find_be32(NFTA_CT_KEY)?.cast_signed() {
         libc::NFT_CT_STATE => Some(wrap_each_byte_as_known(
             &u32::from(flow.conntrack_state().0).to_ne_bytes(),
         )),
@@ -407,10 +442,8 @@ fn simulate_fib_addrtype_load(
     attrs: AttributeReader<'_>,
     flow: &SimulatedFlow,
 ) -> Option<PartlyKnownBytes> {
-    const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
-    const NFTA_FIB_F_DADDR: u32 = 2;
-    let loads_destination_type = attrs.find_be32(2)? == NFT_FIB_RESULT_ADDRTYPE
-        && attrs.find_be32(3)? & NFTA_FIB_F_DADDR != 0;
+    let loads_destination_type = attrs.find_be32(NFTA_FIB_RESULT)? == NFT_FIB_RESULT_ADDRTYPE
+        && attrs.find_be32(NFTA_FIB_FLAGS)? & NFTA_FIB_F_DADDR != 0;
     (loads_destination_type && !flow.is_any_packet)
         .then(|| wrap_each_byte_as_known(&u32::from(flow.destination_addr_type().0).to_ne_bytes()))
 }

@@ -1,4 +1,5 @@
 //! Property tests for firewall rules, in both their nf_tables encoding and their iptables listing.
+//! Attribute types are written as numbers, so that the tests do not share the parsers' constants.
 
 use std::net::IpAddr;
 
@@ -195,6 +196,32 @@ fn nft_and_legacy_rules_evaluate_alike() {
     });
 }
 
+/// Generates an accept rule's match for traffic from or to a subnet, with or without its link, and
+/// the same condition in iptables syntax.
+fn gen_subnet_match(
+    flow: &SimulatedFlow,
+    direction: MatchDirection,
+    generator: &mut ValueGenerator<'_>,
+) -> (AcceptRuleMatch, String) {
+    let (address, link): (IpAddr, _) = match direction {
+        MatchDirection::From => (flow.source, &flow.input),
+        MatchDirection::To => (flow.destination, &flow.output),
+    };
+    let subnet = RuleSubnet::new(generator.gen_subnet_around(address)).unwrap();
+    let condition = format!("{} {subnet}", direction.iptables_address_flag());
+
+    let link_wildcards = generator.pick_one(&[None, Some(("", "")), Some(("*", "+"))]);
+    let Some((star, plus)) = link_wildcards else {
+        return (AcceptRuleMatch::Route(subnet, direction), condition);
+    };
+    let nat = LinkAndSubnetMatch::try_new(&format!("{link}{star}"), subnet.get(), direction);
+    let condition = format!(
+        "{condition} {} {link}{plus}",
+        direction.iptables_interface_flag()
+    );
+    (AcceptRuleMatch::Nat(nat.unwrap()), condition)
+}
+
 /// Generates a flow and netpipe's accept rule for it, as nf_tables attributes and in iptables
 /// syntax.
 fn gen_own_rule(
@@ -203,43 +230,18 @@ fn gen_own_rule(
     let mut flow = gen_flow(generator);
     let name = format!("b{}0", generator.gen_string(13, "br-.@+!#"));
 
-    let (subject, condition) =
-        match generator.pick_one(&[None, Some(MatchDirection::From), Some(MatchDirection::To)]) {
-            None => {
-                flow = SimulatedFlow::new_bridged(&name, flow.source, flow.destination);
-                let bridge = IptablesSafeBridgeName::new(&name).unwrap();
-                (
-                    AcceptRuleMatch::Bridge(bridge),
-                    format!("-i {name} -o {name}"),
-                )
-            }
-            Some(direction) => {
-                let is_from = direction == MatchDirection::From;
-                let address: IpAddr = if is_from {
-                    flow.source
-                } else {
-                    flow.destination
-                };
-                let subnet = RuleSubnet::new(generator.gen_subnet_around(address)).unwrap();
-                let condition = format!("{} {subnet}", direction.iptables_address_flag());
-                match generator.pick_one(&[None, Some(("", "")), Some(("*", "+"))]) {
-                    None => (AcceptRuleMatch::Route(subnet, direction), condition),
-                    Some((star, plus)) => {
-                        let link = if is_from { &flow.input } else { &flow.output };
-                        let nat = LinkAndSubnetMatch::try_new(
-                            &format!("{link}{star}"),
-                            subnet.get(),
-                            direction,
-                        );
-                        let condition = format!(
-                            "{condition} {} {link}{plus}",
-                            direction.iptables_interface_flag()
-                        );
-                        (AcceptRuleMatch::Nat(nat.unwrap()), condition)
-                    }
-                }
-            }
-        };
+    let direction =
+        generator.pick_one(&[None, Some(MatchDirection::From), Some(MatchDirection::To)]);
+    let (subject, condition) = if let Some(direction) = direction {
+        gen_subnet_match(&flow, direction, generator)
+    } else {
+        flow = SimulatedFlow::new_bridged(&name, flow.source, flow.destination);
+        let bridge = IptablesSafeBridgeName::new(&name).unwrap();
+        (
+            AcceptRuleMatch::Bridge(bridge),
+            format!("-i {name} -o {name}"),
+        )
+    };
 
     let mut rule = AttributeWriter::default();
     rule.put(RULE_HANDLE_ATTRIBUTE, &7u64.to_be_bytes());
@@ -334,7 +336,8 @@ fn nft_rule_is_own_only_with_owner_comment() {
         gen_foreign_rule(&gen_flow(generator), generator).0
     }));
     samples.extend(netpipe_fuzz::generate_samples(12, &|generator| {
-        gen_own_rule(generator).2
+        let (_, _, rule, _) = gen_own_rule(generator);
+        rule
     }));
     let flows = sample_flows();
 
@@ -356,8 +359,8 @@ fn nft_rule_is_own_only_with_owner_comment() {
 #[test]
 fn legacy_rule_is_own_only_with_owner_comment() {
     let samples = netpipe_fuzz::generate_samples(12, &|generator| {
-        let own_rule = gen_own_rule(generator).3;
-        let foreign_rule = gen_foreign_rule(&gen_flow(generator), generator).1;
+        let (.., own_rule) = gen_own_rule(generator);
+        let (_, foreign_rule) = gen_foreign_rule(&gen_flow(generator), generator);
         let uncommon_rule = "-m multiport --dports 1:9,53 --ctstate NEW --icmp-type 8/0 -j REJECT";
         let header = ":FORWARD DROP [0:0]\n-N DOCKER-USER";
         format!("{header}\n-A FORWARD {own_rule}\n-A FORWARD {foreign_rule}\n-A DOCKER-USER {uncommon_rule}\n").into()

@@ -20,6 +20,12 @@ use crate::netlink::{KernelResult, NetlinkRequest};
 /// bytes.
 const MAX_ELEMENTS_PER_MESSAGE: usize = 180;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ElementChange {
+    Add,
+    Delete,
+}
+
 /// A batch of changes to one table, which the kernel applies atomically.
 pub(super) struct TableBatch<'a> {
     family: NftFamily,
@@ -73,24 +79,24 @@ impl<'a> TableBatch<'a> {
     }
 
     pub(super) fn add_elements(&mut self, elements: &[SetElement], timeout: Option<Duration>) {
-        self.push_element_requests(true, elements, timeout);
+        self.push_element_requests(ElementChange::Add, elements, timeout);
     }
 
     pub(super) fn delete_elements(&mut self, elements: &[SetElement]) {
-        self.push_element_requests(false, elements, None);
+        self.push_element_requests(ElementChange::Delete, elements, None);
     }
 
     fn push_element_requests(
         &mut self,
-        is_addition: bool,
+        change: ElementChange,
         elements: &[SetElement],
         timeout: Option<Duration>,
     ) {
-        let (kind, flags) = if is_addition {
-            (NFT_MSG_NEWSETELEM, NLM_F_CREATE)
-        } else {
-            (NFT_MSG_DELSETELEM, 0)
+        let (kind, flags) = match change {
+            ElementChange::Add => (NFT_MSG_NEWSETELEM, NLM_F_CREATE),
+            ElementChange::Delete => (NFT_MSG_DELSETELEM, 0),
         };
+        let with_value = change == ElementChange::Add;
 
         let sets = elements.chunk_by(|a, b| a.set == b.set);
         for chunk in sets.flat_map(|set| set.chunks(MAX_ELEMENTS_PER_MESSAGE)) {
@@ -98,7 +104,7 @@ impl<'a> TableBatch<'a> {
                 body.put_str(NFTA_SET_NAME, &chunk[0].set);
                 body.put_nested(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
                     for element in chunk {
-                        element.encode(list, is_addition, timeout);
+                        element.encode(list, with_value, timeout);
                     }
                 });
             });

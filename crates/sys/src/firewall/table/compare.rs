@@ -26,11 +26,19 @@ impl NftTableSnapshot {
             .filter(|chain| !chain.rules.is_empty());
         let has_rules = chains.clone().count() == self.chains.len()
             && chains.all(|chain| self.has_chain_with_rules(desired, chain.name, &chain.rules));
-        let sets = desired
+        if self.is_dormant || !has_rules {
+            return Some(NftTableDiff::Definition);
+        }
+
+        // A snapshot without sets has no elements to compare either.
+        let actual_sets = self.sets.as_ref()?;
+        let desired_sets: BTreeSet<_> = desired
             .sets
             .iter()
-            .filter(|set| !set.is_dynamic && !set.expires);
-        if self.is_dormant || !has_rules || *self.sets.as_ref()? != sets.cloned().collect() {
+            .filter(|set| !set.is_dynamic && !set.expires)
+            .cloned()
+            .collect();
+        if *actual_sets != desired_sets {
             return Some(NftTableDiff::Definition);
         }
 
@@ -110,6 +118,7 @@ impl NftTablePatch {
         snapshot: &NftTableSnapshot,
         mut desired: DesiredChainsAndElements,
     ) -> Self {
+        // Chains.
         let mut deleted = BTreeSet::from_iter(snapshot.chains.keys().cloned());
         deleted.retain(|name| !desired.chains.contains_key(name));
         let mut written = Vec::from_iter(take(&mut desired.chains));
@@ -117,6 +126,7 @@ impl NftTablePatch {
         let changed = written.iter().map(|(name, _)| name).chain(&deleted);
         let flushed = changed.filter(|name| snapshot.chains.contains_key(*name));
 
+        // Elements. An interval set with any change is refilled with all of its desired elements.
         let mut element_changes = snapshot.diff_elements(&desired.elements);
         let has_changes = |set: &String| {
             element_changes

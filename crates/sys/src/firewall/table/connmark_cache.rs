@@ -100,7 +100,8 @@ impl NftTablePatch {
         };
 
         let mut patch = self.clone();
-        if !self.written.iter().any(|(name, _)| name == base.name) {
+        let rewrites_base = self.written.iter().any(|(name, _)| name == base.name);
+        if !rewrites_base {
             // A table written by an earlier release has no skip rules, and lacks the chain that
             // they jump to.
             if !self
@@ -142,14 +143,11 @@ impl NftTable {
         rule: &NftRule,
     ) -> KernelResult<bool> {
         let expected = self.rule_comments_with_digest(chain, std::slice::from_ref(rule));
-        let matching_rules =
-            nf.table_reader(self.family as u8, self.name)
-                .list_rules(chain, &|kernel_rule| {
-                    let comment = kernel_rule
-                        .find(NFTA_RULE_USERDATA)
-                        .and_then(parse_userdata_comment);
-                    (comment? == expected[0]).then_some(())
-                });
-        Ok(!matching_rules?.is_empty())
+        let mut table = nf.table_reader(self.family as u8, self.name);
+        let comments = table.list_rules(chain, &|kernel_rule| {
+            let comment = parse_userdata_comment(kernel_rule.find(NFTA_RULE_USERDATA)?)?;
+            Some(comment.to_owned())
+        })?;
+        Ok(comments.contains(&expected[0]))
     }
 }

@@ -18,7 +18,18 @@ use crate::firewall::uapi::*;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
 use crate::netlink::{KernelResult, NetlinkRequest};
 
-const DOCKER_DNS_CHAINS: [&str; 2] = ["DOCKER_OUTPUT", "DOCKER_POSTROUTING"];
+const DOCKER_OUTPUT_CHAIN: &str = "DOCKER_OUTPUT";
+const DOCKER_POSTROUTING_CHAIN: &str = "DOCKER_POSTROUTING";
+const DOCKER_DNS_CHAINS: [&str; 2] = [DOCKER_OUTPUT_CHAIN, DOCKER_POSTROUTING_CHAIN];
+
+/// The number of rules in Docker's DNS chains: one for UDP and one for TCP in each chain.
+const DOCKER_DNS_RULE_COUNT: usize = 4;
+
+const DNS_PORT: u16 = 53;
+
+// The flags of a NAT range (linux/netfilter/nf_nat.h).
+const NF_NAT_RANGE_MAP_IPS: u32 = 1;
+const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 2;
 
 /// The base chains that jump to Docker's DNS chains, each with its hook and priority.
 const NAT_BASE_CHAINS: [(&str, NfHook, i32); 2] = [
@@ -57,20 +68,22 @@ fn read_nat_removal_state_on_socket(
     let rules = nf
         .table_reader(NFPROTO_IPV4, "nat")
         .list_objects(NFT_MSG_GETRULE, &is_docker_rule)?;
-    let has_only_docker_rules =
-        rules.len() == 6 && rules.iter().filter(|is_docker| **is_docker).count() == 4;
+    // Besides the rules in its own chains, Docker has one jump in each base chain.
+    let dns_rule_count = rules.iter().filter(|is_docker| **is_docker).count();
+    let has_only_docker_rules = dns_rule_count == DOCKER_DNS_RULE_COUNT
+        && rules.len() == DOCKER_DNS_RULE_COUNT + NAT_BASE_CHAINS.len();
 
-    Ok(
-        match (
-            base_chains::list_foreign_tables(nf)?.len(),
-            has_inet_table_named(nf, RULES_REMOVED_MARKER_TABLE)?,
-        ) {
-            (1, _) if has_only_docker_rules => DockerDnsNatRemovalState::OnlyDockerRules,
-            (0, true) => DockerDnsNatRemovalState::Removed,
-            (_, true) => DockerDnsNatRemovalState::RemovedButNeeded,
-            (_, false) => DockerDnsNatRemovalState::Unknown,
-        },
-    )
+    let foreign_table_count = base_chains::list_foreign_tables(nf)?.len();
+    let was_removed = has_inet_table_named(nf, RULES_REMOVED_MARKER_TABLE)?;
+    Ok(if has_only_docker_rules && foreign_table_count == 1 {
+        DockerDnsNatRemovalState::OnlyDockerRules
+    } else if !was_removed {
+        DockerDnsNatRemovalState::Unknown
+    } else if foreign_table_count == 0 {
+        DockerDnsNatRemovalState::Removed
+    } else {
+        DockerDnsNatRemovalState::RemovedButNeeded
+    })
 }
 
 /// Deletes Docker's DNS rules if the namespace has no other rules. If the DNS rules are deleted now
@@ -115,56 +128,15 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
         return Ok(());
     }
 
-    let address = std::net::IpAddr::from(server).into();
-    let build_rules_for = |(transport, port)| {
-        let build_rule = |chain, side, matched_port, (target, revision, range): XtTarget| {
-            let expressions = |attrs: &mut AttributeWriter| {
-                nft_expr::emit_subnet_match(attrs, side, address);
-                NftExpr::Port(transport, side, matched_port).encode(attrs);
-                NftExpr::Count.encode(attrs);
-                // A target expression uses the same attribute numbers as a match.
-                nft_expr::emit_named_expr_element(attrs, "target", |data| {
-                    data.put_str(NFTA_TARGET_NAME, target);
-                    data.put_be32(NFTA_MATCH_REV, revision);
-                    data.put(NFTA_MATCH_INFO, &range);
-                });
-            };
-            nfnetlink::build_acked_nft_request(
-                NFT_MSG_NEWRULE,
-                NLM_F_CREATE,
-                NFPROTO_IPV4,
-                |body| {
-                    body.put_str(NFTA_TABLE, "nat");
-                    body.put_str(NFTA_RULE_CHAIN, chain);
-                    body.put_nested(NFTA_RULE_EXPRESSIONS, expressions);
-                },
-            )
-        };
-        [
-            build_rule(
-                DOCKER_DNS_CHAINS[0],
-                PacketSide::Destination,
-                53,
-                build_dnat_target(server, port),
-            ),
-            build_rule(
-                DOCKER_DNS_CHAINS[1],
-                PacketSide::Source,
-                port,
-                build_snat_target(53),
-            ),
-        ]
-    };
-
     let mut changes = vec![build_new_or_del_table_request(
         NFT_MSG_DELTABLE,
         NFPROTO_INET,
         RULES_REMOVED_MARKER_TABLE,
     )];
     // Docker recreates the rules when it restarts, so add them only if they are still missing.
-    if nf
-        .table_reader(NFPROTO_IPV4, "nat")
-        .get_chain(DOCKER_DNS_CHAINS[0], &|_| Some(()))?
+    let mut nat_table = nf.table_reader(NFPROTO_IPV4, "nat");
+    if nat_table
+        .get_chain(DOCKER_OUTPUT_CHAIN, &|_| Some(()))?
         .is_none()
     {
         changes.push(build_new_or_del_table_request(
@@ -172,31 +144,10 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
             NFPROTO_IPV4,
             "nat",
         ));
-        for (chain, (base, hook, priority)) in DOCKER_DNS_CHAINS.into_iter().zip(NAT_BASE_CHAINS) {
-            let mut batch = TableBatch::new(NftFamily::Ip, "nat");
-            let template = NftChain {
-                is_nat: true,
-                ..NftChain::new_base(base, hook, priority, Vec::new())
-            };
-            batch.add_chain(chain, None, None);
-            batch.add_chain(base, Some(&template), None);
-            let to_server = NftExpr::Header(
-                PacketSide::Destination.ip_header_offset(IpFamily::V4),
-                server.octets().into(),
-            );
-            batch.add_rule(
-                base,
-                &[to_server, NftExpr::Count, NftExpr::Jump(chain)],
-                None,
-            );
-            changes.extend(batch.requests);
+        changes.extend(build_chain_requests(server));
+        for (transport, port) in [L4Protocol::Udp, L4Protocol::Tcp].into_iter().zip(ports) {
+            changes.extend(build_rule_requests(server, transport, port));
         }
-        changes.extend(
-            [L4Protocol::Udp, L4Protocol::Tcp]
-                .into_iter()
-                .zip(ports)
-                .flat_map(build_rules_for),
-        );
     }
 
     let result = nf.commit_batch(0, changes.into_iter());
@@ -204,38 +155,97 @@ pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> 
     result
 }
 
-/// An xtables target's name, revision and data. iptables can list only the revisions that it writes
-/// itself.
-type XtTarget = (&'static str, u32, Vec<u8>);
+/// Builds the requests for Docker's DNS chains, and for the base chains that jump to them.
+fn build_chain_requests(server: Ipv4Addr) -> Vec<NetlinkRequest> {
+    let mut batch = TableBatch::new(NftFamily::Ip, "nat");
+    for (chain, (base, hook, priority)) in DOCKER_DNS_CHAINS.into_iter().zip(NAT_BASE_CHAINS) {
+        let template = NftChain {
+            is_nat: true,
+            ..NftChain::new_base(base, hook, priority, Vec::new())
+        };
+        batch.add_chain(chain, None, None);
+        batch.add_chain(base, Some(&template), None);
 
-/// Builds a DNAT target, whose data is a `struct nf_nat_range2` flagged as having an address and a
-/// port.
+        let offset = PacketSide::Destination.ip_header_offset(IpFamily::V4);
+        let to_server = NftExpr::Header(offset, server.octets().into());
+        batch.add_rule(
+            base,
+            &[to_server, NftExpr::Count, NftExpr::Jump(chain)],
+            None,
+        );
+    }
+    batch.requests
+}
+
+/// Builds the requests for one protocol's two rules: queries to port 53 go to the server's `port`,
+/// and packets from that port appear to come from port 53.
+fn build_rule_requests(server: Ipv4Addr, transport: L4Protocol, port: u16) -> [NetlinkRequest; 2] {
+    let address = std::net::IpAddr::from(server).into();
+    let build_rule = |chain: &str, side: PacketSide, matched_port: u16, target: XtTarget| {
+        nfnetlink::build_acked_nft_request(NFT_MSG_NEWRULE, NLM_F_CREATE, NFPROTO_IPV4, |body| {
+            body.put_str(NFTA_TABLE, "nat");
+            body.put_str(NFTA_RULE_CHAIN, chain);
+            body.put_nested(NFTA_RULE_EXPRESSIONS, |attrs| {
+                nft_expr::emit_subnet_match(attrs, side, address);
+                NftExpr::Port(transport, side, matched_port).encode(attrs);
+                NftExpr::Count.encode(attrs);
+                target.encode(attrs);
+            });
+        })
+    };
+
+    let dnat = build_dnat_target(server, port);
+    let snat = build_snat_target(DNS_PORT);
+    [
+        build_rule(DOCKER_OUTPUT_CHAIN, PacketSide::Destination, DNS_PORT, dnat),
+        build_rule(DOCKER_POSTROUTING_CHAIN, PacketSide::Source, port, snat),
+    ]
+}
+
+/// An xtables target, such as DNAT.
+struct XtTarget {
+    name: &'static str,
+    /// The version of the layout of `info`. iptables can list only the revisions that it writes
+    /// itself.
+    revision: u32,
+    info: Vec<u8>,
+}
+
+impl XtTarget {
+    fn encode(&self, attrs: &mut AttributeWriter) {
+        // A target expression uses the same attribute numbers as a match.
+        nft_expr::emit_named_expr_element(attrs, "target", |data| {
+            data.put_str(NFTA_TARGET_NAME, self.name);
+            data.put_be32(NFTA_MATCH_REV, self.revision);
+            data.put(NFTA_MATCH_INFO, &self.info);
+        });
+    }
+}
+
+/// Builds a DNAT target, whose data is a `struct nf_nat_range2` with one address and one port.
 fn build_dnat_target(address: Ipv4Addr, port: u16) -> XtTarget {
-    let address = [&address.octets()[..], &[0; 12]].concat();
-    let ports = port.to_be_bytes().repeat(2);
-    (
-        "DNAT",
-        2,
-        [
-            &3_u32.to_ne_bytes()[..],
-            &address,
-            &address,
-            &ports,
-            &[0; 8],
-        ]
-        .concat(),
-    )
+    let flags = (NF_NAT_RANGE_MAP_IPS | NF_NAT_RANGE_PROTO_SPECIFIED).to_ne_bytes();
+    let address_range = [&address.octets()[..], &[0; 12]].concat().repeat(2);
+    let port_range = port.to_be_bytes().repeat(2);
+    XtTarget {
+        name: "DNAT",
+        revision: 2,
+        info: [&flags[..], &address_range, &port_range, &[0; 8]].concat(),
+    }
 }
 
 /// Builds an SNAT target, whose data is a `struct nf_nat_ipv4_multi_range_compat` with one range
 /// that has only a port.
 fn build_snat_target(port: u16) -> XtTarget {
-    let header = [1, 2, 0, 0].map(u32::to_ne_bytes).concat();
-    (
-        "SNAT",
-        0,
-        [header, port.to_be_bytes().repeat(2), vec![0; 4]].concat(),
-    )
+    let range_count = 1;
+    let header = [range_count, NF_NAT_RANGE_PROTO_SPECIFIED, 0, 0]
+        .map(u32::to_ne_bytes)
+        .concat();
+    XtTarget {
+        name: "SNAT",
+        revision: 0,
+        info: [header, port.to_be_bytes().repeat(2), vec![0; 4]].concat(),
+    }
 }
 
 fn build_new_or_del_table_request(kind: u16, family: u8, name: &str) -> NetlinkRequest {

@@ -36,7 +36,7 @@ pub use compare::{DesiredChainsAndElements, NftTableDiff, NftTablePatch};
 pub use connmark_cache::build_skip_if_allowed_nft_rules;
 pub use expiring_elements::ExpiringSetElement;
 pub use port_ingress::PortIngressTable;
-pub use read::{NftTableSnapshot, OpenNftTable};
+pub use read::{NftReadScope, NftTableSnapshot, OpenNftTable};
 pub use socket_owned::SocketOwnedTable;
 
 /// The name prefix of netpipe's tables. The search for blocking rules skips these tables, because

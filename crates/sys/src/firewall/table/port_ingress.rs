@@ -7,7 +7,7 @@
 use super::batch::TableBatch;
 use super::{NftChain, NftFamily, NftTable, read};
 use crate::firewall::accept_rule_codec::parse_userdata_comment;
-use crate::firewall::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
+use crate::firewall::nfnetlink::{AgentRecheck, NfnetlinkSocket, is_nftables_unsupported};
 use crate::firewall::uapi::*;
 use crate::link;
 use crate::netlink::attribute::AttributeReader;
@@ -37,12 +37,12 @@ impl PortIngressTable<'_> {
     /// Lists the ports that have an ingress table, including ports that no longer exist.
     pub fn list_ports_with_table() -> KernelResult<Vec<IfName>> {
         let parse_port = |_, table: AttributeReader<'_>| {
-            table
-                .find_str(NFTA_TABLE)?
-                .strip_prefix(PORT_TABLE_PREFIX)?;
-            parse_userdata_comment(table.find(NFTA_TABLE_USERDATA)?)?
-                .parse()
-                .ok()
+            if !table.find_str(NFTA_TABLE)?.starts_with(PORT_TABLE_PREFIX) {
+                return None;
+            }
+            // The table's comment is the port's unescaped name.
+            let comment = parse_userdata_comment(table.find(NFTA_TABLE_USERDATA)?)?;
+            comment.parse().ok()
         };
         query_or_default_if_no_nftables(|mut nf| {
             nf.dump(NFT_MSG_GETTABLE, NFPROTO_NETDEV, |_| {}, parse_port)
@@ -79,8 +79,11 @@ impl PortIngressTable<'_> {
             let comments = table.list_objects(NFT_MSG_GETRULE, &|rule| {
                 Some(read::parse_rule_comment(rule))
             })?;
-            Ok(expected_comments.eq(comments)
-                && table.get_table(&|table| table.find_be32(NFTA_TABLE_FLAGS))? == Some(0))
+            if !expected_comments.eq(comments) {
+                return Ok(false);
+            }
+            let flags = table.get_table(&|table| table.find_be32(NFTA_TABLE_FLAGS))?;
+            Ok(flags == Some(0))
         })
     }
 
@@ -101,9 +104,7 @@ impl PortIngressTable<'_> {
             }
         }
 
-        batch.commit(&mut NfnetlinkSocket::open_optionally_ignored_by_agent(
-            true,
-        )?)
+        batch.commit(&mut NfnetlinkSocket::open_with(AgentRecheck::Skip)?)
     }
 
     /// Deletes the table if its port no longer exists.
@@ -129,9 +130,7 @@ impl PortIngressTable<'_> {
         batch.push_request(NFT_MSG_DELTABLE, 0, |body| {
             body.put(NFTA_TABLE_HANDLE, &handle);
         });
-        match batch.commit(&mut NfnetlinkSocket::open_optionally_ignored_by_agent(
-            true,
-        )?) {
+        match batch.commit(&mut NfnetlinkSocket::open_with(AgentRecheck::Skip)?) {
             Err(error) if error.errno == libc::ENOENT => Ok(()),
             result => result,
         }

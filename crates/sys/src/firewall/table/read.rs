@@ -4,12 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{NftFamily, NftTable};
 use crate::firewall::accept_rule_codec::parse_userdata_comment;
-use crate::firewall::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
+use crate::firewall::nfnetlink::{AgentRecheck, NfnetlinkSocket, is_nftables_unsupported};
 use crate::firewall::set::{NftSet, NftValue, SetElement, encode_concatenated_values};
 use crate::firewall::table_reader::NftTableReader;
 use crate::firewall::uapi::*;
 use crate::netlink::KernelResult;
 use crate::netlink::attribute::{AttributeReader, AttributeWriter};
+
+/// The parts of an nftables table to read from the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NftReadScope {
+    Chains,
+    /// The chains, the sets and the sets' elements.
+    ChainsAndSets,
+}
 
 /// The parts of an nftables table that were read from the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,14 +34,15 @@ pub struct NftTableSnapshot {
 }
 
 impl NftTableSnapshot {
-    /// Reads the non-empty chains of an unpatched table, and its sets and elements if `with_sets`
-    /// is set. Returns `None` if the table is missing or the kernel lacks nf_tables.
+    /// Reads the non-empty chains of an unpatched table, and its sets and elements if `scope`
+    /// includes them. Returns `None` if the table is missing or the kernel lacks nf_tables.
     pub fn read(
         family: NftFamily,
         name: &'static str,
-        with_sets: bool,
+        scope: NftReadScope,
     ) -> KernelResult<Option<Self>> {
-        let Some(mut table) = OpenNftTable::open_in_family(family, name, false)? else {
+        let Some(mut table) = OpenNftTable::open_in_family(family, name, AgentRecheck::Trigger)?
+        else {
             return Ok(None);
         };
 
@@ -48,7 +57,7 @@ impl NftTableSnapshot {
             snapshot.chains.entry(chain).or_default().push(comment);
         }
 
-        if with_sets {
+        if scope == NftReadScope::ChainsAndSets {
             let sets = table
                 .reader()
                 .list_objects(NFT_MSG_GETSET, &NftSet::parse)?;
@@ -86,39 +95,48 @@ impl OpenNftTable {
     /// Opens a table of the family `inet`. Returns `None` if the table is missing or the kernel
     /// lacks nf_tables.
     pub fn open(name: &'static str) -> KernelResult<Option<Self>> {
-        Self::open_in_family(NftFamily::Inet, name, true)
+        Self::open_in_family(NftFamily::Inet, name, AgentRecheck::Skip)
     }
 
     pub(super) fn open_in_family(
         family: NftFamily,
         name: &'static str,
-        ignored_by_agent: bool,
+        recheck: AgentRecheck,
     ) -> KernelResult<Option<Self>> {
-        let result = NfnetlinkSocket::open_optionally_ignored_by_agent(ignored_by_agent).and_then(
-            |mut nf| {
-                let header = nf.table_reader(family as u8, name).get_table(&|table| {
-                    let owner = table
-                        .find(NFTA_TABLE_USERDATA)
-                        .and_then(parse_userdata_comment);
-                    let flags = table.find_be32(NFTA_TABLE_FLAGS)?;
-                    let size = table.find_be32(NFTA_TABLE_USE)?;
-                    Some((owner.map(str::to_owned), flags, size))
-                })?;
-                Ok(header.map(|(owner, flags, size)| Self {
-                    nf,
-                    family,
-                    name,
-                    owner,
-                    is_dormant: flags & NFT_TABLE_F_DORMANT != 0,
-                    size: size as usize,
-                }))
-            },
-        );
-
+        let result = NfnetlinkSocket::open_with(recheck)
+            .and_then(|nf| Self::open_on_socket(nf, family, name));
         match result {
             Err(error) if is_nftables_unsupported(&error) => Ok(None),
             result => result,
         }
+    }
+
+    /// Reads the table's own attributes through `nf`. Returns `None` if the table is missing.
+    fn open_on_socket(
+        mut nf: NfnetlinkSocket,
+        family: NftFamily,
+        name: &'static str,
+    ) -> KernelResult<Option<Self>> {
+        let header = nf.table_reader(family as u8, name).get_table(&|table| {
+            let owner = table
+                .find(NFTA_TABLE_USERDATA)
+                .and_then(parse_userdata_comment);
+            let flags = table.find_be32(NFTA_TABLE_FLAGS)?;
+            let size = table.find_be32(NFTA_TABLE_USE)?;
+            Some((owner.map(str::to_owned), flags, size))
+        })?;
+        let Some((owner, flags, size)) = header else {
+            return Ok(None);
+        };
+
+        Ok(Some(Self {
+            nf,
+            family,
+            name,
+            owner,
+            is_dormant: flags & NFT_TABLE_F_DORMANT != 0,
+            size: size as usize,
+        }))
     }
 
     pub(super) fn reader(&mut self) -> NftTableReader<'_> {
@@ -139,20 +157,7 @@ impl OpenNftTable {
             .list_objects(NFT_MSG_GETSET, &find_in_layout)?;
         let chains = self.reader().list_objects(NFT_MSG_GETCHAIN, &|chain| {
             let name = chain.find_str(NFTA_CHAIN_NAME)?;
-            let actual_hook = chain.find_nested(NFTA_CHAIN_HOOK).and_then(|hook| {
-                let hook_number = hook.find_be32(NFTA_HOOK_HOOKNUM)?;
-                let priority = hook.find_be32(NFTA_HOOK_PRIORITY)?;
-                Some((
-                    hook_number,
-                    priority.cast_signed(),
-                    chain.find_be32(NFTA_CHAIN_POLICY)?,
-                ))
-            });
-            let expected_hook = layout
-                .find_chain(name)
-                .and_then(|base| base.hook)
-                .map(|(hook, priority)| (hook as u32, priority, NF_ACCEPT));
-            Some((name.to_owned(), actual_hook == expected_hook))
+            Some((name.to_owned(), has_hook_of_layout(chain, name, layout)))
         })?;
 
         let has_hooks = chains.iter().all(|(_, is_as_expected)| *is_as_expected);
@@ -210,6 +215,22 @@ impl OpenNftTable {
         })?;
         Ok(counts.first().copied().unwrap_or(0))
     }
+}
+
+/// Returns whether the kernel's chain has the hook and priority that `layout` specifies, with the
+/// policy accept. A regular chain must have no hook.
+fn has_hook_of_layout(chain: AttributeReader<'_>, name: &str, layout: &NftTable) -> bool {
+    let actual = chain.find_nested(NFTA_CHAIN_HOOK).and_then(|hook| {
+        let hook_number = hook.find_be32(NFTA_HOOK_HOOKNUM)?;
+        let priority = hook.find_be32(NFTA_HOOK_PRIORITY)?.cast_signed();
+        let policy = chain.find_be32(NFTA_CHAIN_POLICY)?;
+        Some((hook_number, priority, policy))
+    });
+    let expected = layout
+        .find_chain(name)
+        .and_then(|base| base.hook)
+        .map(|(hook, priority)| (hook as u32, priority, NF_ACCEPT));
+    actual == expected
 }
 
 /// Returns a rule's comment, or an empty string if it has none.

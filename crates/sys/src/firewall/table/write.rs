@@ -9,7 +9,7 @@ use super::batch::TableBatch;
 use super::compare::NftTablePatch;
 use super::read::OpenNftTable;
 use super::{NfHook, NftChain, NftFamily, NftRule, NftTable};
-use crate::firewall::nfnetlink::{NfnetlinkSocket, is_nftables_unsupported};
+use crate::firewall::nfnetlink::{AgentRecheck, NfnetlinkSocket, is_nftables_unsupported};
 use crate::firewall::nft_expr::NftExpr;
 use crate::firewall::set::{NftSet, SetElementChanges};
 use crate::firewall::uapi::NFT_MSG_NEWOBJ;
@@ -32,6 +32,12 @@ fn errno_may_mean_missing_feature(errno: i32, has_rewrites: bool) -> bool {
     matches!(errno, libc::ENOENT | libc::EOPNOTSUPP) || errno == libc::EPERM && has_rewrites
 }
 
+fn needs_any_feature(rule: &NftRule, features: &[NeedsFeatureFn]) -> bool {
+    features
+        .iter()
+        .any(|needs_feature| rule.terms.iter().any(needs_feature))
+}
+
 impl NftTablePatch {
     /// Applies the patch. The agent is notified only if the patch recreates the table.
     ///
@@ -43,29 +49,29 @@ impl NftTablePatch {
             return Ok(());
         };
 
-        let is_used = |needs_feature: &NeedsFeatureFn| {
-            self.rules_to_write()
-                .flat_map(|rule| &rule.terms)
-                .any(needs_feature)
-        };
-        let used_features = Vec::from_iter(OPTIONAL_KERNEL_FEATURES.into_iter().filter(is_used));
+        let may_have_rewrites =
+            !self.table.is_patched || self.uses_feature(NftExpr::is_header_rewrite);
+        if !errno_may_mean_missing_feature(error.errno, may_have_rewrites) {
+            return Err(error);
+        }
 
-        // Each set bit of `choice` omits one of the used features.
-        let works_without = |choice: u8| {
+        // The error does not say which feature is missing, so try omitting each combination. Each set
+        // bit of `choice` omits one of the used features.
+        let mut used_features = OPTIONAL_KERNEL_FEATURES.to_vec();
+        used_features.retain(|feature| self.uses_feature(*feature));
+        for choice in 1..1_u8 << used_features.len() {
             let chosen = (0..used_features.len()).filter(|bit| choice >> bit & 1 == 1);
             let omitted_features = Vec::from_iter(chosen.map(|bit| used_features[bit]));
-            self.apply_without_features(&omitted_features).is_ok()
-        };
-
-        let may_have_rewrites =
-            !self.table.is_patched || is_used(&(NftExpr::is_header_rewrite as NeedsFeatureFn));
-        if errno_may_mean_missing_feature(error.errno, may_have_rewrites)
-            && (1..1 << used_features.len()).any(works_without)
-        {
-            Ok(())
-        } else {
-            Err(error)
+            if self.apply_without_features(&omitted_features).is_ok() {
+                return Ok(());
+            }
         }
+        Err(error)
+    }
+
+    fn uses_feature(&self, feature: NeedsFeatureFn) -> bool {
+        self.rules_to_write()
+            .any(|rule| needs_any_feature(rule, &[feature]))
     }
 
     fn rules_to_write(&self) -> impl Iterator<Item = &NftRule> {
@@ -73,7 +79,12 @@ impl NftTablePatch {
     }
 
     fn apply_without_features(&self, omitted_features: &[NeedsFeatureFn]) -> KernelResult<()> {
-        let mut nf = NfnetlinkSocket::open_optionally_ignored_by_agent(!self.recreates_table)?;
+        let recheck = if self.recreates_table {
+            AgentRecheck::Trigger
+        } else {
+            AgentRecheck::Skip
+        };
+        let mut nf = NfnetlinkSocket::open_with(recheck)?;
         let next_patch = self.with_next_generation(&mut nf)?;
         let patch = next_patch.as_ref().unwrap_or(self);
         if patch.is_empty() && !patch.recreates_table {
@@ -87,11 +98,6 @@ impl NftTablePatch {
         mut nf: NfnetlinkSocket,
         omitted_features: &[NeedsFeatureFn],
     ) -> KernelResult<()> {
-        let is_omitted = |rule: &NftRule| {
-            omitted_features
-                .iter()
-                .any(|needs_feature| rule.terms.iter().any(needs_feature))
-        };
         let table = &self.table;
         let mut batch = TableBatch::new(table.family, table.name);
 
@@ -103,24 +109,7 @@ impl NftTablePatch {
                 batch.delete_table();
             }
             batch.add_table(Some(&table.owner));
-
-            let active = self.rules_to_write().filter(|rule| !is_omitted(rule));
-            let terms = Vec::from_iter(active.flat_map(|rule| &rule.terms));
-            for helper in
-                BTreeSet::from_iter(terms.iter().filter_map(|term| term.conntrack_helper()))
-            {
-                batch.push_request(NFT_MSG_NEWOBJ, NLM_F_CREATE, |body| {
-                    helper.encode_nft_object(body);
-                });
-            }
-
-            // Omit a dynamic set if the rule that fills it is omitted, because the kernel would
-            // reject the set.
-            let is_needed = |set: &&NftSet| {
-                let fills = |term: &&NftExpr| matches!(term, NftExpr::OverConnLimit(set_name, ..) if *set_name == set.name);
-                !set.is_dynamic || terms.iter().any(fills)
-            };
-            batch.add_sets(table.sets.iter().filter(is_needed));
+            self.add_helpers_and_sets(&mut batch, omitted_features);
         }
 
         for name in &self.flushed {
@@ -131,29 +120,7 @@ impl NftTablePatch {
         }
         batch.delete_elements(&self.element_changes.removed);
 
-        for (name, _) in &self.written {
-            if !self.flushed.contains(name) {
-                batch.add_chain(name, table.find_chain(name), None);
-            }
-        }
-
-        for (name, rules) in &self.written {
-            for (rule, comment) in rules
-                .iter()
-                .zip(table.rule_comments_with_digest(name, rules))
-            {
-                let terms = if is_omitted(rule) {
-                    vec![NftExpr::Count]
-                } else {
-                    Vec::from_iter(
-                        rule.terms
-                            .iter()
-                            .map(|term| self.expr_with_generation_mark(term)),
-                    )
-                };
-                batch.add_rule(name, &terms, Some(&comment));
-            }
-        }
+        self.add_chains_and_rules(&mut batch, omitted_features);
 
         // An element's verdict may refer to a chain, so add elements after creating chains, and
         // before deleting chains.
@@ -167,6 +134,68 @@ impl NftTablePatch {
             nf.close_in_background();
         }
         result
+    }
+
+    /// Adds the conntrack helpers and the sets that a new table's rules refer to.
+    fn add_helpers_and_sets(
+        &self,
+        batch: &mut TableBatch<'_>,
+        omitted_features: &[NeedsFeatureFn],
+    ) {
+        let terms: Vec<&NftExpr> = self
+            .rules_to_write()
+            .filter(|rule| !needs_any_feature(rule, omitted_features))
+            .flat_map(|rule| &rule.terms)
+            .collect();
+
+        let helpers = BTreeSet::from_iter(terms.iter().filter_map(|term| term.conntrack_helper()));
+        for helper in helpers {
+            batch.push_request(NFT_MSG_NEWOBJ, NLM_F_CREATE, |body| {
+                helper.encode_nft_object(body);
+            });
+        }
+
+        // Omit a dynamic set if the rule that fills it is omitted, because the kernel would reject
+        // the set.
+        let is_filled = |set: &NftSet| {
+            terms
+                .iter()
+                .any(|term| matches!(term, NftExpr::OverConnLimit(name, ..) if *name == set.name))
+        };
+        batch.add_sets(
+            self.table
+                .sets
+                .iter()
+                .filter(|set| !set.is_dynamic || is_filled(set)),
+        );
+    }
+
+    /// Creates all new chains first, because a rule may jump to any of them, and then adds the rules.
+    fn add_chains_and_rules(
+        &self,
+        batch: &mut TableBatch<'_>,
+        omitted_features: &[NeedsFeatureFn],
+    ) {
+        for (name, _) in &self.written {
+            if !self.flushed.contains(name) {
+                batch.add_chain(name, self.table.find_chain(name), None);
+            }
+        }
+
+        for (name, rules) in &self.written {
+            let comments = self.table.rule_comments_with_digest(name, rules);
+            for (rule, comment) in rules.iter().zip(comments) {
+                let terms = if needs_any_feature(rule, omitted_features) {
+                    vec![NftExpr::Count]
+                } else {
+                    rule.terms
+                        .iter()
+                        .map(|term| self.expr_with_generation_mark(term))
+                        .collect()
+                };
+                batch.add_rule(name, &terms, Some(&comment));
+            }
+        }
     }
 }
 
@@ -188,7 +217,8 @@ impl NftTable {
     }
 
     pub fn delete_in_family(family: NftFamily, name: &'static str) -> KernelResult<bool> {
-        let Some(mut table) = OpenNftTable::open_in_family(family, name, false)? else {
+        let Some(mut table) = OpenNftTable::open_in_family(family, name, AgentRecheck::Trigger)?
+        else {
             return Ok(false);
         };
 
@@ -203,14 +233,19 @@ impl SetElementChanges {
     /// fails with ENOENT and changes nothing. With `ignored_by_agent`, the agent is not notified of
     /// the change.
     pub fn apply(&self, table: &str, ignored_by_agent: bool) -> KernelResult<()> {
-        self.apply_in_family(NftFamily::Inet, table, ignored_by_agent)
+        let recheck = if ignored_by_agent {
+            AgentRecheck::Skip
+        } else {
+            AgentRecheck::Trigger
+        };
+        self.apply_in_family(NftFamily::Inet, table, recheck)
     }
 
     pub fn apply_in_family(
         &self,
         family: NftFamily,
         table: &str,
-        ignored_by_agent: bool,
+        recheck: AgentRecheck,
     ) -> KernelResult<()> {
         if *self == Self::default() {
             return Ok(());
@@ -219,9 +254,7 @@ impl SetElementChanges {
         let mut batch = TableBatch::new(family, table);
         batch.delete_elements(&self.removed);
         batch.add_elements(&self.added, None);
-        batch.commit(&mut NfnetlinkSocket::open_optionally_ignored_by_agent(
-            ignored_by_agent,
-        )?)
+        batch.commit(&mut NfnetlinkSocket::open_with(recheck)?)
     }
 }
 
