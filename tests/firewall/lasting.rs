@@ -8,8 +8,8 @@ use std::time::Duration;
 use netpipe_plan::router::{DnatPortMapKind, PortForward};
 use netpipe_sys::conntrack::{self, ConntrackFlow};
 use netpipe_sys::firewall::{
-    IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftFamily, NftRule, NftSet,
-    NftTable, NftTableDiff, NftTableSnapshot, NftValue, NftVerdict, PacketSide, SetElement,
+    IpFamily, L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftFamily, NftReadScope, NftRule,
+    NftSet, NftTable, NftTableDiff, NftTableSnapshot, NftValue, NftVerdict, PacketSide, SetElement,
     SetElementChanges, SetKeyField, has_tables_besides_iptables_and_engines,
 };
 
@@ -114,13 +114,13 @@ fn some_forwards() -> BTreeSet<PortForward> {
 }
 
 fn is_there(table: &NftTable) -> bool {
-    NftTableSnapshot::read(NftFamily::Inet, NAME, true)
+    NftTableSnapshot::read(NftFamily::Inet, NAME, NftReadScope::ChainsAndSets)
         .unwrap()
         .is_some_and(|found| found.diff_against_desired(table).is_none())
 }
 
 fn published() -> BTreeSet<PortForward> {
-    let elements = NftTableSnapshot::read(NftFamily::Inet, NAME, true)
+    let elements = NftTableSnapshot::read(NftFamily::Inet, NAME, NftReadScope::ChainsAndSets)
         .unwrap()
         .unwrap_or_default()
         .elements;
@@ -145,7 +145,7 @@ fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
     run_in_new_netns(|| {
         let (table, forwards) = (table(), some_forwards());
         assert_eq!(
-            NftTableSnapshot::read(NftFamily::Inet, NAME, false),
+            NftTableSnapshot::read(NftFamily::Inet, NAME, NftReadScope::Chains),
             Ok(None)
         );
         assert_eq!(published(), BTreeSet::new());
@@ -166,7 +166,7 @@ fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
         assert_eq!(sh("nft list ruleset"), listed);
         assert!(is_there(&table));
         assert_eq!(
-            NftTableSnapshot::read(NftFamily::Inet, NAME, false)
+            NftTableSnapshot::read(NftFamily::Inet, NAME, NftReadScope::Chains)
                 .unwrap()
                 .unwrap()
                 .owner,
@@ -353,7 +353,7 @@ fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
         after
             .elements
             .insert(verdict(NftVerdict::Jump("stop".into())));
-        let found = NftTableSnapshot::read(NftFamily::Inet, NAME, true)
+        let found = NftTableSnapshot::read(NftFamily::Inet, NAME, NftReadScope::ChainsAndSets)
             .unwrap()
             .unwrap();
         let Some(NftTableDiff::Elements(edit)) = found.diff_against_desired(&after) else {
@@ -375,7 +375,7 @@ fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
         assert_eq!(rules(), counted);
 
         sh("nft delete set inet netpipe-test flows");
-        let found = NftTableSnapshot::read(NftFamily::Inet, NAME, true)
+        let found = NftTableSnapshot::read(NftFamily::Inet, NAME, NftReadScope::ChainsAndSets)
             .unwrap()
             .unwrap();
         assert_eq!(
