@@ -88,11 +88,12 @@ pub fn replace_active_warnings(
     for mut warning in warnings {
         match previous.iter().find(|old| old.name == warning.name) {
             Some(old) => warning.since = old.since,
-            None => new_texts.extend(
-                [warning.detail.clone()]
-                    .into_iter()
-                    .chain(warning.hint.clone()),
-            ),
+            None => {
+                new_texts.push(warning.detail.clone());
+                if let Some(hint) = &warning.hint {
+                    new_texts.push(hint.clone());
+                }
+            }
         }
         active.entry(task.into()).or_default().push(warning);
     }
@@ -112,16 +113,18 @@ pub fn raise_or_clear_failure_warning(
     replace_active_warnings(operation, error.map(problem))
 }
 
-/// Lists this process's active warnings. Returns at most 100, because one cause may affect every
-/// container.
+/// The maximum number of warnings to list. One cause may affect every container.
+const MAX_LISTED_WARNINGS: usize = 100;
+
+/// Lists this process's active warnings, up to a limit.
 pub fn list_active_warnings() -> Vec<UnrepairedProblemReport> {
-    Vec::from_iter(
-        lock_ignoring_poison(&ACTIVE_WARNINGS)
-            .values()
-            .flatten()
-            .take(100)
-            .cloned(),
-    )
+    let active = lock_ignoring_poison(&ACTIVE_WARNINGS);
+    active
+        .values()
+        .flatten()
+        .take(MAX_LISTED_WARNINGS)
+        .cloned()
+        .collect()
 }
 
 /// The kinds of event that this release's agent sends.
@@ -219,11 +222,13 @@ pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 
 pub fn is_old_agent_serving_dns(state_dir: &Path) -> bool {
     let is_held = |name| lock::read_pid_lock_holder(state_dir, AGENT_LOCK, name).is_some();
     let is_older = || is_held(AGENT_LOCK) && !is_held(NO_BUILTIN_DNS_LOCK);
-    // Check twice, because the locks of a killed agent are released one by one.
-    is_older() && {
-        std::thread::sleep(Duration::from_millis(5));
-        is_older()
+    if !is_older() {
+        return false;
     }
+
+    // Check twice, because the locks of a killed agent are released one by one.
+    std::thread::sleep(Duration::from_millis(5));
+    is_older()
 }
 
 /// Returns whether an agent of version 0.2.0 or earlier is running, as happens during an upgrade.
@@ -320,7 +325,8 @@ pub fn connect_and_write_dns_request(
     let mut stream = UnixStream::connect(dns_socket_path(state_dir)).ok()?;
     stream.set_read_timeout(Some(DNS_CONTROL_TIMEOUT)).ok()?;
     stream.write_all(&serde_json::to_vec(request).ok()?).ok()?;
-    stream.shutdown(Shutdown::Write).ok().map(|()| stream)
+    stream.shutdown(Shutdown::Write).ok()?;
+    Some(stream)
 }
 
 /// Sends a request to the DNS server, and returns its reply. Returns `None` if no server is running
@@ -328,7 +334,8 @@ pub fn connect_and_write_dns_request(
 pub fn call_dns_server(state_dir: &Path, request: &DnsControlRequest) -> Option<Vec<u8>> {
     let mut stream = connect_and_write_dns_request(state_dir, request)?;
     let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).ok().map(|_| answer)
+    stream.read_to_end(&mut answer).ok()?;
+    Some(answer)
 }
 
 /// Sends a request to a DNS server that may be restarting, and retries until it replies or time
@@ -390,6 +397,7 @@ pub fn query_status_with_timeout(state_dir: &Path, timeout: Duration) -> Result<
 
 /// Calls `on_event` for each event of the agent, until the agent exits or the callback fails.
 pub fn follow_events(state_dir: &Path, on_event: &dyn Fn(&AgentEvent) -> Result<()>) -> Result<()> {
+    // The first line is the agent's status, not an event.
     for line in connect_and_read_lines(state_dir, None)?.skip(1) {
         let line = line.or_fail_with(|| "the connection to the agent was lost".into())?;
         let event = serde_json::from_str(&line);

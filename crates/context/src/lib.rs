@@ -192,19 +192,20 @@ impl Context {
         let mut outcome = work(self);
         let mut retry_ctx = self.clone();
         let may_wait = self.records.purpose() == StoreAccessMode::RESTORE;
-        let wait_for_store = || {
-            may_wait
-                && self
-                    .records
-                    .wait_for_store(STORE_RESTART_TIMEOUT, &self.interrupt)
-        };
 
         for _ in 0..2 {
             let kind = outcome.as_ref().err().map(Error::kind);
             // A conflict while offline may be spurious: the local copy lacks any change whose reply
             // was lost, and other hosts' latest changes.
             let may_be_stale = kind == Some(ErrorKind::Conflict) && retry_ctx.records.is_offline();
-            if !((may_be_stale || kind == Some(ErrorKind::Unreachable)) && wait_for_store()) {
+            let may_succeed_later = may_be_stale || kind == Some(ErrorKind::Unreachable);
+            if !may_succeed_later || !may_wait {
+                break;
+            }
+            let is_store_back = self
+                .records
+                .wait_for_store(STORE_RESTART_TIMEOUT, &self.interrupt);
+            if !is_store_back {
                 break;
             }
 

@@ -67,7 +67,8 @@ pub fn filter_out_host_ips_in_tenants(
 /// tenants](filter_out_host_ips_in_tenants).
 pub fn list_non_tenant_addresses(netlink: &mut NetlinkSocket) -> Result<Vec<InterfaceAddress>> {
     let mut addresses = list_addresses(netlink)?;
-    filter_out_host_ips_in_tenants(netlink, &mut addresses).map(|()| addresses)
+    filter_out_host_ips_in_tenants(netlink, &mut addresses)?;
+    Ok(addresses)
 }
 
 /// Lists the addresses and the main table's routes of one address family.
@@ -75,10 +76,11 @@ pub fn list_addresses_and_routes(
     netlink: &mut NetlinkSocket,
     ipv6: bool,
 ) -> Result<(Vec<InterfaceAddress>, Vec<Route>)> {
+    let family = IpFamily::from_is_ipv6(ipv6);
     Ok((
-        addr::list_by_family(netlink, ipv6)
+        addr::list_by_family(netlink, family)
             .or_fail_with(|| "cannot read the host's addresses".into())?,
-        route::list_by_family(netlink, ipv6)
+        route::list_by_family(netlink, family)
             .or_fail_with(|| "cannot read the host's routes".into())?,
     ))
 }
@@ -109,14 +111,13 @@ impl Context {
         };
 
         self.records.link_names.insert_link(&link);
-        match link.name.parse() {
-            Ok(primary_name)
-                if primary_name != *name && !self.registry()?.link_is_used(name)? =>
-            {
-                Ok(primary_name)
-            }
-            _ => Ok(name.clone()),
+        let Ok(primary_name) = link.name.parse::<IfName>() else {
+            return Ok(name.clone());
+        };
+        if primary_name == *name || self.registry()?.link_is_used(name)? {
+            return Ok(name.clone());
         }
+        Ok(primary_name)
     }
 
     /// Returns whether the host has a link with this name. A later [`Self::canonical_link_name`]

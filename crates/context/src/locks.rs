@@ -209,12 +209,11 @@ fn find_vlan_base_link(
     for _ in 0..MAX_LINK_NESTING {
         let Some(link) = current else { break };
         root = link.name;
-        let parent_index = link
-            .peer
-            .filter(|_| link.vlan.is_some() && !link.peer_in_other_netns);
-        let Some(parent_index) = parent_index else {
+        let is_local_vlan = link.vlan.is_some() && !link.peer_in_other_netns;
+        if !is_local_vlan {
             break;
-        };
+        }
+        let Some(parent_index) = link.peer else { break };
         current = link::get_by_index(netlink, parent_index).or_fail_with(error_message)?;
     }
     Ok((strip_vlan_suffix(&root).to_owned(), named_link))

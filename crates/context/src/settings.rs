@@ -48,18 +48,16 @@ impl HostGlobalOptions {
                 .ok()
         };
         let file_state_dir = file.options.state_dir_or_default();
-        Ok(match &self.state_dir {
-            Some(state_dir)
-                if *state_dir != file_state_dir
-                    && resolve(state_dir) != resolve(&file_state_dir) =>
-            {
-                SettingsFile {
-                    path: file.path,
-                    ..SettingsFile::default()
-                }
-            }
-            _ => file,
-        })
+        let is_other_state_dir = self.state_dir.as_ref().is_some_and(|state_dir| {
+            *state_dir != file_state_dir && resolve(state_dir) != resolve(&file_state_dir)
+        });
+        if is_other_state_dir {
+            return Ok(SettingsFile {
+                path: file.path,
+                ..SettingsFile::default()
+            });
+        }
+        Ok(file)
     }
 
     /// Returns these options, with unset options taken from the host's settings file.

@@ -66,6 +66,7 @@ pub fn resolve_setup_root(state_dir: Option<&Path>) -> PathBuf {
 /// was saved or the root no longer has an `etc` directory.
 pub fn read_saved_setup_root(state_dir: &Path) -> Option<PathBuf> {
     let cdi_spec_path = fs::read_link(state_dir.join(CDI_SPEC_SYMLINK)).ok()?;
+    // The CDI spec is three levels below the root: `etc/cdi/netpipe.json`.
     let root = cdi_spec_path.ancestors().nth(3)?;
     root.join("etc").is_dir().then(|| root.to_owned())
 }
@@ -104,7 +105,12 @@ impl SettingsFile {
             let is_default = key == "engine" && engine_socket::is_default_socket_url(value);
             // A container may have the host's state directory at the default path.
             let is_missing_state_dir = key == "state-dir" && !Path::new(value).exists();
-            if !is_default && !is_missing_state_dir && file.set_option(key, &value.into()).is_ok() {
+            if is_default || is_missing_state_dir {
+                continue;
+            }
+
+            let set_result = file.set_option(key, &value.into());
+            if set_result.is_ok() {
                 let source = cdi_spec_path.display().to_string();
                 file.option_sources.insert(key.into(), source);
             }
@@ -137,29 +143,33 @@ impl SettingsFile {
         })?;
         let mut line_by_key = BTreeMap::new();
         for (key, item) in document.iter() {
-            let line = line_of(document.key(key).and_then(Key::span));
-            let Some(table) = item.as_table_like().filter(|_| key == MEMBER_TOML_TABLE) else {
-                let result = file
-                    .toml_item_to_json(key, item)
-                    .and_then(|value| file.set_option(key, &value));
-                result.map_err(|error| error_at_line(error, line))?;
-                file.option_sources
-                    .insert(key.into(), format!("{shown_path}:{line}"));
-                line_by_key.insert(key, line);
+            if key == MEMBER_TOML_TABLE
+                && let Some(table) = item.as_table_like()
+            {
+                let mut member = KvServeSettings::new();
+                for (member_key, member_item) in table.iter() {
+                    let line = line_of(table.key(member_key).and_then(Key::span));
+                    let (name, value) = file
+                        .toml_item_to_json(member_key, member_item)
+                        .and_then(|value| parse_kv_serve_option(member_key, &value))
+                        .map_err(|error| error_at_line(error, line))?;
+                    member.insert(name, value);
+                }
+                file.member = Some(member);
                 continue;
-            };
-
-            let mut member = KvServeSettings::new();
-            for (key, item) in table.iter() {
-                let option = file
-                    .toml_item_to_json(key, item)
-                    .and_then(|value| parse_kv_serve_option(key, &value));
-                let line = line_of(table.key(key).and_then(Key::span));
-                member.extend([option.map_err(|error| error_at_line(error, line))?]);
             }
-            file.member = Some(member);
+
+            // Every other key is a global option.
+            let line = line_of(document.key(key).and_then(Key::span));
+            let locate = |error| error_at_line(error, line);
+            let value = file.toml_item_to_json(key, item).map_err(locate)?;
+            file.set_option(key, &value).map_err(locate)?;
+            file.option_sources
+                .insert(key.into(), format!("{shown_path}:{line}"));
+            line_by_key.insert(key, line);
         }
 
+        // Reject an option that would have no effect without another one.
         for (key, line) in &line_by_key {
             if let Some(prerequisite) = list_prerequisite_keys(key)
                 .find(|prerequisite| !line_by_key.contains_key(prerequisite))
@@ -281,6 +291,7 @@ pub fn parse_kv_serve_option(key: &str, value: &Value) -> Result<(&'static str, 
 pub fn parse_hook_command_in_cdi_spec(spec_text: &str) -> Option<(PathBuf, Vec<String>)> {
     let spec: Value = serde_json::from_str(spec_text).ok()?;
     let hook = &spec["devices"][0]["containerEdits"]["hooks"][0];
+    // The first two arguments are `netpipe hook`.
     let args = hook["args"].as_array()?.iter().skip(2);
     let options = args.filter_map(|arg| Some(arg.as_str()?.to_owned()));
     Some((hook["path"].as_str()?.into(), options.collect()))
@@ -302,7 +313,8 @@ fn read_settings_text(path: &Path) -> Result<Option<String>> {
     };
 
     let metadata = file.metadata().or_fail_with(error_context)?;
-    if metadata.is_file() && metadata.permissions().mode() & 0o002 != 0 {
+    let is_world_writable = metadata.permissions().mode() & 0o002 != 0;
+    if metadata.is_file() && is_world_writable {
         let message = format!("`{shown_path}` is refused, because it is world-writable");
         return Err(Error::usage(message)
             .with_hint(format!("review it, and then run: chmod go-w {shown_path}")));
@@ -325,13 +337,8 @@ fn read_settings_text(path: &Path) -> Result<Option<String>> {
 /// the number of the offending line.
 fn decode_text_with_bom(bytes: &[u8]) -> Result<String, usize> {
     let decode_utf16 = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes
-            .as_chunks()
-            .0
-            .iter()
-            .copied()
-            .map(to_code_unit)
-            .collect();
+        let (byte_pairs, _odd_byte) = bytes.as_chunks();
+        let units: Vec<u16> = byte_pairs.iter().copied().map(to_code_unit).collect();
         Ok(String::from_utf16_lossy(&units))
     };
 

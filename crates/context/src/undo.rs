@@ -27,8 +27,16 @@ pub fn keep_or_roll_back_steps(
     outcome: Result<()>,
     restore_record: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    outcome
-        .map_err(|error| add_failed_undo_hints(error, executor.roll_back(), restore_record()))?;
+    if let Err(error) = outcome {
+        let failed_undo_steps = executor.roll_back();
+        let record_result = restore_record();
+        return Err(add_failed_undo_hints(
+            error,
+            failed_undo_steps,
+            record_result,
+        ));
+    }
+
     executor.commit();
     Ok(())
 }

@@ -51,23 +51,23 @@ pub fn add_missing_target_hint(ctx: &Context, request: &AttachRequest, error: Er
         return spelling::add_similar_netns_hint(ctx, &request.target, error);
     }
 
-    let (
-        Target::Container(name),
-        LinkSpec {
-            kind: None,
-            name: guest,
-        },
-    ) = (&request.target, &request.link)
+    let Target::Container(name) = &request.target else {
+        return error;
+    };
+    let LinkSpec {
+        kind: None,
+        name: guest,
+    } = &request.link
     else {
         return error;
     };
     let (Ok(link), Ok(mut netlink)) = (name.parse(), ctx.open_host_netlink()) else {
         return error;
     };
-    if !is_unknown
-        || !is_host_link_or_new_bridge_name(&mut netlink, &link)
-        || is_host_link_or_new_bridge_name(&mut netlink, guest)
-    {
+    let looks_swapped = is_unknown
+        && is_host_link_or_new_bridge_name(&mut netlink, &link)
+        && !is_host_link_or_new_bridge_name(&mut netlink, guest);
+    if !looks_swapped {
         return error;
     }
 

@@ -69,7 +69,10 @@ pub fn reject_unknown_target(ctx: &Context, name: &Target) -> Result<()> {
 /// their own suggestions.
 pub fn add_similar_netns_hint(ctx: &Context, name: &Target, error: Error) -> Error {
     let is_missing = error.kind() == ErrorKind::NotFound && matches!(name, Target::Netns(_));
-    match find_similar_target(ctx, name).filter(|_| is_missing) {
+    if !is_missing {
+        return error;
+    }
+    match find_similar_target(ctx, name) {
         Some(similar) => {
             error.replace_hints(format!("did you mean `{}`?", escape_and_truncate(&similar)))
         }

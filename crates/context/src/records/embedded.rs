@@ -41,23 +41,30 @@ impl RecordStore {
         }
 
         if !self.is_shared()
-            && self.check_embedded_store_allowed().is_ok()
-            && let Ok(kv) = LocalKv::open(&self.config.state_dir)
+            && let Some(kv) = self.try_open_embedded_without_waiting()
         {
-            // Do not wait for the store's lock here; the first real use waits instead.
-            let kv = kv.with_lock_timeout(Duration::ZERO);
-            self.save_host_name();
-            if kv.get(b"/").is_ok()
-                && let Ok(kv) = self.recover_and_wrap_store(
-                    Box::new(kv.with_lock_timeout(DEFAULT_LOCK_TIMEOUT)),
-                    StoreOpenMode::ReadWrite,
-                )
-            {
-                let _ = self.kv.set(kv);
-            }
+            let _ = self.kv.set(kv);
         }
 
-        let _ = (self.store_id(), self.boot_id());
+        // Fill the caches of both IDs as well.
+        let _ = self.store_id();
+        let _ = self.boot_id();
+    }
+
+    /// Opens the embedded store for writing. Returns `None` after any error, or if another process
+    /// holds the store's lock.
+    fn try_open_embedded_without_waiting(&self) -> Option<Box<dyn Kv>> {
+        self.check_embedded_store_allowed().ok()?;
+        let kv = LocalKv::open(&self.config.state_dir)
+            .ok()?
+            .with_lock_timeout(Duration::ZERO);
+        self.save_host_name();
+
+        // This read fails at once if the store is locked. Later accesses wait as usual.
+        kv.get(b"/").ok()?;
+        let kv = kv.with_lock_timeout(DEFAULT_LOCK_TIMEOUT);
+        self.recover_and_wrap_store(Box::new(kv), StoreOpenMode::ReadWrite)
+            .ok()
     }
 
     /// Fails if the embedded store would be used although the host's records are in a shared store,
@@ -122,27 +129,7 @@ fn reject_if_host_uses_shared_store(state_dir: &Path) -> Result<()> {
         return Ok(());
     }
 
-    let has_keys = |kv: &LocalKv, prefix: Vec<u8>| {
-        let response = kv.range(&RangeRequest::for_prefix(prefix).with_limit(1));
-        response.is_ok_and(|response| !response.kvs.is_empty())
-    };
-    let embedded = LocalKv::open_read_only(state_dir);
-    let modified_at = |path: &Path| {
-        fs::metadata(path)
-            .and_then(|metadata| metadata.modified())
-            .ok()
-    };
-    let is_in_use = || {
-        has_keys(&embedded, keys::networks_prefix())
-            || host::list_host_names(&embedded).is_ok_and(|hosts| !hosts.is_empty())
-    };
-    let is_newer = modified_at(&state_dir.join(STORE_FILE_NAME)) > modified_at(copy.path());
-    let copy_has_no_records = || {
-        !keys::host_record_prefixes(&host)
-            .into_iter()
-            .any(|prefix| has_keys(&copy, prefix))
-    };
-    if (is_newer || copy_has_no_records()) && is_in_use() {
+    if has_returned_to_embedded_store(state_dir, &copy, &host) {
         return Ok(());
     }
 
@@ -154,4 +141,24 @@ fn reject_if_host_uses_shared_store(state_dir: &Path) -> Result<()> {
         "configure it for all commands, hooks and services: netpipe setup --kv {members}"
     ))
     .with_hint("or switch to the host's embedded store: netpipe setup --kv embedded"))
+}
+
+/// Returns whether the embedded store has records and supersedes `copy`, the local copy of a shared
+/// store. It does if it was written later, or if the copy has no records of `host`.
+fn has_returned_to_embedded_store(state_dir: &Path, copy: &LocalKv, host: &str) -> bool {
+    let has_keys = |kv: &LocalKv, prefix: Vec<u8>| {
+        let response = kv.range(&RangeRequest::for_prefix(prefix).with_limit(1));
+        response.is_ok_and(|response| !response.kvs.is_empty())
+    };
+    let modified_at = |path: &Path| fs::metadata(path).ok()?.modified().ok();
+    let embedded = LocalKv::open_read_only(state_dir);
+
+    let is_newer = modified_at(&state_dir.join(STORE_FILE_NAME)) > modified_at(copy.path());
+    let mut host_prefixes = keys::host_record_prefixes(host).into_iter();
+    if !is_newer && host_prefixes.any(|prefix| has_keys(copy, prefix)) {
+        return false;
+    }
+
+    has_keys(&embedded, keys::networks_prefix())
+        || host::list_host_names(&embedded).is_ok_and(|hosts| !hosts.is_empty())
 }

@@ -122,6 +122,7 @@ impl RecordStore {
             return Ok(responses);
         };
 
+        // Watch the response keys first. The query is sent only once the watch is established.
         let location = remote.to_store_location(keys::agent_last_write_key(&self.config.host));
         let cache = KvCache::start(
             location,
@@ -154,11 +155,14 @@ impl RecordStore {
         })?;
         let mut deadline = Instant::now() + QUERY_TIMEOUT;
         let mut is_sent = false;
-        while hosts
-            .iter()
-            .any(|host| !responses.contains_key(host) && !is_lost(host))
-            && Instant::now() < deadline
-        {
+        loop {
+            let is_host_missing = hosts
+                .iter()
+                .any(|host| !responses.contains_key(host) && !is_lost(host));
+            if !is_host_missing || Instant::now() >= deadline {
+                break;
+            }
+
             interrupt.fail_if_interrupted()?;
             match events.recv_timeout(INTERRUPT_POLL_INTERVAL) {
                 Ok(ResponseWatchEvent::Listening) if !is_sent => {
@@ -166,10 +170,11 @@ impl RecordStore {
                         keys::outgoing_host_query_key(&self.config.host),
                         query.clone(),
                     )?;
-                    (deadline, is_sent) = (Instant::now() + subject.response_timeout(), true);
+                    deadline = Instant::now() + subject.response_timeout();
+                    is_sent = true;
                 }
                 Ok(ResponseWatchEvent::Response(host, value)) => {
-                    drop(responses.insert(host, value));
+                    responses.insert(host, value);
                 }
                 _ => {}
             }

@@ -77,9 +77,9 @@ impl JournalRevisionAndStoreId {
     /// earlier loss, being ahead may mean that another backup was restored.
     pub fn store_lacks_changes(&self, store: &StoredHostRegistration) -> bool {
         let position = store.position;
-        position < self.position
-            || position > self.position && position <= self.header.lost_at
-            || store.restored_at() != self.header.restored
+        let is_behind = position < self.position;
+        let may_be_other_backup = position > self.position && position <= self.header.lost_at;
+        is_behind || may_be_other_backup || store.restored_at() != self.header.restored
     }
 
     /// Returns whether the store is reusing revisions that it had already reached before a restore.
@@ -205,8 +205,11 @@ impl CommittedWritesJournal {
             .skip(2)
             .filter_map(|line| serde_json::from_slice(line).ok())
             .collect();
-        changes.sort_by(|a, b| (&a.1, b.0).cmp(&(&b.1, a.0)));
-        changes.dedup_by(|older, newer| older.1 == newer.1);
+        // Sort by key, with each key's highest revision first, and keep only that entry.
+        changes.sort_by(|(a_revision, a_key, _), (b_revision, b_key, _)| {
+            a_key.cmp(b_key).then(b_revision.cmp(a_revision))
+        });
+        changes.dedup_by(|(_, older_key, _), (_, newer_key, _)| older_key == newer_key);
 
         let to_bytes = |(revision, key, value): JournalEntry<String>| {
             (revision, key.into_bytes(), value.map(String::into_bytes))
@@ -235,7 +238,9 @@ impl CommittedWritesJournal {
         let mut deletions = 0;
         entries.sort_by_key(|(revision, ..)| -revision);
         for (revision, key, value) in entries {
-            deletions += usize::from(value.is_none());
+            if value.is_none() {
+                deletions += 1;
+            }
             if value.is_some() || deletions <= MAX_KEPT_DELETIONS {
                 serialize_committed_write(&mut changes, revision, &key, value.as_deref())?;
             }

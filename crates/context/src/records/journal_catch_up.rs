@@ -72,9 +72,10 @@ impl OfflineStoreWithJournal {
             .lock()
             .and_then(|_lock| self.journal.read_latest_entry_per_key());
         for (revision, key, value) in changes.or_fail_with(|| "cannot read the journal".into())? {
-            if revision > cursor.revision
-                || value.is_none() && revision > cursor.last_complete_revision()
-            {
+            // A partial refresh may have missed deletions, so they are needed from an earlier
+            // revision than writes.
+            let is_missed_deletion = value.is_none() && revision > cursor.last_complete_revision();
+            if revision > cursor.revision || is_missed_deletion {
                 let value = value
                     .filter(|value| host_records::belongs_in_local_copy(&cursor.host, &key, value));
                 ops.extend(plan_merging_store_value_into_copy(kv, key, value)?);
@@ -100,28 +101,35 @@ fn plan_merging_store_value_into_copy(
     let (pre_outage_key, new_pre_outage_value) =
         build_pre_outage_value_entry(&key, stored.as_deref());
 
-    Ok(match (copy.get(&pre_outage_key)?, stored) {
-        (None, stored) => {
-            Vec::from_iter((now != stored).then(|| put_or_delete_op(&key, stored.as_deref())))
+    let Some(pre_outage) = copy.get(&pre_outage_key)? else {
+        // The key has no offline change, so simply take the store's value.
+        if now == stored {
+            return Ok(Vec::new());
         }
-        (Some(pre_outage), _) if pre_outage.value == new_pre_outage_value => Vec::new(),
-        (Some(_), None) => [key, pre_outage_key].map(Op::delete).into(),
-        (Some(pre_outage), Some(stored)) => {
-            let before = pre_outage.value.strip_prefix(b"=").map(<[u8]>::to_vec);
-            let change = OfflineChange { key, before, now };
-            let is_undone = change.before == change.now;
-            // Leave a creation or deletion to the replay, because a record is created or deleted
-            // together with its addresses.
-            let Some(merged) = three_way_merge(&change, &stored).or(is_undone.then_some(stored))
-            else {
-                return Ok(Vec::new());
-            };
-            vec![
-                Op::put(change.key, merged),
-                Op::put(pre_outage_key, new_pre_outage_value),
-            ]
-        }
-    })
+        return Ok(vec![put_or_delete_op(&key, stored.as_deref())]);
+    };
+    if pre_outage.value == new_pre_outage_value {
+        return Ok(Vec::new());
+    }
+    let Some(stored) = stored else {
+        return Ok(vec![Op::delete(key), Op::delete(pre_outage_key)]);
+    };
+
+    // The key has changed both offline and in the store.
+    let before = pre_outage.value.strip_prefix(b"=").map(<[u8]>::to_vec);
+    let change = OfflineChange { key, before, now };
+    let is_undone = change.before == change.now;
+    let merged = match three_way_merge(&change, &stored) {
+        Some(merged) => merged,
+        None if is_undone => stored,
+        // Leave a creation or deletion to the replay, because a record is created or deleted
+        // together with its addresses.
+        None => return Ok(Vec::new()),
+    };
+    Ok(vec![
+        Op::put(change.key, merged),
+        Op::put(pre_outage_key, new_pre_outage_value),
+    ])
 }
 
 impl Kv for OfflineStoreWithJournal {

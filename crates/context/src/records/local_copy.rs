@@ -57,11 +57,12 @@ impl MirroredStoreCursor {
     }
 
     fn is_same_store(&self, other: &Self) -> bool {
-        let mut members = self.members.iter();
-        self.prefix == other.prefix
-            && self.host == other.host
-            && (self.fabric.is_some() && self.fabric == other.fabric
-                || members.any(|member| other.members.contains(member)))
+        let is_same_fabric = self.fabric.is_some() && self.fabric == other.fabric;
+        let shares_member = self
+            .members
+            .iter()
+            .any(|member| other.members.contains(member));
+        self.prefix == other.prefix && self.host == other.host && (is_same_fabric || shares_member)
     }
 }
 
@@ -194,29 +195,30 @@ impl LocalStoreCopy {
             return Ok(None);
         };
 
-        let is_overtaken = cursor.revision != since && cursor.revision >= delta.revision;
         if has_offline_changes(&kv) {
             return Ok(Some(BTreeSet::new()));
         }
+        // Another process may have refreshed the copy further while this one read the delta.
+        let is_overtaken = cursor.revision != since && cursor.revision >= delta.revision;
         if is_overtaken {
-            return self
-                .refresh_touched_addresses(&kv, shared, touched)
-                .map(|()| Some(BTreeSet::new()));
+            self.refresh_touched_addresses(&kv, shared, touched)?;
+            return Ok(Some(BTreeSet::new()));
         }
         // The journal has already brought the copy beyond this delta.
         if cursor.position > delta.revision {
             return Ok(None);
         }
 
+        // Plan the writes, and note for each key whether the number of keys grows or shrinks.
         let mut ops = Vec::new();
         let mut growth = Vec::new();
         for (key, value) in &delta.pairs {
             let copied = kv.get(key).ok().flatten().map(|pair| pair.value);
-            ops.extend((copied != *value).then(|| put_or_delete_op(key, value.as_deref())));
-            growth.push((
-                &**key,
-                i64::from(value.is_some()) - i64::from(copied.is_some()),
-            ));
+            if copied != *value {
+                ops.push(put_or_delete_op(key, value.as_deref()));
+            }
+            let count_change = i64::from(value.is_some()) - i64::from(copied.is_some());
+            growth.push((&**key, count_change));
         }
 
         let mismatched_ranges = delta
@@ -273,11 +275,13 @@ impl LocalStoreCopy {
             && cursor_now.is_some_and(|cursor_now| {
                 cursor_now.revision >= revision || cursor_now.position > revision
             });
-        match (has_offline_changes(&kv), is_overtaken) {
-            (true, _) => Ok(()),
-            (false, true) => self.refresh_touched_addresses(&kv, shared, touched),
-            (false, false) => self.write_changes(&kv, diff_to_ops(copied, records), revision, None),
+        if has_offline_changes(&kv) {
+            return Ok(());
         }
+        if is_overtaken {
+            return self.refresh_touched_addresses(&kv, shared, touched);
+        }
+        self.write_changes(&kv, diff_to_ops(copied, records), revision, None)
     }
 
     /// Rereads the address reservations that this process changed. Needed if another process has
@@ -394,6 +398,8 @@ impl LocalCopySnapshot {
                 .retain(|key, _| key.starts_with(&networks) || key.starts_with(&services));
         }
 
+        // If the copy has the host's last change, it also knows which networks and services were
+        // deleted. Drop the journal's services, and its networks that hold no address.
         if self.position >= position {
             let used: BTreeSet<_> = journal
                 .keys()
@@ -417,9 +423,10 @@ impl LocalCopySnapshot {
 
     /// Returns whether the copy has changes that the store has lost.
     pub(super) fn is_ahead_of_store(&self, store: &StoredHostRegistration) -> bool {
+        let (restored_at, _) = self.restore_time_and_revision();
         self.position > store.position
             || self.revision > store.revision
-            || self.restore_time_and_revision().0 != store.restored_at()
+            || restored_at != store.restored_at()
     }
 }
 

@@ -163,30 +163,19 @@ impl LossDetector {
         let restored = find_unhandled_restore(&store, head.as_ref(), local_copy.as_ref());
         let is_lost = head.is_some() || copy_is_ahead;
 
-        let (mut header, last_position, mut pairs) = match head {
-            Some(head) => {
-                let mut pairs = add_journal_error_context(self.journal.read_current_records())?;
-                if let Some(local_copy) = local_copy {
-                    pairs = local_copy.merge_over_journal(pairs, head.position);
-                }
-                let last_position = Some(head.position)
-                    .filter(|last_position| *last_position != CHANGES_LOST_POSITION);
-                (head.header, last_position.unwrap_or(0), pairs)
-            }
-            None => {
-                let (last_position, pairs) = local_copy
-                    .map(|copy| (copy.position, copy.pairs))
-                    .unwrap_or_default();
-                (self.header.clone(), last_position, pairs)
-            }
-        };
+        let (mut header, last_position, mut pairs) =
+            self.collect_local_records(head, local_copy)?;
 
         if is_lost {
             host_republish::insert_host_link_ips_into_map(&mut pairs)?;
             header.lost_when = unix_now_secs();
             // Forget the lost position after a fabric's restore: the new store's revisions are
             // unrelated to the earlier ones.
-            header.lost_at = restored.map_or(header.lost_at.max(last_position), |_| 0);
+            header.lost_at = if restored.is_some() {
+                0
+            } else {
+                header.lost_at.max(last_position)
+            };
             add_journal_error_context(self.journal.replace_contents(
                 &header,
                 CHANGES_LOST_POSITION,
@@ -211,6 +200,7 @@ impl LossDetector {
             self.advance_store_revision(kv, header.lost_at)?;
         }
 
+        // Start a new journal from what the store has now.
         header.members.clone_from(&self.header.members);
         header.restored = store.restored_at();
         let addresses = pairs
@@ -223,6 +213,51 @@ impl LossDetector {
             tracing::info!(%error, "there is no journal");
         }
         Ok(())
+    }
+
+    /// Combines what the journal and the local copy know. Returns the journal's header, the position
+    /// of the host's last change (0 if unknown), and the host's records.
+    fn collect_local_records(
+        &self,
+        head: Option<JournalRevisionAndStoreId>,
+        local_copy: Option<LocalCopySnapshot>,
+    ) -> Result<(JournalStoreIdentity, Revision, KeyValueMap)> {
+        let Some(head) = head else {
+            let (position, pairs) = local_copy
+                .map(|copy| (copy.position, copy.pairs))
+                .unwrap_or_default();
+            return Ok((self.header.clone(), position, pairs));
+        };
+
+        let mut pairs = add_journal_error_context(self.journal.read_current_records())?;
+        if let Some(local_copy) = local_copy {
+            pairs = local_copy.merge_over_journal(pairs, head.position);
+        }
+        let position = if head.position == CHANGES_LOST_POSITION {
+            0
+        } else {
+            head.position
+        };
+        Ok((head.header, position, pairs))
+    }
+
+    /// Returns whether the store lacks journaled changes. Returns `false` if that cannot be read.
+    fn is_store_behind_journal(&self, kv: &dyn Kv) -> bool {
+        let store_lacks_changes = || {
+            let Some(head) = self.read_journal_head() else {
+                return false;
+            };
+            self.read_store_position(kv)
+                .is_ok_and(|store| head.store_lacks_changes(&store))
+        };
+        if !store_lacks_changes() {
+            return false;
+        }
+
+        // Confirm under the journal's lock: another command may be about to append a change, or be
+        // repairing the loss.
+        let _lock = self.journal.lock();
+        store_lacks_changes()
     }
 
     /// Advances the store's revision past the lost position, if that takes only a few writes.
@@ -393,44 +428,42 @@ impl RecordStore {
         let registration = StoredHostRegistration::read(kv, &self.config.host)?;
         let is_claimed_by_us = registration.is_claimed_by(&claimant)?;
 
-        match &detector {
-            Some(detector)
-                if is_claimed_by_us
-                    && detector.store_matches_journal(journal_head.as_ref(), &registration) => {}
-            Some(detector) => {
-                detector.recover_lost_changes(kv, || {
-                    StoredHostRegistration::read(kv, &self.config.host)?
-                        .claim_host_name(kv, &claimant)
-                })?;
-            }
-            None => registration.claim_host_name(kv, &claimant)?,
+        let Some(detector) = detector else {
+            registration.claim_host_name(kv, &claimant)?;
+            return Ok(None);
+        };
+
+        let is_up_to_date = is_claimed_by_us
+            && detector.store_matches_journal(journal_head.as_ref(), &registration);
+        if !is_up_to_date {
+            detector.recover_lost_changes(kv, || {
+                StoredHostRegistration::read(kv, &self.config.host)?.claim_host_name(kv, &claimant)
+            })?;
         }
-        Ok(detector)
+        Ok(Some(detector))
+    }
+
+    /// Returns whether the local copy of a shared store has changes that the store lacks.
+    fn is_store_behind_local_copy(&self, kv: &dyn Kv) -> bool {
+        let Some(remote) = &self.config.remote else {
+            return false;
+        };
+        let Some(local_copy) = LocalStoreCopy::new(&self.config, remote).read_all() else {
+            return false;
+        };
+        StoredHostRegistration::read(kv, &self.config.host)
+            .is_ok_and(|registration| local_copy.is_ahead_of_store(&registration))
     }
 
     fn warn_if_store_behind(&self, kv: &dyn Kv) {
-        let is_lost = || match (self.read_only_loss_detector(), &self.config.remote) {
-            (Some(detector), _) if detector.read_journal_head().is_some() => {
-                let store_lacks_changes = || {
-                    Some(
-                        detector
-                            .read_journal_head()?
-                            .store_lacks_changes(&detector.read_store_position(kv).ok()?),
-                    )
-                };
-                // Confirm under the journal's lock: another command may be about to append a
-                // change, or be repairing the loss.
-                let _lock = store_lacks_changes()?.then(|| detector.journal.lock())?;
-                store_lacks_changes()
+        let is_behind = match self.read_only_loss_detector() {
+            Some(detector) if detector.read_journal_head().is_some() => {
+                detector.is_store_behind_journal(kv)
             }
-            (_, remote) => {
-                let local_copy = LocalStoreCopy::new(&self.config, remote.as_ref()?).read_all()?;
-                let registration = StoredHostRegistration::read(kv, &self.config.host).ok()?;
-                Some(local_copy.is_ahead_of_store(&registration))
-            }
+            _ => self.is_store_behind_local_copy(kv),
         };
 
-        if is_lost() == Some(true) {
+        if is_behind {
             self.findings.is_behind.store(true, Ordering::SeqCst);
             self.findings.add_warning(format!(
                 "{STORE_BEHIND_WARNING}: `netpipe check --repair` restores them"
@@ -499,12 +532,13 @@ impl RecordStore {
     /// Returns whether a fabric's store was restored recently, and may still lack another host's
     /// addresses.
     pub fn is_awaiting_hosts_after_restore(&self) -> Result<bool> {
-        if self.config.fabric.is_none()
-            || unix_now_secs()
-                > self
-                    .last_handled_restore_time()
-                    .saturating_add(LOSS_RECOVERY_PERIOD_SECS)
-        {
+        if self.config.fabric.is_none() {
+            return Ok(false);
+        }
+        let recovery_end = self
+            .last_handled_restore_time()
+            .saturating_add(LOSS_RECOVERY_PERIOD_SECS);
+        if unix_now_secs() > recovery_end {
             return Ok(false);
         }
 

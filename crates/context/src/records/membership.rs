@@ -350,12 +350,16 @@ impl FabricMembership {
     /// this host's store member, which could otherwise form a second store with the other former
     /// voters.
     pub fn adopt_newer_fabric_record(&mut self, fabric: FabricRecord) {
-        if fabric.id == self.fabric.id && fabric.generation > self.fabric.generation {
-            if self.etcd.is_none() && fabric.epoch() > self.fabric.epoch() {
-                (self.votes, self.is_member_superseded) = (false, true);
-            }
-            self.fabric = fabric;
+        let is_newer = fabric.id == self.fabric.id && fabric.generation > self.fabric.generation;
+        if !is_newer {
+            return;
         }
+
+        if self.etcd.is_none() && fabric.epoch() > self.fabric.epoch() {
+            self.votes = false;
+            self.is_member_superseded = true;
+        }
+        self.fabric = fabric;
     }
 
     pub fn overlay_config(&self) -> LocalOverlayConfig {
@@ -380,14 +384,13 @@ impl FabricMembership {
     /// Returns the addresses at which this host reaches the managers. A voter lists its loopback
     /// address first, which works whatever its own address is.
     pub fn manager_addresses(&self) -> Vec<IpAddr> {
-        let loopback = self.votes.then(|| self.loopback_address());
-        let others = self
-            .fabric
-            .managers
-            .iter()
-            .copied()
-            .filter(|ip| !self.votes || *ip != self.address);
-        loopback.into_iter().chain(others).collect()
+        if !self.votes {
+            return self.fabric.managers.clone();
+        }
+
+        let mut addresses = vec![self.loopback_address()];
+        addresses.extend(self.other_manager_addresses());
+        addresses
     }
 
     /// Returns the addresses of the managers other than this host.
@@ -408,7 +411,8 @@ impl FabricMembership {
         ip: IpAddr,
     ) -> bool {
         let mut single_manager = self.clone();
-        (single_manager.votes, single_manager.fabric.managers) = (false, vec![ip]);
+        single_manager.votes = false;
+        single_manager.fabric.managers = vec![ip];
 
         let read = |mut remote: SharedStoreConfig| {
             remote.access.request_timeout = MEMBER_READ_TIMEOUT / 2;

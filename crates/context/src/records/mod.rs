@@ -226,7 +226,8 @@ impl RecordStore {
     pub fn with_allocated_addresses<T>(&self, read: impl Fn(&UsedIpsByNetwork) -> T) -> Result<T> {
         let kv = self.kv()?;
         let may_lag = self.access_mode.is_read_only();
-        let is_usable = |cache: &&RecordCache| may_lag || cache.is_current() && !self.is_offline();
+        let is_usable =
+            |cache: &&RecordCache| may_lag || (cache.is_current() && !self.is_offline());
 
         if let Some(cache) = self.config.cache.as_ref().filter(is_usable) {
             if !may_lag {
@@ -303,18 +304,19 @@ impl RecordStore {
             stored => stored,
         };
 
-        let id = match stored {
-            Err(_) if is_read_only => StoreId::random(),
-            stored => stored
-                .or_fail_with(|| {
-                    format!(
-                        "cannot read `{}`",
-                        dir.join(store_id::SYMLINK_NAME).display()
-                    )
-                })
-                .map_err(|error| error.with_hint("remove it if it is not netpipe's symbolic link"))?
-                .unwrap_or_else(StoreId::random),
+        let stored = match stored {
+            Err(_) if is_read_only => Ok(None),
+            stored => stored,
         };
+        let id = stored
+            .or_fail_with(|| {
+                format!(
+                    "cannot read `{}`",
+                    dir.join(store_id::SYMLINK_NAME).display()
+                )
+            })
+            .map_err(|error| error.with_hint("remove it if it is not netpipe's symbolic link"))?
+            .unwrap_or_else(StoreId::random);
         Ok(*self.store_id.get_or_init(|| id))
     }
 }

@@ -59,7 +59,8 @@ impl OfflineStore {
             let value_in_store = already_saved
                 .as_ref()
                 .map_or(&saved_value, |pair| &pair.value);
-            if !is_key_writable_offline(key, is_put && value_in_store.is_empty()) {
+            let is_new = is_put && value_in_store.is_empty();
+            if !is_key_writable_offline(key, is_new) {
                 return Ok(None);
             }
             if already_saved.is_none() {

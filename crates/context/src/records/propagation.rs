@@ -40,7 +40,10 @@ impl RecordStore {
         revision: Revision,
         interrupt: &Interrupt,
     ) -> Result<BTreeSet<String>> {
-        let Some(remote) = self.shared_store_config().filter(|_| !hosts.is_empty()) else {
+        if hosts.is_empty() {
+            return Ok(hosts);
+        }
+        let Some(remote) = self.shared_store_config() else {
             return Ok(hosts);
         };
 

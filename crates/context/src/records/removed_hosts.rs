@@ -94,8 +94,10 @@ impl RecordStore {
 
     /// Returns this host's removal fence, or `None` if it is in no fabric.
     pub fn removal_fence(&self) -> Option<RemovalFence> {
-        let state_dir = self.config.fabric.map(|_| self.config.state_dir.clone())?;
-        read_own_public_key_digest(&state_dir).map(|key| RemovalFence { state_dir, key })
+        self.config.fabric?;
+        let state_dir = self.config.state_dir.clone();
+        let key = read_own_public_key_digest(&state_dir)?;
+        Some(RemovalFence { state_dir, key })
     }
 }
 
@@ -157,9 +159,8 @@ impl Kv for FencedStore {
         // Check for the removal with a separate read if the transaction cannot take another
         // condition: its failure branch writes, or it has too many conditions already.
         if txn.compares.len() + 2 > MAX_TXN_OPS || !only_reads(&txn.failure) {
-            return self
-                .fail_and_save_if_removed()
-                .and_then(|()| self.kv.txn(txn));
+            self.fail_and_save_if_removed()?;
+            return self.kv.txn(txn);
         }
 
         let mut fenced = txn.clone();

@@ -49,11 +49,10 @@ impl LocalStoreCopy {
             .values()
             .flat_map(|record_changes| record_changes.chunks(MAX_CHANGES_PER_TXN))
         {
-            if !replay_offline_changes_in_one_txn(
-                shared,
-                changes,
-                build_freed_address_record_ops(&registry, changes)?,
-            )? {
+            let freed_address_ops = build_freed_address_record_ops(&registry, changes)?;
+            let is_replayed =
+                replay_offline_changes_in_one_txn(shared, changes, freed_address_ops)?;
+            if !is_replayed {
                 conflicts += 1;
             }
 
@@ -118,52 +117,59 @@ fn replay_offline_changes_in_one_txn(
         return Ok(true);
     }
 
-    // Delete a Docker endpoint's placeholder record even if its health has changed in the store,
-    // because Docker never uses the placeholder again.
-    let previous_record = |change: &OfflineChange| {
-        attachment_list::decode_attachment(&change.key, change.before.as_ref()?).ok()
-    };
-    let is_placeholder =
-        |change| previous_record(change).is_some_and(|record| record.awaits_engine_move());
-    // Also delete a record that the store has only activated since: the outage may have lost just
-    // the response to the activation.
-    let was_activated = |change: &OfflineChange| {
-        let pending =
-            previous_record(change).filter(|record| record.is_unfinished() && !record.detaching)?;
-        let stored = shared.get(&change.key).ok()??;
-        Some(
-            attachment_list::decode_attachment(&change.key, &stored.value).ok()?
-                == pending.to_active(),
-        )
-    };
-    let deletes_unconditionally =
-        |change| is_placeholder(change) || was_activated(change) == Some(true);
-
-    let compared = effective_changes()
-        .filter(|change| change.now.is_some() || !deletes_unconditionally(*change));
-    let txn = Txn::when(compared.map(OfflineChange::unchanged_precondition));
-    let ops =
+    let guarded_changes =
+        effective_changes().filter(|change| !is_unconditional_deletion(shared, change));
+    let txn = Txn::when(guarded_changes.map(OfflineChange::unchanged_precondition));
+    let change_ops =
         effective_changes().map(|change| put_or_delete_op(&change.key, change.now.as_deref()));
-    if shared
-        .txn(
-            &txn.then(
-                ops.chain(freed_address_ops.clone())
-                    .take(MAX_CHANGES_PER_TXN),
-            ),
-        )?
-        .succeeded
-    {
+    let ops = change_ops
+        .chain(freed_address_ops.clone())
+        .take(MAX_CHANGES_PER_TXN);
+    let response = shared.txn(&txn.then(ops))?;
+    if response.succeeded {
         return Ok(true);
     }
 
+    // The store's records have changed since the outage began, so handle each change separately.
     for op in freed_address_ops {
         shared.txn(&Txn::unconditional([op]))?;
     }
-    let mut are_replayed = true;
+    let mut are_all_replayed = true;
     for change in effective_changes() {
-        are_replayed &= confirm_replayed_or_merge(shared, change)?;
+        let is_replayed = confirm_replayed_or_merge(shared, change)?;
+        if !is_replayed {
+            are_all_replayed = false;
+        }
     }
-    Ok(are_replayed)
+    Ok(are_all_replayed)
+}
+
+/// Returns whether a change deletes an attachment that must go even if its record has changed in
+/// the store.
+fn is_unconditional_deletion(shared: &dyn Kv, change: &OfflineChange) -> bool {
+    let (Some(before), None) = (&change.before, &change.now) else {
+        return false;
+    };
+    let Ok(previous) = attachment_list::decode_attachment(&change.key, before) else {
+        return false;
+    };
+
+    // Delete a Docker endpoint's placeholder record even if its health has changed in the store,
+    // because Docker never uses the placeholder again.
+    if previous.awaits_engine_move() {
+        return true;
+    }
+
+    // Also delete a record that the store has only activated since: the outage may have lost just
+    // the response to the activation.
+    if !previous.is_unfinished() || previous.detaching {
+        return false;
+    }
+    let Ok(Some(stored)) = shared.get(&change.key) else {
+        return false;
+    };
+    attachment_list::decode_attachment(&change.key, &stored.value)
+        .is_ok_and(|record| record == previous.to_active())
 }
 
 /// Returns whether the shared store already has a change, as when a process died after replaying

@@ -70,6 +70,35 @@ fn check_network_conflict(record: &NetworkRecord, networks: &[NamedNetwork]) -> 
     allocation::reject_subnet_or_vlan_conflict(&record.spec, others)
 }
 
+/// Plans deleting the `removed` networks that conflict with `networks`, and renumbering the others
+/// where necessary. Adds those that stay to `networks`.
+fn plan_removed_networks(
+    removed: Vec<NamedNetwork>,
+    networks: &mut Vec<NamedNetwork>,
+    numbers: &UsedOrRetiredTenantNumbers,
+) -> Result<Vec<Op>> {
+    let mut ops = Vec::new();
+    for (name, record) in removed {
+        let key = keys::network_key(&name);
+        if check_network_conflict(&record, networks).is_err() {
+            ops.push(Op::delete(key));
+            continue;
+        }
+
+        let renumbered = renumber::with_free_tenant_and_segment_numbers(
+            &name,
+            record.clone(),
+            networks,
+            numbers,
+        )?;
+        if renumbered != record {
+            ops.push(Op::put(key, encode(&renumbered)?));
+        }
+        networks.push((name, renumbered));
+    }
+    Ok(ops)
+}
+
 impl RepublishPlan {
     fn new(local: &LocalRecordSnapshot<'_>, stored: &[KeyValue]) -> Result<Self> {
         let local_networks: Vec<_> = local
@@ -95,7 +124,8 @@ impl RepublishPlan {
                 {
                     removed.push(network);
                 }
-                network => networks.extend(network),
+                Some(network) => networks.push(network),
+                None => {}
             }
         }
 
@@ -118,31 +148,16 @@ impl RepublishPlan {
 
         // Write the removed networks' changes first, so that a network has given up its number
         // before another network takes it.
-        let republish_ops = std::mem::take(&mut plan.changes);
-        for (name, record) in removed {
-            if check_network_conflict(&record, &networks).is_err() {
-                plan.changes.push(Op::delete(keys::network_key(&name)));
-                continue;
-            }
-            let renumbered = renumber::with_free_tenant_and_segment_numbers(
-                &name,
-                record.clone(),
-                &networks,
-                &numbers,
-            )?;
-            if renumbered != record {
-                plan.changes
-                    .push(Op::put(keys::network_key(&name), encode(&renumbered)?));
-            }
-            networks.push((name, renumbered));
-        }
-        plan.changes.extend(republish_ops);
+        let mut changes = plan_removed_networks(removed, &mut networks, &numbers)?;
+        changes.append(&mut plan.changes);
+        plan.changes = changes;
 
         if let Some(stored_numbers) = stored_numbers {
             numbers.mark_used(networks.iter().filter_map(|(_, record)| record.router));
             let put = Op::put(keys::tenant_numbers_key(), encode(&numbers)?);
-            plan.changes
-                .extend((numbers != stored_numbers).then_some(put));
+            if numbers != stored_numbers {
+                plan.changes.push(put);
+            }
         }
 
         plan.collect_network_differences(local, &local_networks, &networks);
@@ -171,10 +186,9 @@ impl RepublishPlan {
             }
 
             let is_used = list_local_ips_in_network(local, name).next().is_some();
-            if is_used
-                && (!is_same_tenant
-                    || local.restored.is_some() && stored_record.spec != local_record.spec)
-            {
+            let differs_after_restore =
+                local.restored.is_some() && stored_record.spec != local_record.spec;
+            if is_used && (!is_same_tenant || differs_after_restore) {
                 self.conflicts.push(format!(
                     "the store has a different network `{name}` than this host had, and keeps it"
                 ));
@@ -277,8 +291,10 @@ fn should_republish_network(
             let mut subnets = unknown_networks
                 .filter_map(decode_network)
                 .flat_map(|other| other.spec.subnets);
-            used_ips.next().is_some()
-                || local.is_complete && !subnets.any(|subnet| contains_ip(record, subnet.network()))
+            let is_used = used_ips.next().is_some();
+            is_used
+                || (local.is_complete
+                    && !subnets.any(|subnet| contains_ip(record, subnet.network())))
         }
     }
 }

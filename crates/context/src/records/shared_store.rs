@@ -124,12 +124,11 @@ impl RecordStore {
         let is_host_up = || !open(Some(OUTAGE_CONNECT_TIMEOUT)).is_err_and(is_cut_off);
 
         let mut kv = open(limit);
-        if waits_for_restart
-            && kv.is_err()
-            && is_host_up()
-            && self.wait_for_store(RESTART_GRACE_PERIOD, &Interrupt::default())
-        {
-            kv = open(limit);
+        if waits_for_restart && kv.is_err() && is_host_up() {
+            let has_restarted = self.wait_for_store(RESTART_GRACE_PERIOD, &Interrupt::default());
+            if has_restarted {
+                kv = open(limit);
+            }
         }
 
         let kv = kv.map_err(|error| {
@@ -155,6 +154,8 @@ impl RecordStore {
         ))
     }
 
+    /// Records in the last-contact file whether the store has answered, if that has changed.
+    /// Returns `None` if nothing was written.
     fn save_connect_result(&self, has_answered: bool) -> Option<()> {
         if !matches!(self.access_mode, StoreAccessMode::Restore { .. }) || dry_run::is_enabled() {
             return None;
@@ -162,7 +163,8 @@ impl RecordStore {
 
         let file = self.last_contact_file_path()?;
         let boot = self.boot_id().ok()?;
-        let has_changed = !file.exists() || has_answered == self.outage_duration().is_some();
+        let had_answered = || self.outage_duration().is_none();
+        let has_changed = !file.exists() || has_answered != had_answered();
         if !has_changed {
             return None;
         }
@@ -199,11 +201,17 @@ impl RecordStore {
         while let Some(remote) = self.shared_store_config()
             && !self.is_host_removed()
         {
-            let has_timed_out = self.outage_duration().max(Some(started.elapsed())) > Some(limit);
-            let open = || remote.connect(&self.config.host, Some(ELECTION_TIMEOUT));
-            if has_timed_out || interrupt.sleep_for(OUTAGE_CONNECT_TIMEOUT).is_err() {
+            let outage = self
+                .outage_duration()
+                .unwrap_or_default()
+                .max(started.elapsed());
+            if outage > limit || interrupt.sleep_for(OUTAGE_CONNECT_TIMEOUT).is_err() {
                 break;
-            } else if open().is_ok() {
+            }
+            if remote
+                .connect(&self.config.host, Some(ELECTION_TIMEOUT))
+                .is_ok()
+            {
                 return true;
             }
         }
@@ -278,10 +286,7 @@ impl RecordStore {
         }
 
         // The first process that reaches the store replays the offline changes.
-        let writes = !self.access_mode.is_read_only()
-            || self
-                .open_local_copy()
-                .is_some_and(|kv| has_offline_changes(&kv));
+        let writes = !self.access_mode.is_read_only() || self.local_copy_has_offline_changes();
         let open_mode = if writes {
             StoreOpenMode::ReadWrite
         } else {
@@ -298,12 +303,7 @@ impl RecordStore {
     /// was never filled or lacks offline changes.
     pub(super) fn open_cache_or_local_copy(&self, cache: &RecordCache) -> Result<Box<dyn Kv>> {
         let is_unavailable = cache.is_store_unavailable() || self.is_offline();
-        let is_behind = || {
-            !cache.has_initial_list()
-                || self
-                    .open_local_copy()
-                    .is_some_and(|kv| has_offline_changes(&kv))
-        };
+        let is_behind = || !cache.has_initial_list() || self.local_copy_has_offline_changes();
 
         match self.shared_store_config() {
             Some(remote) if is_unavailable && is_behind() => {
@@ -311,6 +311,11 @@ impl RecordStore {
             }
             _ => Ok(Box::new((**cache).clone())),
         }
+    }
+
+    fn local_copy_has_offline_changes(&self) -> bool {
+        self.open_local_copy()
+            .is_some_and(|kv| has_offline_changes(&kv))
     }
 
     /// Opens the local copy of this host's records in the shared store, for reading only. Returns
@@ -375,9 +380,10 @@ impl RecordStore {
 
         let recorded =
             Registry::new(&kv, &self.config.host).machine_id_of_host(&self.config.host)?;
-        if recorded.is_some_and(|recorded_id| {
-            boot::hashed_machine_id().is_some_and(|machine_id| machine_id != recorded_id)
-        }) {
+        if let Some(recorded_id) = recorded
+            && let Some(machine_id) = boot::hashed_machine_id()
+            && machine_id != recorded_id
+        {
             return Err(
                 outage.with_hint("the local copy of its records belongs to another machine")
             );
@@ -394,14 +400,14 @@ impl RecordStore {
         };
 
         let writes = !self.access_mode.is_read_only() && !dry_run::is_enabled();
-        Ok(match self.open_journal().filter(|_| writes) {
-            Some(journal) => Box::new(OfflineStoreWithJournal {
+        if writes && let Some(journal) = self.open_journal() {
+            return Ok(Box::new(OfflineStoreWithJournal {
                 store,
                 journal,
                 last_synced: Mutex::default(),
-            }),
-            None => Box::new(store),
-        })
+            }));
+        }
+        Ok(Box::new(store))
     }
 
     /// Replays the local copy's offline changes. A failure does not stop the command; the changes
@@ -436,13 +442,12 @@ impl RecordStore {
         {
             return;
         }
-        let (Some(remote), Some(shared), None) = (
-            &self.config.remote,
-            self.kv.get(),
-            self.unreachable_members.get(),
-        ) else {
+        let (Some(remote), Some(shared)) = (&self.config.remote, self.kv.get()) else {
             return;
         };
+        if self.is_offline() {
+            return;
+        }
 
         let copy = LocalStoreCopy::new(&self.config, remote).with_journal_head(self.journal_head());
         let mut touched = self.changed_keys.take();
