@@ -38,6 +38,12 @@ const HOST_RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The maximum number of hosts that a new host considers when it chooses its address and MTU.
+const MAX_PROBED_PEERS: usize = 32;
+
+/// How many hosts are probed at once for a working store.
+const MAX_PARALLEL_PROBES: usize = 64;
+
 pub struct FabricRestoreOutcome {
     pub enrolment: EnrolmentOutcome,
     /// When the backup was taken, in seconds since the Unix epoch.
@@ -154,10 +160,12 @@ impl<'a> RestoreStagingDir<'a> {
         PublicKey::from_pair(&self.key).digest()
     }
 
+    /// Builds the new store from the backup, brought up to date with what the other hosts know.
     fn import_backup_into_store(&self, underlay_options: UnderlayOptions) -> Result<StagedStore> {
         let host = self.host;
         let backup = self.backup;
         let state_dir = self.host.state_dir();
+        // Find out which hosts the fabric has now: some may have joined or left since the backup.
         let backup_hosts = HostListSnapshot {
             fabric: backup.fabric.clone(),
             moment: backup.restore_time_and_revision(),
@@ -194,6 +202,7 @@ impl<'a> RestoreStagingDir<'a> {
             self.start_controller_require_store_down(&membership, &hosts)?;
         }
 
+        // Begin a new epoch whose generation is later than any that a host has seen.
         let generations = responses
             .values()
             .map(|response| response.fabric.generation);
@@ -265,14 +274,14 @@ impl<'a> RestoreStagingDir<'a> {
             .filter(|(other, (_, vtep))| *other != name && !vtep.behind_nat);
         let peers: Vec<_> = peers
             .map(|(_, (_, vtep))| (vtep.address, vtep.mtu))
-            .take(32)
+            .take(MAX_PROBED_PEERS)
             .collect();
         let addresses: Vec<_> = peers.iter().map(|(ip, _)| *ip).collect();
         let ipv6 = fabric.managers.iter().any(IpAddr::is_ipv6);
 
-        let source = || {
-            underlay::source_address_towards(&addresses, ipv6)?
-                .map_or_else(underlay::choose_default_address, Ok)
+        let source = || match underlay::source_address_towards(&addresses, ipv6)? {
+            Some(address) => Ok(address),
+            None => underlay::choose_default_address(),
         };
         let (local, address) = underlay_options.local_and_advertised_addresses(source)?;
         if local.is_ipv6() != ipv6 {
@@ -282,9 +291,10 @@ impl<'a> RestoreStagingDir<'a> {
             .with_hint("pass an address of the fabric's IP version to --advertise"));
         }
 
-        let mtu = underlay_options
-            .mtu
-            .map_or_else(|| underlay::probe_path_mtu(local, &peers), Ok)?;
+        let mtu = match underlay_options.mtu {
+            Some(mtu) => mtu,
+            None => underlay::probe_path_mtu(local, &peers)?,
+        };
         let used: BTreeSet<_> = hosts.0.values().map(|(node, _)| node.number).collect();
         let free_number = admission::pick_free_host_number(&used, unix_now_secs());
         let number = hosts
@@ -323,11 +333,16 @@ impl<'a> RestoreStagingDir<'a> {
             )
         };
 
-        if others.chunks(64).flat_map(probe).any(|responds| responds)
-            || self.host.membership.is_some()
-                && recover::start_controller_and_probe_store(self.host)?
-        {
+        let mut responses = others.chunks(MAX_PARALLEL_PROBES).flat_map(probe);
+        if responses.any(|responds| responds) {
             return Err(store_still_works_error());
+        }
+
+        if self.host.membership.is_some() {
+            let is_working = recover::start_controller_and_probe_store(self.host)?;
+            if is_working {
+                return Err(store_still_works_error());
+            }
         }
         Ok(())
     }
@@ -450,8 +465,8 @@ impl<'a> RestoreStagingDir<'a> {
         };
         let mut hosts = stored.0.iter();
         let is_in_use = hosts.any(|(name, (node, _))| {
-            (node.manager || *name == membership.name && node.key != self.host_key_digest())
-                && is_running(name, node)
+            let has_our_name = *name == membership.name && node.key != self.host_key_digest();
+            (node.manager || has_our_name) && is_running(name, node)
         });
 
         let is_known = |ca: HexBytes32| ca == contents.ca || self.ca.is_successor_of(ca);
@@ -510,34 +525,9 @@ impl<'a> RestoreStagingDir<'a> {
 
     /// Enrols a new host in the restored fabric, as `init` does.
     fn enrol_new_host(&self, prepared: &StagedStore) -> Result<EnrolmentOutcome> {
-        let StagedStore {
-            membership,
-            wireguard,
-            ..
-        } = prepared;
         let host = self.host;
-        let state_dir = self.host.state_dir();
-
-        let enrol = || {
-            let setup = host.plan_setup()?;
-            FabricFileName::Key.write(state_dir, self.key.serialize_pem())?;
-            self.ca.install(state_dir)?;
-            if let Some(authority) = self.ca.signer()? {
-                LockedCaFiles::lock_and_recover(state_dir)?
-                    .renew_due_certificates(&authority, membership)?;
-            }
-            if let Some(key) = wireguard {
-                FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
-            }
-            if let Some(credentials) = self.backup.etcd.clone() {
-                credentials.save(state_dir)?;
-            } else {
-                member_process::archive_data_dir(state_dir)?;
-                self.move_member_data_dir(FabricFileName::Member)?;
-            }
-
-            host.switch_to_fabric_store(membership, setup, prepared.imported_count)
-        };
+        let state_dir = host.state_dir();
+        let membership = &prepared.membership;
 
         let handle_failure = |error: Error| {
             // Do not roll back, because other hosts may already be using the new store.
@@ -550,7 +540,34 @@ impl<'a> RestoreStagingDir<'a> {
                 host.roll_back_after_error(error, Ok(()))
             }
         };
-        enrol().map_err(handle_failure)
+        self.install_files_and_switch(prepared)
+            .map_err(handle_failure)
+    }
+
+    /// Gives a new host its keys, certificates and store data, and switches it to the fabric's store.
+    fn install_files_and_switch(&self, prepared: &StagedStore) -> Result<EnrolmentOutcome> {
+        let membership = &prepared.membership;
+        let state_dir = self.host.state_dir();
+        let setup = self.host.plan_setup()?;
+
+        FabricFileName::Key.write(state_dir, self.key.serialize_pem())?;
+        self.ca.install(state_dir)?;
+        if let Some(authority) = self.ca.signer()? {
+            LockedCaFiles::lock_and_recover(state_dir)?
+                .renew_due_certificates(&authority, membership)?;
+        }
+        if let Some(key) = &prepared.wireguard {
+            FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
+        }
+
+        if let Some(credentials) = self.backup.etcd.clone() {
+            credentials.save(state_dir)?;
+        } else {
+            member_process::archive_data_dir(state_dir)?;
+            self.move_member_data_dir(FabricFileName::Member)?;
+        }
+        self.host
+            .switch_to_fabric_store(membership, setup, prepared.imported_count)
     }
 }
 

@@ -23,9 +23,10 @@ use netpipe_sys::reachability::{self, TcpProbeResult};
 /// reboot.
 const MANAGER_LOST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The interval between notifications to an unreachable host, and the maximum number of hosts
-/// notified per round.
-const NOTIFY_INTERVAL_AND_LIMIT: (Duration, usize) = (Duration::from_secs(5), 16);
+/// The interval between notifications to an unreachable host.
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
+
+const MAX_NOTIFIED_HOSTS_PER_ROUND: usize = 16;
 
 /// The acting manager's timers. They start from zero when another manager takes over.
 #[derive(Default)]
@@ -63,25 +64,15 @@ impl HostOutageAndStartupTimers {
         let records = admin.read_hosts()?;
         self.unreachable_since
             .retain(|name, _| records.0.contains_key(name) && !live.contains(name));
-        let members: Option<Vec<_>> = if admin.runs_own_store {
-            let statuses = admin
-                .list_members()?
-                .into_iter()
-                .map(|member| RaftMemberStatus {
-                    id: member.id,
-                    url: member.peer_ur_ls.join(","),
-                    votes: !member.is_learner,
-                    has_started: !member.name.is_empty()
-                        && (!member.is_learner
-                            || are_control_and_client_ports_open(&fabric, &records, member.id)),
-                });
-            Some(statuses.collect())
+        let members = if admin.runs_own_store {
+            Some(read_member_statuses(admin, &fabric, &records)?)
         } else {
             None
         };
         let hosts =
             self.refresh_host_states(&fabric, &records, members.as_deref(), local_host, live);
 
+        // Keep the fabric's list of managers current before anything else.
         let managers = manager_addresses(&records, members.as_deref());
         if managers != fabric.managers && !managers.is_empty() {
             admin.update_record(&keys::fabric_settings_key(), |fabric: &mut FabricRecord| {
@@ -102,16 +93,18 @@ impl HostOutageAndStartupTimers {
             let has_learner = members.iter().flatten().any(|member| !member.votes);
             return Ok(has_learner && hosts.iter().all(|host| host.is_live || !host.is_manager));
         };
-        if let RoleStep::Appoint(candidates) = &step
-            && !self
+        if let RoleStep::Appoint(candidates) = &step {
+            let may_appoint = self
                 .skipped_candidates
-                .probe_and_mark_unreachable(candidates, &fabric, &records)
-        {
-            return Ok(true);
+                .probe_and_mark_unreachable(candidates, &fabric, &records);
+            if !may_appoint {
+                return Ok(true);
+            }
         }
 
         tracing::info!(?step, "changing the managers");
-        apply_manager_or_raft_member_change(admin, step, &records).map(|()| true)
+        apply_manager_or_raft_member_change(admin, step, &records)?;
+        Ok(true)
     }
 
     /// Returns the state of each host, sorted by host number. A host whose store member does not
@@ -149,7 +142,7 @@ impl HostOutageAndStartupTimers {
             // recovered, and a replacement would be no safer.
             let is_sole_voter = voters == 1 && member.is_some_and(|member| member.votes);
             let is_broken = startup != NewRaftMemberStartupLateness::Fine
-                || vtep.member_fails && !is_sole_voter;
+                || (vtep.member_fails && !is_sole_voter);
             hosts.push(HostRoleState {
                 name: name.clone(),
                 number: node.number,
@@ -185,10 +178,10 @@ impl HostOutageAndStartupTimers {
             .keys()
             .map(|name| (self.notified.get(name).copied(), name))
             .collect();
-        due.retain(|(at, _)| at.is_none_or(|at| at.elapsed() >= NOTIFY_INTERVAL_AND_LIMIT.0));
+        due.retain(|(at, _)| at.is_none_or(|at| at.elapsed() >= NOTIFY_INTERVAL));
         due.sort_unstable();
 
-        for (_, name) in due.into_iter().take(NOTIFY_INTERVAL_AND_LIMIT.1) {
+        for (_, name) in due.into_iter().take(MAX_NOTIFIED_HOSTS_PER_ROUND) {
             self.notified.insert(name.clone(), Instant::now());
             let Some((_, vtep)) = hosts.0.get(name).filter(|(_, vtep)| !vtep.behind_nat) else {
                 continue;
@@ -207,6 +200,26 @@ impl HostOutageAndStartupTimers {
             let _ = std::thread::Builder::new().spawn(notify);
         }
     }
+}
+
+/// Reads the state of each Raft member of the fabric's own store.
+fn read_member_statuses(
+    admin: &FabricAdminClient,
+    fabric: &FabricRecord,
+    hosts: &FabricHosts,
+) -> Result<Vec<RaftMemberStatus>> {
+    let mut statuses = Vec::new();
+    for member in admin.list_members()? {
+        let has_started = !member.name.is_empty()
+            && (!member.is_learner || are_control_and_client_ports_open(fabric, hosts, member.id));
+        statuses.push(RaftMemberStatus {
+            id: member.id,
+            url: member.peer_ur_ls.join(","),
+            votes: !member.is_learner,
+            has_started,
+        });
+    }
+    Ok(statuses)
 }
 
 /// Returns whether the host of store member `id` accepts connections on the control port and the

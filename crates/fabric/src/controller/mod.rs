@@ -16,6 +16,7 @@ mod request_handler;
 mod role_planner;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::{Duration, Instant};
@@ -90,9 +91,12 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         return Ok(());
     };
 
-    let etcd = settings
-        .remote
-        .filter(|_| membership.etcd.is_some() && settings.membership.is_some());
+    let uses_external_etcd = membership.etcd.is_some() && settings.membership.is_some();
+    let etcd = if uses_external_etcd {
+        settings.remote
+    } else {
+        None
+    };
 
     let (wake, wake_rx) = mpsc::sync_channel(1);
     let listener = listener::bind_control_port(membership.local, membership.fabric.control_port)?;
@@ -147,14 +151,22 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         } else {
             BUSY_ROUND_INTERVAL
         });
-        let next_round = Instant::now() + pause;
-        while wake_rx
-            .recv_timeout(pause.min(watchdog::HEARTBEAT_INTERVAL))
-            .is_err()
-            && Instant::now() < next_round
-        {}
+        wait_for_next_round(&wake_rx, pause);
     }
     Ok(())
+}
+
+/// Waits until the controller is woken, or `pause` has passed.
+fn wait_for_next_round(wake_rx: &mpsc::Receiver<()>, pause: Duration) {
+    let next_round = Instant::now() + pause;
+    loop {
+        let is_woken = wake_rx
+            .recv_timeout(pause.min(watchdog::HEARTBEAT_INTERVAL))
+            .is_ok();
+        if is_woken || Instant::now() >= next_round {
+            return;
+        }
+    }
 }
 
 /// Spawns threads that wake the controller on a signal, and when the host's addresses, routes or
@@ -200,11 +212,10 @@ fn spawn_route_file_and_clock_watchers(
             let is_irrelevant = |name: &[u8]| name.starts_with(b"mesh") || name.starts_with(b".");
             let has_relevant_file_change =
                 names.any(|name| !is_irrelevant(name.as_encoded_bytes()));
-            if routes
+            let has_route_change = routes
                 .read_pending_events()
-                .is_ok_and(|route_events| !route_events.is_empty())
-                || has_relevant_file_change
-            {
+                .is_ok_and(|route_events| !route_events.is_empty());
+            if has_route_change || has_relevant_file_change {
                 let _ = wake.try_send(());
             }
         }
@@ -219,7 +230,8 @@ impl Controller {
     fn reconcile_once(&mut self, mut membership: FabricMembership) -> (Duration, Vec<Error>) {
         if removed_hosts::is_this_host_removed(&self.state_dir) {
             self.removal_poller.pause_polling();
-            (self.caches, self.admin) = (None, None);
+            self.caches = None;
+            self.admin = None;
             return match self.tear_down_after_removal(&mut membership) {
                 Ok(()) => (
                     IDLE_ROUND_INTERVAL,
@@ -229,18 +241,20 @@ impl Controller {
             };
         }
 
-        let mut errors = Vec::new();
-        errors.extend(self.update_address_and_mtu(&mut membership).err());
-        errors.extend(
+        let results = [
+            self.update_address_and_mtu(&mut membership),
             etcd_tls_files::copy_renewed_client_certs_if_accepted(
                 &self.state_dir,
                 &membership,
                 &mut self.rejected_tls_files,
-            )
-            .err(),
-        );
-        errors.extend(self.renew_certificates_if_due(&membership).err());
-        errors.extend(self.supervise_member(&mut membership).err());
+            ),
+            self.renew_certificates_if_due(&membership),
+            self.supervise_member(&mut membership),
+        ];
+        let mut errors: Vec<Error> = results
+            .into_iter()
+            .filter_map(|result| result.err())
+            .collect();
 
         let pause = self
             .reconcile_with_store(&mut membership)
@@ -283,10 +297,10 @@ impl Controller {
             .0
             .iter()
             .filter(|(name, (_, vtep))| !live.contains(*name) && !vtep.behind_nat);
-        let mut addresses: Vec<_> = membership
-            .other_manager_addresses()
-            .filter(|_| live.is_empty())
-            .collect();
+        let mut addresses = Vec::new();
+        if live.is_empty() {
+            addresses.extend(membership.other_manager_addresses());
+        }
         for (name, (_, vtep)) in hosts {
             if *name != membership.name && !addresses.contains(&vtep.address) {
                 addresses.push(vtep.address);
@@ -320,34 +334,69 @@ impl Controller {
         caches.is_some_and(|caches| caches.started.elapsed() >= time)
     }
 
+    /// Returns the cache of the fabric's records. Restarts the watches if the store's endpoints or
+    /// the host's certificate have changed.
+    fn watch_fabric_records(&mut self, membership: &FabricMembership) -> Result<KvCache> {
+        let remote = match &self.etcd {
+            Some(etcd) => etcd.clone(),
+            None => membership.shared_store_config(&self.state_dir, FabricFileName::Certificate)?,
+        };
+        let certificate = FabricFileName::Certificate.read(&self.state_dir)?;
+
+        if let Some(caches) = &self.caches
+            && caches.remote.access.endpoints == remote.access.endpoints
+            && caches.certificate == certificate
+        {
+            return Ok(caches.hosts.clone());
+        }
+
+        self.caches = None;
+        self.admin = None;
+        let hosts = self.start_prefix_watch(&remote, &membership.name, keys::fabric_prefix())?;
+        let caches = StoreWatchCaches {
+            remote,
+            certificate,
+            started: Instant::now(),
+            hosts,
+            agents: None,
+        };
+        Ok(self.caches.insert(caches).hosts.clone())
+    }
+
+    /// Updates the membership from the fabric's record and this host's `node` record. `address` is
+    /// this host's address in the store.
+    fn adopt_fabric_record(
+        &self,
+        membership: &mut FabricMembership,
+        fabric: FabricRecord,
+        node: &NodeRecord,
+        address: IpAddr,
+    ) -> Result<()> {
+        let is_listed_voter = membership.etcd.is_none()
+            && node.member.is_some()
+            && fabric.managers.contains(&address);
+        // Detect a member of a superseded store: an earlier netpipe release records the newer
+        // epoch, but keeps running its old store member.
+        let is_stale = fabric.epoch() < membership.fabric.epoch()
+            && membership.etcd.is_none()
+            && !membership.fabric.managers.contains(&membership.address)
+            && member_process::has_raft_member_data(&self.state_dir);
+
+        self.update_membership(membership, |stored| {
+            stored.adopt_newer_fabric_record(fabric);
+            if is_stale {
+                stored.is_member_superseded = true;
+            }
+            // A voter whose address has changed still votes until the list of managers is updated.
+            let still_votes = stored.votes && node.manager && node.member.is_some();
+            stored.votes = (is_listed_voter || still_votes) && !stored.is_member_superseded;
+        })
+    }
+
     /// Reconciles the host with its records and, on the acting manager, the whole fabric. Returns
     /// the time until the next round.
     fn reconcile_with_store(&mut self, membership: &mut FabricMembership) -> Result<Duration> {
-        let remote = self.etcd.clone().map_or_else(
-            || membership.shared_store_config(&self.state_dir, FabricFileName::Certificate),
-            Ok,
-        )?;
-        let certificate = FabricFileName::Certificate.read(&self.state_dir)?;
-
-        let reusable = self.caches.take().filter(|caches| {
-            caches.remote.access.endpoints == remote.access.endpoints
-                && caches.certificate == certificate
-        });
-        let caches = if let Some(caches) = reusable {
-            caches
-        } else {
-            self.admin = None;
-            let hosts =
-                self.start_prefix_watch(&remote, &membership.name, keys::fabric_prefix())?;
-            StoreWatchCaches {
-                remote,
-                certificate,
-                started: Instant::now(),
-                hosts,
-                agents: None,
-            }
-        };
-        let cache = self.caches.insert(caches).hosts.clone();
+        let cache = self.watch_fabric_records(membership)?;
 
         self.sync_removals_and_ca(membership, &cache)?;
         if removed_hosts::is_this_host_removed(&self.state_dir) {
@@ -358,9 +407,8 @@ impl Controller {
             if self.has_watched_for(FAILURE_RETRY_INTERVAL) {
                 self.discover_newer_store(membership, &BTreeSet::new(), Duration::ZERO);
             }
-            return self
-                .resign_if_removed(membership)
-                .map(|()| MANAGER_ROUND_INTERVAL);
+            self.resign_if_removed(membership)?;
+            return Ok(MANAGER_ROUND_INTERVAL);
         }
 
         let key = keys::fabric_settings_key();
@@ -377,22 +425,7 @@ impl Controller {
             ));
         };
 
-        let votes = membership.etcd.is_none()
-            && node.member.is_some()
-            && fabric.managers.contains(&vtep.address);
-        // Detect a member of a superseded store: an earlier netpipe release records the newer
-        // epoch, but keeps running its old store member.
-        let is_stale = fabric.epoch() < membership.fabric.epoch()
-            && membership.etcd.is_none()
-            && !membership.fabric.managers.contains(&membership.address)
-            && member_process::has_raft_member_data(&self.state_dir);
-        self.update_membership(membership, |stored| {
-            stored.adopt_newer_fabric_record(fabric);
-            stored.is_member_superseded |= is_stale;
-            // A voter whose address has changed still votes until the list of managers is updated.
-            let votes = votes || stored.votes && node.manager && node.member.is_some();
-            stored.votes = votes && !stored.is_member_superseded;
-        })?;
+        self.adopt_fabric_record(membership, fabric, &node, vtep.address)?;
         if membership.is_member_superseded {
             return Ok(BUSY_ROUND_INTERVAL);
         }
@@ -467,6 +500,31 @@ impl Controller {
         self.admin.take().map_or_else(open, Ok)
     }
 
+    /// Archives a store member that the store no longer has. Unless this host is still a manager,
+    /// also deletes its manager credentials.
+    fn give_up_obsolete_member(
+        &mut self,
+        membership: &mut FabricMembership,
+        node: &NodeRecord,
+    ) -> Result<()> {
+        self.stop_and_archive_member("the store no longer has it")?;
+        self.update_membership(membership, |stored| stored.votes = false)?;
+        if node.manager {
+            // Reset the health, because the next member starts with new data.
+            self.health = member_supervisor::LocalMemberHealth::default();
+            return Ok(());
+        }
+
+        // Delete the backups, which contain the CA's key. Keep them if the store member failed
+        // recently, because they may then be needed.
+        if !self.health.has_failed_recently() {
+            daily::remove_all(&self.state_dir, membership)?;
+        }
+        self.delete_manager_credentials()
+    }
+
+    /// Gives this host the role that its `node` record assigns. Returns the time until the next
+    /// round.
     fn reconcile_manager_role(
         &mut self,
         membership: &mut FabricMembership,
@@ -476,7 +534,9 @@ impl Controller {
         let state_dir = self.state_dir.clone();
         let has_ca_key = FabricFileName::CaKey.path(&state_dir).exists();
         let is_obsolete = match node.member {
-            None => FabricFileName::Member.path(&state_dir).exists() || has_ca_key && !node.manager,
+            None => {
+                FabricFileName::Member.path(&state_dir).exists() || (has_ca_key && !node.manager)
+            }
             Some(id) => member_process::read_member_id(&state_dir).is_some_and(|old| old != id),
         };
 
@@ -494,19 +554,7 @@ impl Controller {
                 return Ok(BUSY_ROUND_INTERVAL);
             }
 
-            self.stop_and_archive_member("the store no longer has it")?;
-            self.update_membership(membership, |stored| stored.votes = false)?;
-            if node.manager {
-                // Reset the health, because the next member starts with new data.
-                self.health = member_supervisor::LocalMemberHealth::default();
-            } else {
-                // Delete the backups, which contain the CA's key. Keep them if the store member
-                // failed recently, because they may then be needed.
-                if !self.health.has_failed_recently() {
-                    daily::remove_all(&state_dir, membership)?;
-                }
-                self.delete_manager_credentials()?;
-            }
+            self.give_up_obsolete_member(membership, node)?;
         }
 
         // Appoint this host if no manager is left. Two managers of an earlier release can dismiss
@@ -532,10 +580,21 @@ impl Controller {
         if !has_ca_key {
             self.fetch_and_install_ca_key(membership)?;
         }
+        self.run_manager_duties(membership, node)
+    }
+
+    /// Runs a manager's work for one round: its store member, the acting manager's next step, and
+    /// the daily backup. Returns the time until the next round.
+    fn run_manager_duties(
+        &mut self,
+        membership: &FabricMembership,
+        node: &NodeRecord,
+    ) -> Result<Duration> {
+        let state_dir = self.state_dir.clone();
         let admin = self.open_admin(membership)?;
-        if let Some(id) = node
-            .member
-            .filter(|_| self.member.is_none() && !member_process::has_raft_member_data(&state_dir))
+        if let Some(id) = node.member
+            && self.member.is_none()
+            && !member_process::has_raft_member_data(&state_dir)
         {
             self.join_or_remove_empty_member(&admin, membership, id)?;
         }
@@ -581,10 +640,10 @@ impl Controller {
         let Some(mut caches) = self.caches.take() else {
             return Ok(None);
         };
-        let agents = caches.agents.take().map_or_else(
-            || self.start_prefix_watch(&caches.remote, name, keys::running_agents_prefix()),
-            Ok,
-        )?;
+        let agents = match caches.agents.take() {
+            Some(agents) => agents,
+            None => self.start_prefix_watch(&caches.remote, name, keys::running_agents_prefix())?,
+        };
 
         let prefix = keys::running_agents_prefix();
         let names = || {
