@@ -69,43 +69,43 @@ pub fn warn_of_blocking_rules(
 /// host's containers. A NAT network accepts connections only at published ports, and netpipe does
 /// not open it further without the user's request.
 pub fn warn_nat_networks_unreachable_by_route(ctx: &Context) {
-    let check_and_warn = || -> Result<()> {
-        let registry = ctx.registry()?;
-        let direct_routes =
-            registry.list_records::<DirectRouteRecord>(&keys::direct_routes_prefix(&ctx.host))?;
-        let direct_subnets = direct_routes
-            .into_iter()
-            .flatten()
-            .map(|route| route.subnet);
-        let tunnels = registry.tunnels()?.into_iter();
-        let Some(route) = direct_subnets
-            .chain(tunnels.flat_map(|tunnel| tunnel.routes))
-            .next()
-        else {
-            return Ok(());
-        };
+    // This is only a warning, so a failure must not fail the command.
+    let _ = try_warn_nat_networks_unreachable_by_route(ctx);
+}
 
-        let records = registry.network_record_results()?.into_iter();
-        for (name, record) in records {
-            if record.is_ok_and(|network| network.spec.nat && !network.is_for_cni()) {
-                ctx.warn_once(format!(
-                    "network `{name}` has NAT, so other hosts, such as that of {route}, reach \
-                     only its published ports; to route to its containers, use a bridge without \
-                     --nat, or a fabric"
-                ));
-            }
-        }
-        Ok(())
+fn try_warn_nat_networks_unreachable_by_route(ctx: &Context) -> Result<()> {
+    let registry = ctx.registry()?;
+    let direct_routes =
+        registry.list_records::<DirectRouteRecord>(&keys::direct_routes_prefix(&ctx.host))?;
+    let direct_subnets = direct_routes
+        .into_iter()
+        .flatten()
+        .map(|route| route.subnet);
+    let tunnel_subnets = registry
+        .tunnels()?
+        .into_iter()
+        .flat_map(|tunnel| tunnel.routes);
+    let Some(route) = direct_subnets.chain(tunnel_subnets).next() else {
+        return Ok(());
     };
 
-    // This is only a warning, so a failure must not fail the command.
-    let _ = check_and_warn();
+    for (name, record) in registry.network_record_results()? {
+        if record.is_ok_and(|network| network.spec.nat && !network.is_for_cni()) {
+            ctx.warn_once(format!(
+                "network `{name}` has NAT, so other hosts, such as that of {route}, reach \
+                     only its published ports; to route to its containers, use a bridge without \
+                     --nat, or a fabric"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns an address in the subnet for a simulated packet: the address as written, unless that is
 /// an IPv4 network address.
 pub fn sample_address_in_subnet(subnet: IpNetwork) -> IpAddr {
     match subnet.ip() {
+        // Use the subnet's second host address. A /31 or /32 has no network address (RFC 3021).
         IpAddr::V4(ip) if subnet.ip() == subnet.network() && subnet.prefix() < 31 => {
             Ipv4Addr::from_bits(ip.to_bits() | 2).into()
         }
@@ -149,7 +149,9 @@ impl<'a> FirewallBlockerCollector<'a> {
                 .find(|link| link.name == name),
         };
 
-        self.links.extend(link.clone());
+        if let Some(link) = &link {
+            self.links.push(link.clone());
+        }
         Ok(link)
     }
 
@@ -184,22 +186,26 @@ impl<'a> FirewallBlockerCollector<'a> {
         self.simulator.find_blockers(flow, bridge_nf_call)
     }
 
+    /// Adds the blockers whose fix is not listed yet, each before any fix that would renumber its
+    /// rule.
     pub fn add_findings(&mut self, blockers: Vec<FirewallBlockerAdvice>) {
         for blocker in blockers {
-            if !self.blockers.iter().any(|listed| listed.fix == blocker.fix) {
-                let position = self
-                    .blockers
-                    .iter()
-                    .take_while(|earlier| !earlier.would_shift_rule_index_of(&blocker))
-                    .count();
-                self.blockers.insert(position, blocker);
+            if self.blockers.iter().any(|listed| listed.fix == blocker.fix) {
+                continue;
             }
+            let first_shifting = self
+                .blockers
+                .iter()
+                .position(|listed| listed.would_shift_rule_index_of(&blocker));
+            let position = first_shifting.unwrap_or(self.blockers.len());
+            self.blockers.insert(position, blocker);
         }
     }
 
     pub fn check_flow(&mut self, flow: &SimulatedFlow) -> Result<()> {
-        self.find_blocking_rules(flow)
-            .map(|blockers| self.add_findings(blockers))
+        let blockers = self.find_blocking_rules(flow)?;
+        self.add_findings(blockers);
+        Ok(())
     }
 
     /// Checks the traffic of a bridge whose containers are in `subnets`. The bridge need not exist
@@ -208,6 +214,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         let link = self.find_link(name)?;
         let bridge_addresses = self.link_addresses(link.as_ref())?;
 
+        // Pick one sample address of each IP family.
         let mut samples: Vec<_> = subnets
             .iter()
             .chain(&bridge_addresses)
@@ -245,9 +252,12 @@ impl<'a> FirewallBlockerCollector<'a> {
     /// Checks the ports that the host's inbound list (`in`) allows, if `record` attaches the host
     /// itself to a network.
     pub fn check_host_inbound_ports(&mut self, record: &AttachmentRecord) -> Result<()> {
-        let Some(inbound_list) = record.inbound.as_ref().filter(|_| record.is_host_target()) else {
+        let Some(inbound_list) = &record.inbound else {
             return Ok(());
         };
+        if !record.is_host_target() {
+            return Ok(());
+        }
 
         let mut services = Vec::new();
         for entry in &inbound_list.entries {
@@ -285,16 +295,12 @@ impl<'a> FirewallBlockerCollector<'a> {
     /// bridge has an IPv4 address.
     pub fn check_dhcp(&mut self, bridge: &str) -> Result<()> {
         let link = self.find_link(bridge)?;
-        let sockets = procfile::read("/proc/thread-self/net/udp").unwrap_or_default();
-        let port_suffix = format!(":{DHCP_SERVER_PORT:04X}");
-        let mut local_endpoints = sockets
-            .lines()
-            .filter_map(|line| line.split_whitespace().nth(1));
+        let has_server = is_dhcp_server_listening();
         let has_address = self
             .link_addresses(link.as_ref())?
             .iter()
             .any(IpNetwork::is_ipv4);
-        if !has_address || !local_endpoints.any(|local| local.ends_with(&port_suffix)) {
+        if !has_address || !has_server {
             return Ok(());
         }
 
@@ -341,12 +347,10 @@ impl<'a> FirewallBlockerCollector<'a> {
             // The members of a multicast group are unknown, so match on the tunnel's underlay
             // interface instead.
             let (remote, peer_description) = if peer.is_multicast() {
-                let mut tunnels = self.ctx.registry()?.tunnels()?.into_iter();
-                let record = tunnels.find(|record| record.name.as_str() == name);
-                let Some(dev) = record.and_then(|record| record.dev) else {
+                let Some(dev) = self.find_tunnel_underlay_device(name)? else {
                     continue;
                 };
-                link = dev.to_string();
+                link = dev;
                 scope.input = Some(link.clone());
                 (
                     sample_external_address(peer.is_ipv6()),
@@ -375,6 +379,17 @@ impl<'a> FirewallBlockerCollector<'a> {
         Ok(())
     }
 
+    /// Returns the name of the underlay device (`--dev`) that is recorded for the tunnel `name`.
+    fn find_tunnel_underlay_device(&self, name: &str) -> Result<Option<String>> {
+        let tunnels = self.ctx.registry()?.tunnels()?;
+        let record = tunnels
+            .into_iter()
+            .find(|record| record.name.as_str() == name);
+        Ok(record
+            .and_then(|record| record.dev)
+            .map(|dev| dev.to_string()))
+    }
+
     /// Checks the fabric's ports to and from each other host of the fabric.
     pub fn check_fabric(&mut self, hosts: FabricHosts) -> Result<()> {
         for (name, (_, vtep)) in hosts.0 {
@@ -392,20 +407,19 @@ impl<'a> FirewallBlockerCollector<'a> {
     /// manager. If `has_fixed_address`, the suggested rules allow only the peer's address, because
     /// VXLAN and GRE do not authenticate senders.
     pub fn check_fabric_peer(&mut self, peer: IpAddr, has_fixed_address: bool) -> Result<bool> {
-        let Some(membership) = self
-            .ctx
-            .membership
-            .as_ref()
-            .filter(|membership| !membership.behind_nat)
-        else {
+        let Some(membership) = &self.ctx.membership else {
             return Ok(false);
         };
+        if membership.behind_nat {
+            return Ok(false);
+        }
 
         let fabric = &membership.fabric;
-        let last_control_port = membership
-            .etcd
-            .as_ref()
-            .map_or(fabric.peer_port(), |_| fabric.control_port);
+        let last_control_port = if membership.etcd.is_some() {
+            fabric.control_port
+        } else {
+            fabric.peer_port()
+        };
         let control_services = (fabric.control_port..=last_control_port)
             .map(|port| (FlowProtocol::Tcp(port), format!("TCP port {port}")));
         let transport = membership
@@ -414,6 +428,7 @@ impl<'a> FirewallBlockerCollector<'a> {
             .map_or(FlowProtocol::Gre, FlowProtocol::Udp);
         let (link, _) = self.look_up_route(peer)?;
 
+        // The transport is checked last, so `is_blocked` ends up describing the transport.
         let mut is_blocked = false;
         for (service, name) in control_services.chain([(transport, fabric.transport.to_string())]) {
             let describe = |direction: &str| format!("the fabric's {name} {direction} {peer}");
@@ -444,18 +459,28 @@ impl<'a> FirewallBlockerCollector<'a> {
         Ok(is_blocked)
     }
 
-    /// Checks traffic in both directions between this host's containers and a subnet behind `link`.
-    pub fn check_routed_subnet(&mut self, link: &str, subnet: IpNetwork) -> Result<()> {
-        let mut local_endpoints = Vec::new();
+    /// Lists the names of netpipe's bridges that have an address in the IP family of `subnet`, each
+    /// with its first such address.
+    fn list_bridge_endpoints(&mut self, subnet: IpNetwork) -> Result<Vec<(String, IpAddr)>> {
+        let mut endpoints = Vec::new();
         for bridge in links::list(&mut self.ctx.open_host_netlink()?)? {
-            if bridge.is_bridge() && links::has_owner_mark(&bridge) {
-                let bridge_addresses = self.link_addresses(Some(&bridge))?;
-                let address = bridge_addresses
-                    .iter()
-                    .find(|address| address.is_ipv6() == subnet.is_ipv6());
-                local_endpoints.extend(address.map(|address| (bridge.name, address.ip())));
+            if !bridge.is_bridge() || !links::has_owner_mark(&bridge) {
+                continue;
+            }
+            let addresses = self.link_addresses(Some(&bridge))?;
+            if let Some(address) = addresses
+                .iter()
+                .find(|address| address.is_ipv6() == subnet.is_ipv6())
+            {
+                endpoints.push((bridge.name, address.ip()));
             }
         }
+        Ok(endpoints)
+    }
+
+    /// Checks traffic in both directions between this host's containers and a subnet behind `link`.
+    pub fn check_routed_subnet(&mut self, link: &str, subnet: IpNetwork) -> Result<()> {
+        let mut local_endpoints = self.list_bridge_endpoints(subnet)?;
         if local_endpoints.is_empty() {
             local_endpoints.push((String::new(), sample_external_address(subnet.is_ipv6())));
         }
@@ -490,14 +515,29 @@ impl<'a> FirewallBlockerCollector<'a> {
 /// Returns whether the agent serves DNS. An agent that systemd has not started yet, perhaps because
 /// it waits for this command, counts as serving.
 fn agent_serves_dns(ctx: &Context) -> bool {
-    UnixStream::connect(agent::socket_path(&ctx.state_dir)).is_ok_and(|stream| {
-        let _ = stream.set_read_timeout(Some(Duration::from_millis(200)));
-        let replies = serde_json::Deserializer::from_reader(BufReader::new(stream));
-        let status = replies.into_iter::<agent::AgentStatus>().next();
-        status
-            .and_then(std::result::Result::ok)
-            .is_none_or(|status| status.dns)
-    })
+    let Ok(stream) = UnixStream::connect(agent::socket_path(&ctx.state_dir)) else {
+        return false;
+    };
+    let _ = stream.set_read_timeout(Some(Duration::from_millis(200)));
+
+    let replies = serde_json::Deserializer::from_reader(BufReader::new(stream));
+    let first_reply = replies.into_iter::<agent::AgentStatus>().next();
+    match first_reply {
+        Some(Ok(status)) => status.dns,
+        Some(Err(_)) | None => true,
+    }
+}
+
+/// Returns whether an IPv4 UDP socket is bound to the DHCP server port.
+fn is_dhcp_server_listening() -> bool {
+    let sockets = procfile::read("/proc/thread-self/net/udp").unwrap_or_default();
+
+    // The second column is the local endpoint, as hexadecimal `ADDRESS:PORT`.
+    let port_suffix = format!(":{DHCP_SERVER_PORT:04X}");
+    sockets
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(1))
+        .any(|local| local.ends_with(&port_suffix))
 }
 
 fn build_dns_flow(bridge: &str, client: IpAddr, server: IpAddr) -> SimulatedFlow {

@@ -230,7 +230,11 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     ctx.interrupt.fail_if_interrupted()?;
 
     // An object that is recreated after a reboot already owns its addresses, so none are new.
-    let new_addresses = previous.map_or_else(|| record.host_addresses(), |_| Vec::new());
+    let new_addresses = if previous.is_none() {
+        record.host_addresses()
+    } else {
+        Vec::new()
+    };
     host_link::free_stale_claims_and_check_link_ips(
         ctx,
         &new_addresses,
@@ -239,20 +243,21 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     ctx.registry()?.upsert_record(previous, record)?;
 
     let mut executor = Executor::new(netlink, None, &ctx.interrupt);
-    let outcome = fault_injection::inject_if_due("the reservation")
-        .and_then(|()| {
-            host_link::free_stale_claims_and_check_link_ips(
-                ctx,
-                &new_addresses,
-                HostLinkIpAssignmentStage::Recorded,
-            )
-        })
-        .and_then(|()| write_guards(ctx))
-        .and_then(|()| executor.run_steps(steps))
-        .and_then(|()| record.finish_install(ctx, &mut executor, previous.is_none()))
-        .and_then(|()| mark_record_active(ctx, record))
-        .and_then(|active| fault_injection::inject_if_due("the commit").map(|()| active));
-    let error = match outcome {
+    let mut install = || -> Result<T> {
+        fault_injection::inject_if_due("the reservation")?;
+        host_link::free_stale_claims_and_check_link_ips(
+            ctx,
+            &new_addresses,
+            HostLinkIpAssignmentStage::Recorded,
+        )?;
+        write_guards(ctx)?;
+        executor.run_steps(steps)?;
+        record.finish_install(ctx, &mut executor, previous.is_none())?;
+        let active = mark_record_active(ctx, record)?;
+        fault_injection::inject_if_due("the commit")?;
+        Ok(active)
+    };
+    let error = match install() {
         Ok(active) => {
             executor.commit();
             return Ok(active);
@@ -260,6 +265,7 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
         Err(error) => error,
     };
 
+    // The installation failed: roll back the kernel, and then the record.
     let mut failed_undo_steps = executor.roll_back();
     drop(executor);
     failed_undo_steps.extend(record.clean_up_after_rollback(ctx, netlink));
@@ -290,31 +296,35 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
 
     let phase = record.lifecycle().phase();
     if phase == LifecyclePhase::Leaving {
-        return remove_port_route_or_tunnel(ctx, netlink, record)
-            .map(|()| CrashRecoveryOutcome::Removed(T::REMOVED_MESSAGE));
+        remove_port_route_or_tunnel(ctx, netlink, record)?;
+        return Ok(CrashRecoveryOutcome::Removed(T::REMOVED_MESSAGE));
     }
 
-    Ok(match (phase, is_from_this_boot(ctx, record)?) {
-        (LifecyclePhase::Active, is_this_boot) if is_this_boot || T::REUSES_RECORD_AFTER_REBOOT => {
-            CrashRecoveryOutcome::Unchanged(record.clone())
+    let is_this_boot = is_from_this_boot(ctx, record)?;
+    if phase == LifecyclePhase::Active {
+        if is_this_boot || T::REUSES_RECORD_AFTER_REBOOT {
+            return Ok(CrashRecoveryOutcome::Unchanged(record.clone()));
         }
-        (LifecyclePhase::Active, _) => CrashRecoveryOutcome::Outdated,
-        (_, false) if T::REUSES_RECORD_AFTER_REBOOT => {
-            CrashRecoveryOutcome::Kept(mark_record_active(ctx, record)?)
+        return Ok(CrashRecoveryOutcome::Outdated);
+    }
+
+    // The creation was interrupted. After a reboot, the kernel has nothing left of the object.
+    if !is_this_boot {
+        if T::REUSES_RECORD_AFTER_REBOOT {
+            return Ok(CrashRecoveryOutcome::Kept(mark_record_active(ctx, record)?));
         }
-        (_, false) => {
-            restore_previous_record(ctx, record, build_pre_reboot_record(record).as_ref())?;
-            CrashRecoveryOutcome::Discarded
-        }
-        (_, true) if is_complete_in_kernel(ctx, netlink, record)? => {
-            CrashRecoveryOutcome::Completed(mark_record_active(ctx, record)?)
-        }
-        (_, true) => {
-            let _removal_lock = record.lock_for_removal(ctx)?;
-            delete_from_kernel_and_store(ctx, netlink, record)?;
-            CrashRecoveryOutcome::RolledBack
-        }
-    })
+        restore_previous_record(ctx, record, build_pre_reboot_record(record).as_ref())?;
+        return Ok(CrashRecoveryOutcome::Discarded);
+    }
+
+    if is_complete_in_kernel(ctx, netlink, record)? {
+        return Ok(CrashRecoveryOutcome::Completed(mark_record_active(
+            ctx, record,
+        )?));
+    }
+    let _removal_lock = record.lock_for_removal(ctx)?;
+    delete_from_kernel_and_store(ctx, netlink, record)?;
+    Ok(CrashRecoveryOutcome::RolledBack)
 }
 
 fn is_complete_in_kernel(
@@ -323,17 +333,13 @@ fn is_complete_in_kernel(
     record: &impl RecordedPortRouteOrTunnel,
 ) -> Result<bool> {
     match record.plan_creation(ctx, netlink) {
-        // Something blocks the creation, such as another link with the same name, so the object
-        // cannot exist.
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::Conflict | ErrorKind::NotFound | ErrorKind::Usage
-            ) =>
-        {
-            Ok(false)
-        }
-        steps => Ok(steps?.is_empty()),
+        Ok(steps) => Ok(steps.is_empty()),
+        Err(error) => match error.kind() {
+            // Something blocks the creation, such as another link with the same name, so the
+            // object cannot exist.
+            ErrorKind::Conflict | ErrorKind::NotFound | ErrorKind::Usage => Ok(false),
+            _ => Err(error),
+        },
     }
 }
 
@@ -376,14 +382,12 @@ fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
         .run_steps_best_effort(&steps)
         .into_iter();
     if let Some((_, first_error)) = failed_steps.next() {
-        let first_error =
-            first_error.with_hint("repeat the command to finish, or run `netpipe gc`");
-        return Err(failed_steps.fold(first_error, |error, (step, step_error)| {
-            error.with_hint(format!(
-                "`{}` failed too: {step_error}",
-                step.to_shell_command("")
-            ))
-        }));
+        let mut error = first_error.with_hint("repeat the command to finish, or run `netpipe gc`");
+        for (step, step_error) in failed_steps {
+            let command = step.to_shell_command("");
+            error = error.with_hint(format!("`{command}` failed too: {step_error}"));
+        }
+        return Err(error);
     }
 
     restore_previous_record(ctx, record, build_pre_reboot_record(record).as_ref())?;
@@ -426,16 +430,14 @@ pub fn describe_kernel_drift_from_record(
     record: &impl RecordedPortRouteOrTunnel,
 ) -> Result<Vec<String>> {
     let lifecycle = record.lifecycle();
-    let record_problem = match lifecycle.phase() {
-        _ if ctx.is_other_host_netns(&lifecycle.boot_id, lifecycle.host_cookie)? => {
-            Some("it was created in another network namespace")
-        }
-        _ if !is_from_this_boot(ctx, record)? => Some("it is from before the reboot"),
-        LifecyclePhase::Active => None,
-        _ => Some("a command that worked on it did not finish"),
-    };
-    if let Some(record_problem) = record_problem {
-        return Ok(vec![record_problem.into()]);
+    if ctx.is_other_host_netns(&lifecycle.boot_id, lifecycle.host_cookie)? {
+        return Ok(vec!["it was created in another network namespace".into()]);
+    }
+    if !is_from_this_boot(ctx, record)? {
+        return Ok(vec!["it is from before the reboot".into()]);
+    }
+    if lifecycle.phase() != LifecyclePhase::Active {
+        return Ok(vec!["a command that worked on it did not finish".into()]);
     }
 
     let mut netlink = ctx.open_host_netlink()?;
@@ -448,15 +450,10 @@ pub fn describe_kernel_drift_from_record(
     }
 
     match record.plan_creation(ctx, &mut netlink) {
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::Interrupted(_) | ErrorKind::Unreachable
-            ) =>
-        {
-            Err(error)
-        }
-        Err(error) => Ok(vec![error.to_string()]),
+        Err(error) => match error.kind() {
+            ErrorKind::Interrupted(_) | ErrorKind::Unreachable => Err(error),
+            _ => Ok(vec![error.to_string()]),
+        },
         Ok(steps) => Ok(steps_to_shell_commands(&steps, "")
             .into_iter()
             .map(|command| format!("not applied: {command}"))

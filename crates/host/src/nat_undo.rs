@@ -85,9 +85,12 @@ impl NatUndoState {
 
     /// Replaces the state file, or removes it if `state` is `None`.
     pub fn write_or_remove(ctx: &Context, state: Option<&Self>) -> Result<()> {
+        if dry_run::is_enabled() {
+            return Ok(());
+        }
+
         let path = state_file_path(ctx);
         match state {
-            _ if dry_run::is_enabled() => Ok(()),
             Some(state) => {
                 let text = serde_json::to_vec(state).or_file_error("write", &path)?;
                 file::write_atomically(&path, &text, FileMode::Public, Durability::Unsynced)

@@ -60,17 +60,18 @@ fn lock_and_delete(ctx: &Context, name: &str) -> Result<()> {
 /// Lists all named network namespaces, whichever program created them.
 pub fn list(ctx: &Context) -> Result<Vec<NamedNetns>> {
     let mut records = ctx.registry()?.attachments()?.records;
-    let namespaces = named_netns::list_names()?.into_iter().map(|name| {
+    let mut namespaces = Vec::new();
+    for name in named_netns::list_names()? {
         let target = Target::Netns(name.clone());
-        let (attachments, remaining_records) = std::mem::take(&mut records)
-            .into_iter()
-            .partition(|record| record.owner.target == target);
-        records = remaining_records;
-        NamedNetns {
-            is_valid: Netns::open(&Path::new(NETNS_DIR).join(&name)).is_ok(),
+        let attachments = records
+            .extract_if(.., |record| record.owner.target == target)
+            .collect();
+        let is_valid = Netns::open(&Path::new(NETNS_DIR).join(&name)).is_ok();
+        namespaces.push(NamedNetns {
             name,
+            is_valid,
             attachments,
-        }
-    });
-    Ok(namespaces.collect())
+        });
+    }
+    Ok(namespaces)
 }

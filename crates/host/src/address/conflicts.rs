@@ -1,5 +1,7 @@
 //! Finds the recorded owners that conflict with a request for IP addresses.
 
+use std::net::IpAddr;
+
 use super::{AddressConflictQuery, AddressRequesterKind, HostLinkIpAssignmentStage};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
@@ -8,7 +10,7 @@ use netpipe_registry::host_address::HostLinkId;
 use netpipe_registry::record::{AddressRecord, AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::Segment;
 use netpipe_registry::{AddressConflict, host_removal};
-use netpipe_spec::escape_and_truncate;
+use netpipe_spec::{NetworkName, escape_and_truncate};
 
 /// Returns the recorded owners of the requested addresses. Skips stale host address entries left by
 /// an earlier release, and deletes them unless the command is read-only.
@@ -22,20 +24,22 @@ pub(super) fn find_owners_and_prune_stale(
         .iter()
         .flat_map(|ip| query.address_spaces.iter().map(move |space| (space, *ip)));
 
+    let may_delete = !ctx.records.purpose().is_read_only();
     let mut conflicts = Vec::new();
     for conflict in registry.find_address_owners(address_keys)? {
-        match conflict.as_host_address() {
-            Some(entry)
-                if registry.find_or_free_stale_address(
-                    &entry,
-                    !ctx.records.purpose().is_read_only(),
-                )? => {}
-            _ => conflicts.push(conflict),
+        let is_stale = match conflict.as_host_address() {
+            Some(entry) => registry.find_or_free_stale_address(&entry, may_delete)?,
+            None => false,
+        };
+        if !is_stale {
+            conflicts.push(conflict);
         }
     }
     Ok(conflicts)
 }
 
+/// Fails if a recorded owner keeps the requester from getting one of the addresses. For a host
+/// link, may free the addresses of attachments that no longer exist.
 pub(super) fn reject_or_reclaim_used_ips(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
@@ -57,12 +61,12 @@ pub(super) fn reject_or_reclaim_used_ips(
                 return Err(conflict.into());
             }
             AddressRequesterKind::Gateway => reject_gateway_in_use(ctx, &conflict)?,
-            AddressRequesterKind::Link(link, stage)
-                if detect_conflict_or_reclaim(ctx, &conflict, link, stage)? =>
-            {
-                return Err(host_link_ip_held_by_other_error(conflict));
+            AddressRequesterKind::Link(link, stage) => {
+                let is_conflict = detect_conflict_or_reclaim(ctx, &conflict, link, stage)?;
+                if is_conflict {
+                    return Err(host_link_ip_held_by_other_error(conflict));
+                }
             }
-            AddressRequesterKind::Link(..) => {}
         }
     }
     Ok(())
@@ -83,10 +87,11 @@ fn find_unregistered_ip_users_on_link(
             .is_some_and(|record_segment| registry.canonical_segment(&record_segment) == segment)
     };
 
+    // This host's attachments with `--no-register`.
+    let is_unregistered =
+        |record: &AttachmentRecord| record.network.is_none() && is_on_segment(record);
     let mut conflicts = Vec::new();
-    for record in registry.find_attachments_on_link(&link.link, |record| {
-        record.network.is_none() && is_on_segment(record)
-    })? {
+    for record in registry.find_attachments_on_link(&link.link, is_unregistered)? {
         for address in record.static_and_leased_addresses() {
             let ip = address.ip();
             if query.ips.contains(&ip) {
@@ -100,29 +105,36 @@ fn find_unregistered_ip_users_on_link(
         }
     }
 
-    let address_keys = query
-        .networks
-        .iter()
-        .filter(|(name, _)| !query.address_spaces.contains(name))
-        .flat_map(|(name, spec)| {
-            query
-                .ips
-                .iter()
-                .copied()
-                .filter(move |ip| spec.subnets.iter().any(|subnet| subnet.contains(*ip)))
-                .map(move |ip| (name, ip))
-        });
-    for conflict in registry.find_address_owners(address_keys)? {
-        if let Some(owner) = &conflict.existing.owner
-            && registry
-                .attachment(owner)?
-                .as_ref()
-                .is_some_and(is_on_segment)
-        {
+    // Attachments whose address is recorded in another network.
+    for conflict in registry.find_address_owners(list_ips_in_other_networks(query).into_iter())? {
+        let Some(owner) = &conflict.existing.owner else {
+            continue;
+        };
+        let record = registry.attachment(owner)?;
+        if record.as_ref().is_some_and(is_on_segment) {
             conflicts.push(conflict);
         }
     }
     Ok(conflicts)
+}
+
+/// Pairs each requested address with the networks that contain it, other than the query's address
+/// spaces.
+fn list_ips_in_other_networks<'a>(
+    query: &AddressConflictQuery<'a>,
+) -> Vec<(&'a NetworkName, IpAddr)> {
+    let mut address_keys = Vec::new();
+    for (name, spec) in query.networks {
+        if query.address_spaces.contains(name) {
+            continue;
+        }
+        for &ip in query.ips {
+            if spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
+                address_keys.push((name, ip));
+            }
+        }
+    }
+    address_keys
 }
 
 /// Returns the state of a local attachment's target, or `None` if the query fails. Only an
@@ -141,24 +153,27 @@ pub fn is_owner_gone(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
         return Ok(false);
     }
 
-    Ok(match ctx.registry()?.attachment(owner)? {
-        Some(record) => match try_read_target_state(ctx, &record)? {
-            Some(state) => target_state::may_reclaim_addresses_and_ports(ctx, &record, &state)?,
-            None => false,
-        },
-        None => true,
-    })
+    let Some(record) = ctx.registry()?.attachment(owner)? else {
+        return Ok(true);
+    };
+    let Some(state) = try_read_target_state(ctx, &record)? else {
+        return Ok(false);
+    };
+    target_state::may_reclaim_addresses_and_ports(ctx, &record, &state)
 }
 
 /// Returns whether `owner` is an attachment of this host that is using its addresses right now.
 fn is_owner_running(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
-    match ctx.registry()?.attachment(owner)? {
-        Some(record) if owner.host == ctx.host && record.boot_id == ctx.boot_id()? => Ok(matches!(
-            try_read_target_state(ctx, &record)?,
-            None | Some(TargetState::Here(_))
-        )),
-        _ => Ok(false),
+    let Some(record) = ctx.registry()?.attachment(owner)? else {
+        return Ok(false);
+    };
+    if owner.host != ctx.host || record.boot_id != ctx.boot_id()? {
+        return Ok(false);
     }
+
+    // A target whose state cannot be read counts as running.
+    let state = try_read_target_state(ctx, &record)?;
+    Ok(matches!(state, None | Some(TargetState::Here(_))))
 }
 
 /// Returns whether an address's recorded owner keeps the host link `link` from getting the address.
@@ -170,32 +185,37 @@ fn detect_conflict_or_reclaim(
     stage: HostLinkIpAssignmentStage,
 ) -> Result<bool> {
     let address_record = &conflict.existing;
-    match (&address_record.host_link, &address_record.owner) {
-        // A link being restored keeps its recorded address, unless a running container uses that
-        // address.
-        (_, Some(owner)) if stage == HostLinkIpAssignmentStage::Restoring => {
-            is_owner_running(ctx, owner)
-        }
-        _ if stage == HostLinkIpAssignmentStage::Restoring
-            || address_record.is_manual_reservation() =>
-        {
-            Ok(false)
-        }
-        (Some(other_link), _) => Ok(other_link.host != link.host
-            && ctx.registry()?.are_connected_by_tunnel(link, other_link)?),
-        (None, Some(owner)) if !address_record.reserved && is_owner_gone(ctx, owner)? => {
-            if stage == HostLinkIpAssignmentStage::Recorded {
-                // Delete the attachment's record too: without its address it could never be
-                // repaired.
-                if let Some(record) = ctx.registry()?.attachment(owner)? {
-                    ctx.registry()?.delete_attachment(&record)?;
-                }
-                ctx.registry()?.free_abandoned_address(conflict)?;
-            }
-            Ok(false)
-        }
-        _ => Ok(true),
+    // A link being restored keeps its recorded address, unless a running container uses that
+    // address.
+    if stage == HostLinkIpAssignmentStage::Restoring {
+        return match &address_record.owner {
+            Some(owner) => is_owner_running(ctx, owner),
+            None => Ok(false),
+        };
     }
+    if address_record.is_manual_reservation() {
+        return Ok(false);
+    }
+    if let Some(other_link) = &address_record.host_link {
+        return Ok(other_link.host != link.host
+            && ctx.registry()?.are_connected_by_tunnel(link, other_link)?);
+    }
+
+    let Some(owner) = &address_record.owner else {
+        return Ok(true);
+    };
+    if address_record.reserved || !is_owner_gone(ctx, owner)? {
+        return Ok(true);
+    }
+
+    if stage == HostLinkIpAssignmentStage::Recorded {
+        // Delete the attachment's record too: without its address it could never be repaired.
+        if let Some(record) = ctx.registry()?.attachment(owner)? {
+            ctx.registry()?.delete_attachment(&record)?;
+        }
+        ctx.registry()?.free_abandoned_address(conflict)?;
+    }
+    Ok(false)
 }
 
 fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
@@ -208,13 +228,11 @@ fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
         return conflict.into();
     };
 
-    let (host_suffix, removal_hint) = if *host == conflict.host {
-        (String::new(), None)
+    let is_local = *host == conflict.host;
+    let host_suffix = if is_local {
+        String::new()
     } else {
-        (
-            format!(" on host `{}`", escape_and_truncate(host)),
-            Some(host_removal::host_del_hint(host)),
-        )
+        format!(" on host `{}`", escape_and_truncate(host))
     };
 
     let error = Error::conflict(format!(
@@ -222,7 +240,10 @@ fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
         conflict.ip
     ))
     .with_hint("specify another address; `netpipe ip list` shows the addresses in use");
-    removal_hint.into_iter().fold(error, Error::with_hint)
+    if is_local {
+        return error;
+    }
+    error.with_hint(host_removal::host_del_hint(host))
 }
 
 /// Fails if a container has the gateway's address, unless the container was attached as the router,
@@ -248,16 +269,16 @@ fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()
         return Ok(());
     }
 
-    let error = Error::conflict(format!(
+    let mut error = Error::conflict(format!(
         "{ip} is in use: {} has it",
         address_record.describe_owner()
     ))
     .with_hint("specify another gateway; `netpipe ip list` shows the addresses that are taken");
-    let other_host = address_record.owner_host().filter(|host| *host != ctx.host);
-    let error = other_host
-        .map(host_removal::host_del_hint)
-        .into_iter()
-        .fold(error, Error::with_hint);
+    if let Some(host) = address_record.owner_host()
+        && host != ctx.host
+    {
+        error = error.with_hint(host_removal::host_del_hint(host));
+    }
 
     if is_engine_or_service {
         return Err(error);

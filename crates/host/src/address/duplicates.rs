@@ -30,45 +30,55 @@ pub fn find(ctx: &Context, records: &[&AttachmentRecord]) -> Result<Vec<Duplicat
     let networks = registry.readable_networks()?;
 
     let mut duplicates = Vec::new();
-    let mut reported = BTreeSet::new();
     for (segment, local_owners_by_ip) in segments {
         let spaces = list_segment_address_spaces(ctx, &networks, Some(&segment), None)?;
         let address_keys = local_owners_by_ip
             .keys()
             .flat_map(|ip| spaces.iter().map(move |space| (space, *ip)));
-        let mut recorded_owners: BTreeMap<IpAddr, Vec<AddressRecord>> = BTreeMap::new();
+        let mut recorded_owners_by_ip: BTreeMap<IpAddr, Vec<AddressRecord>> = BTreeMap::new();
         for conflict in registry.find_address_owners(address_keys)? {
-            recorded_owners
+            recorded_owners_by_ip
                 .entry(conflict.ip)
                 .or_default()
                 .push(conflict.existing);
         }
 
-        for (ip, local_owners) in &local_owners_by_ip {
-            let all_owners = local_owners
-                .iter()
-                .chain(recorded_owners.get(ip).into_iter().flatten());
-            let pairs = local_owners.iter().flat_map(|local_owner| {
-                all_owners
-                    .clone()
-                    .map(move |other_owner| (local_owner, other_owner))
-            });
-            for (local_owner, other_owner) in pairs {
-                let names =
-                    || BTreeSet::from([local_owner.describe_owner(), other_owner.describe_owner()]);
-                if are_conflicting_owners(ctx, *ip, local_owner, other_owner)?
-                    && reported.insert((segment.clone(), *ip, names()))
-                {
-                    duplicates.push(DuplicateAddress {
-                        segment: segment.clone(),
-                        ip: *ip,
-                        owners: [local_owner.clone(), other_owner.clone()],
-                    });
-                }
+        for (&ip, local_owners) in &local_owners_by_ip {
+            let recorded_owners = recorded_owners_by_ip.remove(&ip).unwrap_or_default();
+            for owners in list_conflicting_pairs(ctx, ip, local_owners, &recorded_owners)? {
+                duplicates.push(DuplicateAddress {
+                    segment: segment.clone(),
+                    ip,
+                    owners,
+                });
             }
         }
     }
     Ok(duplicates)
+}
+
+/// Lists the pairs of conflicting owners of `ip`, each pair once, with a local owner first.
+fn list_conflicting_pairs(
+    ctx: &Context,
+    ip: IpAddr,
+    local_owners: &[AddressRecord],
+    recorded_owners: &[AddressRecord],
+) -> Result<Vec<[AddressRecord; 2]>> {
+    let mut pairs = Vec::new();
+    let mut listed_names = BTreeSet::new();
+    for local in local_owners {
+        for other in local_owners.iter().chain(recorded_owners) {
+            if !are_conflicting_owners(ctx, ip, local, other)? {
+                continue;
+            }
+            let names = BTreeSet::from([local.describe_owner(), other.describe_owner()]);
+            let is_new = listed_names.insert(names);
+            if is_new {
+                pairs.push([local.clone(), other.clone()]);
+            }
+        }
+    }
+    Ok(pairs)
 }
 
 /// Collects the owners of this host's recorded addresses. A host link's unrecorded address is
@@ -81,18 +91,15 @@ fn collect_local_ip_owners_by_segment(
     let mut netlink = ctx.open_host_netlink()?;
     let mut host_addresses = registry.host_addresses()?;
 
-    let names: BTreeSet<_> = records
-        .iter()
-        .map(|record| &record.link)
-        .chain(
-            host_addresses
-                .iter()
-                .map(|host_address| &host_address.owner.link),
-        )
-        .collect();
+    // Look up the links that the attachments and the host's recorded addresses refer to.
+    let attachment_links = records.iter().map(|record| &record.link);
+    let address_links = host_addresses.iter().map(|address| &address.owner.link);
+    let names: BTreeSet<_> = attachment_links.chain(address_links).collect();
     let mut host_links: Vec<Link> = Vec::new();
     for name in names {
-        host_links.extend(links::find(&mut netlink, name)?);
+        if let Some(link) = links::find(&mut netlink, name)? {
+            host_links.push(link);
+        }
     }
     for link in &host_links {
         ctx.records.link_names.insert_link(link);
@@ -103,8 +110,10 @@ fn collect_local_ip_owners_by_segment(
     // purpose, and `--no-register` may take any address.
     let mut probed_addresses = BTreeSet::new();
     for record in records.iter().filter(|record| !record.is_unfinished()) {
-        let Some(segment) = Segment::from_attachment(record).filter(|_| record.network.is_some())
-        else {
+        if record.network.is_none() {
+            continue;
+        }
+        let Some(segment) = Segment::from_attachment(record) else {
             continue;
         };
         let segment = registry.canonical_segment(&segment);
@@ -118,9 +127,12 @@ fn collect_local_ip_owners_by_segment(
         }
     }
 
+    // Add the host's unrecorded addresses that an attachment has too.
     for address in links::list_addresses(&mut netlink)? {
-        let link = host_links.iter().find(|link| link.index == address.link);
-        let Some((link, Ok(name))) = link.map(|link| (link, link.name.parse())) else {
+        let Some(link) = host_links.iter().find(|link| link.index == address.link) else {
+            continue;
+        };
+        let Ok(name) = link.name.parse() else {
             continue;
         };
         let kind = if link.is_bridge() {
@@ -140,12 +152,9 @@ fn collect_local_ip_owners_by_segment(
     }
 
     for host_address in host_addresses {
-        let owners_by_ip =
-            owners_by_segment.entry(registry.canonical_segment(&host_address.owner.segment()));
-        let owners = owners_by_ip
-            .or_default()
-            .entry(host_address.ip)
-            .or_default();
+        let segment = registry.canonical_segment(&host_address.owner.segment());
+        let owners_by_ip = owners_by_segment.entry(segment).or_default();
+        let owners = owners_by_ip.entry(host_address.ip).or_default();
         owners.push(host_address.to_address_record());
     }
     Ok(owners_by_segment)
@@ -173,16 +182,18 @@ fn are_conflicting_owners(
         return Ok(false);
     }
 
-    if let Some(other_link) = other.host_link.clone().filter(|link| link.host != ctx.host)
-        && registry.find_or_free_stale_address(
-            &HostAddress {
-                owner: other_link,
-                ip,
-            },
-            false,
-        )?
+    if let Some(other_link) = &other.host_link
+        && other_link.host != ctx.host
     {
-        return Ok(false);
+        let entry = HostAddress {
+            owner: other_link.clone(),
+            ip,
+        };
+        let may_delete = false;
+        let is_stale = registry.find_or_free_stale_address(&entry, may_delete)?;
+        if is_stale {
+            return Ok(false);
+        }
     }
 
     for owner in local.owner.iter().chain(&other.owner) {

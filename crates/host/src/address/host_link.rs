@@ -79,40 +79,39 @@ fn find_links_to_probe_for_duplicates(
     ports: &[IfName],
 ) -> Result<Vec<Link>> {
     let host_addresses = links::list_addresses(netlink)?;
-    if query
-        .ips
-        .iter()
-        .all(|ip| host_addresses.iter().any(|address| address.ip.ip() == *ip))
-    {
+    let is_on_host = |ip: &IpAddr| host_addresses.iter().any(|address| address.ip.ip() == *ip);
+    if query.ips.iter().all(is_on_host) {
         return Ok(Vec::new());
     }
 
     let mut probe_links = Vec::new();
     for port in ports {
-        probe_links.extend(links::find(netlink, port)?.filter(|port| port.master.is_none()));
+        if let Some(link) = links::find(netlink, port)?
+            && link.master.is_none()
+        {
+            probe_links.push(link);
+        }
     }
 
     if let Some(bridge) = existing_link.filter(|link| link.is_bridge() && link.carrier) {
-        let is_other_host = |host_name: &String| *host_name != ctx.host;
-        let is_used_on_other_host = conflicts::find_owners_and_prune_stale(ctx, query)?
-            .iter()
-            .any(|conflict| {
-                conflict
-                    .existing
-                    .host_link
-                    .iter()
-                    .any(|link| is_other_host(&link.host))
-                    || conflict
-                        .existing
-                        .owner
-                        .iter()
-                        .any(|owner| is_other_host(&owner.host))
-            });
-        if is_used_on_other_host
-            || neighbour_probe::has_ports_to_unrecorded_hosts(ctx, netlink, &bridge)?
-        {
+        let needs_probe = is_any_ip_used_on_other_host(ctx, query)?
+            || neighbour_probe::has_ports_to_unrecorded_hosts(ctx, netlink, &bridge)?;
+        if needs_probe {
             probe_links.push(bridge);
         }
     }
     Ok(probe_links)
+}
+
+/// Returns whether a link or attachment of another host has recorded one of the addresses.
+fn is_any_ip_used_on_other_host(ctx: &Context, query: &AddressConflictQuery<'_>) -> Result<bool> {
+    let conflicts = conflicts::find_owners_and_prune_stale(ctx, query)?;
+    Ok(conflicts.iter().any(|conflict| {
+        let link_host = conflict.existing.host_link.as_ref().map(|link| &link.host);
+        let attachment_host = conflict.existing.owner.as_ref().map(|owner| &owner.host);
+        [link_host, attachment_host]
+            .into_iter()
+            .flatten()
+            .any(|host| *host != ctx.host)
+    }))
 }

@@ -69,13 +69,12 @@ pub(super) fn reject_host_or_gateway_ip(
 
     // If `auto` allocation has cached the host's addresses and gateways, skip the route lookup for
     // addresses that are not in the cache.
-    let may_be_host_ip = |ip: &&IpAddr| {
-        ctx.probes
-            .host_ips
-            .get()
-            .is_none_or(|host_ips| host_ips.contains(ip))
-    };
-    for ip in query.ips.iter().filter(may_be_host_ip) {
+    let cached_ips = ctx.probes.host_ips.get();
+    for ip in query.ips {
+        if cached_ips.is_some_and(|host_ips| !host_ips.contains(ip)) {
+            continue;
+        }
+
         // An unroutable address is neither the host's nor its router's.
         let Ok(route) = route_get::lookup_route_to_ip(netlink, *ip, None) else {
             continue;
@@ -97,14 +96,15 @@ pub(super) fn reject_host_or_gateway_ip(
         }
 
         let error = error.with_hint("specify another address, or `auto`");
-        let conflicts = conflicts::find_owners_and_prune_stale(ctx, query)?.into_iter();
-        let mut conflicts_for_ip = conflicts.filter(|conflict| conflict.ip == *ip);
-        return Err(
-            match conflicts_for_ip.find_map(|conflict| conflict.existing.host_link) {
-                Some(host_link) => error.with_hint(format!("it belongs to {host_link}")),
-                None => error.with_hint("to use it anyway, pass --no-probe"),
-            },
-        );
+        let conflicts = conflicts::find_owners_and_prune_stale(ctx, query)?;
+        let recorded_link = conflicts
+            .into_iter()
+            .filter(|conflict| conflict.ip == *ip)
+            .find_map(|conflict| conflict.existing.host_link);
+        return Err(match recorded_link {
+            Some(host_link) => error.with_hint(format!("it belongs to {host_link}")),
+            None => error.with_hint("to use it anyway, pass --no-probe"),
+        });
     }
     Ok(())
 }
@@ -248,18 +248,20 @@ fn find_mac_conflict_in_fdb(
         else {
             continue;
         };
-        if !ctx
+        let is_attachment_port = ctx
             .registry()?
-            .has_matching_attachment(AttachmentFilter::HostEnd(&port.name))?
-        {
-            let error = mac_in_use_error(record.mac, &format!("a host behind `{}`", port.name));
-            let retry_hint =
-                format!("if it has just moved here, try again in {MAX_FDB_ENTRY_AGE_SECS} seconds");
-            return Ok(Some(match entry.age_secs {
-                Some(_) => error.with_hint(retry_hint),
-                None => error,
-            }));
+            .has_matching_attachment(AttachmentFilter::HostEnd(&port.name))?;
+        if is_attachment_port {
+            continue;
         }
+
+        let mut error = mac_in_use_error(record.mac, &format!("a host behind `{}`", port.name));
+        if entry.age_secs.is_some() {
+            error = error.with_hint(format!(
+                "if it has just moved here, try again in {MAX_FDB_ENTRY_AGE_SECS} seconds"
+            ));
+        }
+        return Ok(Some(error));
     }
     Ok(None)
 }

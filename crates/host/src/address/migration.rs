@@ -26,34 +26,40 @@ fn format_store_identity(ctx: &Context) -> String {
     }
 }
 
+/// Returns whether the marker in the state directory names the current store.
+fn is_backfill_done(ctx: &Context) -> bool {
+    let Ok(marked_store) = fs::read_link(ctx.state_dir.join(DONE_MARKER_FILE)) else {
+        return false;
+    };
+    marked_store == Path::new(&format_store_identity(ctx))
+}
+
 /// Calls [`backfill_host_addresses`], unless that has already been done for this store.
 pub(super) fn backfill_host_addresses_once(ctx: &Context) -> Result<()> {
-    let marked_store = fs::read_link(ctx.state_dir.join(DONE_MARKER_FILE));
-    if marked_store.is_ok_and(|marked_store| marked_store == Path::new(&format_store_identity(ctx)))
-    {
-        Ok(())
-    } else {
-        backfill_host_addresses(ctx)
+    if is_backfill_done(ctx) {
+        return Ok(());
     }
+    backfill_host_addresses(ctx)
 }
 
 /// Adds the address entries that this host's records lack, and on the first run those of all hosts.
 /// Every repair calls this, since an earlier release may have written records in the meantime.
 pub fn backfill_host_addresses(ctx: &Context) -> Result<()> {
     let may_write = !ctx.records.purpose().is_read_only() && !dry_run::is_enabled();
-    let Some(registry) = ctx.records.up_to_date_registry()?.filter(|_| may_write) else {
+    let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
     };
+    if !may_write {
+        return Ok(());
+    }
 
-    let marker_path = ctx.state_dir.join(DONE_MARKER_FILE);
-    let store = format_store_identity(ctx);
-    let is_first_run =
-        !fs::read_link(&marker_path).is_ok_and(|marked_store| marked_store == Path::new(&store));
+    let is_first_run = !is_backfill_done(ctx);
     registry.add_missing_host_addresses(is_first_run)?;
 
     if is_first_run {
         // Ignore a failure: without the marker, the next command only repeats the backfill.
-        let _ = netpipe_base::file::replace_symlink(&marker_path, store);
+        let marker_path = ctx.state_dir.join(DONE_MARKER_FILE);
+        let _ = netpipe_base::file::replace_symlink(&marker_path, format_store_identity(ctx));
     }
     Ok(())
 }

@@ -109,7 +109,11 @@ pub fn list_segment_address_spaces(
     let mut spaces = segment
         .map(|segment| registry.segment_address_spaces(segment, networks))
         .unwrap_or_default();
-    spaces.extend(network.filter(|name| !spaces.contains(name)).cloned());
+    if let Some(network) = network
+        && !spaces.contains(network)
+    {
+        spaces.push(network.clone());
+    }
     Ok(spaces)
 }
 
@@ -146,7 +150,8 @@ pub fn reclaim_probe_and_check_free(
 ) -> Result<()> {
     loop {
         reclaim_check_and_queue_probes(ctx, netlink, query)?;
-        if ctx.probes.fail_and_schedule_if_pending().is_ok() {
+        let has_queued_probes = ctx.probes.fail_and_schedule_if_pending().is_err();
+        if !has_queued_probes {
             return Ok(());
         }
         neighbour_probe::send_queued_address_probes(ctx)?;

@@ -45,37 +45,23 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
         pending = remaining;
         let ips: Vec<IpAddr> = batch.iter().map(|probe| probe.ip).collect();
 
-        let mut netlink = ctx.open_host_netlink()?;
-        // Wait for the link first: frames are lost until it is running.
-        Executor::new(&mut netlink, None, &ctx.interrupt)
-            .wait_for_link_running(NetnsSide::Host, &name)?;
-        let router = find_default_gateway(&mut netlink, link_index);
-        let replies = match probe_with_retries(
-            ctx,
-            ProbeSourceInterface::new(link_index, mac),
-            &ips,
-            router,
-        ) {
-            Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
-                // Probing fails without CAP_NET_RAW, for example.
-                ctx.warn(format!(
-                    "cannot check whether the addresses are in use: {error}"
-                ));
-                arp_probe::NeighbourReplies::default()
-            }
-            replies => replies?,
-        };
+        let source = ProbeSourceInterface::new(link_index, mac);
+        let replies = probe_link_or_warn(ctx, &name, link_index, source, &ips)?;
 
+        // Record each probed address as free, and then overwrite those that got a reply.
         let mut answers = ctx.probes.answers.borrow_mut();
-        answers.extend(ips.iter().map(|ip| ((link_index, *ip), None)));
-        let responders = replies.responders.iter().zip(&replies.macs);
-        answers.extend(responders.map(|(ip, mac)| ((link_index, *ip), Some(*mac))));
+        for ip in ips {
+            answers.insert((link_index, ip), None);
+        }
+        for (ip, mac) in replies.responders.iter().zip(&replies.macs) {
+            answers.insert((link_index, *ip), Some(*mac));
+        }
 
         let used_count = answers.values().flatten().count();
         if used_count > MAX_IN_USE_ADDRESSES {
             return Err(Error::conflict(format!(
                 "neighbours on `{name}` reply for all {used_count} unregistered addresses that \
-                 were probed"
+                         were probed"
             ))
             .with_hint(
                 "a router may answer for others (proxy ARP): specify an address, or --no-probe",
@@ -83,6 +69,42 @@ pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
         }
     }
     Ok(had_probes)
+}
+
+/// Probes the addresses on one link. If probing fails, warns and returns no replies.
+fn probe_link_or_warn(
+    ctx: &Context,
+    name: &IfName,
+    link_index: u32,
+    source: ProbeSourceInterface,
+    ips: &[IpAddr],
+) -> Result<arp_probe::NeighbourReplies> {
+    let mut netlink = ctx.open_host_netlink()?;
+    // Wait for the link first: frames are lost until it is running.
+    Executor::new(&mut netlink, None, &ctx.interrupt)
+        .wait_for_link_running(NetnsSide::Host, name)?;
+
+    let router = find_default_gateway(&mut netlink, link_index);
+    match probe_with_retries(ctx, source, ips, router) {
+        Ok(replies) => Ok(replies),
+        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
+        Err(error) => {
+            // Probing fails without CAP_NET_RAW, for example.
+            ctx.warn(format!(
+                "cannot check whether the addresses are in use: {error}"
+            ));
+            Ok(arp_probe::NeighbourReplies::default())
+        }
+    }
+}
+
+/// Returns the link's MAC if the link is up and has carrier, so that it can send probes.
+fn mac_if_running(link: &Link) -> Option<Mac> {
+    if link.up && link.carrier {
+        link.mac
+    } else {
+        None
+    }
 }
 
 /// Probes the addresses together with the router's. If there is a router and nothing answers,
@@ -108,8 +130,10 @@ fn probe_with_retries(
 /// Probes a link, and returns whether a machine without a record answers for the address.
 pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<bool> {
     let mut netlink = ctx.open_host_netlink()?;
-    let running_link = links::find(&mut netlink, link)?.filter(|link| link.up && link.carrier);
-    let Some((mac, probe_link)) = running_link.and_then(|link| Some((link.mac?, link))) else {
+    let Some(probe_link) = links::find(&mut netlink, link)? else {
+        return Ok(false);
+    };
+    let Some(mac) = mac_if_running(&probe_link) else {
         return Ok(false);
     };
     if !may_reach_unrecorded_hosts(ctx, &mut netlink, &probe_link)? {
@@ -120,9 +144,8 @@ pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<boo
     Executor::new(&mut netlink, None, &ctx.interrupt)
         .wait_for_link_running(NetnsSide::Host, link)?;
     let source = ProbeSourceInterface::new(probe_link.index, mac);
-    Ok(!probe_with_retries(ctx, source, &[ip], None)?
-        .responders
-        .is_empty())
+    let replies = probe_with_retries(ctx, source, &[ip], None)?;
+    Ok(!replies.responders.is_empty())
 }
 
 /// Returns whether machines without a record may be on a link's segment.
@@ -169,11 +192,10 @@ pub(super) fn reject_used_or_queue_probes(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    let running_links = query
-        .probe_links
-        .iter()
-        .filter(|link| link.up && link.carrier);
-    for (link, mac) in running_links.filter_map(|link| Some((link, link.mac?))) {
+    for link in query.probe_links {
+        let Some(mac) = mac_if_running(link) else {
+            continue;
+        };
         for ip in query.ips {
             let Some(owner_mac) = ctx.probes.owner_mac_or_queue_probe(*ip, link, mac) else {
                 continue;
@@ -192,10 +214,8 @@ pub(super) fn reject_used_or_queue_probes(
                         || address_record.host_link.is_some()
                         || !reserved.contains(ip))
             };
-            if !conflicts::find_owners_and_prune_stale(ctx, query)?
-                .iter()
-                .any(blocks_reservation)
-            {
+            let recorded_owners = conflicts::find_owners_and_prune_stale(ctx, query)?;
+            if !recorded_owners.iter().any(blocks_reservation) {
                 return Err(error
                     .with_hint("specify another address, or `auto`")
                     .with_hint("to use it anyway, pass --no-probe"));
@@ -272,17 +292,18 @@ pub fn find_probe_link<'l>(
         // A VLAN that does not exist yet has no link to probe on.
         AttachPoint::OnNic(nic) => nic.parent_link(),
         AttachPoint::Nic(LinkKind::Phys, link) => Some(link),
-        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link))
-            if is_host_in_vlan(vlan, link)
-                && has_ports_to_unrecorded_hosts(ctx, netlink, link)? =>
-        {
-            Some(link)
+        AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => {
+            let needs_probe =
+                is_host_in_vlan(vlan, link) && has_ports_to_unrecorded_hosts(ctx, netlink, link)?;
+            needs_probe.then_some(link)
         }
         _ => None,
     };
 
-    let link = link.filter(|link| link.up && link.carrier);
-    Ok(link.and_then(|link| Some((link, link.mac?))))
+    let Some(link) = link else {
+        return Ok(None);
+    };
+    Ok(mac_if_running(link).map(|mac| (link, mac)))
 }
 
 /// Returns whether frames that the host sends on the bridge reach a port in `vlan`.
@@ -309,11 +330,10 @@ pub fn has_ports_to_unrecorded_hosts(
     let ports = link::list_bridge_ports(netlink, bridge.index).or_fail_with(error_message)?;
     let local_store_id = ctx.store_id()?;
     let leads_to_recorded_hosts = |port: &Link| {
-        let Some(alias) = port
-            .alias
-            .as_deref()
-            .filter(|_| links::has_owner_mark(port))
-        else {
+        if !links::has_owner_mark(port) {
+            return false;
+        }
+        let Some(alias) = port.alias.as_deref() else {
             return false;
         };
         // Owner marks of older releases have no store ID, and count as this store's.

@@ -167,20 +167,20 @@ pub(crate) fn plan_replacement(
     let mut steps = Vec::new();
     let mut removed_last = Vec::new();
     for &before in to_remove {
-        match desired
+        let with_new_prefix = desired
             .iter()
-            .find(|desired_ip| desired_ip.is_ipv6() && desired_ip.ip() == before.ip())
-        {
-            Some(&ip) => {
-                additions.retain(|step| ip_added_by_step(step) != Some(ip.ip()));
-                steps.push(Step::Lan(HostIpConfigStep::SetPrefix {
-                    dev: name.clone(),
-                    ip,
-                    before,
-                }));
-            }
-            None => removed_last.push(before),
-        }
+            .find(|ip| ip.is_ipv6() && ip.ip() == before.ip());
+        let Some(&ip) = with_new_prefix else {
+            removed_last.push(before);
+            continue;
+        };
+
+        additions.retain(|step| ip_added_by_step(step) != Some(ip.ip()));
+        steps.push(Step::Lan(HostIpConfigStep::SetPrefix {
+            dev: name.clone(),
+            ip,
+            before,
+        }));
     }
 
     let mut removals = plan_removal(name, &[current, desired].concat(), &removed_last);
@@ -200,7 +200,8 @@ pub(super) fn partition_trailing_removal_steps(steps: &[Step]) -> (&[Step], &[St
         Step::SetSysctl { setting, .. } => setting.key.ends_with("/promote_secondaries"),
         step => matches!(step, Step::DelAddress { .. }),
     };
-    steps.split_at(steps.len() - steps.iter().rev().take_while(is_removal).count())
+    let removal_count = steps.iter().rev().take_while(is_removal).count();
+    steps.split_at(steps.len() - removal_count)
 }
 
 #[cfg(test)]

@@ -22,9 +22,9 @@ pub fn record_then_create<T>(
     let before = find(ctx, &desired.name)?;
     let mut record = clone_or_build_bridge_record(ctx, &desired.name, is_new, before.as_ref());
     let requested = desired_to_recorded_config(ctx, desired)?;
-    record.config = Some(match record.config.filter(|_| !is_new) {
-        Some(recorded) => recorded.merged_with(requested),
-        None => requested,
+    record.config = Some(match record.config {
+        Some(recorded) if !is_new => recorded.merged_with(requested),
+        _ => requested,
     });
     write_record_then_apply(ctx, before.as_ref(), &record, create)
 }
@@ -88,7 +88,11 @@ pub(crate) fn write_record_then_apply<T>(
     apply: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let is_empty = !record.records_bridge_itself() && record.port_vlans.is_empty();
-    if before.map_or(is_empty, |before| before == record) {
+    let is_unchanged = match before {
+        Some(before) => before == record,
+        None => is_empty,
+    };
+    if is_unchanged {
         return apply();
     }
 
@@ -175,17 +179,15 @@ pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
 /// Takes no Compose lock, because that lock would have to precede all other locks. This is safe: a
 /// process that changes a service's record meanwhile has read the bridge's link itself.
 pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<()> {
-    for record in ctx
-        .registry()?
-        .list_compose_records()?
-        .into_iter()
-        .flatten()
-    {
+    let records = ctx.registry()?.list_compose_records()?;
+    for record in records.into_iter().flatten() {
         let mut after = record.clone();
-        let claim = after.bridge.as_mut();
-        let Some(claim) = claim.filter(|claim| claim.created && claim.name == *name) else {
+        let Some(claim) = &mut after.bridge else {
             continue;
         };
+        if !claim.created || claim.name != *name {
+            continue;
+        }
         if ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
             continue;
         }
@@ -196,7 +198,8 @@ pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<
         {
             claim.index = link.index;
         }
-        (after.boot_id, after.host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
+        after.boot_id = ctx.boot_id()?.to_owned();
+        after.host_cookie = ctx.host_cookie;
 
         if let Err(error) = ctx.registry()?.update_record(&record, &after) {
             tracing::info!(%error, service = record.qualified_name(), "its record was changed in the meantime");

@@ -1,5 +1,7 @@
 //! Gives an existing bridge exactly the requested options, in place and all or nothing.
 
+use std::net::IpAddr;
+
 use ipnetwork::IpNetwork;
 
 use super::loop_detection::LoopCheck;
@@ -18,6 +20,7 @@ use netpipe_exec::{Executor, fault_injection};
 use netpipe_plan::Step;
 use netpipe_registry::bridge::{BridgeRecord, BridgeSettingsPendingRemoval, RecordedBridgeConfig};
 use netpipe_spec::IfName;
+use netpipe_sys::lock::FileLock;
 
 /// A validated change that gives an existing bridge exactly the requested options.
 #[derive(Debug)]
@@ -57,6 +60,7 @@ pub fn create_or_reconfigure_bridge_then(
         return further_work().map(|()| add_outcome);
     };
 
+    // Record the new options first, so that a repair can finish a killed change.
     let mut netlink = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
     let is_new = change
@@ -71,57 +75,22 @@ pub fn create_or_reconfigure_bridge_then(
         .upsert_record(change.before.as_ref(), &record)?;
 
     let (first_steps, removals) = addresses::partition_trailing_removal_steps(&change.steps);
-    let outcome = fault_injection::inject_if_due("the record")
-        .and_then(|()| {
-            addresses::reclaim_and_check_addresses(
-                ctx,
-                desired,
-                &new_addresses,
-                HostLinkIpAssignmentStage::Recorded,
-            )
-        })
-        .and_then(|()| executor.run_steps(first_steps))
-        .and_then(|()| {
-            recorded_vlans::apply_port_vlans_and_probe_for_loop(
-                ctx,
-                &mut executor,
-                name,
-                LoopCheck::Skip,
-            )
-        })
-        .and_then(|()| change.check_no_bridge_loop(ctx, name));
+    let outcome = change.run_first_steps(ctx, desired, &new_addresses, &mut executor, first_steps);
+
     // Release the bridge's lock only on success. After a failure, no other command may build on
     // changes that are about to be undone.
-    let lock = outcome.is_err().then_some(lock);
-    let outcome = outcome
-        .and_then(|()| change_steps::update_attachment_mtus(ctx, name, &change.after))
-        .and_then(|()| further_work())
-        .and_then(|()| ctx.lock_bridge(name))
-        .and_then(|_lock| executor.run_steps(removals))
-        .and_then(|()| change_steps::record_change_as_complete(ctx, name, &change.after));
+    let held_lock = if outcome.is_ok() {
+        drop(lock);
+        None
+    } else {
+        Some(lock)
+    };
+    let outcome =
+        outcome.and_then(|()| change.finish(ctx, name, &mut executor, removals, further_work));
 
     if let Err(error) = outcome {
-        ctx.interrupt.clear_received_signal();
-        let lock = lock.map_or_else(|| ctx.lock_bridge_uninterruptibly(name), Ok)?;
-        let failed_mtu = mtu::find_default_attachment_mtu(ctx, name).ok().flatten();
-        let failed_undo_steps = executor.roll_back();
-        let record_rollback_result = ctx
-            .registry()?
-            .roll_back_record(&record, change.before.as_ref());
-        drop(lock);
-
-        let error = add_failed_undo_hints(error, failed_undo_steps, Ok(()))
-            .with_prefix(&format!("cannot change bridge `{name}`"));
-        return Err(
-            match record_rollback_result
-                .and_then(|()| change.roll_back_ports(ctx, name, failed_mtu))
-            {
-                Ok(()) => error,
-                Err(undo_error) => error.with_hint(format!(
-                    "the bridge is not fully restored ({undo_error}); run `netpipe check --repair`"
-                )),
-            },
-        );
+        let error_with_hints = change.undo(ctx, name, &record, &mut executor, held_lock, error)?;
+        return Err(error_with_hints);
     }
 
     executor.commit();
@@ -227,16 +196,13 @@ pub fn describe_options_not_in_request(
     recorded: &RecordedBridgeConfig,
     desired: &DesiredBridgeConfig,
 ) -> Vec<String> {
-    let addresses = recorded
-        .addresses
-        .iter()
-        .filter(|ip| !desired.addresses.contains(ip));
-    let mut kept = Vec::from_iter(addresses.map(|ip| format!("the address {ip}")));
-    let ports = recorded
-        .ports
-        .iter()
-        .filter(|nic| !desired.ports.contains(nic));
-    kept.extend(ports.map(|nic| format!("the port `{nic}`")));
+    let mut kept = Vec::new();
+    for ip in difference(&recorded.addresses, &desired.addresses) {
+        kept.push(format!("the address {ip}"));
+    }
+    for nic in difference(&recorded.ports, &desired.ports) {
+        kept.push(format!("the port `{nic}`"));
+    }
     if let Some(mtu) = recorded.mtu
         && desired.mtu.is_none()
     {
@@ -254,6 +220,11 @@ pub fn describe_options_not_in_request(
         kept.push("VLAN filtering".into());
     }
     kept
+}
+
+/// Iterates over the `items` that are not in `excluded`.
+fn difference<'a, T: PartialEq>(items: &'a [T], excluded: &'a [T]) -> impl Iterator<Item = &'a T> {
+    items.iter().filter(move |item| !excluded.contains(item))
 }
 
 /// Returns the recorded settings of an existing bridge. Sets `stp` in them if the bridge runs STP
@@ -293,7 +264,9 @@ fn read_recorded_settings_and_stp(
             )?
         },
     };
-    current.stp |= runs_stp && !desired.stp;
+    if runs_stp && !desired.stp {
+        current.stp = true;
+    }
     Ok(Some(current))
 }
 
@@ -332,30 +305,39 @@ fn find_settings_lost_by_change(
     replaced.addresses.dedup();
 
     if !replaced.addresses.is_empty() {
-        for (_, network) in ctx.registry()?.readable_networks()? {
-            // Keep a network's gateway address, unless the network has no NAT and `bridge add`
-            // recorded the address.
-            let is_gateway = |ip: &IpNetwork| {
-                network.gateways.contains(&ip.ip())
-                    && (network.nat || !current.addresses.contains(ip))
-            };
-            if network.bridge.as_ref() == Some(name) {
-                replaced.addresses.retain(|ip| !is_gateway(ip));
-            }
-        }
+        exclude_gateway_addresses(ctx, name, current, &mut replaced.addresses)?;
     }
 
-    let has_other_ports = !replaced.ports.is_empty()
-        || requested
-            .ports
-            .iter()
-            .any(|port| !current.ports.contains(port));
-    if replaced.mtu.is_none()
-        && (current.mtu != requested.mtu || requested.mtu.is_none() && has_other_ports)
-    {
+    // A bridge without a requested MTU takes its MTU from its ports.
+    let adds_port = difference(&requested.ports, &current.ports)
+        .next()
+        .is_some();
+    let changes_ports = adds_port || !replaced.ports.is_empty();
+    let may_change_mtu = current.mtu != requested.mtu || (requested.mtu.is_none() && changes_ports);
+    if replaced.mtu.is_none() && may_change_mtu {
         replaced.mtu = mtu::find_default_attachment_mtu(ctx, name)?;
     }
     Ok(replaced)
+}
+
+/// Takes the gateway addresses of the bridge's networks out of `to_remove`. A gateway stays in the
+/// list if its network has no NAT and `bridge add` recorded the address.
+fn exclude_gateway_addresses(
+    ctx: &Context,
+    name: &IfName,
+    current: &RecordedBridgeConfig,
+    to_remove: &mut Vec<IpNetwork>,
+) -> Result<()> {
+    for (_, network) in ctx.registry()?.readable_networks()? {
+        if network.bridge.as_ref() != Some(name) {
+            continue;
+        }
+        let is_kept_gateway = |ip: &IpNetwork| {
+            network.gateways.contains(&ip.ip()) && (network.nat || !current.addresses.contains(ip))
+        };
+        to_remove.retain(|ip| !is_kept_gateway(ip));
+    }
+    Ok(())
 }
 
 fn describe_differences_from_request(
@@ -380,35 +362,27 @@ fn describe_differences_from_request(
         }
     }
 
-    let mut reasons = Vec::from_iter(
-        replaced
-            .addresses
-            .iter()
-            .map(|ip| format!("it has the address {ip}")),
-    );
-    let gateways = current
-        .addresses
-        .iter()
-        .filter(|ip| !requested.addresses.contains(ip) && !replaced.addresses.contains(ip));
-    reasons.extend(
-        gateways.map(|ip| format!("it keeps the address {ip} only as a network's gateway")),
-    );
-    let addresses = requested
-        .addresses
-        .iter()
-        .filter(|ip| !current.addresses.contains(ip));
-    reasons.extend(addresses.map(|ip| format!("it lacks the address {ip}")));
-    reasons.extend(
-        replaced
-            .ports
-            .iter()
-            .map(|nic| format!("it has the port `{nic}`")),
-    );
-    let ports = requested
-        .ports
-        .iter()
-        .filter(|nic| !current.ports.contains(nic));
-    reasons.extend(ports.map(|nic| format!("it lacks the port `{nic}`")));
+    let mut reasons = Vec::new();
+    for ip in &replaced.addresses {
+        reasons.push(format!("it has the address {ip}"));
+    }
+    for ip in difference(&current.addresses, &requested.addresses) {
+        if !replaced.addresses.contains(ip) {
+            reasons.push(format!(
+                "it keeps the address {ip} only as a network's gateway"
+            ));
+        }
+    }
+    for ip in difference(&requested.addresses, &current.addresses) {
+        reasons.push(format!("it lacks the address {ip}"));
+    }
+
+    for nic in &replaced.ports {
+        reasons.push(format!("it has the port `{nic}`"));
+    }
+    for nic in difference(&requested.ports, &current.ports) {
+        reasons.push(format!("it lacks the port `{nic}`"));
+    }
 
     reasons.extend(describe_option("MTU", current.mtu, requested.mtu));
     reasons.extend(describe_option("MAC", current.mac, requested.mac));
@@ -438,11 +412,7 @@ fn validate_new_settings(
     current: &RecordedBridgeConfig,
     after: &RecordedBridgeConfig,
 ) -> Result<()> {
-    for nic in after
-        .ports
-        .iter()
-        .filter(|nic| !current.ports.contains(nic))
-    {
+    for nic in difference(&after.ports, &current.ports) {
         links::require_link(&mut ctx.open_host_netlink()?, nic)?;
     }
 
@@ -464,12 +434,9 @@ fn validate_new_settings(
 
     if let Some(mtu) = after.mtu {
         let mut final_addresses = addresses::list_current(ctx, name)?;
-        final_addresses.retain(|ip| {
-            after
-                .replaces
-                .iter()
-                .all(|replaced| !replaced.addresses.contains(ip))
-        });
+        if let Some(replaced) = &after.replaces {
+            final_addresses.retain(|ip| !replaced.addresses.contains(ip));
+        }
         final_addresses.extend(&after.addresses);
         mtu::check_mtu_allows_ipv6(name, &final_addresses, mtu)?;
     }
@@ -516,6 +483,84 @@ fn dry_run_attachment_mtu_changes(
 }
 
 impl PlannedBridgeChange {
+    /// Checks the new addresses and runs `steps`, which remove no address. The caller holds the
+    /// bridge's lock.
+    fn run_first_steps(
+        &self,
+        ctx: &Context,
+        desired: &DesiredBridgeConfig,
+        new_addresses: &[IpAddr],
+        executor: &mut Executor<'_>,
+        steps: &[Step],
+    ) -> Result<()> {
+        let name = &desired.name;
+        fault_injection::inject_if_due("the record")?;
+        addresses::reclaim_and_check_addresses(
+            ctx,
+            desired,
+            new_addresses,
+            HostLinkIpAssignmentStage::Recorded,
+        )?;
+
+        executor.run_steps(steps)?;
+        recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, executor, name, LoopCheck::Skip)?;
+        self.check_no_bridge_loop(ctx, name)
+    }
+
+    /// Updates the attachments, runs `further_work` and then the address `removals`, and records the
+    /// change as complete. The caller must not hold the bridge's lock.
+    fn finish(
+        &self,
+        ctx: &Context,
+        name: &IfName,
+        executor: &mut Executor<'_>,
+        removals: &[Step],
+        further_work: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        change_steps::update_attachment_mtus(ctx, name, &self.after)?;
+        further_work()?;
+
+        let lock = ctx.lock_bridge(name)?;
+        executor.run_steps(removals)?;
+        drop(lock);
+
+        change_steps::record_change_as_complete(ctx, name, &self.after)
+    }
+
+    /// Restores the bridge and its record after `error`. Returns `error`, with hints about whatever
+    /// could not be restored.
+    fn undo(
+        &self,
+        ctx: &Context,
+        name: &IfName,
+        written_record: &BridgeRecord,
+        executor: &mut Executor<'_>,
+        held_lock: Option<FileLock>,
+        error: Error,
+    ) -> Result<Error> {
+        ctx.interrupt.clear_received_signal();
+        let lock = match held_lock {
+            Some(lock) => lock,
+            None => ctx.lock_bridge_uninterruptibly(name)?,
+        };
+        let failed_mtu = mtu::find_default_attachment_mtu(ctx, name).ok().flatten();
+        let failed_undo_steps = executor.roll_back();
+        let record_result = ctx
+            .registry()?
+            .roll_back_record(written_record, self.before.as_ref());
+        drop(lock);
+
+        let error = add_failed_undo_hints(error, failed_undo_steps, Ok(()))
+            .with_prefix(&format!("cannot change bridge `{name}`"));
+        let undo_result = record_result.and_then(|()| self.roll_back_ports(ctx, name, failed_mtu));
+        Ok(match undo_result {
+            Ok(()) => error,
+            Err(undo_error) => error.with_hint(format!(
+                "the bridge is not fully restored ({undo_error}); run `netpipe check --repair`"
+            )),
+        })
+    }
+
     /// Probes for a loop if the change adds a port, or turns STP off and so may unblock a port.
     fn check_no_bridge_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
         let before = self

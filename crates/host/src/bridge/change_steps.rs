@@ -21,7 +21,10 @@ use netpipe_spec::{IfName, Mac};
 use netpipe_sys::ovsdb::OvsBridgeSetting;
 
 pub(super) fn is_change_in_progress(record: &BridgeRecord) -> bool {
-    record.config.iter().any(|config| config.replaces.is_some())
+    record
+        .config
+        .as_ref()
+        .is_some_and(|config| config.replaces.is_some())
 }
 
 /// Plans the changes to the bridge itself and its NICs. Returns no steps if the bridge is missing.
@@ -52,18 +55,19 @@ pub(super) fn plan_bridge_reconfiguration(
         }
     }
 
-    let mut mac = config
+    // A bridge that has taken over a NIC's addresses keeps its current MAC.
+    let mut new_mac = config
         .mac
         .or_else(|| replaced.mac.then(|| default_mac(ctx, name)));
-    if mac == link.mac || port::bridge_has_nic_addresses(ctx, name)? {
-        mac = None;
+    if new_mac == link.mac || port::bridge_has_nic_addresses(ctx, name)? {
+        new_mac = None;
     }
 
     let target = DesiredBridge {
         add_options: &add_options,
         config,
         replaced: &replaced,
-        new_and_old_mac: mac.zip(link.mac),
+        new_and_old_mac: new_mac.zip(link.mac),
     };
     let mut steps = if config.ovs {
         plan_ovs_bridge_change(ctx, &target)?
@@ -74,15 +78,19 @@ pub(super) fn plan_bridge_reconfiguration(
     // Announce the addresses, because neighbours would otherwise keep sending to the old MAC, or to
     // an address's previous owner.
     let current_addresses = addresses::list_current(ctx, name)?;
-    let ips_with_new_mac = current_addresses
-        .iter()
-        .filter(|ip| mac.is_some() && !replaced.addresses.contains(ip));
-    let new_ips = config
+    let mut announced = Vec::new();
+    if new_mac.is_some() {
+        let kept = current_addresses
+            .iter()
+            .filter(|ip| !replaced.addresses.contains(ip));
+        announced.extend(kept.map(IpNetwork::ip));
+    }
+    let added = config
         .addresses
         .iter()
         .filter(|ip| !current_addresses.contains(ip));
-    let announced = Vec::from_iter(ips_with_new_mac.chain(new_ips).map(IpNetwork::ip));
-    if let Some(mac) = mac.or(link.mac)
+    announced.extend(added.map(IpNetwork::ip));
+    if let Some(mac) = new_mac.or(link.mac)
         && !announced.is_empty()
     {
         steps.push(Step::Lan(HostIpConfigStep::Announce {
@@ -99,10 +107,8 @@ pub(super) fn plan_bridge_reconfiguration(
         &config.addresses,
         steps,
     );
-    if bridge_record::find(ctx, name)?
-        .as_ref()
-        .is_some_and(is_change_in_progress)
-    {
+    let stored_record = bridge_record::find(ctx, name)?;
+    if stored_record.as_ref().is_some_and(is_change_in_progress) {
         steps.extend(addresses::plan_promote_secondaries_reset(
             name,
             &replaced.addresses,
@@ -132,11 +138,11 @@ fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result
     // Remove old ports before adding new ones, because both may lead into the same LAN and form a
     // loop.
     for nic in &replaced.ports {
-        if let Some(position) = bridge
+        let position = bridge
             .ports
             .iter()
-            .position(|port| port.name == nic.as_str())
-        {
+            .position(|port| port.name == nic.as_str());
+        if let Some(position) = position {
             bridge.ports.remove(position);
             steps.push(Step::new_set_master(nic, None, Some(name)));
         }
@@ -238,12 +244,11 @@ fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<V
         // change and its undo first set the smallest MTU of the ports.
         let mut before = recorded_mtu;
         if config.mtu.is_none() || recorded_mtu.is_none() {
-            let ports = BridgeAndPortMtus::read(ctx, name)?
-                .into_iter()
-                .flat_map(|bridge_mtus| bridge_mtus.ports);
-            let ports =
-                ports.filter(|port| replaced.ports.iter().all(|nic| nic.as_str() != port.name));
-            before = Some(ports.map(|port| port.mtu).min().unwrap_or(DEFAULT_MTU));
+            before = Some(find_smallest_remaining_port_mtu(
+                ctx,
+                name,
+                &replaced.ports,
+            )?);
             push_setting(Mtu(before), Mtu(recorded_mtu));
         }
         push_setting(Mtu(config.mtu), Mtu(before));
@@ -255,6 +260,26 @@ fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<V
         target.add_options,
     )?);
     Ok(steps)
+}
+
+/// Returns the smallest MTU among the bridge's ports other than `removed_ports`, or the default MTU
+/// if there is no such port.
+fn find_smallest_remaining_port_mtu(
+    ctx: &Context,
+    name: &IfName,
+    removed_ports: &[IfName],
+) -> Result<u32> {
+    let Some(bridge_mtus) = BridgeAndPortMtus::read(ctx, name)? else {
+        return Ok(DEFAULT_MTU);
+    };
+    let remaining_ports = bridge_mtus
+        .ports
+        .iter()
+        .filter(|port| removed_ports.iter().all(|nic| nic.as_str() != port.name));
+    Ok(remaining_ports
+        .map(|port| port.mtu)
+        .min()
+        .unwrap_or(DEFAULT_MTU))
 }
 
 /// Runs the remaining steps of a killed bridge change, and returns the bridge's new settings.

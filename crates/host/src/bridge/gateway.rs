@@ -64,14 +64,18 @@ pub fn enable_forwarding_then(
     addresses: &[IpNetwork],
     action: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let is_used = |ipv6: &bool| addresses.iter().any(|ip| ip.is_ipv6() == *ipv6);
-    let steps: Vec<_> = [false, true]
-        .into_iter()
-        .filter(is_used)
-        .map(forwarding::global_sysctl_key)
-        .filter(|key| sysctl::get(key).is_some_and(|value| value == "0"))
-        .map(|key| Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key, "1"), "0"))
-        .collect();
+    let mut steps = Vec::new();
+    for is_ipv6 in [false, true] {
+        let key = forwarding::global_sysctl_key(is_ipv6);
+        let is_used = addresses.iter().any(|ip| ip.is_ipv6() == is_ipv6);
+        if is_used && sysctl::get(key).is_some_and(|value| value == "0") {
+            steps.push(Step::new_set_sysctl(
+                NetnsSide::Host,
+                Sysctl::new(key, "1"),
+                "0",
+            ));
+        }
+    }
 
     let mut netlink = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
@@ -109,11 +113,8 @@ fn add_bridge_addresses(ctx: &Context, name: &IfName, missing: Vec<IpNetwork>) -
     // first.
     let mut current = links::list_addresses(&mut netlink)?;
     current.retain(|address| address.link == bridge.index);
-    run_steps_or_roll_back(
-        ctx,
-        &mut netlink,
-        &super::plan_addresses_and_link_up(&desired, &current, true),
-    )
+    let steps = super::plan_addresses_and_link_up(&desired, &current, true);
+    run_steps_or_roll_back(ctx, &mut netlink, &steps)
 }
 
 #[cfg(test)]

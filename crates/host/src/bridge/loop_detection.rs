@@ -67,6 +67,31 @@ pub struct PortWithVlansAndIsolation {
 }
 
 impl PortWithVlansAndIsolation {
+    fn from_ovs_port(port: &ovsdb::OvsPortRow) -> Self {
+        let owner = OvsPortOwner::from_port(port);
+        Self {
+            name: port.name.clone(),
+            link: None,
+            vlans: port.to_linux_bridge_vlans(),
+            is_isolated: port.protected,
+            is_container: !matches!(owner, OvsPortOwner::Netpipe | OvsPortOwner::Unknown),
+        }
+    }
+
+    fn from_linux_port(port: Link, vlans: Option<PortVlans>) -> Self {
+        // A peer in another namespace is not enough: if the host is itself a container, its NIC is
+        // a veth too.
+        let is_container = port.peer_in_other_netns
+            && (links::has_owner_mark(&port) || port.name.starts_with("veth"));
+        Self {
+            name: port.name.clone(),
+            vlans,
+            is_isolated: port.flags.contains(&BridgeOrPortFlag::Isolated),
+            is_container,
+            link: Some(port),
+        }
+    }
+
     /// Returns whether the port carries `vlan`. `None` means frames that are in no VLAN.
     pub fn carries_vlan(&self, vlan: Option<VlanId>) -> bool {
         let contains_vlan = |port_vlans: &PortVlans| vlan.is_some_and(|id| port_vlans.contains(id));
@@ -90,11 +115,14 @@ impl PortWithVlansAndIsolation {
 /// Fails with a conflict if broadcasts loop through the bridge. Succeeds if the bridge runs STP or
 /// cannot be probed.
 pub fn send_probe_and_reject_loop(ctx: &Context, bridge: &IfName) -> Result<()> {
-    let live_bridge =
-        LiveBridge::read(ctx, bridge.as_str()).filter(|live_bridge| !live_bridge.link.stp);
-    match live_bridge
-        .and_then(|live_bridge| live_bridge.probe_for_loop(LoopProbeWait::Short, &ctx.interrupt))
-    {
+    let evidence = match LiveBridge::read(ctx, bridge.as_str()) {
+        Some(live_bridge) if !live_bridge.link.stp => {
+            live_bridge.probe_for_loop(LoopProbeWait::Short, &ctx.interrupt)
+        }
+        _ => None,
+    };
+
+    match evidence {
         Some(evidence) => Err(
             Error::conflict(format!("it would close a loop: {evidence}")).with_hint(LOOP_FIX_HINT),
         ),
@@ -119,6 +147,7 @@ pub(super) fn check_can_disable_stp(ctx: &Context, bridge: &IfName) -> Result<()
 }
 
 impl LiveBridge {
+    /// Reads a Linux or Open vSwitch bridge. Returns `None` if it is missing or cannot be read.
     pub fn read(ctx: &Context, name: &str) -> Option<Self> {
         let mut netlink = ctx.open_host_netlink().ok()?;
         let mut link = link::find(&mut netlink, name).ok()??;
@@ -127,45 +156,24 @@ impl LiveBridge {
             let ovs_bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb().ok()?).ok()?;
             let bridge = ovs_bridges.iter().find(|row| row.name == name)?;
             link.stp = bridge.stp;
-            let ports =
-                Vec::from_iter(
-                    bridge
-                        .ports_except_local()
-                        .map(|port| PortWithVlansAndIsolation {
-                            name: port.name.clone(),
-                            link: None,
-                            vlans: port.to_linux_bridge_vlans(),
-                            is_isolated: port.protected,
-                            is_container: !matches!(
-                                OvsPortOwner::from_port(port),
-                                OvsPortOwner::Netpipe | OvsPortOwner::Unknown
-                            ),
-                        }),
-                );
+            let ports = bridge
+                .ports_except_local()
+                .map(PortWithVlansAndIsolation::from_ovs_port)
+                .collect();
             return Some(Self { link, ports });
         }
 
-        let vlans = if link.vlan_filtering {
+        let memberships = if link.vlan_filtering {
             bridge_vlan::list(&mut netlink).ok()?
         } else {
-            Default::default()
+            Vec::new()
         };
-        let ports = link::list_bridge_ports(&mut netlink, link.index)
-            .ok()?
-            .into_iter();
-        let ports = Vec::from_iter(ports.map(|port| {
-            let port_entry = vlans.iter().find(|entry| entry.index == port.index);
-            PortWithVlansAndIsolation {
-                name: port.name.clone(),
-                vlans: port_entry.map(|entry| entry.vlans.clone()),
-                is_isolated: port.flags.contains(&BridgeOrPortFlag::Isolated),
-                // A peer in another namespace is not enough: if the host is itself a container, its
-                // NIC is a veth too.
-                is_container: port.peer_in_other_netns
-                    && (links::has_owner_mark(&port) || port.name.starts_with("veth")),
-                link: Some(port),
-            }
-        }));
+        let mut ports = Vec::new();
+        for port in link::list_bridge_ports(&mut netlink, link.index).ok()? {
+            let membership = memberships.iter().find(|entry| entry.index == port.index);
+            let vlans = membership.map(|entry| entry.vlans.clone());
+            ports.push(PortWithVlansAndIsolation::from_linux_port(port, vlans));
+        }
         Some(Self { link, ports })
     }
 
@@ -210,7 +218,7 @@ impl LiveBridge {
             vlan_sets
                 .clone()
                 .flat_map(VlanSet::ranges)
-                .map(|range| range.0),
+                .map(|(start, _end)| start),
         );
         let other_vlans =
             VlanSet::from_iter(vlan_sets.flat_map(VlanSet::ids)).without(&range_starts);
@@ -220,14 +228,15 @@ impl LiveBridge {
             let forwards_to_port = |other: &PortWithVlansAndIsolation| {
                 other.name != port.name && !(other.is_isolated && port.is_isolated)
             };
-            let vlans = [None]
-                .into_iter()
-                .chain(range_starts.ids().chain(other_vlans.ids()).map(Some));
-            let vlans = vlans.filter(|vlan| {
+            let tagged_candidates = range_starts.ids().chain(other_vlans.ids()).map(Some);
+            let candidates = [None].into_iter().chain(tagged_candidates);
+            let can_loop = |vlan: &Option<VlanId>| {
                 port.carries_vlan(*vlan)
                     && self.uplinks_forwarding_vlan(*vlan).any(forwards_to_port)
-            });
-            probes.extend(vlans.take(MAX_PROBED_VLANS).map(|vlan| (port, vlan)));
+            };
+            for vlan in candidates.filter(can_loop).take(MAX_PROBED_VLANS) {
+                probes.push((port, vlan));
+            }
         }
         probes
     }
@@ -244,8 +253,9 @@ impl LiveBridge {
                 .iter()
                 .map(|(port, vlan)| self.probe_egress(port, *vlan)),
         );
-        let (port, vlan) =
-            probes[segment_probe::probe_for_broadcast_loop(&egresses, expects_storm, interrupt)?];
+        let looping_index =
+            segment_probe::probe_for_broadcast_loop(&egresses, expects_storm, interrupt)?;
+        let (port, vlan) = probes[looping_index];
 
         let via_port = port
             .link
@@ -286,7 +296,7 @@ mod tests {
         bridge
             .ports_and_vlans_to_probe()
             .iter()
-            .map(|probe| probe.1.unwrap().get())
+            .map(|(_port, vlan)| vlan.unwrap().get())
             .collect()
     }
 

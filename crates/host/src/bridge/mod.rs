@@ -29,7 +29,7 @@ use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_plan::link_kind::bridge as plan;
+use netpipe_plan::link_kind::{DEFAULT_MTU, bridge as plan};
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_registry::record::{
     PERMANENT_BRIDGE_OWNER_MARK, format_owner_mark, is_auto_bridge_mark,
@@ -109,49 +109,45 @@ pub struct BridgeAddOutcome {
 /// makes an automatically created bridge permanent.
 pub fn add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
     with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
-        let _lock = ctx.lock_bridge(&desired.name)?;
-        let (existing_mark, steps) = plan_add(ctx, desired)?;
-        let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
-        addresses::reclaim_and_check_addresses(
-            ctx,
-            desired,
-            &new_addresses,
-            HostLinkIpAssignmentStage::Planned,
-        )?;
-
-        // An automatic bridge that becomes permanent counts as new, so the current topology becomes
-        // its owner.
-        bridge_record::record_then_create(
-            ctx,
-            desired,
-            !has_permanent_bridge_mark(&existing_mark),
-            || {
-                addresses::reclaim_and_check_addresses(
-                    ctx,
-                    desired,
-                    &new_addresses,
-                    HostLinkIpAssignmentStage::Recorded,
-                )?;
-                run_steps_and_restore_port_vlans(
-                    ctx,
-                    &desired.name,
-                    &steps,
-                    LoopCheck::probe_if(!desired.ports.is_empty()),
-                )
-            },
-        )?;
-
-        crate::direct_route::enable_forwarding_on_new_link(ctx, &desired.name);
-        warn_of_network_managers(ctx, desired, existing_mark.is_none());
-        crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
-            collector.check_bridge(desired.name.as_str(), &[])
-        });
-
-        Ok(BridgeAddOutcome {
-            created: existing_mark.is_none(),
-            changes: existing_mark.map_or_else(Vec::new, |_| steps_to_shell_commands(&steps, "")),
-        })
+        lock_and_add(ctx, desired)
     })
+}
+
+fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
+    let _lock = ctx.lock_bridge(&desired.name)?;
+    let PlannedAdd {
+        exists,
+        is_permanent,
+        steps,
+    } = plan_add(ctx, desired)?;
+
+    let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
+    let check_addresses =
+        |stage| addresses::reclaim_and_check_addresses(ctx, desired, &new_addresses, stage);
+    check_addresses(HostLinkIpAssignmentStage::Planned)?;
+
+    // An automatic bridge that becomes permanent counts as new, so the current topology becomes
+    // its owner.
+    let is_new = !is_permanent;
+    bridge_record::record_then_create(ctx, desired, is_new, || {
+        check_addresses(HostLinkIpAssignmentStage::Recorded)?;
+        let loop_check = LoopCheck::probe_if(!desired.ports.is_empty());
+        run_steps_and_restore_port_vlans(ctx, &desired.name, &steps, loop_check)
+    })?;
+
+    crate::direct_route::enable_forwarding_on_new_link(ctx, &desired.name);
+    let created = !exists;
+    warn_of_network_managers(ctx, desired, created);
+    crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
+        collector.check_bridge(desired.name.as_str(), &[])
+    });
+
+    let changes = if created {
+        Vec::new()
+    } else {
+        steps_to_shell_commands(&steps, "")
+    };
+    Ok(BridgeAddOutcome { created, changes })
 }
 
 /// Runs the steps and restores the recorded VLANs of the bridge's ports, all or nothing. With
@@ -195,19 +191,15 @@ fn warn_of_network_managers(ctx: &Context, desired: &DesiredBridgeConfig, is_new
     }
 }
 
-fn has_permanent_bridge_mark(mark: &Option<Option<String>>) -> bool {
-    mark.iter().flatten().any(|mark| !is_auto_bridge_mark(mark))
-}
-
 /// Returns whether the bridge exists and is permanent, in which case [`add`] merges the request
 /// into its record instead of replacing the record.
 pub fn is_existing_permanent_bridge(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<bool> {
-    Ok(has_permanent_bridge_mark(&plan_add(ctx, desired)?.0))
+    Ok(plan_add(ctx, desired)?.is_permanent)
 }
 
 /// Returns the shell commands that [`add`] would run. Changes nothing.
 pub fn dry_run_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<String>> {
-    let steps = plan_add(ctx, desired)?.1;
+    let steps = plan_add(ctx, desired)?.steps;
     with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
         let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
         addresses::reclaim_and_check_addresses(
@@ -220,22 +212,34 @@ pub fn dry_run_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<S
     Ok(steps_to_shell_commands(&steps, ""))
 }
 
-/// Returns the existing bridge's owner mark and the steps to run. The mark is `None` if the bridge
-/// does not exist, and `Some(None)` if it exists without a mark.
-fn plan_add(
-    ctx: &Context,
-    desired: &DesiredBridgeConfig,
-) -> Result<(Option<Option<String>>, Vec<Step>)> {
+/// The steps that [`add`] runs, and what planning found out about the bridge.
+struct PlannedAdd {
+    exists: bool,
+    /// Whether the bridge has an owner mark other than that of an automatically created bridge.
+    is_permanent: bool,
+    steps: Vec<Step>,
+}
+
+fn plan_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<PlannedAdd> {
+    let (exists, owner_mark, steps);
     if desired.ovs {
         let existing = ovs_bridge::find(ctx, &desired.name)?;
-        let steps = ovs_bridge::plan_add(ctx, existing.as_ref(), desired)?;
-        let mark = existing.map(|existing| existing.bridge.owner_mark().map(str::to_owned));
-        return Ok((mark, steps));
+        steps = ovs_bridge::plan_add(ctx, existing.as_ref(), desired)?;
+        exists = existing.is_some();
+        owner_mark = existing.and_then(|state| state.bridge.owner_mark().map(str::to_owned));
+    } else {
+        let existing = find_existing_linux_bridge(ctx, desired)?;
+        steps = plan_linux_bridge_add(ctx, existing.as_ref(), desired)?;
+        exists = existing.is_some();
+        owner_mark = existing.and_then(|bridge| bridge.link.alias);
     }
 
-    let existing = find_existing_linux_bridge(ctx, desired)?;
-    let steps = plan_linux_bridge_add(ctx, existing.as_ref(), desired)?;
-    Ok((existing.map(|existing| existing.link.alias), steps))
+    let is_permanent = owner_mark.is_some_and(|mark| !is_auto_bridge_mark(&mark));
+    Ok(PlannedAdd {
+        exists,
+        is_permanent,
+        steps,
+    })
 }
 
 /// Looks up the Linux bridge. Reads its ports only if VLAN filtering is requested, since planning
@@ -396,7 +400,7 @@ fn plan_creation_and_settings(
 
     // Set the MTU in a separate message. The kernel treats an MTU given at creation as automatic,
     // and adjusts it to the bridge's ports.
-    let current_mtu = existing.map_or(1500, |bridge| bridge.link.mtu);
+    let current_mtu = existing.map_or(DEFAULT_MTU, |bridge| bridge.link.mtu);
     if let Some(desired_mtu) = desired.mtu.filter(|mtu| *mtu != current_mtu) {
         steps.push(Step::new_set_mtu(
             NetnsSide::Host,
@@ -435,9 +439,12 @@ fn check_matches_request(
 ) -> Result<()> {
     let link = &bridge.link;
     let mut differences = Vec::new();
-    let is_unfinished = link.alias.is_none() && link.mac == Some(mac) || is_half_created;
+    let is_unfinished = (link.alias.is_none() && link.mac == Some(mac)) || is_half_created;
 
-    if let Some(mtu) = desired.mtu.filter(|mtu| *mtu != link.mtu && !is_unfinished) {
+    if let Some(mtu) = desired.mtu
+        && mtu != link.mtu
+        && !is_unfinished
+    {
         differences.push(format!("its MTU is {}, not {mtu}", link.mtu));
     }
     if let Some(mac) = desired.mac.filter(|mac| Some(*mac) != link.mac) {
@@ -511,14 +518,15 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
         reject_unrecorded_container_ports(ctx, bridge)?;
 
         // Release the remaining ports instead of deleting them: they are not netpipe's.
-        steps.extend(bridge.ports.iter().filter_map(|port| {
-            let port: IfName = port.name.parse().ok()?;
-            Some(Step::new_set_master(&port, None, Some(name)))
-        }));
+        for port in &bridge.ports {
+            if let Ok(port_name) = port.name.parse::<IfName>() {
+                steps.push(Step::new_set_master(&port_name, None, Some(name)));
+            }
+        }
         steps.push(Step::DelLink {
             side: NetnsSide::Host,
             name: name.clone(),
-            mac: bridge.link.mac.filter(|_| is_unfinished),
+            mac: if is_unfinished { bridge.link.mac } else { None },
             mark: bridge.link.alias.clone(),
         });
     }
@@ -535,9 +543,14 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
 /// # Errors
 /// Returns a conflict if the bridge has no record.
 fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
-    if !bridge_record::find(ctx, name)?.is_some_and(|record| record.records_bridge_itself())
-        || !bridge_record::delete(ctx, name)?
-    {
+    let is_recorded =
+        bridge_record::find(ctx, name)?.is_some_and(|record| record.records_bridge_itself());
+    let had_options = if is_recorded {
+        bridge_record::delete(ctx, name)?
+    } else {
+        false
+    };
+    if !had_options {
         return Err(
             Error::conflict("it is not managed by netpipe, so it was not removed")
                 .with_hint(format!("remove it yourself: ip link del {name}")),

@@ -89,16 +89,15 @@ pub(crate) fn check_mtu_allows_ipv6(
     addresses: &[IpNetwork],
     mtu: u32,
 ) -> Result<()> {
-    match addresses
-        .iter()
-        .find(|ip| ip.is_ipv6() && mtu < IPV6_MIN_MTU)
+    if mtu < IPV6_MIN_MTU
+        && let Some(ip) = addresses.iter().find(|ip| ip.is_ipv6())
     {
-        Some(ip) => Err(Error::conflict(format!(
+        return Err(Error::conflict(format!(
             "the address {ip} of `{bridge}` needs an MTU of {IPV6_MIN_MTU}"
         ))
-        .with_hint("pass a larger --mtu")),
-        None => Ok(()),
+        .with_hint("pass a larger --mtu"));
     }
+    Ok(())
 }
 
 /// Recomputes and sets the MTU of a Linux bridge that netpipe created. The kernel adjusts the MTU
@@ -113,9 +112,10 @@ pub fn recompute_and_set_kernel_bridge_mtu(ctx: &Context, bridge: &IfName) -> Re
     };
 
     let min_port_mtu = bridge_mtus.ports.iter().map(|port| port.mtu).min();
-    let mtu = min_port_mtu
-        .filter(|_| bridge_mtus.configured_mtu.is_none())
-        .unwrap_or_else(|| bridge_mtus.default_attachment_mtu());
+    let mtu = match min_port_mtu {
+        Some(mtu) if bridge_mtus.configured_mtu.is_none() => mtu,
+        _ => bridge_mtus.default_attachment_mtu(),
+    };
     run_steps_or_roll_back(
         ctx,
         &mut ctx.open_host_netlink()?,
@@ -124,9 +124,11 @@ pub fn recompute_and_set_kernel_bridge_mtu(ctx: &Context, bridge: &IfName) -> Re
 }
 
 pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Step> {
-    let mut steps = Vec::from_iter(
-        (mtu != before).then(|| Step::new_set_mtu(NetnsSide::Host, bridge, mtu, before)),
-    );
+    let mut steps = Vec::new();
+    if mtu != before {
+        steps.push(Step::new_set_mtu(NetnsSide::Host, bridge, mtu, before));
+    }
+
     // A link that regains IPv6 gets the default sysctls again (`addrconf_notify` in
     // net/ipv6/addrconf.c).
     if before < IPV6_MIN_MTU && mtu >= IPV6_MIN_MTU {
@@ -167,16 +169,7 @@ impl BridgeAndPortMtus {
         let mut tunnels = ctx.registry()?.tunnels()?;
         tunnels.retain(|tunnel| tunnel.bridge.as_ref() == Some(name) && !tunnel.removing);
 
-        let configured_mtu =
-            match bridge_record::find(ctx, name)?.and_then(|record| record.config) {
-                Some(_) if port::bridge_has_nic_addresses(ctx, name)? => None,
-                Some(config) => config.mtu,
-                None if is_created_by_netpipe(&link) => None,
-                // On a foreign bridge, an MTU other than the smallest port MTU must have been set by
-                // the administrator.
-                None => Some(link.mtu)
-                    .filter(|mtu| ports.iter().map(|port| port.mtu).min() != Some(*mtu)),
-            };
+        let configured_mtu = find_configured_mtu(ctx, name, &link, &ports)?;
 
         Ok(Some(Self {
             name: name.clone(),
@@ -197,12 +190,15 @@ impl BridgeAndPortMtus {
             .ports
             .iter()
             .filter(|port| !links::has_owner_mark(port));
-        let bridge_limit = self
+        let mut bridge_limit = self
             .configured_mtu
             .or_else(|| nics.map(|nic| nic.mtu).min());
         // If the bridge has no configured MTU and no NIC, a Linux bridge may rise to the MTU of its
         // tunnels. An Open vSwitch bridge is limited to the default MTU.
-        let bridge_limit = bridge_limit.or((!self.link.is_bridge()).then_some(DEFAULT_MTU));
+        if bridge_limit.is_none() && !self.link.is_bridge() {
+            bridge_limit = Some(DEFAULT_MTU);
+        }
+
         let tunnel_mtus = self.tunnels.iter().map(|tunnel| tunnel.mtu);
         tunnel_mtus.chain(bridge_limit).min().unwrap_or(DEFAULT_MTU)
     }
@@ -300,11 +296,9 @@ impl BridgeAndPortMtus {
                 "netpipe exec {} ip link set {} mtu {mtu}",
                 owner.target, owner.ifname
             ));
-            commands.extend(
-                record
-                    .host_ifname
-                    .map(|name| format!("ip link set {name} mtu {mtu}")),
-            );
+            if let Some(name) = record.host_ifname {
+                commands.push(format!("ip link set {name} mtu {mtu}"));
+            }
         }
 
         let mut steps =
@@ -319,6 +313,27 @@ impl BridgeAndPortMtus {
         commands.extend(steps_to_shell_commands(&steps, ""));
         Ok(commands)
     }
+}
+
+/// Returns the MTU that the user has set on a bridge, or `None` if the MTU follows the ports.
+fn find_configured_mtu(
+    ctx: &Context,
+    name: &IfName,
+    link: &Link,
+    ports: &[Link],
+) -> Result<Option<u32>> {
+    if let Some(config) = bridge_record::find(ctx, name)?.and_then(|record| record.config) {
+        let follows_nic = port::bridge_has_nic_addresses(ctx, name)?;
+        return Ok(if follows_nic { None } else { config.mtu });
+    }
+    if is_created_by_netpipe(link) {
+        return Ok(None);
+    }
+
+    // On a foreign bridge, an MTU other than the smallest port MTU must have been set by the
+    // administrator.
+    let min_port_mtu = ports.iter().map(|port| port.mtu).min();
+    Ok((min_port_mtu != Some(link.mtu)).then_some(link.mtu))
 }
 
 /// Returns the link of a Linux or Open vSwitch bridge and the links of its ports, or `None` if
@@ -336,15 +351,16 @@ fn read_bridge_and_port_links(ctx: &Context, name: &IfName) -> Result<Option<(Li
     }
 
     let mut ports = links::list(netlink)?;
-    Ok(ovs_bridge::find(ctx, name)?.map(|ovs_state| {
-        ports.retain(|link| {
-            ovs_state
-                .bridge
-                .ports_except_local()
-                .any(|port| port.is_system_port() && port.name == link.name)
-        });
-        (link, ports)
-    }))
+    let Some(ovs_state) = ovs_bridge::find(ctx, name)? else {
+        return Ok(None);
+    };
+    ports.retain(|port_link| {
+        ovs_state
+            .bridge
+            .ports_except_local()
+            .any(|row| row.is_system_port() && row.name == port_link.name)
+    });
+    Ok(Some((link, ports)))
 }
 
 /// Returns an attachment's MTU after the bridge's limit has changed from `old_limit` to `limit`.
@@ -412,12 +428,11 @@ pub(crate) fn set_attachment_mtu(
     check_attachment_accepts_mtu(record, mtu)?;
 
     let registry = ctx.registry()?;
+    // Remember the original MTU for as long as the attachment is below it.
+    let original_mtu = record.asked_mtu.unwrap_or(record.mtu);
     let resized = AttachmentRecord {
         mtu,
-        asked_mtu: record
-            .asked_mtu
-            .or(Some(record.mtu))
-            .filter(|original_mtu| *original_mtu > mtu),
+        asked_mtu: (original_mtu > mtu).then_some(original_mtu),
         ..record.clone()
     };
 
@@ -442,16 +457,24 @@ fn plan_veth_pair_mtu(
 ) -> Result<Vec<Step>> {
     // When lowering the MTU, skip a veth end whose MTU someone else has lowered even further.
     let plan_end = |side, name, mtu: u32, link: &Link| {
-        (link.mtu > mtu || is_increase && link.mtu < mtu)
-            .then(|| Step::new_set_mtu(side, name, mtu, link.mtu))
+        let needs_change = if is_increase {
+            link.mtu != mtu
+        } else {
+            link.mtu > mtu
+        };
+        needs_change.then(|| Step::new_set_mtu(side, name, mtu, link.mtu))
     };
 
     let dev = &record.owner.ifname;
-    let target_link = open_target.netns_state.link(dev);
-    let mut steps = Vec::from_iter(
-        target_link
-            .and_then(|link| plan_end(NetnsSide::Target, dev, record.target_side_mtu(), link)),
-    );
+    let mut steps = Vec::new();
+    if let Some(link) = open_target.netns_state.link(dev) {
+        steps.extend(plan_end(
+            NetnsSide::Target,
+            dev,
+            record.target_side_mtu(),
+            link,
+        ));
+    }
     if let Some(name) = &record.host_ifname
         && let Some(link) = links::find(&mut open_target.host_netlink, name)?
     {

@@ -48,14 +48,15 @@ fn plan_create_or_make_permanent(
     if let Some(ovs_state) = existing {
         check_matches_request(ovs_state, desired)?;
         let current_mark = ovs_state.bridge.owner_mark().unwrap_or_default();
-        return Ok(
-            (current_mark != PERMANENT_BRIDGE_OWNER_MARK).then(|| OvsStep::MarkBridge {
-                db,
-                name,
-                mark: PERMANENT_BRIDGE_OWNER_MARK.into(),
-                before: current_mark.to_owned(),
-            }),
-        );
+        if current_mark == PERMANENT_BRIDGE_OWNER_MARK {
+            return Ok(None);
+        }
+        return Ok(Some(OvsStep::MarkBridge {
+            db,
+            name,
+            mark: PERMANENT_BRIDGE_OWNER_MARK.into(),
+            before: current_mark.to_owned(),
+        }));
     }
 
     let query_result = ovsdb::query_bridge_and_datapaths(client, name.as_str())?;
@@ -170,9 +171,8 @@ fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfi
         differences.push("it is not running the spanning tree protocol".into());
     }
 
-    let is_userspace = |kind| kind == OvsDatapath::Netdev;
-    if (desired.datapath)
-        .is_some_and(|kind| is_userspace(kind) != existing.bridge.has_userspace_datapath())
+    if let Some(datapath) = desired.datapath
+        && (datapath == OvsDatapath::Netdev) != existing.bridge.has_userspace_datapath()
     {
         return Err(
             Error::conflict("it exists, and its datapath is of another type").with_hint(format!(
@@ -199,26 +199,7 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     }
 
     for (port, (owner, _)) in ovs_state.bridge.ports_except_local().zip(&ovs_state.owners) {
-        let port_name = escape_and_truncate(&port.name);
-        if matches!(owner, OvsPortOwner::Attachment(..)) {
-            return Err(Error::conflict(format!(
-                "attachments of another state directory use it: port `{port_name}` is {owner}"
-            ))
-            .with_hint("detach them with that --state-dir"));
-        }
-        if !port.is_system_port() {
-            let kind = port
-                .first_interface()
-                .map_or("", |interface| &interface.kind);
-            return Err(Error::conflict(format!(
-                "its port `{port_name}`, of type {kind}, would be deleted with it"
-            ))
-            .with_hint(if port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
-                format!("remove it from the bridge first: netpipe tunnel del {port_name}")
-            } else {
-                format!("remove it from the bridge first: ovs-vsctl del-port {port_name}")
-            }));
-        }
+        reject_port_that_blocks_removal(port, owner)?;
     }
 
     let step = Step::Ovs(OvsStep::DelBridge {
@@ -228,7 +209,35 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
         only_unused: false,
     });
     let remove = || run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &[step]);
-    bridge_record::delete_record_then_bridge(ctx, name, remove).map(|_| true)
+    bridge_record::delete_record_then_bridge(ctx, name, remove)?;
+    Ok(true)
+}
+
+/// Fails if the port is an attachment's, or would be deleted together with its bridge.
+fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwner) -> Result<()> {
+    let port_name = escape_and_truncate(&port.name);
+    if matches!(owner, OvsPortOwner::Attachment(..)) {
+        return Err(Error::conflict(format!(
+            "attachments of another state directory use it: port `{port_name}` is {owner}"
+        ))
+        .with_hint("detach them with that --state-dir"));
+    }
+    if port.is_system_port() {
+        return Ok(());
+    }
+
+    let kind = port
+        .first_interface()
+        .map_or("", |interface| &interface.kind);
+    let hint = if port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
+        format!("remove it from the bridge first: netpipe tunnel del {port_name}")
+    } else {
+        format!("remove it from the bridge first: ovs-vsctl del-port {port_name}")
+    };
+    Err(Error::conflict(format!(
+        "its port `{port_name}`, of type {kind}, would be deleted with it"
+    ))
+    .with_hint(hint))
 }
 
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
@@ -313,7 +322,9 @@ pub fn list_all_kernel_link_names(netlink: &mut NetlinkSocket) -> Result<HashSet
 
 /// A snapshot of the bridges in the Open vSwitch databases that a set of attachments uses.
 #[derive(Debug, Default)]
-pub struct AttachmentOvsBridgesSnapshot(Vec<OvsBridgeRow>);
+pub struct AttachmentOvsBridgesSnapshot {
+    bridges: Vec<OvsBridgeRow>,
+}
 
 impl AttachmentOvsBridgesSnapshot {
     /// Reads the bridges from each Open vSwitch database that the records name.
@@ -327,19 +338,20 @@ impl AttachmentOvsBridgesSnapshot {
 
         let mut bridges = Vec::new();
         for db in databases {
-            bridges.extend(ovsdb::list_bridges(&mut OvsdbClient::connect(
-                db,
-                &ctx.interrupt,
-            )?)?);
+            let mut client = OvsdbClient::connect(db, &ctx.interrupt)?;
+            bridges.extend(ovsdb::list_bridges(&mut client)?);
         }
-        Ok(Self(bridges))
+        Ok(Self { bridges })
     }
 
     /// Returns whether an attachment's host-side link is a port that has the attachment's owner
     /// mark.
     pub fn has_port(&self, record: &AttachmentRecord) -> bool {
         let mark = record.owner_mark();
-        let mut ports = self.0.iter().flat_map(OvsBridgeRow::ports_except_local);
+        let mut ports = self
+            .bridges
+            .iter()
+            .flat_map(OvsBridgeRow::ports_except_local);
         ports.any(|port| {
             record.host_ifname.as_ref().map(IfName::as_str) == Some(&port.name)
                 && port.matches_owner_mark(&mark)
@@ -360,7 +372,7 @@ impl AttachmentOvsBridgesSnapshot {
             host_ends.any(|end| end.as_str() == port.name)
         };
         let mut matching_bridges = self
-            .0
+            .bridges
             .iter()
             .filter(|bridge| bridge.name == record.link.as_str());
         matching_bridges.any(|bridge| {

@@ -35,17 +35,15 @@ pub enum OvsPortOwner {
 
 impl OvsPortOwner {
     pub fn from_port(port: &OvsPortRow) -> Self {
-        if let Some(mark) = port
-            .owner_mark()
-            .and_then(|mark| mark.strip_prefix(OWNER_MARK_PREFIX))
+        if let Some(mark) = port.owner_mark()
+            && let Some(unprefixed) = mark.strip_prefix(OWNER_MARK_PREFIX)
         {
-            return match (
-                port.owner_mark().and_then(StoreId::from_owner_mark),
-                mark.split_once('/'),
-            ) {
-                (Some(store), Some((_, owner))) => Self::Attachment(Some(store), owner.to_owned()),
-                (None, Some(_)) => Self::Attachment(None, mark.to_owned()),
-                _ => Self::Netpipe,
+            let Some((_, after_store_id)) = unprefixed.split_once('/') else {
+                return Self::Netpipe;
+            };
+            return match StoreId::from_owner_mark(mark) {
+                Some(store) => Self::Attachment(Some(store), after_store_id.to_owned()),
+                None => Self::Attachment(None, unprefixed.to_owned()),
             };
         }
 

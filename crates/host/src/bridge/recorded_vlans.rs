@@ -49,7 +49,7 @@ pub(crate) fn plan_port_vlans(
     if record.port_vlans.is_empty() && outdated.is_none() {
         return Ok(steps);
     }
-    let Some(mut bridge) = linux_bridge::find(ctx, &record.name)? else {
+    let Some(bridge) = linux_bridge::find(ctx, &record.name)? else {
         return Ok(steps);
     };
 
@@ -57,10 +57,8 @@ pub(crate) fn plan_port_vlans(
     let default_pvid = bridge.link.default_pvid;
     let memberships = vlan_filtering::list_vlan_memberships(netlink)?;
     let mut needs_filtering = false;
-    for link in std::mem::take(&mut bridge.ports)
-        .into_iter()
-        .chain([bridge.link.clone()])
-    {
+    let mut ports_without_record = Vec::new();
+    for link in bridge.ports.iter().chain([&bridge.link]) {
         let Ok(port) = link.name.parse::<IfName>() else {
             continue;
         };
@@ -74,21 +72,14 @@ pub(crate) fn plan_port_vlans(
         if let Some((_, edits)) = outdated.filter(|(name, _)| **name == port) {
             desired = edits.reverted_from(desired, default_pvid);
         }
-        match record.vlans_of_port(&port) {
-            // Ignore the recorded VLANs if a bridged tunnel has taken over the name of a removed
-            // port.
-            Some(recorded)
-                if ctx
-                    .registry()?
-                    .tunnel(&port)?
-                    .is_none_or(|tunnel| tunnel.bridge.is_none()) =>
-            {
-                desired = recorded.edits.applied_to(desired, default_pvid);
-                needs_filtering |= !recorded.edits.added.is_empty();
+        if let Some(edits) = find_applicable_edits(ctx, record, &port)? {
+            desired = edits.applied_to(desired, default_pvid);
+            if !edits.added.is_empty() {
+                needs_filtering = true;
             }
-            // Collect the ports without recorded VLANs, which enabling VLAN filtering must not cut
-            // off.
-            _ => bridge.ports.extend((!is_bridge_itself).then_some(link)),
+        } else if !is_bridge_itself {
+            // Enabling VLAN filtering must not cut off these ports.
+            ports_without_record.push(link.clone());
         }
 
         if desired != before {
@@ -106,7 +97,7 @@ pub(crate) fn plan_port_vlans(
             netlink,
             &record.name,
             Some(&bridge.link),
-            &bridge.ports,
+            &ports_without_record,
             None,
         ) {
             Ok(enable_steps) => steps.extend(enable_steps),
@@ -115,6 +106,23 @@ pub(crate) fn plan_port_vlans(
         }
     }
     Ok(steps)
+}
+
+/// Returns the VLAN edits recorded for `port`. Ignores them if a bridged tunnel has taken over the
+/// name of a removed port.
+fn find_applicable_edits<'r>(
+    ctx: &Context,
+    record: &'r BridgeRecord,
+    port: &IfName,
+) -> Result<Option<&'r VlanEdits>> {
+    let Some(recorded) = record.vlans_of_port(port) else {
+        return Ok(None);
+    };
+    let tunnel = ctx.registry()?.tunnel(port)?;
+    if tunnel.is_some_and(|tunnel| tunnel.bridge.is_some()) {
+        return Ok(None);
+    }
+    Ok(Some(&recorded.edits))
 }
 
 /// Gives newly added bridge ports their recorded VLANs. With `LoopCheck::Probe`, then fails if the

@@ -38,10 +38,10 @@ pub fn find_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     if change_steps::is_change_in_progress(record)
         && let Ok(_link_changes_lock) = ctx.lock_link_changes()
     {
-        let current_record = bridge_record::find(ctx, &record.name)?;
-        return current_record.map_or(Ok(Vec::new()), |current_record| {
-            describe_drift(ctx, &current_record)
-        });
+        return match bridge_record::find(ctx, &record.name)? {
+            Some(current_record) => describe_drift(ctx, &current_record),
+            None => Ok(Vec::new()),
+        };
     }
     describe_drift(ctx, record)
 }
@@ -52,34 +52,24 @@ fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     }
 
     let vlan_steps = recorded_vlans::plan_port_vlans(ctx, record, None)?;
-    Ok([
-        plan_repair(ctx, record)?.describe_problems(),
-        vlan_steps
-            .iter()
-            .map(describe_drift_fixed_by_step)
-            .collect(),
-    ]
-    .concat())
+    let mut problems = plan_repair(ctx, record)?.describe_problems();
+    problems.extend(vlan_steps.iter().map(describe_drift_fixed_by_step));
+    Ok(problems)
 }
 
 /// Returns the shell commands that [`repair_bridge`] would run.
 pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
-    if let Some(config) = record
-        .config
-        .as_ref()
-        .filter(|config| config.replaces.is_some())
+    if let Some(config) = &record.config
+        && config.replaces.is_some()
     {
-        return Ok(steps_to_shell_commands(
-            &change_steps::plan_bridge_reconfiguration(ctx, &record.name, config)?,
-            "",
-        ));
+        let steps = change_steps::plan_bridge_reconfiguration(ctx, &record.name, config)?;
+        return Ok(steps_to_shell_commands(&steps, ""));
     }
 
     let vlan_steps = recorded_vlans::plan_port_vlans(ctx, record, None)?;
-    Ok(steps_to_shell_commands(
-        &[plan_repair(ctx, record)?.steps, vlan_steps].concat(),
-        "",
-    ))
+    let mut steps = plan_repair(ctx, record)?.steps;
+    steps.extend(vlan_steps);
+    Ok(steps_to_shell_commands(&steps, ""))
 }
 
 /// Recreates a recorded bridge, or its missing parts.
@@ -108,7 +98,8 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     let boot_id = ctx.boot_id()?.to_owned();
     let host_cookie = ctx.host_cookie;
     bridge_record::update_recorded_options(ctx, name, |config| {
-        (config.boot_id, config.host_cookie) = (boot_id, host_cookie);
+        config.boot_id = boot_id;
+        config.host_cookie = host_cookie;
     })?;
     bridge::run_steps_and_restore_port_vlans(ctx, name, &repair_plan.steps, LoopCheck::Skip)?;
     drop(lock);
@@ -229,15 +220,12 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
 
     // Set ports up only after a reboot, when a NIC that no network manager configures is down.
     // Within the same boot, someone may have set it down on purpose.
-    let mut link_up_steps = Vec::new();
-    if config.boot_id != ctx.boot_id()? {
-        for port in &desired.ports {
-            let is_down = !links::require_link(&mut ctx.open_host_netlink()?, port)?.up;
-            if is_down {
-                link_up_steps.push(Step::new_link_up(NetnsSide::Host, port));
-            }
-        }
-    }
+    let has_rebooted = config.boot_id != ctx.boot_id()?;
+    let link_up_steps = if has_rebooted {
+        plan_ports_up(ctx, &desired.ports)?
+    } else {
+        Vec::new()
+    };
 
     let mut steps = if config.ovs {
         plan_ovs_repair(ctx, desired)?
@@ -254,6 +242,18 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
         steps,
         unrepairable,
     })
+}
+
+/// Plans setting up those of `ports` that are down.
+fn plan_ports_up(ctx: &Context, ports: &[IfName]) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    for port in ports {
+        let link = links::require_link(&mut ctx.open_host_netlink()?, port)?;
+        if !link.up {
+            steps.push(Step::new_link_up(NetnsSide::Host, port));
+        }
+    }
+    Ok(steps)
 }
 
 /// Returns the recorded ports that can be added to the bridge, and the reasons why the others
@@ -297,7 +297,9 @@ fn plan_ovs_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Ve
     let existing = ovs_bridge::find(ctx, &desired.name)?;
     if existing.is_some() {
         // Open vSwitch persists the MAC, MTU, datapath and STP of an existing bridge itself.
-        (desired.mac, desired.mtu, desired.datapath) = (None, None, None);
+        desired.mac = None;
+        desired.mtu = None;
+        desired.datapath = None;
         desired.stp = false;
     }
     ovs_bridge::plan_add(ctx, existing.as_ref(), &desired)
@@ -324,8 +326,10 @@ fn plan_linux_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<
         ));
     }
 
+    // Restore STP, the MTU and the MAC here, and clear them in `desired`. Otherwise
+    // `plan_linux_bridge_add` would report them as conflicts.
     let link = &existing.link;
-    if std::mem::take(&mut desired.stp) && !link.stp {
+    if desired.stp && !link.stp {
         let name = desired.name.clone();
         steps.push(Step::SetStp { name, on: true });
     }
@@ -337,6 +341,7 @@ fn plan_linux_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<
             link.mtu,
         ));
     }
+    desired.stp = false;
     desired.mtu = None;
 
     // Restore the MAC only on a marked bridge. An unmarked bridge is identified by its MAC instead.
@@ -344,7 +349,9 @@ fn plan_linux_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<
         // The repair of an attachment may have created an automatic bridge in place of the recorded
         // one.
         let derived_mac = is_auto_bridge_mark(alias).then(|| default_mac(ctx, &desired.name));
-        if let Some((mac, before)) = desired.mac.take().or(derived_mac).zip(link.mac)
+        let expected_mac = desired.mac.or(derived_mac);
+        desired.mac = None;
+        if let (Some(mac), Some(before)) = (expected_mac, link.mac)
             && mac != before
             && !port::bridge_has_nic_addresses(ctx, &desired.name)?
         {

@@ -49,8 +49,9 @@ fn check_no_port_cut_off(
     memberships: &[BridgePortWithVlans],
 ) -> Result<()> {
     let is_untagged_in_default_vlan = |vlans: &PortVlans| {
-        let is_untagged = |pvid: &VlanId| vlans.untagged.contains(*pvid);
-        vlans.pvid.filter(is_untagged).is_some() && vlans.pvid == bridge.default_pvid
+        bridge
+            .default_pvid
+            .is_some_and(|pvid| vlans.pvid == Some(pvid) && vlans.untagged.contains(pvid))
     };
 
     for port in ports {
@@ -165,18 +166,17 @@ fn has_non_default_vlans(
     detached: &[AttachmentRecord],
 ) -> Result<bool> {
     let default_vlans = PortVlans::from_default_pvid(bridge.default_pvid);
-    let is_port_of = |record: &AttachmentRecord, port: &str| {
-        let host_end = record.host_ifname.as_ref();
-        host_end.is_some_and(|host_end| host_end.as_str() == port)
+    let is_detached = |port: &str| {
+        detached
+            .iter()
+            .filter_map(|record| record.host_ifname.as_ref())
+            .any(|host_end| host_end.as_str() == port)
     };
-    Ok(list_vlan_memberships(netlink)?
-        .into_iter()
-        .any(|membership| {
-            let is_detached = detached
-                .iter()
-                .any(|record| is_port_of(record, &membership.name));
-            membership.bridge == bridge.index && membership.vlans != default_vlans && !is_detached
-        }))
+
+    let memberships = list_vlan_memberships(netlink)?;
+    Ok(memberships.iter().any(|port| {
+        port.bridge == bridge.index && port.vlans != default_vlans && !is_detached(&port.name)
+    }))
 }
 
 /// Plans turning a foreign bridge's VLAN filtering off when the last attachment that needed it is
@@ -222,11 +222,15 @@ pub fn plan_disable_after_detach(
         return Ok(Vec::new());
     }
 
-    Ok(vec![Step::Vlan(VlanStep::SetFiltering {
-        bridge: name.clone(),
+    Ok(vec![disable_filtering_step(name)])
+}
+
+fn disable_filtering_step(bridge: &IfName) -> Step {
+    Step::Vlan(VlanStep::SetFiltering {
+        bridge: bridge.clone(),
         on: false,
         before: true,
-    })])
+    })
 }
 
 /// Plans turning off VLAN filtering on a netpipe bridge, if no port or record needs it. The caller
@@ -250,13 +254,7 @@ pub(crate) fn plan_disable_if_unused(ctx: &Context, name: &IfName) -> Result<Opt
             .find_attachments_on_link(name, |attachment| attachment.vlan.is_some())?
             .is_empty();
 
-    Ok((!is_needed).then(|| {
-        Step::Vlan(VlanStep::SetFiltering {
-            bridge: name.clone(),
-            on: false,
-            before: true,
-        })
-    }))
+    Ok((!is_needed).then(|| disable_filtering_step(name)))
 }
 
 /// Returns the record that takes the place of a detached attachment: the record that replaces it,

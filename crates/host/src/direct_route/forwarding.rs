@@ -100,11 +100,13 @@ impl ForwardingPlanner<'_> {
     /// overwrites the sysctls of all interfaces, so IPv4 values apply only if the global sysctl is
     /// unchanged since the first route was added.
     fn are_saved_values_current(&self, saved: &[Sysctl]) -> bool {
-        self.ipv6
-            || self.is_enabled_globally()
-                == self
-                    .saved_global_value(saved)
-                    .is_some_and(|value| value != "0")
+        if self.ipv6 {
+            return true;
+        }
+        let was_enabled_globally = self
+            .saved_global_value(saved)
+            .is_some_and(|value| value != "0");
+        self.is_enabled_globally() == was_enabled_globally
     }
 
     fn saved_link_sysctl<'s>(&self, saved: &'s [Sysctl], name: &str) -> Option<&'s Sysctl> {
@@ -136,6 +138,24 @@ impl ForwardingPlanner<'_> {
         link.master.is_none() && (is_permanent_bridge || has_address)
     }
 
+    /// Returns whether a foreign link may have to route for containers: it is a port of the uplink,
+    /// a bridge, or a VLAN on a bridge.
+    fn may_route_for_containers(&self, link: &Link, uplink: &str) -> bool {
+        let link_by_index = |index| self.links.iter().find(|link| Some(link.index) == index);
+        if let Some(master) = link_by_index(link.master) {
+            // A port of the uplink must forward too, because the host's addresses may move back to
+            // that port.
+            return master.name == uplink;
+        }
+
+        let vlan_parent = if link.vlan.is_some() {
+            link_by_index(link.peer)
+        } else {
+            None
+        };
+        is_linux_or_ovs_bridge(vlan_parent.unwrap_or(link))
+    }
+
     /// Returns the names of the interfaces that must forward for a route. If the global sysctl is
     /// on, interfaces that are not netpipe's are left to whoever set that sysctl, except for the
     /// uplink.
@@ -144,65 +164,48 @@ impl ForwardingPlanner<'_> {
         route: RouteUplinkAndSavedSysctls<'s>,
     ) -> BTreeSet<&'s str> {
         let RouteUplinkAndSavedSysctls { uplink, saved } = route;
-        let link_by_index = |index| self.links.iter().find(|link| Some(link.index) == index);
-        let may_route = |link: &Link| match link_by_index(link.master) {
-            // A port of the uplink must forward too, because the host's addresses may move back to
-            // that port.
-            Some(master) => master.name == uplink,
-            None => {
-                let parent = link.vlan.and_then(|_| link_by_index(link.peer));
-                is_linux_or_ovs_bridge(parent.unwrap_or(link))
-            }
-        };
         let includes_foreign_links =
             !self.is_enabled_globally() && self.are_saved_values_current(saved);
 
-        self.links
-            .iter()
-            .filter(|link| {
-                if self.is_netpipe_link(link) {
-                    self.can_be_gateway_link(link)
-                } else {
-                    includes_foreign_links
-                        && may_route(link)
-                        && self.saved_link_sysctl(saved, &link.name).is_some()
-                }
-            })
-            .map(|link| link.name.as_str())
-            .chain([uplink])
-            .collect()
+        let mut names = BTreeSet::from([uplink]);
+        for link in self.links {
+            let must_forward = if self.is_netpipe_link(link) {
+                self.can_be_gateway_link(link)
+            } else {
+                includes_foreign_links
+                    && self.may_route_for_containers(link, uplink)
+                    && self.saved_link_sysctl(saved, &link.name).is_some()
+            };
+            if must_forward {
+                names.insert(link.name.as_str());
+            }
+        }
+        names
     }
 
     /// Returns the sysctl values to save before the first direct route is added.
     pub fn sysctls_to_save(&self) -> Vec<Sysctl> {
-        let read = |key: String| Some(Sysctl::new(&key, (self.read_sysctl)(&key)?));
+        let mut keys = Vec::new();
         if self.supports_per_link_forwarding() {
-            let keys = self
+            if !self.ipv6 && self.is_enabled_globally() {
+                keys.push(global_sysctl_key(false).to_owned());
+            }
+            keys.extend(
+                self.sysctl_link_names()
+                    .map(|name| link_sysctl_key(self.ipv6, name)),
+            );
+        } else if !self.is_enabled_globally() {
+            keys.push(global_sysctl_key(true).to_owned());
+            // Save which interfaces act as routers, because turning the global sysctl off again
+            // resets their `forwarding` sysctls.
+            let forwarding_keys = self
                 .sysctl_link_names()
-                .map(|name| link_sysctl_key(self.ipv6, name));
-            let is_ipv4_enabled = !self.ipv6 && self.is_enabled_globally();
-            let global_key = is_ipv4_enabled.then(|| global_sysctl_key(false).to_owned());
-            return global_key
-                .into_iter()
-                .chain(keys)
-                .filter_map(read)
-                .collect();
+                .map(link_ipv6_forwarding_sysctl_key);
+            keys.extend(forwarding_keys.filter(|key| self.sysctl_equals(key, "1")));
         }
 
-        if self.is_enabled_globally() {
-            return Vec::new();
-        }
-
-        // Save which interfaces act as routers, because turning the global sysctl off again resets
-        // their `forwarding` sysctls.
-        let router_keys = self
-            .sysctl_link_names()
-            .map(link_ipv6_forwarding_sysctl_key)
-            .filter(|key| self.sysctl_equals(key, "1"));
-        let keys = [global_sysctl_key(true).to_owned()]
-            .into_iter()
-            .chain(router_keys);
-        keys.filter_map(read).collect()
+        let read = |key: String| Some(Sysctl::new(&key, (self.read_sysctl)(&key)?));
+        keys.into_iter().filter_map(read).collect()
     }
 
     /// Returns the sysctl values to save for an additional route: the values saved for earlier
@@ -219,9 +222,12 @@ impl ForwardingPlanner<'_> {
             && self.are_saved_values_current(&saved)
         {
             let key = link_sysctl_key(self.ipv6, uplink);
-            saved.extend((self.read_sysctl)(&key).map(|value| Sysctl::new(&key, value)));
+            if let Some(value) = (self.read_sysctl)(&key) {
+                saved.push(Sysctl::new(&key, value));
+            }
         }
 
+        // Keep only the first value that was saved for each key.
         let mut seen_keys = BTreeSet::new();
         saved.retain(|setting| seen_keys.insert(setting.key.clone()));
         saved
@@ -233,10 +239,13 @@ impl ForwardingPlanner<'_> {
         route: RouteUplinkAndSavedSysctls<'_>,
         link: &str,
     ) -> Option<Step> {
-        let is_needed = !(self.ipv6 && self.is_enabled_globally())
-            && self.links_that_must_forward(route).contains(link);
-        let step = self.plan_sysctl_change(&link_sysctl_key(self.ipv6, link), "1");
-        step.filter(|_| is_needed)
+        if self.ipv6 && self.is_enabled_globally() {
+            return None;
+        }
+        if !self.links_that_must_forward(route).contains(link) {
+            return None;
+        }
+        self.plan_sysctl_change(&link_sysctl_key(self.ipv6, link), "1")
     }
 
     /// Plans making the host forward between a route's uplink and the host's containers.
@@ -274,22 +283,19 @@ impl ForwardingPlanner<'_> {
             .filter(|key| self.sysctl_equals(key, "1"))
             .collect();
 
-        let mut steps: Vec<_> = accept_ra_keys
-            .iter()
-            .map(|key| set_host_sysctl_step(key, "2", "1"))
-            .collect();
+        let mut steps = Vec::new();
+        for key in &accept_ra_keys {
+            steps.push(set_host_sysctl_step(key, "2", "1"));
+        }
         steps.push(set_host_sysctl_step(global_sysctl_key(true), "1", "0"));
-        // The previous value is also 0, so that an undo leaves these interfaces in host mode.
-        steps.extend(
-            host_mode_links
-                .iter()
-                .map(|name| set_host_sysctl_step(&link_ipv6_forwarding_sysctl_key(name), "0", "0")),
-        );
-        steps.extend(
-            accept_ra_keys
-                .iter()
-                .map(|key| set_host_sysctl_step(key, "1", "2")),
-        );
+        for name in host_mode_links {
+            // The previous value is also 0, so that an undo leaves the interface in host mode.
+            let key = link_ipv6_forwarding_sysctl_key(name);
+            steps.push(set_host_sysctl_step(&key, "0", "0"));
+        }
+        for key in &accept_ra_keys {
+            steps.push(set_host_sysctl_step(key, "1", "2"));
+        }
         steps
     }
 
@@ -370,21 +376,21 @@ impl ForwardingPlanner<'_> {
     /// Plans restoring the saved sysctls. The global sysctl comes first and changes the others, so
     /// if any value differs, all are written.
     fn plan_restore_sysctls(&self, saved: &[Sysctl]) -> Vec<Step> {
-        if saved.iter().all(|setting| {
+        let differs = |setting: &Sysctl| {
             self.plan_sysctl_change(&setting.key, &setting.value)
-                .is_none()
-        }) {
+                .is_some()
+        };
+        if !saved.iter().any(differs) {
             return Vec::new();
         }
 
-        let restore_step = |setting: &Sysctl| {
-            Some(set_host_sysctl_step(
-                &setting.key,
-                &setting.value,
-                &(self.read_sysctl)(&setting.key)?,
-            ))
-        };
-        saved.iter().filter_map(restore_step).collect()
+        let mut steps = Vec::new();
+        for setting in saved {
+            if let Some(current) = (self.read_sysctl)(&setting.key) {
+                steps.push(set_host_sysctl_step(&setting.key, &setting.value, &current));
+            }
+        }
+        steps
     }
 }
 

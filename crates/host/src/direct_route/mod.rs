@@ -65,11 +65,12 @@ fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<(bool, Di
     let _lock = ctx.lock_routes()?;
     let mut netlink = ctx.open_host_netlink()?;
 
-    if let Some(existing) = find_record(ctx, request.subnet)?
-        && let Some(existing) =
-            lifecycle::finish_or_undo_interrupted_record(ctx, &mut netlink, &existing)?
-                .into_remaining_record()
-    {
+    let mut existing = find_record(ctx, request.subnet)?;
+    if let Some(record) = &existing {
+        let recovery = lifecycle::finish_or_undo_interrupted_record(ctx, &mut netlink, record)?;
+        existing = recovery.into_remaining_record();
+    }
+    if let Some(existing) = existing {
         check_matches_request(request, &existing)?;
         let steps = plan_add(&existing, &HostRoutingSnapshot::read(ctx, &mut netlink)?)?;
         run_steps_or_roll_back(ctx, &mut netlink, &steps)?;
@@ -77,8 +78,8 @@ fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<(bool, Di
     }
 
     let previous = find_record(ctx, request.subnet)?;
-    record_and_install_route(ctx, &mut netlink, request, previous.as_ref())
-        .map(|active| (true, active))
+    let active_record = record_and_install_route(ctx, &mut netlink, request, previous.as_ref())?;
+    Ok((true, active_record))
 }
 
 /// Records and adds a new route, or recreates a route from an earlier boot.
@@ -114,16 +115,15 @@ fn check_matches_request(request: &DirectRouteRequest, existing: &DirectRouteRec
 pub fn dry_run_add(ctx: &Context, request: &DirectRouteRequest) -> Result<Vec<String>> {
     plan_to_shell_commands(&cannot_route_error_prefix(request), || {
         let snapshot = HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?;
-        match find_record(ctx, request.subnet)? {
-            Some(existing) if lifecycle::is_record_active_in_this_boot(ctx, &existing)? => {
-                check_matches_request(request, &existing)?;
-                plan_add(&existing, &snapshot)
-            }
-            _ => plan_add(
-                &preconditions::build_route_record(ctx, request, &snapshot)?,
-                &snapshot,
-            ),
+        if let Some(existing) = find_record(ctx, request.subnet)?
+            && lifecycle::is_record_active_in_this_boot(ctx, &existing)?
+        {
+            check_matches_request(request, &existing)?;
+            return plan_add(&existing, &snapshot);
         }
+
+        let record = preconditions::build_route_record(ctx, request, &snapshot)?;
+        plan_add(&record, &snapshot)
     })
 }
 
@@ -152,31 +152,31 @@ fn plan_add(record: &DirectRouteRecord, snapshot: &HostRoutingSnapshot) -> Resul
 /// Enables forwarding for the direct routes on a link that netpipe has just created. A failure is
 /// only a warning, since the link works, and repairing the route enables forwarding too.
 pub fn enable_forwarding_on_new_link(ctx: &Context, link: &IfName) {
-    let enable_forwarding = || -> Result<()> {
-        if list_readable_records(ctx)?.is_empty() {
-            return Ok(());
-        }
-
-        let _lock = ctx.lock_routes()?;
-        let mut netlink = ctx.open_host_netlink()?;
-        let snapshot = HostRoutingSnapshot::read(ctx, &mut netlink)?;
-        for record in list_readable_records(ctx)? {
-            let route = RouteUplinkAndSavedSysctls::new(record.dev.as_str(), &record.saved);
-            let step = snapshot
-                .forwarding_planner(record.subnet)
-                .plan_enable_on_link(route, link.as_str());
-            if lifecycle::is_record_active_in_this_boot(ctx, &record)? {
-                run_steps_or_roll_back(ctx, &mut netlink, step.as_slice())?;
-            }
-        }
-        Ok(())
-    };
-
-    if let Err(error) = enable_forwarding() {
+    if let Err(error) = try_enable_forwarding_on_link(ctx, link) {
         ctx.warn(format!(
             "`{link}` may not forward for the direct routes: {error}; run: netpipe check --repair"
         ));
     }
+}
+
+fn try_enable_forwarding_on_link(ctx: &Context, link: &IfName) -> Result<()> {
+    if list_readable_records(ctx)?.is_empty() {
+        return Ok(());
+    }
+
+    let _lock = ctx.lock_routes()?;
+    let mut netlink = ctx.open_host_netlink()?;
+    let snapshot = HostRoutingSnapshot::read(ctx, &mut netlink)?;
+    for record in list_readable_records(ctx)? {
+        let route = RouteUplinkAndSavedSysctls::new(record.dev.as_str(), &record.saved);
+        let step = snapshot
+            .forwarding_planner(record.subnet)
+            .plan_enable_on_link(route, link.as_str());
+        if lifecycle::is_record_active_in_this_boot(ctx, &record)? {
+            run_steps_or_roll_back(ctx, &mut netlink, step.as_slice())?;
+        }
+    }
+    Ok(())
 }
 
 /// Plans removing whatever is left of a direct route: the route, its firewall rules and its
@@ -200,6 +200,17 @@ fn plan_delete(
         steps.push(Step::Lan(HostIpConfigStep::DelRules(rules)));
     }
 
+    steps.extend(plan_disable_forwarding(ctx, record, snapshot)?);
+    Ok(steps)
+}
+
+/// Plans restoring the forwarding sysctls of a removed route, except those that another route or
+/// NAT still needs.
+fn plan_disable_forwarding(
+    ctx: &Context,
+    record: &DirectRouteRecord,
+    snapshot: &HostRoutingSnapshot,
+) -> Result<Vec<Step>> {
     let is_remaining_route = |other: &DirectRouteRecord| {
         let same_family = other.subnet.is_ipv4() == record.subnet.is_ipv4();
         // A route from an earlier boot needs no forwarding yet; its repair reads the sysctls again.
@@ -224,23 +235,21 @@ fn plan_delete(
     let plan_disable_on = |dev: &str| {
         forwarding.plan_disable(RouteUplinkAndSavedSysctls::new(dev, &record.saved), &others)
     };
+    // The route may have moved to another uplink since it was added, so handle both uplinks.
     let mut current_uplink_steps = plan_disable_on(&uplink_name(record));
-    // The route may have moved to another uplink since it was added, so handle the recorded uplink
-    // too.
-    let recorded_uplink_steps = plan_disable_on(record.dev.as_str());
-    current_uplink_steps.retain(|step| !recorded_uplink_steps.contains(step));
+    let mut steps = plan_disable_on(record.dev.as_str());
+    current_uplink_steps.retain(|step| !steps.contains(step));
+    steps.extend(current_uplink_steps);
 
     let nat_state = NatUndoState::read(ctx)?.unwrap_or_default();
-    let is_needed_by_nat = |step: &Step| {
-        matches!(step, Step::SetSysctl { setting, .. } if nat_state.enabled_sysctls.contains_key(&setting.key))
-            || (record.subnet.is_ipv6() && !nat_state.ipv6.is_empty())
-    };
-    steps.extend(
-        recorded_uplink_steps
-            .into_iter()
-            .chain(current_uplink_steps)
-            .filter(|step| !is_needed_by_nat(step)),
-    );
+    let nat_needs_global_ipv6 = record.subnet.is_ipv6() && !nat_state.ipv6.is_empty();
+    if nat_needs_global_ipv6 {
+        return Ok(Vec::new());
+    }
+    steps.retain(|step| match step {
+        Step::SetSysctl { setting, .. } => !nat_state.enabled_sysctls.contains_key(&setting.key),
+        _ => true,
+    });
     Ok(steps)
 }
 

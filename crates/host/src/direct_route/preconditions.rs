@@ -102,21 +102,22 @@ impl HostRoutingSnapshot {
             .iter()
             .filter(is_on_requested_dev)
             .filter(|address| address.ip.contains(via) && address.ip.prefix() > 0)
-            .map(|address| {
-                (
-                    address,
-                    self.links.iter().find(|link| link.index == address.link),
-                )
-            })
             .collect();
+        let link_of =
+            |address: &InterfaceAddress| self.links.iter().find(|link| link.index == address.link);
 
-        let is_up = |link: &Link| link.up && link.carrier;
-        if let Some((address, _)) = candidates.iter().find(|(_, link)| link.is_some_and(is_up)) {
+        let is_running = |link: &Link| link.up && link.carrier;
+        if let Some(address) = candidates
+            .iter()
+            .find(|address| link_of(address).is_some_and(is_running))
+        {
             reject_network_or_broadcast(address.ip, via)?;
             return self.link_name(address.link).parse();
         }
-        if let Some((address, link)) = candidates.first() {
-            if let Some(link) = link {
+
+        // No link can reach the next hop; explain why.
+        if let Some(address) = candidates.first() {
+            if let Some(link) = link_of(address) {
                 require_link_up(link)?;
             }
             let name = self.link_name(address.link);
@@ -148,11 +149,13 @@ impl HostRoutingSnapshot {
                 _ => Ok(()),
             };
         };
-        let link = self.links.iter().find(|link| link.name == name.as_str());
-        require_link_up(link.ok_or_else(|| {
-            Error::not_found(format!("no such link on this host: {name}"))
-                .with_hint("see `ip link`")
-        })?)
+        let Some(link) = self.links.iter().find(|link| link.name == name.as_str()) else {
+            return Err(
+                Error::not_found(format!("no such link on this host: {name}"))
+                    .with_hint("see `ip link`"),
+            );
+        };
+        require_link_up(link)
     }
 
     /// Fails if the recorded route overlaps a different route. Returns whether an identical route
@@ -205,6 +208,7 @@ fn reject_network_or_broadcast(subnet: IpNetwork, via: IpAddr) -> Result<()> {
         return Ok(());
     };
     let reserved_ips: [IpAddr; 2] = [v4.network().into(), v4.broadcast().into()];
+    // In a /31 or /32, every address is a host address (RFC 3021).
     if v4.prefix() < 31 && reserved_ips.contains(&via) {
         Err(Error::usage(format!(
             "`{via}` is not a host address in {}/{}",

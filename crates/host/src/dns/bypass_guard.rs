@@ -1,7 +1,9 @@
-//! Keeps a container whose outbound traffic is restricted (by an outbound list) or routed through a
-//! tenant's exit from using DNS servers other than netpipe's. Blocks Docker's embedded server, and
-//! hides the other servers in the container's resolv.conf. This works even while netpipe's server
-//! is not running.
+//! Keeps some containers from using DNS servers other than netpipe's. This applies to a container
+//! with an outbound list, which limits where it may connect, and to one whose tenant has an exit, a
+//! fixed address or interface for the tenant's outbound traffic.
+//!
+//! Blocks Docker's embedded server, and hides the other servers in the container's resolv.conf.
+//! This works even while netpipe's server is not running.
 
 use std::io::ErrorKind;
 
@@ -36,8 +38,9 @@ fn find_tenant_network(ctx: &Context, record: &AttachmentRecord) -> Result<Optio
     }
 }
 
-/// Blocks Docker's DNS server in a namespace for a link that is about to be created, if the link's
-/// outbound list or exit requires that. Also releases the block of the link that it replaces.
+/// Blocks Docker's DNS server in `netns` before an attachment's link is created, if the attachment
+/// must use netpipe's DNS. If the attachment replaces another, lifts the block that the old
+/// attachment needed.
 pub fn block_docker_dns_for_new_link(
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
@@ -47,9 +50,11 @@ pub fn block_docker_dns_for_new_link(
         .replaces
         .as_ref()
         .and_then(|replaced| replaced.tenant_port_name());
-    let blocking_port = record
-        .tenant_port_name()
-        .filter(|_| must_block_docker_dns(record, network));
+    let blocking_port = if must_block_docker_dns(record, network) {
+        record.tenant_port_name()
+    } else {
+        None
+    };
     if blocking_port.is_some() || replaced_port.is_some() {
         docker_dns_guard::update_docker_dns_reject_table(
             netns,
@@ -91,10 +96,14 @@ pub fn find_docker_dns_block_drift(
     record: &AttachmentRecord,
     table_state: &DockerDnsRejectTableState,
 ) -> Result<Option<bool>> {
-    let port = record.tenant_port_name();
-    let Some(port) = port.filter(|_| record.netns_cookie != record.host_cookie) else {
+    let Some(port) = record.tenant_port_name() else {
         return Ok(None);
     };
+    let is_in_host_netns = record.netns_cookie == record.host_cookie;
+    if is_in_host_netns {
+        return Ok(None);
+    }
+
     let is_needed = must_block_docker_dns(record, find_tenant_network(ctx, record)?.as_ref());
     Ok((!table_state.is_correct_for_link(port, is_needed)).then_some(is_needed))
 }
@@ -108,15 +117,20 @@ fn preallow_resolved_ips_of_acl_domains(
     clients: Vec<IpNetwork>,
     list: Option<&OutboundList>,
 ) {
-    let list = list.filter(|list| list.domains().next().is_some() && !dry_run::is_enabled());
-    if let Some((tenant, list)) = tenant.cloned().zip(list.cloned()) {
-        let request = DnsControlRequest::Prepare {
-            tenant,
-            clients,
-            list,
-        };
-        agent::call_dns_server(&ctx.state_dir, &request);
+    let (Some(tenant), Some(list)) = (tenant, list) else {
+        return;
+    };
+    let has_domains = list.domains().next().is_some();
+    if !has_domains || dry_run::is_enabled() {
+        return;
     }
+
+    let request = DnsControlRequest::Prepare {
+        tenant: tenant.clone(),
+        clients,
+        list: list.clone(),
+    };
+    agent::call_dns_server(&ctx.state_dir, &request);
 }
 
 /// Applies a recorded change of an attachment's outbound list: prepares the DNS server, calls
@@ -216,13 +230,13 @@ pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord
     };
     let Some(file) = file else { return };
 
-    let needs_only_netpipe = || {
-        let attachments = ctx.registry()?.attachments_of_target(&record.owner.target);
-        attachments.map(|attachments| {
-            attachments
-                .iter()
-                .any(|attachment| needs_netpipe_dns(ctx, attachment))
-        })
+    let needs_only_netpipe = || -> Result<bool> {
+        let attachments = ctx
+            .registry()?
+            .attachments_of_target(&record.owner.target)?;
+        Ok(attachments
+            .iter()
+            .any(|attachment| needs_netpipe_dns(ctx, attachment)))
     };
     let result = ResolvConf::edit_file(&file, |conf| {
         if conf.netpipe_server.is_some() {

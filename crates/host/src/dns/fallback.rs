@@ -10,7 +10,7 @@ use netpipe_base::{Result, ResultExt as _, create_private_dir, lock_ignoring_poi
 use netpipe_context::agent::{self, DnsControlRequest};
 use netpipe_exec::dns::docker;
 use netpipe_exec::dns::resolv_conf::ResolvConf;
-use netpipe_sys::firewall::{NftFamily, NftTableSnapshot};
+use netpipe_sys::firewall::{NftFamily, NftReadScope, NftTableSnapshot};
 use netpipe_sys::netns::other_netns;
 use netpipe_sys::netns::{self, Netns};
 
@@ -55,13 +55,19 @@ impl FallbackDnsBlockSymlinkDir {
 
     /// Runs `work` in a tracked namespace, and returns whether that namespace still exists.
     pub fn run_in_netns(&self, cookie: u64, work: fn() -> Result<()>) -> bool {
+        let Ok(tracked_netns) = Netns::open(&self.state_file_path(cookie, "net")) else {
+            return false;
+        };
+        // The path may lead to another namespace by now, so compare the cookie.
         let work_if_same_netns = || (netns::current_netns_cookie() == cookie).then(work);
-        let result = Netns::open(&self.state_file_path(cookie, "net"))
-            .and_then(|tracked_netns| tracked_netns.run_inside(work_if_same_netns));
-        if let Ok(Some(Err(error))) = &result {
+        let Ok(Some(work_result)) = tracked_netns.run_inside(work_if_same_netns) else {
+            return false;
+        };
+
+        if let Err(error) = work_result {
             tracing::warn!(%error, netns_cookie = cookie, "cannot change the DNS server of a container");
         }
-        matches!(result, Ok(Some(_)))
+        true
     }
 
     /// Drops a container's queries to Docker's DNS server, so that the container retries until
@@ -71,7 +77,13 @@ impl FallbackDnsBlockSymlinkDir {
         // the DNS server before the nftables table is written.
         static BLOCK_MUTEX: std::sync::Mutex<()> = std::sync::Mutex::new(());
         let _guard = lock_ignoring_poison(&BLOCK_MUTEX);
-        if !self.state_file_path(cookie, "net").is_symlink() && self.track_netns(cookie, netns) {
+        let is_already_blocked = self.state_file_path(cookie, "net").is_symlink();
+        if is_already_blocked {
+            return;
+        }
+
+        let is_tracked = self.track_netns(cookie, netns);
+        if is_tracked {
             self.run_in_netns(cookie, docker::silently_drop_embedded_dns_queries);
         }
     }
@@ -82,15 +94,17 @@ impl FallbackDnsBlockSymlinkDir {
         let read_cookie_and_table = || {
             (
                 netns::current_netns_cookie(),
-                NftTableSnapshot::read(NftFamily::Inet, "netpipe-resolver ", false),
+                NftTableSnapshot::read(NftFamily::Inet, "netpipe-resolver ", NftReadScope::Chains),
             )
         };
 
         for path in other_netns::list_netns_paths_except_current() {
-            if let Ok((cookie, Ok(Some(_)))) =
-                Netns::open(&path).and_then(|netns| netns.run_inside(read_cookie_and_table))
-                && self.create_state_dir().is_ok()
-            {
+            let read_result =
+                Netns::open(&path).and_then(|netns| netns.run_inside(read_cookie_and_table));
+            let Ok((cookie, Ok(Some(_old_agents_table)))) = read_result else {
+                continue;
+            };
+            if self.create_state_dir().is_ok() {
                 self.block_docker_dns(cookie, &path);
             }
         }
@@ -116,8 +130,9 @@ impl FallbackDnsBlockSymlinkDir {
         }
 
         let edit = |conf: &mut ResolvConf| {
-            conf.hides_fallback =
-                file.and(conf.netpipe_server).is_some() && !conf.has_only_docker_nameserver();
+            conf.hides_fallback = file.is_some()
+                && conf.netpipe_server.is_some()
+                && !conf.has_only_docker_nameserver();
         };
         // Ignore errors: the container may no longer exist, or may have replaced the file.
         let _ = fs::read_link(&symlink_path).and_then(|file| ResolvConf::edit_file(&file, edit));
@@ -130,9 +145,11 @@ impl FallbackDnsBlockSymlinkDir {
     /// Restores the engines' DNS servers in all containers. Uses threads, because the kernel waits
     /// some milliseconds for each container.
     pub fn unblock_all(&self) {
+        const CONTAINERS_PER_THREAD: usize = 16;
+
         let cookies = self.tracked_netns_cookies();
         std::thread::scope(|scope| {
-            for chunk in cookies.chunks(16) {
+            for chunk in cookies.chunks(CONTAINERS_PER_THREAD) {
                 scope.spawn(move || {
                     for cookie in chunk {
                         self.unblock_docker_dns(*cookie);

@@ -19,6 +19,14 @@ use netpipe_sys::netns::Netns;
 /// The name that a probe queries. Only netpipe's server answers it authoritatively.
 pub const PROBE_QUERY_NAME: &str = "netpipe";
 
+/// The ID of every probe query: "np" in ASCII.
+const PROBE_QUERY_ID: u16 = 0x6e70;
+
+const DNS_PORT: u16 = 53;
+
+/// The largest DNS message over UDP without EDNS (RFC 1035 section 4.2.1).
+const MAX_UDP_MESSAGE_BYTES: usize = 512;
+
 pub fn is_disabled_by_label(labels: &BTreeMap<String, String>) -> bool {
     labels
         .get(labels::DNS_LABEL)
@@ -47,16 +55,24 @@ pub fn list_listen_addresses(ctx: &Context) -> Result<Vec<(IfName, IpNetwork)>> 
 
     let mut servers = Vec::new();
     for link in links::list(&mut netlink)? {
-        let Some(name) = link.name.parse().ok().filter(|_| link.is_bridge()) else {
+        if !link.is_bridge() {
+            continue;
+        }
+        let Ok(name) = link.name.parse::<IfName>() else {
             continue;
         };
+
         let is_network_on_bridge = |(_, spec): &(_, NetworkSpec)| {
             spec.bridge.as_ref() == Some(&name) && spec.tenant.is_none()
         };
-        if links::has_owner_mark(&link)
-            || !is_engine_bridge(&link.name)
-                && (networks.iter().any(is_network_on_bridge) || registry.link_is_used(&name)?)
-        {
+        let is_served = if links::has_owner_mark(&link) {
+            true
+        } else if is_engine_bridge(&link.name) {
+            false
+        } else {
+            networks.iter().any(is_network_on_bridge) || registry.link_is_used(&name)?
+        };
+        if is_served {
             let usable_addresses = addresses
                 .iter()
                 .filter(|address| address.link == link.index)
@@ -106,15 +122,16 @@ pub fn find_managed_network(ctx: &Context, record: &AttachmentRecord) -> Option<
 /// Returns whether the attachment's outbound list or exit works only if netpipe is the container's
 /// DNS server.
 pub fn needs_netpipe_dns(ctx: &Context, record: &AttachmentRecord) -> bool {
-    let network = record
-        .tenant_port_name()
-        .and_then(|_| find_managed_network(ctx, record));
-    network.is_some_and(|network| {
-        network.uses_exit()
-            || record
-                .effective_outbound_list(&network)
-                .is_some_and(|list| list.needs_netpipe_dns())
-    })
+    if record.tenant_port_name().is_none() {
+        return false;
+    }
+    let Some(network) = find_managed_network(ctx, record) else {
+        return false;
+    };
+    network.uses_exit()
+        || record
+            .effective_outbound_list(&network)
+            .is_some_and(|list| list.needs_netpipe_dns())
 }
 
 /// Returns the attachment's gateway in a managed network, preferring IPv4.
@@ -149,9 +166,8 @@ fn find_server_ip_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Op
 pub fn find_usable_netpipe_nameserver(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     let server = find_server_ip_for_attachment(ctx, record)?;
     let resolved_target = ctx.resolve_target(&record.owner.target, None).ok()?;
-    (probe_from_container(ctx, record, server, &resolved_target.netns)
-        || needs_netpipe_dns(ctx, record))
-    .then_some(server)
+    let answers = probe_from_container(ctx, record, server, &resolved_target.netns);
+    (answers || needs_netpipe_dns(ctx, record)).then_some(server)
 }
 
 /// Returns the address of netpipe's DNS server, if it answers the attachment from inside `netns`.
@@ -160,10 +176,12 @@ pub fn find_server_answering_in_netns(
     record: &AttachmentRecord,
     netns: &Netns,
 ) -> Option<IpAddr> {
-    find_server_ip_for_attachment(ctx, record)
-        .filter(|server| probe_from_container(ctx, record, *server, netns))
+    let server = find_server_ip_for_attachment(ctx, record)?;
+    probe_from_container(ctx, record, server, netns).then_some(server)
 }
 
+/// Returns whether the container can use netpipe's DNS server at `server`. Waits for a server that
+/// is still starting, and warns if the firewall blocks the queries.
 fn probe_from_container(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -190,6 +208,7 @@ fn probe_from_container(
         return is_dns_enabled;
     }
 
+    // Give the server time to start listening on a bridge that has just come into use.
     let is_listen_address = || {
         list_listen_addresses(ctx).is_ok_and(|listen_addresses| {
             listen_addresses
@@ -210,8 +229,10 @@ fn probe_from_container(
     }
     // The server answers the host but not the container. Retry, since a lost ARP request is
     // repeated only after a second.
-    if (0..2).any(|_| answers_in_container()) {
-        return true;
+    for _ in 0..2 {
+        if answers_in_container() {
+            return true;
+        }
     }
 
     let addresses = record.static_and_leased_addresses();
@@ -231,16 +252,18 @@ fn probe_from_container(
 pub fn is_dns_enabled_on_host(ctx: &Context) -> bool {
     let agent_has_dns = || agent::query_status(&ctx.state_dir).is_ok_and(|status| status.dns);
     FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).is_active()
-        || agent::is_old_agent_serving_dns(&ctx.state_dir) && agent_has_dns()
+        || (agent::is_old_agent_serving_dns(&ctx.state_dir) && agent_has_dns())
 }
 
 /// How long a starting container waits for netpipe to listen on a newly used bridge or router.
 const LISTEN_START_TIMEOUT: Duration = Duration::from_secs(3);
 
+const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 fn wait_until_responding(ctx: &Context, server: IpAddr, responds: impl Fn() -> bool) {
     let timer = ctx
         .interrupt
-        .retry_timer(LISTEN_START_TIMEOUT, LISTEN_START_TIMEOUT / 150);
+        .retry_timer(LISTEN_START_TIMEOUT, LISTEN_POLL_INTERVAL);
     while timer.sleep_before_retry().unwrap_or(false) {
         if responds() {
             return;
@@ -251,7 +274,7 @@ fn wait_until_responding(ctx: &Context, server: IpAddr, responds: impl Fn() -> b
 
 /// Builds the probe packet: a query for `PROBE_QUERY_NAME`.
 pub fn build_probe_query() -> Vec<u8> {
-    let mut packet = Packet::new_query(0x6e70);
+    let mut packet = Packet::new_query(PROBE_QUERY_ID);
     let name = Name::new_unchecked(PROBE_QUERY_NAME);
     let kind = QTYPE::TYPE(TYPE::A);
     let question = simple_dns::Question::new(name, kind, CLASS::IN.into(), false);
@@ -272,10 +295,10 @@ pub fn is_netpipe_dns_at(server: IpAddr) -> bool {
 fn probe_whether_server_is_netpipe(server: IpAddr) -> Option<bool> {
     let send_query = || {
         let socket = UdpSocket::bind((default_route_prefix(server).ip(), 0))?;
-        socket.connect((server, 53))?;
+        socket.connect((server, DNS_PORT))?;
         socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
         socket.send(&build_probe_query())?;
-        let mut answer = [0; 512];
+        let mut answer = [0; MAX_UDP_MESSAGE_BYTES];
         let length = socket.recv(&mut answer)?;
         Ok::<_, std::io::Error>(answer[..length].to_vec())
     };

@@ -59,10 +59,11 @@ impl UpstreamDnsConfig {
         // would forward the query over the host's route.
         let mut netlink = NetlinkSocket::open().ok();
         let mut is_remote = |ip| {
-            let netlink = netlink.as_mut();
-            netlink.is_some_and(|netlink| {
-                !route_get::lookup_route_to_ip(netlink, ip, None).is_ok_and(|route| route.is_local)
-            })
+            let Some(netlink) = &mut netlink else {
+                return false;
+            };
+            let route = route_get::lookup_route_to_ip(netlink, ip, None);
+            !route.is_ok_and(|route| route.is_local)
         };
         config.servers.retain(|server| match server.ip() {
             IpAddr::V6(ip) if ip.is_unicast_link_local() => false,
@@ -102,10 +103,11 @@ impl UpstreamDnsConfig {
             let mut words = words.filter(|word| !word.is_empty());
             match keyword {
                 Some("nameserver") if config.servers.len() < MAX_NAMESERVERS => {
-                    let server = words
-                        .next()
-                        .and_then(|word| parse_nameserver(word, &index_of));
-                    config.servers.extend(server);
+                    if let Some(word) = words.next()
+                        && let Some(server) = parse_nameserver(word, &index_of)
+                    {
+                        config.servers.push(server);
+                    }
                 }
                 Some("options") => {
                     for option in words {
@@ -123,6 +125,7 @@ impl UpstreamDnsConfig {
     }
 
     fn apply_option(&mut self, option: &str) {
+        // Like atoi(3), read the leading digits and ignore the rest. Clamp the result to `1..=max`.
         let parse_number = |text: &str, max: u32| {
             let digits = text.chars().map_while(|digit| digit.to_digit(10));
             let number = digits.fold(0, |number, digit| max.min(number * 10 + digit));
@@ -134,7 +137,8 @@ impl UpstreamDnsConfig {
                 self.timeout = Duration::from_secs(parse_number(text, MAX_TIMEOUT_SECS).into());
             }
             Some(("attempts", text)) => self.attempts = parse_number(text, MAX_QUERY_ATTEMPTS),
-            _ => self.only_tcp |= option.starts_with("use-vc"),
+            _ if option.starts_with("use-vc") => self.only_tcp = true,
+            _ => {}
         }
     }
 }
@@ -163,17 +167,25 @@ fn inet_aton(word: &str) -> Option<Ipv4Addr> {
             Some(digits) => (digits, 16),
             None => (text, if text.starts_with('0') { 8 } else { 10 }),
         };
-        let number = u32::from_str_radix(digits, radix).ok();
-        number.filter(|_| !digits.starts_with('+'))
+        if digits.starts_with('+') {
+            return None;
+        }
+        u32::from_str_radix(digits, radix).ok()
     };
 
     let numbers: Vec<u32> = word.split('.').map(parse_number).collect::<Option<_>>()?;
-    let (last, leading) = numbers
-        .split_last()
-        .filter(|(_, leading)| leading.len() < 4)?;
+    let (last, leading) = numbers.split_last()?;
     let mut octets = last.to_be_bytes();
+    if leading.len() >= octets.len() {
+        return None;
+    }
+
     for (octet, number) in octets.iter_mut().zip(leading) {
-        *octet = u8::try_from(*number).ok().filter(|_| *octet == 0)?;
+        // The last number must not reach into the bytes of the leading numbers.
+        if *octet != 0 {
+            return None;
+        }
+        *octet = u8::try_from(*number).ok()?;
     }
     Some(octets.into())
 }

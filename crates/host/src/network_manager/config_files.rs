@@ -43,9 +43,10 @@ pub fn is_systemd_service_running(service: &str) -> bool {
 /// any other namespace, their interface indices and names refer to different links.
 pub fn is_in_init_netns() -> bool {
     let netns_inode = |task| fs::metadata(format!("/proc/{task}/ns/net")).map(|file| file.ino());
-    netns_inode("1")
-        .ok()
-        .is_none_or(|init| netns_inode("thread-self").ok() == Some(init))
+    let Ok(init_inode) = netns_inode("1") else {
+        return true;
+    };
+    netns_inode("thread-self").is_ok_and(|inode| inode == init_inode)
 }
 
 /// A `key=value` line in the syntax of systemd.syntax(7), which NetworkManager's keyfiles share.

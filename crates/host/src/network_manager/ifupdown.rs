@@ -50,47 +50,61 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     }
 
     let is_line_of_link = |line: &str| line.split('=').next() == Some(&link.name);
-    let mut is_started = config_files::read_or_empty(state_file)
+    let is_up = config_files::read_or_empty(state_file)
         .lines()
         .any(is_line_of_link);
-    let mut files = vec![PathBuf::from(INTERFACES_FILE)];
-    let mut paths = Vec::new();
-    let mut has_only_addressing = true;
+    let configs = read_link_config_per_file(&link.name);
+    let is_started = is_up || configs.iter().any(|(_, config)| config.is_started);
+    let has_only_addressing = !configs.iter().any(|(_, config)| config.has_other_settings);
+    let paths: Vec<PathBuf> = configs
+        .into_iter()
+        .filter(|(_, config)| config.gives_addresses)
+        .map(|(path, _)| path)
+        .collect();
 
+    if !is_started || paths.is_empty() {
+        return LinkManagementState::Unmanaged;
+    }
+    let files = IfupdownLinkFiles {
+        paths,
+        has_only_addressing,
+    };
+    LinkManagementState::WithAddresses(LinkManagerConfig::Ifupdown(files))
+}
+
+/// Parses the link's configuration from /etc/network/interfaces and every file that it includes.
+fn read_link_config_per_file(name: &str) -> Vec<(PathBuf, ParsedLinkConfig)> {
+    let mut files = vec![PathBuf::from(INTERFACES_FILE)];
+    let mut configs = Vec::new();
     for index in 0..MAX_INCLUDED_FILES {
         let Some(path) = files.get(index).cloned() else {
             break;
         };
-        let parsed =
-            parse_link_from_interfaces_file(&config_files::read_or_empty(&path), &link.name);
-        for source in parsed.sources {
-            let pattern = path.with_file_name(source);
-            let mut included = config_files::list_dir_sorted(pattern.parent().unwrap_or(&pattern));
-            included.retain(|candidate| {
-                glob::matches(
-                    config_files::file_name(&pattern),
-                    config_files::file_name(candidate),
-                )
-            });
+        let config = parse_link_from_interfaces_file(&config_files::read_or_empty(&path), name);
+        for source in &config.sources {
+            let mut included = list_files_matching(&path.with_file_name(source));
             included.retain(|candidate| !files.contains(candidate));
             files.extend(included);
         }
-
-        is_started |= parsed.is_started;
-        has_only_addressing &= !parsed.has_other_settings;
-        if parsed.gives_addresses {
-            paths.push(path);
-        }
+        configs.push((path, config));
     }
+    configs
+}
 
-    if is_started && !paths.is_empty() {
-        LinkManagementState::WithAddresses(LinkManagerConfig::Ifupdown(IfupdownLinkFiles {
-            paths,
-            has_only_addressing,
-        }))
-    } else {
-        LinkManagementState::Unmanaged
-    }
+/// Lists the files that match `pattern`, whose last component may have wildcards.
+fn list_files_matching(pattern: &Path) -> Vec<PathBuf> {
+    let name_pattern = config_files::file_name(pattern);
+    let mut paths = config_files::list_dir_sorted(pattern.parent().unwrap_or(pattern));
+    paths.retain(|path| glob::matches(name_pattern, config_files::file_name(path)));
+    paths
+}
+
+/// Returns whether a stanza line that starts with `option` can move to a bridge unchanged.
+fn is_movable_option(option: &str) -> bool {
+    let has_harmless_prefix = ["#", "dns-", "allow-"]
+        .iter()
+        .any(|prefix| option.starts_with(prefix));
+    has_harmless_prefix || ADDRESSING_OPTIONS.split(' ').any(|name| name == option)
 }
 
 fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
@@ -99,27 +113,26 @@ fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
     for line in text.replace("\\\n", " ").lines() {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["auto" | "allow-auto" | "allow-hotplug", ref names @ ..] => {
-                parsed.is_started |= names.contains(&name);
+                parsed.is_started = parsed.is_started || names.contains(&name);
             }
+            // The rest of the line is `FAMILY METHOD`, optionally followed by a template.
             ["iface", iface, ref rest @ ..] => {
                 is_in_link_stanza = iface == name;
-                parsed.gives_addresses |=
-                    is_in_link_stanza && rest.get(1).is_some_and(|method| *method != "manual");
+                let assigns_addresses = rest.get(1).is_some_and(|method| *method != "manual");
+                if is_in_link_stanza && assigns_addresses {
+                    parsed.gives_addresses = true;
+                }
+
                 let has_usual_method = matches!(rest, [_, "static" | "dhcp" | "auto" | "manual"]);
-                parsed.has_other_settings |= is_in_link_stanza && !has_usual_method;
-                parsed.has_other_settings |=
-                    iface.split_once(':').is_some_and(|(link, _)| link == name);
+                let is_alias = iface.split_once(':').is_some_and(|(link, _)| link == name);
+                if is_alias || (is_in_link_stanza && !has_usual_method) {
+                    parsed.has_other_settings = true;
+                }
             }
             ["source", pattern] => parsed.sources.push(pattern.into()),
             ["source-directory", directory] => parsed.sources.push(format!("{directory}/*")),
-            [option, ..] if is_in_link_stanza => {
-                let is_harmless = ["#", "dns-", "allow-"]
-                    .iter()
-                    .any(|prefix| option.starts_with(prefix));
-                parsed.has_other_settings |= !is_harmless
-                    && !ADDRESSING_OPTIONS
-                        .split(' ')
-                        .any(|known_option| known_option == option);
+            [option, ..] if is_in_link_stanza && !is_movable_option(option) => {
+                parsed.has_other_settings = true;
             }
             _ => {}
         }

@@ -170,46 +170,25 @@ pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<Netwo
         return None;
     }
 
-    let directories = ["/usr/lib", "/usr/local/lib", "/run", "/etc"];
-    let paths_by_name: BTreeMap<_, _> = directories
+    let files = read_network_files();
+    let mut catching_files = Vec::new();
+    let mut caught_patterns = Vec::new();
+    for &(pattern, kind) in links {
+        if let Some(path) = find_catch_all_file(&files, pattern, kind) {
+            catching_files.push(path);
+            caught_patterns.push(pattern);
+        }
+    }
+    let path = catching_files
         .into_iter()
-        .flat_map(|directory| {
-            config_files::list_dir_sorted(Path::new(directory).join("systemd/network"))
-        })
-        .filter(|path| config_files::file_name(path).ends_with(".network"))
-        .map(|path| (config_files::file_name(&path).to_owned(), path))
-        .collect();
-    let files: Vec<_> = paths_by_name
-        .values()
-        .map(|path| (path, IniFile::read(path)))
-        .collect();
-
-    let find_catch_all_file = |(pattern, kind): &(&str, &str)| {
-        let name = pattern.replace('?', "0");
-        let (path, settings) = files
-            .iter()
-            .find(|(_, settings)| match_section_applies(settings, &name, kind))?;
-        let mut names = settings
-            .section_entries("Match")
-            .filter(|(key, _)| *key == "Name");
-        let is_named_explicitly =
-            names.any(|(_, value)| value.split_whitespace().any(|word| word == name));
-        (!is_named_explicitly && !is_enabled_value(settings.get("Link", "Unmanaged")))
-            .then_some(path)
-    };
-
-    let paths = links.iter().filter_map(find_catch_all_file);
-    let path = paths.min_by_key(|path| path.file_name())?;
-    let matched_links = links
-        .iter()
-        .filter(|link| find_catch_all_file(link).is_some());
+        .min_by_key(|path| path.file_name())?;
 
     let problem = format!(
         "`{}` matches netpipe's links too: systemd-networkd takes them out of their bridges, \
          removes their addresses, and waits for them at the boot",
         path.display()
     );
-    let commands = format_unmanage_commands(path, matched_links.map(|(pattern, _)| *pattern));
+    let commands = format_unmanage_commands(path, caught_patterns);
     Some(NetworkManagerAdvice::new(
         problem,
         commands,
@@ -217,31 +196,68 @@ pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<Netwo
     ))
 }
 
+/// Reads all `.network` files in the order in which networkd tries them. A file replaces one with
+/// the same name in a directory of lower priority.
+fn read_network_files() -> Vec<(PathBuf, IniFile)> {
+    let mut paths_by_name = BTreeMap::new();
+    for root in ["/usr/lib", "/usr/local/lib", "/run", "/etc"] {
+        for path in config_files::list_dir_sorted(Path::new(root).join("systemd/network")) {
+            let name = config_files::file_name(&path).to_owned();
+            if name.ends_with(".network") {
+                paths_by_name.insert(name, path);
+            }
+        }
+    }
+    paths_by_name
+        .into_values()
+        .map(|path| (path.clone(), IniFile::read(path)))
+        .collect()
+}
+
+/// Returns the file that networkd would use for a link, unless that file names the link explicitly
+/// or leaves it unmanaged.
+fn find_catch_all_file<'f>(
+    files: &'f [(PathBuf, IniFile)],
+    name_pattern: &str,
+    kind: &str,
+) -> Option<&'f Path> {
+    let name = name_pattern.replace('?', "0");
+    let (path, settings) = files
+        .iter()
+        .find(|(_, settings)| match_section_applies(settings, &name, kind))?;
+
+    let is_named_explicitly = settings
+        .section_entries("Match")
+        .any(|(key, value)| key == "Name" && value.split_whitespace().any(|word| word == name));
+    if is_named_explicitly || is_enabled_value(settings.get("Link", "Unmanaged")) {
+        return None;
+    }
+    Some(path.as_path())
+}
+
+/// Returns whether `value` satisfies the `[Match]` lines with the key `match_key`: no negated list
+/// has the value, and some plain list has it, if there is a plain list.
+fn match_key_accepts(settings: &IniFile, match_key: &str, value: &str) -> bool {
+    let contains_value = |list: &&str| {
+        list.trim_start_matches('!')
+            .split_whitespace()
+            .any(|pattern| glob::matches(pattern.trim_matches(['"', '\'']), value))
+    };
+    let (negated_lists, plain_lists): (Vec<&str>, Vec<&str>) = settings
+        .section_entries("Match")
+        .filter(|(key, _)| *key == match_key)
+        .map(|(_, list)| list)
+        .partition(|list| list.starts_with('!'));
+
+    if negated_lists.iter().any(contains_value) {
+        return false;
+    }
+    plain_lists.is_empty() || plain_lists.iter().any(contains_value)
+}
+
 /// Returns whether a file's `[Match]` section matches a virtual link. A section with keys other
 /// than `Name`, `Kind`, `Driver` and `Type` counts as not matching.
 fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
-    let key_matches = |match_key: &str, value: &str| {
-        let lists = settings
-            .section_entries("Match")
-            .filter(|(key, _)| *key == match_key);
-        let mut is_listed = false;
-        let mut has_list = false;
-        for (_, list) in lists {
-            let mut patterns = list.trim_start_matches('!').split_whitespace();
-            let is_match =
-                patterns.any(|pattern| glob::matches(pattern.trim_matches(['"', '\'']), value));
-            let is_negated = list.starts_with('!');
-            if is_negated && is_match {
-                return false;
-            }
-            if !is_negated {
-                has_list = true;
-                is_listed |= is_match;
-            }
-        }
-        is_listed || !has_list
-    };
-
     // networkd's `Type` is the kernel's `DEVTYPE`, or else the link's hardware type.
     let device_type = match kind {
         "veth" | "macvlan" | "ipvlan" | "gretap" | "ip6gretap" => "ether",
@@ -259,13 +275,16 @@ fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
             .any(|(known_key, _)| *known_key == key)
     };
 
-    settings.section_entries("Match").next().is_some()
-        && settings
-            .section_entries("Match")
-            .all(|(key, _)| is_known(key))
-        && link_properties
-            .iter()
-            .all(|(key, value)| key_matches(key, value))
+    let keys: Vec<&str> = settings
+        .section_entries("Match")
+        .map(|(key, _)| key)
+        .collect();
+    if keys.is_empty() || !keys.into_iter().all(is_known) {
+        return false;
+    }
+    link_properties
+        .iter()
+        .all(|(key, value)| match_key_accepts(settings, key, value))
 }
 
 #[cfg(test)]

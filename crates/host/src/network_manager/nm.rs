@@ -88,10 +88,9 @@ impl NmProfile {
             let method = self.settings.get(family, "method");
             !matches!(method, Some("disabled" | "ignore" | "link-local"))
         };
-        self.connection_setting("controller")
-            .or(self.connection_setting("master"))
-            .is_none()
-            && (assigns_addresses("ipv4") || assigns_addresses("ipv6"))
+        let is_port = self.connection_setting("controller").is_some()
+            || self.connection_setting("master").is_some();
+        !is_port && (assigns_addresses("ipv4") || assigns_addresses("ipv6"))
     }
 
     /// Returns the profile's settings for one address family (`ipv4` or `ipv6`) as nmcli arguments.
@@ -100,6 +99,7 @@ impl NmProfile {
         let mut push_setting =
             |key: &str, value: &str| arguments.extend([key.to_owned(), value.to_owned()]);
         for (key, value) in self.settings.section_entries(family) {
+            // A keyfile numbers repeated keys, as in `address1` and `address2`.
             match key.trim_end_matches(|c: char| c.is_ascii_digit()) {
                 "address" | "addresses" => {
                     let (address, gateway) = value.split_once(',').unwrap_or((value, ""));

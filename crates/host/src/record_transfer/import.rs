@@ -30,38 +30,48 @@ impl ImportUndoLog {
             pair.key.clone(),
             pair.mod_revision,
         )]);
-        if kv
-            .txn_unsynced(&unchanged.then([Op::delete(pair.key.clone())]))?
-            .succeeded
-        {
+        let response = kv.txn_unsynced(&unchanged.then([Op::delete(pair.key.clone())]))?;
+        if response.succeeded {
             self.before
                 .push((pair.key.clone(), Some(pair.value.clone())));
         }
         Ok(())
     }
 
+    /// Logs that the import has replaced `before` under `key`, at `revision`.
+    fn log_write(&mut self, key: &[u8], before: Option<Vec<u8>>, revision: Revision) {
+        let is_shared = keys::parse_network_name(key).is_some() || key == keys::fabric_ports_key();
+        if is_shared && before.is_some() {
+            self.shared_write_revisions.insert(key.to_vec(), revision);
+        }
+        self.before.push((key.to_vec(), before));
+    }
+
+    /// Restores the logged values, the newest first.
     pub fn undo(&self, kv: &dyn Kv) -> Result<()> {
         for (key, value) in self.before.iter().rev() {
-            let op = value.as_ref().map_or_else(
-                || Op::delete(key.clone()),
-                |value| Op::put(key.clone(), value.clone()),
-            );
+            let op = match value {
+                Some(value) => Op::put(key.clone(), value.clone()),
+                None => Op::delete(key.clone()),
+            };
 
+            let mut guards = Vec::new();
             // Delete a newly imported network only if it has no addresses: another host may use it
             // by now.
-            let network_is_unused = keys::parse_network_name(key)
-                .filter(|_| value.is_none())
-                .map(|name| {
-                    let prefix = keys::network_addresses_prefix(&name);
-                    Compare::key_missing(prefix.clone()).with_range_end(prefix_range_end(&prefix))
-                });
+            if value.is_none()
+                && let Some(name) = keys::parse_network_name(key)
+            {
+                let prefix = keys::network_addresses_prefix(&name);
+                guards.push(
+                    Compare::key_missing(prefix.clone()).with_range_end(prefix_range_end(&prefix)),
+                );
+            }
             // Restore a shared record only if it is unchanged, or the previous value would erase
             // another host's update.
-            let unchanged = self
-                .shared_write_revisions
-                .get(key)
-                .map(|revision| Compare::mod_revision_equals(key.clone(), *revision));
-            kv.txn(&Txn::when(network_is_unused.into_iter().chain(unchanged)).then([op]))?;
+            if let Some(revision) = self.shared_write_revisions.get(key) {
+                guards.push(Compare::mod_revision_equals(key.clone(), *revision));
+            }
+            kv.txn(&Txn::when(guards).then([op]))?;
         }
         Ok(())
     }
@@ -104,59 +114,60 @@ pub fn import_records(
 ) -> Result<()> {
     'again: for _ in 0..MAX_CAS_ATTEMPTS {
         let (mut revision, stored) = read_destination_with_revisions(kv, host_records)?;
-        let values = stored
+        let stored_values: KeyValueMap = stored
             .iter()
-            .map(|(key, (_, value))| (key.clone(), value.clone()));
-        let mut writes = Vec::from_iter(plan_merge(
-            host,
-            host_records,
-            &values.collect(),
-            destination,
-        )?);
+            .map(|(key, (_, value))| (key.clone(), value.clone()))
+            .collect();
+        let mut writes =
+            Vec::from_iter(plan_merge(host, host_records, &stored_values, destination)?);
         writes.sort_by_key(|(key, _)| !key.starts_with(&keys::networks_prefix()));
 
-        for batch in
+        let batches =
             netpipe_store::split_into_txn_batches(&writes, MAX_TXN_OPS / 2, |(_, value)| {
                 value.len()
-            })
-        {
-            // Do not compare the revisions of index entries: renumbering a tenant may have given
-            // them new keys, which were not read.
-            let read_entries = batch.iter().filter(|(key, _)| !keys::is_index_key(key));
-            let unchanged_guards = read_entries.map(|(key, _)| {
-                Compare::mod_revision_equals(
-                    key.clone(),
-                    stored.get(key).map_or(0, |entry| entry.0),
-                )
             });
-            let txn = Txn::when(unchanged_guards.chain([prefix_unchanged_since_guard(
-                keys::networks_prefix(),
-                revision,
-            )]));
-
-            let puts = batch
-                .iter()
-                .cloned()
-                .map(|(key, value)| Op::put(key, value));
-            let response = kv.txn(&txn.then(puts))?;
+        for batch in batches {
+            let response = kv.txn(&build_batch_txn(batch, &stored, revision))?;
             if !response.succeeded {
                 continue 'again;
             }
 
             revision = response.revision;
             for (key, _) in batch {
-                let before = stored.get(key).map(|entry| entry.1.clone());
-                let is_shared =
-                    keys::parse_network_name(key).is_some() || *key == keys::fabric_ports_key();
-                if is_shared && before.is_some() {
-                    log.shared_write_revisions.insert(key.clone(), revision);
-                }
-                log.before.push((key.clone(), before));
+                log.log_write(key, stored_values.get(key).cloned(), revision);
             }
         }
         return Ok(());
     }
     Err(Error::failed("other hosts keep changing the store").with_hint("try again"))
+}
+
+/// Builds the transaction that writes `batch`. It succeeds only if the batch's keys are still as in
+/// `stored`, and no network has changed since `networks_revision`.
+fn build_batch_txn(
+    batch: &[(Vec<u8>, Vec<u8>)],
+    stored: &VersionedKeyValues,
+    networks_revision: Revision,
+) -> Txn {
+    let mut guards = Vec::new();
+    for (key, _) in batch {
+        // Do not compare the revisions of index entries: renumbering a tenant may have given them
+        // new keys, which were not read.
+        if !keys::is_index_key(key) {
+            let read_revision = stored.get(key).map_or(0, |(revision, _)| *revision);
+            guards.push(Compare::mod_revision_equals(key.clone(), read_revision));
+        }
+    }
+    guards.push(prefix_unchanged_since_guard(
+        keys::networks_prefix(),
+        networks_revision,
+    ));
+
+    let puts = batch
+        .iter()
+        .cloned()
+        .map(|(key, value)| Op::put(key, value));
+    Txn::when(guards).then(puts)
 }
 
 #[cfg(test)]

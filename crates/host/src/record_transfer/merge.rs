@@ -65,33 +65,22 @@ pub fn plan_merge(
     for (name, record) in decode_networks(host_records) {
         let before = record.router;
         match merge_network_into_list(&mut networks, &name, record, &tenant_numbers, destination) {
-            Ok(after) => renumbered_tenants.extend(before.zip(after)),
+            Ok(after) => {
+                if let (Some(old_number), Some(new_number)) = (before, after) {
+                    renumbered_tenants.insert(old_number, new_number);
+                }
+            }
             Err(error) => conflicts.push(format!("network `{name}`: {error}")),
         }
     }
 
-    let mut writes = KeyValueMap::new();
-    for index in 0..networks.len() {
-        // A network written by an earlier release has no segment number yet.
-        networks[index].1.segment = allocation::choose_layer2_segment_number(
-            &networks[index].0,
-            &networks[index].1.spec,
-            &networks,
-        );
-        let key = keys::network_key(&networks[index].0);
-        let record = &networks[index].1;
-        let existing = stored
-            .get(&key)
-            .and_then(|value| decode::<NetworkRecord>(&key, value).ok());
-        if existing.as_ref() != Some(record) {
-            writes.insert(key, encode(record)?);
-        }
-    }
+    let mut writes = plan_network_writes(networks, stored)?;
 
-    for (key, value) in host_records
-        .iter()
-        .filter(|(key, _)| !key.starts_with(&keys::networks_prefix()))
-    {
+    // Merge all other records.
+    for (key, value) in host_records {
+        if key.starts_with(&keys::networks_prefix()) {
+            continue;
+        }
         if !is_transferable_key(host, key) {
             return Err(Error::usage(format!(
                 "`{}` is not a key of this host",
@@ -116,9 +105,12 @@ pub fn plan_merge(
             continue;
         }
 
-        conflicts.extend(existing.and_then(|stored_value| {
-            describe_address_conflict(host, key, value, stored_value, destination)
-        }));
+        if let Some(existing) = existing
+            && let Some(conflict) =
+                describe_address_conflict(host, key, value, existing, destination)
+        {
+            conflicts.push(conflict);
+        }
         let (key, value) =
             renumber::store_entry_with_new_uplink_name(key, value, &renumbered_tenants)?;
         if stored.get(&key) != Some(&value) {
@@ -126,24 +118,80 @@ pub fn plan_merge(
         }
     }
 
-    match conflicts.len() {
-        0 => Ok(writes),
-        count => {
-            conflicts.truncate(MAX_LISTED_CONFLICTS);
-            if count > MAX_LISTED_CONFLICTS {
-                conflicts.push(format!("and {} more", count - MAX_LISTED_CONFLICTS));
-            }
-            Err(Error::conflict(format!(
-                "this host's records conflict with {destination}'s:\n  {}",
-                conflicts.join("\n  ")
-            ))
-            .with_hint(
-                "remove or change these here (`netpipe network list`, `netpipe ip list`), \
-                     and try again",
-            )
-            .with_hint(
-                "the address of a container is free some 10 seconds after `docker rm -f NAME`",
-            ))
+    if !conflicts.is_empty() {
+        return Err(merge_conflicts_error(conflicts, destination));
+    }
+    Ok(writes)
+}
+
+/// Returns the encoded records of the merged `networks` that differ from those in `stored`.
+fn plan_network_writes(
+    mut networks: NamedNetworkRecords,
+    stored: &KeyValueMap,
+) -> Result<KeyValueMap> {
+    let mut writes = KeyValueMap::new();
+    for index in 0..networks.len() {
+        // A network written by an earlier release has no segment number yet.
+        let (name, record) = &networks[index];
+        let segment = allocation::choose_layer2_segment_number(name, &record.spec, &networks);
+        let (name, record) = &mut networks[index];
+        record.segment = segment;
+
+        let key = keys::network_key(name);
+        let existing = stored
+            .get(&key)
+            .and_then(|value| decode::<NetworkRecord>(&key, value).ok());
+        if existing.as_ref() != Some(&*record) {
+            writes.insert(key, encode(&*record)?);
+        }
+    }
+    Ok(writes)
+}
+
+fn merge_conflicts_error(mut conflicts: Vec<String>, destination: &str) -> Error {
+    let count = conflicts.len();
+    if count > MAX_LISTED_CONFLICTS {
+        conflicts.truncate(MAX_LISTED_CONFLICTS);
+        conflicts.push(format!("and {} more", count - MAX_LISTED_CONFLICTS));
+    }
+
+    Error::conflict(format!(
+        "this host's records conflict with {destination}'s:\n  {}",
+        conflicts.join("\n  ")
+    ))
+    .with_hint(
+        "remove or change these here (`netpipe network list`, `netpipe ip list`), and try again",
+    )
+    .with_hint("the address of a container is free some 10 seconds after `docker rm -f NAME`")
+}
+
+/// Merges the users and owners of `record` into `existing`, a network with the same definition.
+fn merge_users_and_owners(existing: &mut NetworkRecord, mut record: NetworkRecord) {
+    // A network without `users` was added explicitly. Keep the merged list empty, so that the
+    // network is not removed with its last user.
+    if record.users.is_empty() && existing.is_declared_by_docker() {
+        existing.users.clear();
+    }
+    if !existing.users.is_empty() {
+        record.users.retain(|user| !existing.users.contains(user));
+        existing.users.extend(record.users);
+    }
+
+    record
+        .engine_exclusions
+        .retain(|entry| !existing.engine_exclusions.contains(entry));
+    existing.engine_exclusions.extend(record.engine_exclusions);
+
+    // Keep the network's original definition. Otherwise, containers that an earlier release
+    // attached under that definition would never be updated.
+    existing.original = existing.original.take().or(record.original);
+
+    if record.sharing.permanent {
+        existing.sharing.permanent = true;
+    }
+    for topology in record.sharing.topologies {
+        if !existing.sharing.topologies.contains(&topology) {
+            existing.sharing.topologies.push(topology);
         }
     }
 }
@@ -164,30 +212,7 @@ fn merge_network_into_list(
             )));
         }
 
-        // A network without `users` was added explicitly. Keep the merged list empty, so that the
-        // network is not removed with its last user.
-        if record.users.is_empty() && existing.is_declared_by_docker() {
-            existing.users.clear();
-        }
-        record
-            .users
-            .retain(|user| !existing.users.is_empty() && !existing.users.contains(user));
-        existing.users.extend(record.users);
-
-        record
-            .engine_exclusions
-            .retain(|entry| !existing.engine_exclusions.contains(entry));
-        existing.engine_exclusions.extend(record.engine_exclusions);
-
-        // Keep the network's original definition. Otherwise, containers that an earlier release
-        // attached under that definition would never be updated.
-        existing.original = existing.original.take().or(record.original);
-        existing.sharing.permanent |= record.sharing.permanent;
-        for topology in record.sharing.topologies {
-            if !existing.sharing.topologies.contains(&topology) {
-                existing.sharing.topologies.push(topology);
-            }
-        }
+        merge_users_and_owners(existing, record);
         return Ok(existing.router);
     }
 
@@ -212,8 +237,9 @@ fn merge_network_into_list(
         .filter(|number| !tenant_numbers.is_used(*number));
     let record =
         renumber::with_free_tenant_and_segment_numbers(name, record, networks, tenant_numbers)?;
+    let tenant_number = record.router;
     networks.push((name.clone(), record));
-    Ok(networks.last().and_then(|(_, network)| network.router))
+    Ok(tenant_number)
 }
 
 /// Describes the conflict if `key` is an address that has a different owner in the destination.
@@ -224,7 +250,11 @@ fn describe_address_conflict(
     existing: &[u8],
     destination: &str,
 ) -> Option<String> {
-    let (network, ip) = keys::parse_network_and_ip(key).filter(|_| local_value != existing)?;
+    if local_value == existing {
+        return None;
+    }
+    let (network, ip) = keys::parse_network_and_ip(key)?;
+
     let describe_owner = |value| {
         decode(key, value).map_or(
             "a record that cannot be read".into(),

@@ -18,35 +18,35 @@ pub fn retain_records_of_leaving_host(
     all_networks: bool,
     keys_before_join: &BTreeSet<Vec<u8>>,
 ) -> Result<()> {
-    let decode_address = |key: &[u8], value: &[u8]| {
-        decode::<AddressRecord>(key, value)
-            .ok()
-            .filter(|_| keys::parse_network_and_ip(key).is_some())
-    };
-
     let service_networks = services::retain_services_of_leaving_host(pairs, all_networks)?;
-    let host_addresses = pairs.iter().filter(|(key, value)| {
-        decode_address(key, value).is_some_and(|address| address.has_owner_on_host(host))
-    });
-    let used_networks: BTreeSet<_> = host_addresses
-        .filter_map(|(key, _)| Some(keys::network_key(&keys::parse_network_and_ip(key)?.0)))
-        .chain(service_networks)
-        .collect();
+    let mut used_networks = BTreeSet::from_iter(service_networks);
+    for (key, value) in &*pairs {
+        if let Some((network, _ip)) = keys::parse_network_and_ip(key)
+            && let Ok(address) = decode::<AddressRecord>(key, value)
+            && address.has_owner_on_host(host)
+        {
+            used_networks.insert(keys::network_key(&network));
+        }
+    }
 
     let keeps_network = |network: &Vec<u8>| {
         all_networks || used_networks.contains(network) || keys_before_join.contains(network)
     };
     pairs.retain(|key, value| {
-        match (keys::parse_network_and_ip(key), decode_address(key, value)) {
-            (Some((network, _)), Some(address_record)) if address_record.owner_host().is_none() => {
-                keeps_network(&keys::network_key(&network)) || keys_before_join.contains(key)
-            }
-            (Some(_), address_record) => {
-                address_record.is_some_and(|address| address.has_owner_on_host(host))
-            }
-            _ if keys::parse_network_name(key).is_some() => keeps_network(key),
-            _ => is_transferable_key(host, key),
+        if let Some((network, _ip)) = keys::parse_network_and_ip(key) {
+            return match decode::<AddressRecord>(key, value) {
+                // A reservation belongs to no host, and stays with its network.
+                Ok(address) if address.owner_host().is_none() => {
+                    keeps_network(&keys::network_key(&network)) || keys_before_join.contains(key)
+                }
+                Ok(address) => address.has_owner_on_host(host),
+                Err(_) => false,
+            };
         }
+        if keys::parse_network_name(key).is_some() {
+            return keeps_network(key);
+        }
+        is_transferable_key(host, key)
     });
     Ok(())
 }

@@ -52,12 +52,13 @@ pub(super) fn merge_service_or_ports_record(
     } else if key == keys::fabric_ports_key() {
         let mut merged: FabricPortsRecord = decode(key, stored)?;
         for port in decode::<FabricPortsRecord>(key, local_value)?.ports {
-            conflicts.extend(
-                merged
-                    .ports
-                    .iter()
-                    .find_map(|other| describe_port_conflict(&port, other, destination)),
-            );
+            let conflict = merged
+                .ports
+                .iter()
+                .find_map(|other| describe_port_conflict(&port, other, destination));
+            if let Some(conflict) = conflict {
+                conflicts.push(conflict);
+            }
             if !merged.ports.contains(&port) {
                 merged.ports.push(port);
             }
@@ -78,15 +79,13 @@ fn describe_port_conflict(
     let [local_service, other_service] = [local, other]
         .map(|range| format!("service `{}` of tenant `{}`", range.service, range.tenant));
 
-    (ports_overlap && local.protocol == other.protocol && local_service != other_service).then(
-        || {
-            let protocol = local.protocol;
-            format!(
-                "port {port}/{protocol}: {local_service} has it here, and {other_service} in \
-             {destination}"
-            )
-        },
-    )
+    if !ports_overlap || local.protocol != other.protocol || local_service == other_service {
+        return None;
+    }
+    let protocol = local.protocol;
+    Some(format!(
+        "port {port}/{protocol}: {local_service} has it here, and {other_service} in {destination}"
+    ))
 }
 
 /// Reduces the services in a leaving host's `pairs` to those with backends on that host, unless
@@ -113,11 +112,13 @@ pub(super) fn retain_services_of_leaving_host(
         })
         .collect();
 
+    // Remove all services with their ports, drain markers and reservations, and then put back those
+    // that are kept.
     pairs.retain(|key, value| {
-        let address_record =
-            keys::parse_network_and_ip(key).and_then(|_| decode::<AddressRecord>(key, value).ok());
-        !key.starts_with(&keys::services_ports_and_drains_prefix())
-            && address_record.is_none_or(|address_record| address_record.service_name().is_none())
+        let is_service_reservation = keys::parse_network_and_ip(key).is_some()
+            && decode::<AddressRecord>(key, value)
+                .is_ok_and(|address| address.service_name().is_some());
+        !is_service_reservation && !key.starts_with(&keys::services_ports_and_drains_prefix())
     });
 
     // Recreate each service's address reservations: the local copy of a store has the services, but

@@ -222,20 +222,23 @@ pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
         write_atomically(&path, &text)?;
     }
 
-    match find_podman_network_dirs(ctx)
-        .zip(read_hook_command(ctx, read_if_exists(&path)?.as_deref())?)
-    {
-        Some((podman, (program, _))) => podman.sync_network_files(ctx, &program),
-        None => Ok(()),
+    let podman = find_podman_network_dirs(ctx);
+    let hook_command = read_hook_command(ctx, read_if_exists(&path)?.as_deref())?;
+    if let (Some(podman), Some((program, _options))) = (podman, hook_command) {
+        podman.sync_network_files(ctx, &program)?;
     }
+    Ok(())
 }
 
 /// Creates the backup of the CDI file on a host that was set up by an earlier release.
 pub fn ensure_spec_backup_in_state_dir(ctx: &Context) -> Result<()> {
     let copy = ctx.state_dir.join(CDI_SPEC_COPY_FILE);
-    let Some(path) = spec_path_under_saved_setup_root(ctx).filter(|_| !copy.exists()) else {
+    let Some(path) = spec_path_under_saved_setup_root(ctx) else {
         return Ok(());
     };
+    if copy.exists() {
+        return Ok(());
+    }
 
     let _lock = lock_spec_file(ctx)?;
     match read_if_exists(&path)? {

@@ -34,9 +34,13 @@ pub(super) fn sidecar_file_paths(paths: &SetupPaths) -> [PathBuf; 2] {
     ["compose.yaml", "compose-hook"].map(|name| paths.root.join("etc/netpipe").join(name))
 }
 
+/// Returns whether a file is unreadable, or exists without netpipe's comment.
 fn is_foreign_file(path: &Path) -> bool {
-    !read_if_exists(path)
-        .is_ok_and(|text| text.is_none_or(|text| text.contains(GENERATED_FILE_COMMENT)))
+    match read_if_exists(path) {
+        Ok(Some(text)) => !text.contains(GENERATED_FILE_COMMENT),
+        Ok(None) => false,
+        Err(_) => true,
+    }
 }
 
 pub(super) fn plan_install(

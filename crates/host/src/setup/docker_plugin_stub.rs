@@ -34,7 +34,9 @@ pub(super) fn plan_removal(paths: &SetupPaths) -> Option<SetupFileStep> {
 
 /// Plans removing the stub, if no Docker network needs it any more.
 pub(super) fn plan_removal_if_unused(ctx: &Context, paths: &SetupPaths) -> Option<SetupFileStep> {
-    plan_removal(paths).filter(|_| describe_dependent_networks(ctx).is_none())
+    let removal = plan_removal(paths)?;
+    let is_unused = describe_dependent_networks(ctx).is_none();
+    is_unused.then_some(removal)
 }
 
 /// Plans writing the stub, if Docker has networks that need netpipe.
@@ -63,17 +65,15 @@ pub(super) fn plan_write_if_docker_networks_remain(
 /// Describes the Docker networks that use netpipe, or returns `None` if there are none. Queries
 /// Docker only if it is running, because a request would start a stopped Docker.
 fn describe_dependent_networks(ctx: &Context) -> Option<String> {
-    let engine = ctx.connect_engine().ok();
-    let engine = engine.filter(|engine| {
-        engine_status::is_engine_running(Path::new(&engine.canonical_socket_path()))
-    });
-    if let Some(names) =
-        engine.and_then(|mut client| client.list_networks_using_plugin("netpipe", &ctx.interrupt))
+    if let Ok(mut client) = ctx.connect_engine()
+        && engine_status::is_engine_running(Path::new(&client.canonical_socket_path()))
+        && let Some(names) = client.list_networks_using_plugin("netpipe", &ctx.interrupt)
     {
         let names: Vec<_> = names.iter().map(|name| escape_and_truncate(name)).collect();
         return (!names.is_empty()).then(|| names.join(" "));
     }
 
+    // Docker cannot be queried, so look for the plugin's name in Docker's database file.
     let plugin_name = b"\"netpipe\"";
     let database = fs::read(DOCKER_NETWORK_DB_FILE).unwrap_or_default();
     let is_mentioned = database

@@ -45,41 +45,53 @@ pub fn is_installed_by_package(paths: &SetupPaths) -> bool {
 }
 
 impl ManPagesAndCompletions {
-    /// Writes these pages and scripts, and removes netpipe's other ones. Returns one step for all
-    /// pages together, and one for each script that exists or is to be written.
-    pub fn install(&self, paths: &SetupPaths, dry_run: bool) -> Result<Vec<SetupFileStep>> {
-        let directory = paths.root.join(MAN_PAGES_DIR);
+    /// Writes the manual pages into `directory`, and removes netpipe's other pages there. Returns
+    /// the most significant kind of change, or `None` if netpipe has no pages to report.
+    fn install_pages(
+        &self,
+        directory: &Path,
+        dry_run: bool,
+    ) -> Result<Option<SetupFileChangeKind>> {
         let is_desired = |name: &str| self.pages.iter().any(|(page_name, _)| page_name == name);
-        let stale_pages: Vec<_> = fs::read_dir(&directory)
-            .into_iter()
-            .flatten()
-            .flatten()
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+        let stale_pages: Vec<_> = entries
             .filter_map(|entry| entry.file_name().into_string().ok())
             .filter(|name| name.starts_with("netpipe") && !is_desired(name))
-            .map(|name| (name, None))
             .collect();
-        let desired_pages = self
-            .pages
-            .iter()
-            .map(|(name, text)| (name.clone(), Some(text)));
 
         let mut changes = Vec::new();
-        for (name, text) in desired_pages.chain(stale_pages) {
-            changes.extend(write_or_remove_file(
-                &directory.join(name),
-                text,
+        for (name, text) in &self.pages {
+            let path = directory.join(name);
+            changes.push(write_or_remove_file(
+                &path,
+                Some(text),
                 MAN_PAGE_TITLE,
                 dry_run,
             )?);
         }
+        for name in stale_pages {
+            let path = directory.join(name);
+            changes.push(write_or_remove_file(&path, None, MAN_PAGE_TITLE, dry_run)?);
+        }
 
-        let order = [
+        let by_significance = [
             SetupFileChangeKind::Written,
             SetupFileChangeKind::Removed,
             SetupFileChangeKind::Unchanged,
         ];
-        let change = order.into_iter().find(|kind| changes.contains(kind));
-        let mut steps = Vec::from_iter(change.map(|change| SetupFileStep::new(directory, change)));
+        Ok(by_significance
+            .into_iter()
+            .find(|kind| changes.contains(&Some(*kind))))
+    }
+
+    /// Writes these pages and scripts, and removes netpipe's other ones. Returns one step for all
+    /// pages together, and one for each script that exists or is to be written.
+    pub fn install(&self, paths: &SetupPaths, dry_run: bool) -> Result<Vec<SetupFileStep>> {
+        let mut steps = Vec::new();
+        let directory = paths.root.join(MAN_PAGES_DIR);
+        if let Some(change) = self.install_pages(&directory, dry_run)? {
+            steps.push(SetupFileStep::new(directory, change));
+        }
 
         for (_, path) in SHELL_COMPLETION_PATHS {
             let script = self
@@ -93,43 +105,61 @@ impl ManPagesAndCompletions {
                 COMPLETION_ENV_VAR,
                 dry_run,
             )?;
-            steps.extend(change.map(|change| SetupFileStep::new(path, change)));
+            if let Some(change) = change {
+                steps.push(SetupFileStep::new(path, change));
+            }
         }
         Ok(steps)
     }
 }
 
-/// Writes `text` to a file, or removes the file if `text` is `None`. Keeps a non-empty file that
-/// lacks `mark`, because it is not netpipe's. Nothing is synced: there are many files, and the next
-/// `setup` rewrites any that a power failure has emptied.
+/// Writes `text` to a file, or removes the file if `text` is `None`. Keeps what may not be
+/// netpipe's: a non-empty file that lacks `mark`, a symbolic link, or an unreadable file. Nothing
+/// is synced: there are many files, and the next `setup` rewrites any that a power failure has
+/// emptied.
 fn write_or_remove_file(
     path: &Path,
     text: Option<&String>,
     mark: &str,
     dry_run: bool,
 ) -> Result<Option<SetupFileChangeKind>> {
-    let is_foreign =
-        |current_text: &String| !current_text.is_empty() && !current_text.contains(mark);
-    let current_text = match read_if_exists(path) {
-        Ok(current_text)
-            if !path.is_symlink() && !current_text.as_ref().is_some_and(is_foreign) =>
-        {
-            current_text
-        }
-        _ => return Ok(text.map(|_| SetupFileChangeKind::Kept)),
+    let kept = text.is_some().then_some(SetupFileChangeKind::Kept);
+    let Ok(current_text) = read_if_exists(path) else {
+        return Ok(kept);
     };
-    match (current_text, text) {
-        (None, None) => Ok(None),
-        (Some(_), None) if dry_run => Ok(Some(SetupFileChangeKind::Removed)),
-        (Some(_), None) => remove_if_exists(path).map(|()| Some(SetupFileChangeKind::Removed)),
-        (Some(current_text), Some(text)) if current_text == *text => {
-            Ok(Some(SetupFileChangeKind::Unchanged))
-        }
-        (_, Some(_)) if dry_run => Ok(Some(SetupFileChangeKind::Written)),
-        (_, Some(text)) => create_parent_dirs(path)
-            .and_then(|()| fs::write(path, text).inspect_err(|_| drop(fs::remove_file(path))))
-            .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o644)))
-            .map(|()| Some(SetupFileChangeKind::Written))
-            .or_fail_with(|| format!("cannot write `{}`", path.display())),
+    let lacks_mark = current_text
+        .as_ref()
+        .is_some_and(|current| !current.is_empty() && !current.contains(mark));
+    if path.is_symlink() || lacks_mark {
+        return Ok(kept);
     }
+
+    let Some(text) = text else {
+        if current_text.is_none() {
+            return Ok(None);
+        }
+        if !dry_run {
+            remove_if_exists(path)?;
+        }
+        return Ok(Some(SetupFileChangeKind::Removed));
+    };
+
+    if current_text.as_ref() == Some(text) {
+        return Ok(Some(SetupFileChangeKind::Unchanged));
+    }
+    if !dry_run {
+        write_public_file(path, text)
+            .or_fail_with(|| format!("cannot write `{}`", path.display()))?;
+    }
+    Ok(Some(SetupFileChangeKind::Written))
+}
+
+/// Writes a file that everyone may read. Removes the file if it cannot be written completely.
+fn write_public_file(path: &Path, text: &str) -> std::io::Result<()> {
+    create_parent_dirs(path)?;
+    if let Err(error) = fs::write(path, text) {
+        let _ = fs::remove_file(path);
+        return Err(error);
+    }
+    fs::set_permissions(path, fs::Permissions::from_mode(0o644))
 }

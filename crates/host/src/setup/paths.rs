@@ -106,18 +106,21 @@ pub fn read_program_path_from_hook_or_unit(path: &Path) -> Result<Option<PathBuf
             let path = file["hook"]["path"].as_str().or(device["path"].as_str());
             path.map(PathBuf::from)
         }
-        Err(_) => {
-            let mut lines = text.lines();
-            let command = lines.find_map(|line| {
-                let start = line.strip_prefix("ExecStart=");
-                start.or_else(|| line.strip_prefix("ExecStop=-"))
-            });
-            command.and_then(|line| Some(shlex::split(line)?.first()?.into()))
-        }
+        Err(_) => parse_program_of_unit(&text),
     };
 
     let no_program_error = || Error::failed(format!("`{}` specifies no program", path.display()));
     program.map(Some).ok_or_else(no_program_error)
+}
+
+/// Returns the program of a unit's first `ExecStart=` or `ExecStop=-` line.
+fn parse_program_of_unit(text: &str) -> Option<PathBuf> {
+    let command = text.lines().find_map(|line| {
+        line.strip_prefix("ExecStart=")
+            .or_else(|| line.strip_prefix("ExecStop=-"))
+    })?;
+    let words = shlex::split(command)?;
+    words.first().map(PathBuf::from)
 }
 
 #[cfg(test)]

@@ -16,15 +16,18 @@ pub struct InsecureFileWarning {
 /// Returns whether users other than root have a permission on a file. `other_bit` is that
 /// permission's mode bit for "others".
 fn non_root_has_permission(path: &Path, other_bit: u32) -> bool {
-    fs::metadata(path).is_ok_and(|metadata| {
-        let group_bit = if metadata.gid() == 0 {
-            0
-        } else {
-            other_bit << 3
-        };
-        // A sticky directory is safe: nobody can replace another user's file in it.
-        metadata.mode() & (other_bit | group_bit) != 0 && metadata.mode() & libc::S_ISVTX == 0
-    })
+    let Ok(metadata) = fs::metadata(path) else {
+        return false;
+    };
+    let mode = metadata.mode();
+    // A sticky directory is safe: nobody can replace another user's file in it.
+    if mode & libc::S_ISVTX != 0 {
+        return false;
+    }
+
+    let group_bit = other_bit << 3;
+    let is_root_group = metadata.gid() == 0;
+    mode & other_bit != 0 || (mode & group_bit != 0 && !is_root_group)
 }
 
 /// Finds the secrets that other users can read, and the programs and directories that they can
@@ -48,12 +51,14 @@ pub fn find_readable_keys_and_writable_paths(
         .map(AsRef::as_ref)
         .chain(member_key_files);
     let readable_secrets = secret_paths
-        .filter(|path| non_root_has_permission(path, 0o4))
+        .filter(|path| non_root_has_permission(path, libc::S_IROTH))
         .map(|path| InsecureFileWarning {
             problem: format!("other users can read the secret `{}`", path.display()),
             fix: format!("chmod go-rwx {}", path.display()),
         });
 
+    // Check the directories of the program and of these files, and also the program and the
+    // settings file themselves.
     let files = [
         paths.cdi_spec_file(),
         paths.oci_hook_file(),
@@ -66,7 +71,7 @@ pub fn find_readable_keys_and_writable_paths(
         .chain([program])
         .filter_map(Path::parent)
         .chain([program, &file.path])
-        .filter(|path| non_root_has_permission(path, 0o2))
+        .filter(|path| non_root_has_permission(path, libc::S_IWOTH))
         .map(|path| InsecureFileWarning {
             problem: format!(
                 "other users can write `{}`, and so become root",

@@ -40,6 +40,20 @@ pub struct SetupPlan {
     store_move: Option<StoreMove>,
 }
 
+/// What a failed setup needs in order to restore the host.
+struct StateBeforeSetup {
+    /// The old contents of each file that changes, in the order of the steps. `None` if the file
+    /// was missing or unreadable.
+    file_contents: Vec<Option<Vec<u8>>>,
+    /// The directories that the setup has to create, children before their parents.
+    missing_dirs: Vec<PathBuf>,
+    /// The target of the symbolic link to the CDI file.
+    spec_link: Option<PathBuf>,
+    /// Whether a `kv serve` server had already taken over the embedded store.
+    had_member: bool,
+    had_dns: bool,
+}
+
 impl SetupPlan {
     /// Plans setting up a host. `cli_options` and `member` replace the corresponding entries of its
     /// settings file.
@@ -50,16 +64,21 @@ impl SetupPlan {
         paths: SetupPaths,
         interrupt: Interrupt,
     ) -> Result<Self> {
+        // Merge the command line into the saved settings.
         let file = SettingsFile::load_from_root(&paths.root)?;
         let docker_config_engine = engine_socket::find_custom_socket_in_docker_config()
             .map(|socket| format!("unix://{}", socket.display()));
         let mut options = cli_options
             .with_defaults_from(&file.options)
             .with_absolute_paths()?;
-        options.engine =
-            (cli_options.engine.clone().or(docker_config_engine)).or(file.options.engine.clone());
+        options.engine = cli_options
+            .engine
+            .clone()
+            .or(docker_config_engine)
+            .or(file.options.engine.clone());
         options.remote.require_password_in_file()?;
 
+        // Open the store, and plan moving the records if the host changes stores.
         let dropped = list_dropped_store_settings(cli_options, &options, &file.options)?;
         let (ctx, former) = open_new_and_former_stores(&mut options, &file, &paths, interrupt)?;
         if !dropped.is_empty() {
@@ -91,6 +110,7 @@ impl SetupPlan {
         let text = settings::render_settings_file(&file, &options, member)?;
         let new_settings = SettingsFile::parse(file.path.clone(), text.clone())?;
 
+        // Plan the files.
         let mut steps = vec![
             if file.text.as_ref() == Some(&text) {
                 SetupFileStep::new(file.path.clone(), SetupFileChangeKind::Unchanged)
@@ -119,18 +139,8 @@ impl SetupPlan {
         )?);
         steps.extend(docker_plugin_stub::plan_removal(&paths));
 
-        let daemon_json = paths.docker_daemon_json();
-        if adds_runtime
-            || read_if_exists(&daemon_json).is_ok_and(|text| {
-                text.as_deref()
-                    .is_some_and(docker_daemon_json::has_netpipe_runtime)
-            })
-        {
-            let with_runtime = DockerRuntimeEntry::new(&program, &hook_options)
-                .render_daemon_json(read_if_exists(&daemon_json)?);
-            let with_runtime =
-                with_runtime.map_err(|error| add_fix_file_hint(error, &daemon_json))?;
-            steps.push(SetupFileStep::plan_write(daemon_json, with_runtime)?);
+        if let Some(step) = plan_docker_runtime(&paths, &program, &hook_options, adds_runtime)? {
+            steps.push(step);
         }
 
         for warning in
@@ -196,14 +206,12 @@ impl SetupPlan {
         let podman = PodmanNetworkDirs::detect_under_root(&paths.root);
         // Keep the plugin's link while netpipe networks remain: Podman cannot stop a container
         // without its network's plugin.
-        let is_unused_plugin_link =
-            |link: &PathBuf| link.is_symlink() && podman.read_netpipe_networks().is_empty();
-        steps.extend(
-            podman
-                .plugin_symlink_path()
-                .filter(is_unused_plugin_link)
-                .map(SetupFileStep::plan_remove),
-        );
+        if let Some(link) = podman.plugin_symlink_path()
+            && link.is_symlink()
+            && podman.read_netpipe_networks().is_empty()
+        {
+            steps.push(SetupFileStep::plan_remove(link));
+        }
 
         steps.extend(units::plan_unit_file_removal(&paths)?);
         steps.extend(compose_sidecar::plan_removal(&paths));
@@ -313,98 +321,145 @@ impl SetupPlan {
         }
     }
 
+    /// Applies the plan, and rolls back if that fails. Returns the names of the affected units.
     fn run_steps(&self, use_systemd: bool, had_dns: bool) -> Result<Vec<&'static str>> {
         let units = if use_systemd {
             self.query_units()?
         } else {
             Vec::new()
         };
+        let before = self.read_state_before_changes(had_dns);
 
-        let changing_steps = || self.steps.iter().filter(|step| step.is_change());
-        let old_contents: Vec<_> = changing_steps()
+        if let Err(error) = self.apply_changes(&units, use_systemd) {
+            self.roll_back(&before, &units, use_systemd);
+            return Err(error.with_hint("nothing was changed"));
+        }
+
+        self.clean_up_after_success(use_systemd);
+        Ok(units.iter().map(|unit| unit.name).collect())
+    }
+
+    fn changing_steps(&self) -> impl Iterator<Item = &SetupFileStep> {
+        self.steps.iter().filter(|step| step.is_change())
+    }
+
+    /// Returns whether a unit's settings or its file change.
+    fn needs_restart(&self, unit: &str) -> bool {
+        self.units_to_restart.contains(&unit)
+            || self.changing_steps().any(|step| step.path.ends_with(unit))
+    }
+
+    fn read_state_before_changes(&self, had_dns: bool) -> StateBeforeSetup {
+        let file_contents = self
+            .changing_steps()
             .map(|step| fs::read(&step.path).ok())
             .collect();
-        let mut missing_dirs: Vec<PathBuf> = changing_steps()
+        let mut missing_dirs: Vec<PathBuf> = self
+            .changing_steps()
             .flat_map(|step| list_missing_parent_dirs(&step.path))
             .collect();
         missing_dirs.sort_by(|a, b| b.cmp(a));
-        let old_spec_link = fs::read_link(cdi_devices::spec_symlink_path(&self.ctx.state_dir)).ok();
-        let had_member = is_taken_over_by_member(&self.ctx.state_dir);
-        let needs_restart = |unit: &str| {
-            self.units_to_restart.contains(&unit)
-                || changing_steps().any(|step| step.path.ends_with(unit))
-        };
 
-        let result = match (use_systemd, self.is_undo) {
-            (false, _) => self.write_files(),
-            (true, false) => self
-                .write_files()
-                .and_then(|()| systemd::enable_and_start_units(&units, needs_restart)),
-            (true, true) => systemd::stop_and_disable_units(&units)
-                .map(|()| self.stop_dns_server(true))
-                .and_then(|()| self.write_files())
-                .and_then(|()| systemd::daemon_reload()),
-        };
-        let Err(error) = result else {
-            if use_systemd && !self.has_member && !is_taken_over_by_member(&self.ctx.state_dir) {
-                // Disable the unused unit of the built-in store's server. Otherwise the server
-                // would take over the store again at the next boot, with default options.
-                systemd::disable_if_stopped(MEMBER_UNIT)
-                    .unwrap_or_else(|error_cause| self.ctx.warn(error_cause.to_string()));
-            }
-            if changing_steps().any(|step| step.path.ends_with("plugins/netpipe.json")) {
-                let _ = fs::remove_dir(self.paths.root.join("etc/docker/plugins"));
-            }
-            if self.is_undo {
-                // Removing the directory fails, as intended, if it still has keys or settings.
-                let _ = fs::remove_dir(self.paths.root.join("etc/netpipe"));
-                for drop_in in [
-                    self.paths.podman_scopes_drop_in(),
-                    self.paths.log_format_drop_in(),
-                ] {
-                    let _ = drop_in.parent().map(fs::remove_dir);
-                }
-            } else if self.has_networks {
-                cdi_devices::sync_cdi_and_podman_networks_or_warn(&self.ctx);
-            }
-            return Ok(units.iter().map(|unit| unit.name).collect());
-        };
+        let state_dir = &self.ctx.state_dir;
+        StateBeforeSetup {
+            file_contents,
+            missing_dirs,
+            spec_link: fs::read_link(cdi_devices::spec_symlink_path(state_dir)).ok(),
+            had_member: is_taken_over_by_member(state_dir),
+            had_dns,
+        }
+    }
 
-        // The setup failed: roll everything back.
-        systemd::undo_start_and_enable(&units);
-        if !had_dns {
+    /// Writes the files. With `use_systemd`, also starts the units, or stops them for an undo.
+    fn apply_changes(&self, units: &[UnitStatus], use_systemd: bool) -> Result<()> {
+        if !use_systemd {
+            return self.write_files();
+        }
+
+        if self.is_undo {
+            systemd::stop_and_disable_units(units)?;
+            self.stop_dns_server(true);
+            self.write_files()?;
+            systemd::daemon_reload()
+        } else {
+            self.write_files()?;
+            systemd::enable_and_start_units(units, |unit| self.needs_restart(unit))
+        }
+    }
+
+    fn clean_up_after_success(&self, use_systemd: bool) {
+        if use_systemd && !self.has_member && !is_taken_over_by_member(&self.ctx.state_dir) {
+            // Disable the unused unit of the built-in store's server. Otherwise the server would
+            // take over the store again at the next boot, with default options.
+            if let Err(error) = systemd::disable_if_stopped(MEMBER_UNIT) {
+                self.ctx.warn(error.to_string());
+            }
+        }
+
+        if self
+            .changing_steps()
+            .any(|step| step.path.ends_with("plugins/netpipe.json"))
+        {
+            let _ = fs::remove_dir(self.paths.root.join("etc/docker/plugins"));
+        }
+        if self.is_undo {
+            // Removing the directory fails, as intended, if it still has keys or settings.
+            let _ = fs::remove_dir(self.paths.root.join("etc/netpipe"));
+            for drop_in in [
+                self.paths.podman_scopes_drop_in(),
+                self.paths.log_format_drop_in(),
+            ] {
+                let _ = drop_in.parent().map(fs::remove_dir);
+            }
+        } else if self.has_networks {
+            cdi_devices::sync_cdi_and_podman_networks_or_warn(&self.ctx);
+        }
+    }
+
+    /// Restores the services and files after a failure. Warns about what cannot be restored.
+    fn roll_back(&self, before: &StateBeforeSetup, units: &[UnitStatus], use_systemd: bool) {
+        systemd::undo_start_and_enable(units);
+        if !before.had_dns {
             self.stop_dns_server(use_systemd);
         }
-        if !had_member && is_taken_over_by_member(&self.ctx.state_dir) {
+        if !before.had_member && is_taken_over_by_member(&self.ctx.state_dir) {
             self.reclaim_embedded_store();
         }
 
-        for (step, old_contents) in changing_steps().zip(&old_contents) {
-            let restore_result = match old_contents {
-                _ if fs::read(&step.path).ok() == *old_contents => Ok(()),
+        self.restore_files(before);
+
+        if use_systemd {
+            let result = systemd::restore_unit_states(units, |unit| self.needs_restart(unit));
+            if let Err(error) = result {
+                self.ctx
+                    .warn(format!("cannot restore the services: {error}"));
+            }
+        }
+    }
+
+    fn restore_files(&self, before: &StateBeforeSetup) {
+        for (step, old_contents) in self.changing_steps().zip(&before.file_contents) {
+            if fs::read(&step.path).ok() == *old_contents {
+                continue;
+            }
+            let result = match old_contents {
                 Some(bytes) => write_atomically(&step.path, bytes),
                 None => remove_if_exists(&step.path),
             };
-            if let Err(error_cause) = restore_result {
+            if let Err(error) = result {
                 let path = step.path.display();
-                self.ctx
-                    .warn(format!("cannot restore `{path}`: {error_cause}"));
+                self.ctx.warn(format!("cannot restore `{path}`: {error}"));
             }
         }
-        if old_spec_link.is_none_or(|path| path == self.paths.cdi_spec_file()) {
+
+        let old_spec_link = before.spec_link.as_ref();
+        if old_spec_link.is_none_or(|path| *path == self.paths.cdi_spec_file()) {
             let _ = cdi_devices::update_spec_symlink_and_copy(&self.ctx, &self.paths);
         }
         // Remove the directories that the setup created, except those that are no longer empty.
-        for path in &missing_dirs {
+        for path in &before.missing_dirs {
             let _ = fs::remove_dir(path);
         }
-
-        if use_systemd && let Err(error_cause) = systemd::restore_unit_states(&units, needs_restart)
-        {
-            self.ctx
-                .warn(format!("cannot restore the services: {error_cause}"));
-        }
-        Err(error.with_hint("nothing was changed"))
     }
 
     /// Reclaims the host's embedded store from a `kv serve` server that has just taken it over.
@@ -440,14 +495,40 @@ impl SetupPlan {
     fn write_files(&self) -> Result<()> {
         // Hold the CDI file's lock, or the agent could restore the file before the symbolic link to
         // it is removed.
-        let _lock = cdi_devices::spec_path_under_saved_setup_root(&self.ctx)
-            .map(|_| cdi_devices::lock_spec_file(&self.ctx))
-            .transpose()?;
+        let is_set_up = cdi_devices::spec_path_under_saved_setup_root(&self.ctx).is_some();
+        let _lock = if is_set_up {
+            Some(cdi_devices::lock_spec_file(&self.ctx)?)
+        } else {
+            None
+        };
+
         for step in &self.steps {
             step.apply()?;
         }
         cdi_devices::update_spec_symlink_and_copy(&self.ctx, &self.paths)
     }
+}
+
+/// Plans writing netpipe's runtime to Docker's daemon.json, if the user requests that or the file
+/// already has the runtime.
+fn plan_docker_runtime(
+    paths: &SetupPaths,
+    program: &Path,
+    hook_options: &[String],
+    is_requested: bool,
+) -> Result<Option<SetupFileStep>> {
+    let path = paths.docker_daemon_json();
+    let read_result = read_if_exists(&path);
+    let has_runtime =
+        matches!(&read_result, Ok(Some(text)) if docker_daemon_json::has_netpipe_runtime(text));
+    if !is_requested && !has_runtime {
+        return Ok(None);
+    }
+
+    let new_text = DockerRuntimeEntry::new(program, hook_options)
+        .render_daemon_json(read_result?)
+        .map_err(|error| add_fix_file_hint(error, &path))?;
+    SetupFileStep::plan_write(path, new_text).map(Some)
 }
 
 /// Lists the networks that get CDI devices. A store that is new to this host must be reachable,

@@ -61,14 +61,13 @@ fn list_containers_conf_files(root: &Path) -> Vec<PathBuf> {
     let mut drop_ins = BTreeMap::new();
     for config_dir in &config_dirs {
         for directory in ["containers.conf.d", "containers.rootful.conf.d"] {
-            let files = fs::read_dir(config_dir.join(directory))
+            let entries = fs::read_dir(config_dir.join(directory))
                 .into_iter()
+                .flatten()
                 .flatten();
-            drop_ins.extend(
-                files
-                    .flatten()
-                    .map(|entry| (entry.file_name(), entry.path())),
-            );
+            for entry in entries {
+                drop_ins.insert(entry.file_name(), entry.path());
+            }
         }
     }
 
@@ -176,19 +175,18 @@ impl PodmanNetworkDirs {
     }
 
     fn read_networks(&self, driver: &str) -> BTreeMap<PathBuf, Value> {
-        fs::read_dir(&self.networks)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path())
-            .filter(|path| {
-                path.extension()
-                    .is_some_and(|extension| extension == "json")
-            })
-            .map(|path| (read_json_file(&path), path))
-            .filter(|(network, _)| network["driver"] == driver)
-            .map(|(network, path)| (path, network))
-            .collect()
+        let mut networks = BTreeMap::new();
+        for entry in fs::read_dir(&self.networks).into_iter().flatten().flatten() {
+            let path = entry.path();
+            if path.extension().is_none_or(|extension| extension != "json") {
+                continue;
+            }
+            let network = read_json_file(&path);
+            if network["driver"] == driver {
+                networks.insert(path, network);
+            }
+        }
+        networks
     }
 
     /// Returns the path and contents of the file that each managed network needs, even if another
@@ -198,18 +196,14 @@ impl PodmanNetworkDirs {
             return Ok(BTreeMap::new());
         }
 
-        let networks = ctx.registry()?.network_records()?.into_iter();
-        let mirrored = networks.filter(|(name, record)| {
-            record.is_mirrored_to_engines() && is_valid_network_name(name)
-        });
-        Ok(mirrored
-            .map(|(name, record)| {
-                (
-                    self.network_file_path(&name),
-                    self.build_network_json(ctx, &name, &record.spec),
-                )
-            })
-            .collect())
+        let mut files = BTreeMap::new();
+        for (name, record) in ctx.registry()?.network_records()? {
+            if record.is_mirrored_to_engines() && is_valid_network_name(&name) {
+                let network = self.build_network_json(ctx, &name, &record.spec);
+                files.insert(self.network_file_path(&name), network);
+            }
+        }
+        Ok(files)
     }
 
     fn build_network_json(&self, ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Value {
@@ -280,7 +274,10 @@ impl PodmanNetworkDirs {
             .plugins
             .iter()
             .any(|directory| directory.join(DRIVER_NAME).exists());
-        let Some(link) = self.plugin_symlink_path().filter(|_| !is_installed) else {
+        if is_installed {
+            return Ok(());
+        }
+        let Some(link) = self.plugin_symlink_path() else {
             return Ok(());
         };
         super::files::replace_symlink(&link, program).or_file_error("create", &link)
@@ -288,10 +285,12 @@ impl PodmanNetworkDirs {
 
     /// Warns if a managed network cannot be mirrored to Podman, and says why.
     pub fn warn_if_not_mirrored(&self, ctx: &Context, name: &NetworkName) {
-        let file = self.network_file_path(name);
-        let reason = if !self.is_installed {
+        if !self.is_installed {
             return;
-        } else if !is_valid_network_name(name) {
+        }
+
+        let file = self.network_file_path(name);
+        let reason = if !is_valid_network_name(name) {
             "Podman does not accept that name for a network"
         } else if file.exists() && !is_network_generated_by_netpipe(&read_json_file(&file)) {
             "Podman has a different network with that name, which was not changed"

@@ -28,22 +28,20 @@ pub const HOOK_IGNORE_ERRORS_ENV_VAR: &str = "NETPIPE_HOOK_UNASKED";
 
 /// Adds the hook if a container is being created, then executes runc. Returns only on failure.
 pub fn add_hook_and_exec_runc(arguments: &[OsString]) -> Error {
-    let parse_hook_option = |argument: &OsString| {
-        Some(
-            argument
-                .to_str()?
-                .strip_prefix(HOOK_OPTION_PREFIX)?
-                .to_owned(),
-        )
-    };
-    let options: Vec<String> = arguments.iter().filter_map(parse_hook_option).collect();
-    let arguments: Vec<OsString> = arguments
-        .iter()
-        .filter(|argument| parse_hook_option(argument).is_none())
-        .cloned()
-        .collect();
+    let mut options = Vec::new();
+    let mut runc_arguments = Vec::new();
+    for argument in arguments {
+        match argument
+            .to_str()
+            .and_then(|text| text.strip_prefix(HOOK_OPTION_PREFIX))
+        {
+            Some(option) => options.push(option.to_owned()),
+            None => runc_arguments.push(argument.clone()),
+        }
+    }
 
-    if let (Some(bundle), Some(id)) = (parse_bundle_dir(&arguments), arguments.last()) {
+    // A failure to add the hook is fatal only for a container that has netpipe's labels.
+    if let (Some(bundle), Some(id)) = (parse_bundle_dir(&runc_arguments), runc_arguments.last()) {
         let id = id.to_string_lossy();
         let unlabelled_id = (!starting::has_netpipe_labels(&bundle, &id)).then_some(&*id);
         match add_hook_to_bundle(&bundle.join("config.json"), &options, unlabelled_id) {
@@ -55,7 +53,7 @@ pub fn add_hook_and_exec_runc(arguments: &[OsString]) -> Error {
 
     let runtime = std::env::var_os("NETPIPE_RUNTIME").unwrap_or_else(|| DEFAULT_RUNTIME.into());
     let name = runtime.to_string_lossy().into_owned();
-    let error = process::exec_program(&runtime, &arguments);
+    let error = process::exec_program(&runtime, &runc_arguments);
     Error::failed(format!("cannot run `{name}`"))
         .with_cause(error)
         .with_hint("install runc, or name the runtime in NETPIPE_RUNTIME")

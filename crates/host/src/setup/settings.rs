@@ -36,13 +36,11 @@ pub(super) fn render_settings_file(
         return Ok(old_text.to_owned());
     }
 
-    // Split off the leading comment: it is about the whole file, and must not be removed with the
-    // first setting.
     let unix_text =
         old_text.replace("\r\n", "\n") + if old_text.ends_with('\n') { "" } else { "\n" };
-    let lines = unix_text.split_inclusive('\n');
-    let header_lines = lines.take_while(|line| line.trim().is_empty() || line.starts_with('#'));
-    let (head, body) = unix_text.split_at(header_lines.map(str::len).sum());
+    // Split off the leading comment: it is about the whole file, and must not be removed with the
+    // first setting.
+    let (head, body) = split_leading_comment(&unix_text);
     let document = body.parse::<DocumentMut>();
     let mut document = document.or_fail_with(|| "cannot write the settings".into())?;
 
@@ -50,13 +48,7 @@ pub(super) fn render_settings_file(
         set_or_remove_toml_key(document.as_table_mut(), key, value.as_ref());
     }
     if let Some(member) = member {
-        let mut table = toml_edit::Table::new();
-        table.decor_mut().set_prefix("\n");
-        for (key, text) in member {
-            let value = text.parse().map_or(text.as_str().into(), Value::Bool);
-            set_or_remove_toml_key(&mut table, key, Some(&value));
-        }
-        document.insert(MEMBER_TOML_TABLE, Item::Table(table));
+        document.insert(MEMBER_TOML_TABLE, Item::Table(build_member_table(member)));
     }
 
     let text = format!("{head}{document}");
@@ -65,6 +57,27 @@ pub(super) fn render_settings_file(
     } else {
         text
     })
+}
+
+/// Splits `text` after its leading comment lines and blank lines.
+fn split_leading_comment(text: &str) -> (&str, &str) {
+    let comment_length = text
+        .split_inclusive('\n')
+        .take_while(|line| line.trim().is_empty() || line.starts_with('#'))
+        .map(str::len)
+        .sum();
+    text.split_at(comment_length)
+}
+
+/// Converts the `kv serve` settings to a TOML table, with `true` and `false` as booleans.
+fn build_member_table(member: &KvServeSettings) -> toml_edit::Table {
+    let mut table = toml_edit::Table::new();
+    table.decor_mut().set_prefix("\n");
+    for (key, text) in member {
+        let value = text.parse().map_or(text.as_str().into(), Value::Bool);
+        set_or_remove_toml_key(&mut table, key, Some(&value));
+    }
+    table
 }
 
 /// Gives a new store server (`kv serve`) a default compaction retention, without which its history
@@ -92,7 +105,11 @@ fn with_default_compaction_retention(
         .get("data-dir")
         .is_some_and(|data_dir| std::path::Path::new(data_dir).join("member.json").exists());
 
-    if !is_configured && former.map_or(!has_data, has_default) {
+    let gets_default = match former {
+        Some(former) => has_default(former),
+        None => !has_data,
+    };
+    if !is_configured && gets_default {
         member.insert(RETENTION_KEY, DEFAULT_RETENTION.into());
     }
     member

@@ -24,30 +24,7 @@ pub struct SetupRollbackSnapshot {
 
 impl SetupRollbackSnapshot {
     pub fn capture(setup_paths: SetupPaths, state_dir: &Path) -> Result<Self> {
-        let man_pages_dir = setup_paths.root.join(MAN_PAGES_DIR);
-        let mut file_paths = vec![
-            setup_paths.root.join(settings_file::SETTINGS_FILE),
-            setup_paths.cdi_spec_file(),
-            setup_paths.oci_hook_file(),
-            setup_paths.quadlet_drop_in(),
-            setup_paths.podman_scopes_drop_in(),
-            setup_paths.log_format_drop_in(),
-            setup_paths.docker_daemon_json(),
-            docker_plugin_stub::stub_file_path(&setup_paths),
-            cdi_devices::spec_symlink_path(state_dir),
-            man_pages_dir.join("netpipe.1"),
-        ];
-        file_paths.extend(compose_sidecar::sidecar_file_paths(&setup_paths));
-        file_paths.extend(UNIT_TEMPLATES.map(|(name, _)| setup_paths.unit_file(name)));
-        file_paths.extend(SHELL_COMPLETION_PATHS.map(|(_, path)| setup_paths.root.join(path)));
-
-        let entries = fs::read_dir(&man_pages_dir).into_iter().flatten().flatten();
-        let netpipe_pages =
-            entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("netpipe-"));
-        file_paths.extend(netpipe_pages.map(|entry| entry.path()));
-        // Skip symbolic links that do not lead to a regular file, such as a masked unit: they
-        // belong to the administrator.
-        file_paths.retain(|path| !path.is_symlink() || path.is_file());
+        let file_paths = list_files_that_setup_may_change(&setup_paths, state_dir);
 
         let mut missing_dirs = Vec::from_iter(
             file_paths
@@ -58,19 +35,27 @@ impl SetupRollbackSnapshot {
             .extend(PodmanNetworkDirs::detect_under_root(&setup_paths.root).missing_directories());
         missing_dirs.sort_by(|a, b| b.cmp(a));
 
-        let save = |path: PathBuf| {
-            let contents = path.exists().then(|| fs::read(&path)).transpose();
-            let contents = contents.or_file_error("read", &path)?;
-            Ok((path, contents))
-        };
-        let templates = UNIT_TEMPLATES.iter().filter(|_| systemd::is_init_system());
+        let mut files = Vec::new();
+        for path in file_paths {
+            let contents = if path.exists() {
+                Some(fs::read(&path).or_file_error("read", &path)?)
+            } else {
+                None
+            };
+            files.push((path, contents));
+        }
+
+        let mut units = Vec::new();
+        if systemd::is_init_system() {
+            for (name, _) in UNIT_TEMPLATES {
+                units.push(UnitStatus::query(name)?);
+            }
+        }
         Ok(Self {
-            files: file_paths.into_iter().map(save).collect::<Result<_>>()?,
-            units: templates
-                .map(|(name, _)| UnitStatus::query(name))
-                .collect::<Result<_>>()?,
-            missing_dirs,
             paths: setup_paths,
+            files,
+            missing_dirs,
+            units,
         })
     }
 
@@ -87,13 +72,17 @@ impl SetupRollbackSnapshot {
 
         let mut changed_paths = Vec::new();
         for (path, contents) in &self.files {
-            if fs::read(path).ok() != *contents || contents.is_none() && path.is_symlink() {
-                changed_paths.push(path);
-                outcome = outcome.and(match contents {
-                    Some(bytes) => write_atomically(path, bytes),
-                    None => remove_if_exists(path),
-                });
+            let is_new_symlink = contents.is_none() && path.is_symlink();
+            if fs::read(path).ok() == *contents && !is_new_symlink {
+                continue;
             }
+
+            changed_paths.push(path);
+            let result = match contents {
+                Some(bytes) => write_atomically(path, bytes),
+                None => remove_if_exists(path),
+            };
+            outcome = outcome.and(result);
         }
 
         for directory in &self.missing_dirs {
@@ -115,4 +104,34 @@ impl SetupRollbackSnapshot {
         };
         outcome.and(systemd::restore_unit_states(&self.units, needs_restart))
     }
+}
+
+fn list_files_that_setup_may_change(paths: &SetupPaths, state_dir: &Path) -> Vec<PathBuf> {
+    let man_pages_dir = paths.root.join(MAN_PAGES_DIR);
+    let mut files = vec![
+        paths.root.join(settings_file::SETTINGS_FILE),
+        paths.cdi_spec_file(),
+        paths.oci_hook_file(),
+        paths.quadlet_drop_in(),
+        paths.podman_scopes_drop_in(),
+        paths.log_format_drop_in(),
+        paths.docker_daemon_json(),
+        docker_plugin_stub::stub_file_path(paths),
+        cdi_devices::spec_symlink_path(state_dir),
+        man_pages_dir.join("netpipe.1"),
+    ];
+    files.extend(compose_sidecar::sidecar_file_paths(paths));
+    files.extend(UNIT_TEMPLATES.map(|(name, _)| paths.unit_file(name)));
+    files.extend(SHELL_COMPLETION_PATHS.map(|(_, path)| paths.root.join(path)));
+
+    for entry in fs::read_dir(&man_pages_dir).into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with("netpipe-") {
+            files.push(entry.path());
+        }
+    }
+
+    // Skip symbolic links that do not lead to a regular file, such as a masked unit: they belong to
+    // the administrator.
+    files.retain(|path| !path.is_symlink() || path.is_file());
+    files
 }

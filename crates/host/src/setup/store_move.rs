@@ -40,10 +40,9 @@ pub(super) fn open_former_store(
 ) -> Option<Context> {
     // Move no records if the state directory changes, because that means another registry. A host
     // in a fabric (a cluster of hosts) moves its records when it joins or leaves.
-    if ctx.membership.is_some()
-        || file.text.is_some()
-            && options.state_dir_or_default() != file.options.state_dir_or_default()
-    {
+    let changes_state_dir = file.text.is_some()
+        && options.state_dir_or_default() != file.options.state_dir_or_default();
+    if ctx.membership.is_some() || changes_state_dir {
         return None;
     }
 
@@ -98,6 +97,26 @@ fn unreachable_store_error(error: Error, member: Option<&KvServeSettings>) -> Er
     error
 }
 
+/// Opens the store of `ctx`, and reads the key that marks the last write of `host`. Fails if only
+/// the store's local copy is available.
+fn open_new_store_and_read_last_write<'c>(
+    ctx: &'c Context,
+    host: &str,
+) -> Result<(&'c dyn Kv, Option<KeyValue>)> {
+    let kv = ctx.records.kv()?;
+    if let Some(error) = ctx.records.outage_error() {
+        return Err(error);
+    }
+    let last_write = kv.get(&keys::host_last_write_key(host))?;
+    Ok((kv, last_write))
+}
+
+/// Reads the key that marks the host's last write to the store of `ctx`.
+fn read_last_write(ctx: &Context) -> Result<Option<KeyValue>> {
+    let key = keys::host_last_write_key(&ctx.host);
+    Ok(ctx.records.kv()?.get(&key)?)
+}
+
 impl StoreMove {
     /// Plans the move and checks that the new store can take the records, without changing
     /// anything. Returns `None` if there is nothing to move.
@@ -113,13 +132,7 @@ impl StoreMove {
         }
         let records = read_records_to_move(&former)?;
 
-        let opened = ctx
-            .records
-            .kv()
-            .and_then(|kv| ctx.records.outage_error().map_or(Ok(kv), Err));
-        let (kv, last_write) = match opened
-            .and_then(|kv| Ok((kv, kv.get(&keys::host_last_write_key(&former.host))?)))
-        {
+        let (kv, last_write) = match open_new_store_and_read_last_write(ctx, &former.host) {
             Err(error) if error.kind() == ErrorKind::Unreachable => {
                 if records.is_empty() || local_kv_server_will_have_records(&former, file, member) {
                     return Ok(None);
@@ -138,17 +151,13 @@ impl StoreMove {
 
         // The new store may be the same store at another address. If it was restored from a backup,
         // the journal supplies what it lacks.
+        let are_both_shared = ctx.records.is_shared() && former.records.is_shared();
         let is_same_store = stale_records.is_empty()
-            && ctx.records.is_shared()
-            && former.records.is_shared()
+            && are_both_shared
             && knows_host
-            && (former.records.is_offline()
-                || former
-                    .records
-                    .kv()?
-                    .get(&keys::host_last_write_key(&former.host))?
-                    == last_write);
-        if is_same_store || records.is_empty() && stale_records.is_empty() {
+            && (former.records.is_offline() || read_last_write(&former)? == last_write);
+        let has_nothing_to_move = records.is_empty() && stale_records.is_empty();
+        if is_same_store || has_nothing_to_move {
             return Ok(None);
         }
 
@@ -171,7 +180,9 @@ impl StoreMove {
     fn check_no_conflicts(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
         let mut names = host::list_host_names(self.former.records.kv()?)?;
         names.retain(|name| *name == self.former.host || !self.former.records.is_shared());
-        if let Some(name) = names.first().filter(|_| !names.contains(&ctx.host)) {
+        if !names.contains(&ctx.host)
+            && let Some(name) = names.first()
+        {
             let name = escape_and_truncate(name);
             return Err(Error::conflict(format!(
                 "this host's records have the name `{name}`, not `{}`",
@@ -230,13 +241,14 @@ impl StoreMove {
     /// left it. They belong to all users of a shared store, so they reappear even if the host has
     /// deleted them since.
     fn warn_of_reappearing_records(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
-        let Some(departure) = self
-            .stale_records
-            .last()
-            .filter(|_| ctx.records.is_shared())
-        else {
+        if !ctx.records.is_shared() {
+            return Ok(());
+        }
+        // The last stale record is the key that marks the host's departure.
+        let Some(departure) = self.stale_records.last() else {
             return Ok(());
         };
+
         let mut pairs = kv.get_prefix(&keys::networks_prefix())?;
         pairs.extend(kv.get_prefix(&keys::all_addresses_prefix())?);
         pairs.retain(|pair| {
@@ -417,10 +429,13 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
     // The last host to leave a shared store also takes the networks that no host uses.
     let mut is_last = true;
     for name in host::list_host_names(kv)? {
-        is_last &= name == former.host
-            || kv
-                .get(&keys::host_moved_to_other_store_key(&name))?
-                .is_some();
+        if name == former.host {
+            continue;
+        }
+        let moved_marker = kv.get(&keys::host_moved_to_other_store_key(&name))?;
+        if moved_marker.is_none() {
+            is_last = false;
+        }
     }
     retain_records_of_leaving_host(&mut records, &former.host, is_last, &BTreeSet::new())?;
     Ok(records)

@@ -50,7 +50,7 @@ impl UnitStatus {
             active_state: property("ActiveState"),
             unit_file_state: property("UnitFileState"),
             needs_reload: property("NeedDaemonReload") == "yes",
-            is_outdated: is_replaced || is_listening && !Path::new(DOCKER_PLUGIN_SOCKET).exists(),
+            is_outdated: is_replaced || (is_listening && !Path::new(DOCKER_PLUGIN_SOCKET).exists()),
         })
     }
 
@@ -139,7 +139,7 @@ pub(super) fn enable_and_start_units(
         // Avoid restarting the agent's socket, so that Docker's calls queue in the socket while the
         // agent restarts.
         let should_restart =
-            unit.is_outdated || unit.name != AGENT_SOCKET_UNIT && needs_restart(unit.name);
+            unit.is_outdated || (unit.name != AGENT_SOCKET_UNIT && needs_restart(unit.name));
         let mut arguments = vec![if should_restart { "restart" } else { "start" }];
         // Ignore the drain unit's ordering, which matters only at shutdown: an engine may be
         // waiting for the unit that runs this setup.
@@ -164,26 +164,23 @@ fn start_failed_error(unit: &str) -> Error {
 
 /// Disables and stops units.
 pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
-    run_systemctl(
-        &["stop"],
-        &filter_unit_names(units, |unit| unit.load_state == "loaded"),
-    )?;
-    run_systemctl(
-        &["disable"],
-        &filter_unit_names(units, UnitStatus::is_enabled),
-    )?;
-    let _ = run_systemctl(
-        &["reset-failed"],
-        &filter_unit_names(units, |unit| unit.active_state == "failed"),
-    );
+    let loaded = filter_unit_names(units, |unit| unit.load_state == "loaded");
+    let enabled = filter_unit_names(units, UnitStatus::is_enabled);
+    let failed = filter_unit_names(units, |unit| unit.active_state == "failed");
+
+    run_systemctl(&["stop"], &loaded)?;
+    run_systemctl(&["disable"], &enabled)?;
+    let _ = run_systemctl(&["reset-failed"], &failed);
     Ok(())
 }
 
 /// Disables a unit that is enabled and has been stopped.
 pub(super) fn disable_if_stopped(name: &'static str) -> Result<()> {
-    let status = [UnitStatus::query(name)?];
-    let is_stopped = |unit: &UnitStatus| unit.is_enabled() && unit.active_state == "inactive";
-    run_systemctl(&["disable"], &filter_unit_names(&status, is_stopped)).map(drop)
+    let unit = UnitStatus::query(name)?;
+    if unit.is_enabled() && unit.active_state == "inactive" {
+        run_systemctl(&["disable"], &[name])?;
+    }
+    Ok(())
 }
 
 pub(super) fn daemon_reload() -> Result<()> {
@@ -208,23 +205,17 @@ pub(super) fn restore_unit_states(
     before: &[UnitStatus],
     needs_restart: impl Fn(&str) -> bool,
 ) -> Result<()> {
+    let enabled = filter_unit_names(before, UnitStatus::is_enabled);
+    let active = filter_unit_names(before, UnitStatus::is_active);
+
     daemon_reload()?;
-    run_systemctl(
-        &["enable", "--force"],
-        &filter_unit_names(before, UnitStatus::is_enabled),
-    )?;
-    let _ = run_systemctl(
-        &["reset-failed"],
-        &filter_unit_names(before, UnitStatus::is_active),
-    );
+    run_systemctl(&["enable", "--force"], &enabled)?;
+    let _ = run_systemctl(&["reset-failed"], &active);
 
     let should_restart = |unit: &UnitStatus| {
         unit.is_active() && unit.name != AGENT_SOCKET_UNIT && needs_restart(unit.name)
     };
     run_systemctl(&["restart"], &filter_unit_names(before, should_restart))?;
-    run_systemctl(
-        &["start"],
-        &filter_unit_names(before, UnitStatus::is_active),
-    )
-    .map(drop)
+    run_systemctl(&["start"], &active)?;
+    Ok(())
 }

@@ -62,51 +62,71 @@ pub(super) fn plan_unit_file_writes(
         .map(|argument| quote_unit_arg(argument))
         .collect();
 
-    let steps = UNIT_TEMPLATES.map(|(name, template)| {
-        let text = template.replace(PACKAGED_PROGRAM_PATH, &command.join(" "));
-        let local_path = paths.unit_file(name);
-        let packaged_path = paths.packaged_unit_file(name);
-        if is_customized_by_admin(&local_path, template)? {
-            return Ok(SetupFileStep::new(local_path, SetupFileChangeKind::Kept));
-        }
-        // Use the packaged unit if it has the right text: a local copy would hide the next
-        // package's version.
-        match read_if_exists(&packaged_path)?.as_ref() == Some(&text) {
-            true if local_path.exists() => Ok(SetupFileStep::plan_remove(local_path)),
-            true => Ok(SetupFileStep::new(
-                packaged_path,
-                SetupFileChangeKind::Unchanged,
-            )),
-            false => SetupFileStep::plan_write(local_path, with_checksum_line(&text)),
-        }
-    });
+    let mut steps = Vec::new();
+    for (name, template) in UNIT_TEMPLATES {
+        steps.push(plan_unit_file(paths, name, template, &command.join(" "))?);
+    }
 
-    let quadlet = SetupFileStep::plan_write(paths.quadlet_drop_in(), QUADLET_DROP_IN.into());
-    let scopes =
-        SetupFileStep::plan_write(paths.podman_scopes_drop_in(), PODMAN_SCOPES_DROP_IN.into());
-    let logs_text = !paths.cdi_spec_file().exists() || paths.log_format_drop_in().exists();
-    let log = logs_text
-        .then(|| SetupFileStep::plan_write(paths.log_format_drop_in(), TEXT_LOG_DROP_IN.into()));
-    let drop_ins = [quadlet, scopes].into_iter().chain(log);
-    steps.into_iter().chain(drop_ins).collect()
+    let mut drop_ins = vec![
+        (paths.quadlet_drop_in(), QUADLET_DROP_IN),
+        (paths.podman_scopes_drop_in(), PODMAN_SCOPES_DROP_IN),
+    ];
+    let is_first_setup = !paths.cdi_spec_file().exists();
+    if is_first_setup || paths.log_format_drop_in().exists() {
+        drop_ins.push((paths.log_format_drop_in(), TEXT_LOG_DROP_IN));
+    }
+    for (path, text) in drop_ins {
+        steps.push(SetupFileStep::plan_write(path, text.into())?);
+    }
+    Ok(steps)
 }
 
+/// Plans the file of one unit, in which `command` replaces the packaged program's path.
+fn plan_unit_file(
+    paths: &SetupPaths,
+    name: &str,
+    template: &str,
+    command: &str,
+) -> Result<SetupFileStep> {
+    let local_path = paths.unit_file(name);
+    if is_customized_by_admin(&local_path, template)? {
+        return Ok(SetupFileStep::new(local_path, SetupFileChangeKind::Kept));
+    }
+
+    let text = template.replace(PACKAGED_PROGRAM_PATH, command);
+    let packaged_path = paths.packaged_unit_file(name);
+    if read_if_exists(&packaged_path)?.as_ref() != Some(&text) {
+        return SetupFileStep::plan_write(local_path, with_checksum_line(&text));
+    }
+
+    // The packaged unit has the right text, so use it: a local copy would hide the next package's
+    // version.
+    Ok(if local_path.exists() {
+        SetupFileStep::plan_remove(local_path)
+    } else {
+        SetupFileStep::new(packaged_path, SetupFileChangeKind::Unchanged)
+    })
+}
+
+/// Plans removing the drop-ins, and the units that the administrator has not customized.
 pub(super) fn plan_unit_file_removal(paths: &SetupPaths) -> Result<Vec<SetupFileStep>> {
-    let steps = UNIT_TEMPLATES.map(|(name, template)| {
+    let mut steps = Vec::new();
+    for (name, template) in UNIT_TEMPLATES {
         let local_path = paths.unit_file(name);
-        Ok(if is_customized_by_admin(&local_path, template)? {
+        steps.push(if is_customized_by_admin(&local_path, template)? {
             SetupFileStep::new(local_path, SetupFileChangeKind::Kept)
         } else {
             SetupFileStep::plan_remove(local_path)
-        })
-    });
+        });
+    }
+
     let drop_ins = [
         paths.quadlet_drop_in(),
         paths.podman_scopes_drop_in(),
         paths.log_format_drop_in(),
     ];
-    let drop_ins = drop_ins.map(|path| Ok(SetupFileStep::plan_remove(path)));
-    steps.into_iter().chain(drop_ins).collect()
+    steps.extend(drop_ins.map(SetupFileStep::plan_remove));
+    Ok(steps)
 }
 
 fn with_checksum_line(text: &str) -> String {
@@ -146,7 +166,8 @@ fn is_edited(text: &str, template: &str) -> bool {
             Some(("ExecStart", template_command)) => {
                 !value.ends_with(template_command.trim_start_matches(PACKAGED_PROGRAM_PATH))
             }
-            template_directive => template_directive.is_none(),
+            Some(_) => false,
+            None => true,
         }
     })
 }

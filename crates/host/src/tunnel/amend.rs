@@ -25,11 +25,11 @@ pub fn with_requested_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) 
 
     // An Open vSwitch port without a VLAN list already carries every VLAN tagged, so adding only
     // tagged VLANs changes nothing.
-    if !record.ovs
-        || record.vlans.no_default
-        || spec.vlans.no_default
-        || !spec.vlans.added.untagged.is_empty()
-    {
+    let already_carries_vlans = record.ovs
+        && !record.vlans.no_default
+        && !spec.vlans.no_default
+        && spec.vlans.added.untagged.is_empty();
+    if !already_carries_vlans {
         after.vlans = record.vlans.merged_with(&spec.vlans);
     }
     after
@@ -118,12 +118,6 @@ impl PeerAndVlanChange {
 
         let steps = self.plan_steps(ctx)?;
         let (removals, other_steps) = steps.split_at(self.plan_peer_removals(ctx).len());
-        let adds_peer_or_vlan = after.remotes().any(|host| !before.has_remote(host))
-            || !after
-                .vlans
-                .added
-                .all_vlans()
-                .is_subset(&before.vlans.added.all_vlans());
 
         let mut netlink = ctx.open_host_netlink()?;
         let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
@@ -136,28 +130,20 @@ impl PeerAndVlanChange {
             }
             write_guards(ctx)?;
             executor.run_steps(other_steps)?;
-            if let Some(bridge) = &after.bridge
-                && adds_peer_or_vlan
-            {
-                loop_detection::send_probe_and_reject_loop(ctx, bridge)?;
-            }
-            Ok(())
+            self.reject_new_loop(ctx)
         });
 
+        // The executor cannot roll back a deletion, so a rollback must recreate what was deleted.
+        let is_deletion = |step: &Step| matches!(step, Step::Tunnel(TunnelStep::Del { .. }));
+        let has_deletions = !removals.is_empty() || other_steps.iter().any(is_deletion);
         let restore = || {
             if is_record_updated {
                 registry.update_record(after, before)?;
             }
-
-            // The executor cannot roll back a deletion, so recreate deleted links and peers from
-            // the old record.
-            let is_deletion = |step: &Step| matches!(step, Step::Tunnel(TunnelStep::Del { .. }));
-            if removals.is_empty() && !other_steps.iter().any(is_deletion) {
-                return Ok(());
+            if has_deletions {
+                recreate_links_and_peers(ctx, before)?;
             }
-            let (ctx, netlink) = (&ctx.to_uninterruptible(), &mut ctx.open_host_netlink()?);
-            let recreate_steps = reconcile::plan_converge_to_record(ctx, netlink, before, before)?;
-            run_steps_or_roll_back(ctx, netlink, &recreate_steps)
+            Ok(())
         };
         keep_or_roll_back_steps(executor, result, restore)
             .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, after, error))?;
@@ -171,6 +157,29 @@ impl PeerAndVlanChange {
             changed,
         })
     }
+
+    /// Fails if an added peer or VLAN has created a loop through the tunnel's bridge.
+    fn reject_new_loop(&self, ctx: &Context) -> Result<()> {
+        let Self { before, after, .. } = self;
+        let adds_peer = after.remotes().any(|host| !before.has_remote(host));
+        let old_vlans = before.vlans.added.all_vlans();
+        let adds_vlan = !after.vlans.added.all_vlans().is_subset(&old_vlans);
+
+        if let Some(bridge) = &after.bridge
+            && (adds_peer || adds_vlan)
+        {
+            loop_detection::send_probe_and_reject_loop(ctx, bridge)?;
+        }
+        Ok(())
+    }
+}
+
+/// Recreates the recorded links and peers that are missing. A signal cannot interrupt this.
+fn recreate_links_and_peers(ctx: &Context, record: &TunnelRecord) -> Result<()> {
+    let uninterruptible_ctx = &ctx.to_uninterruptible();
+    let netlink = &mut ctx.open_host_netlink()?;
+    let steps = reconcile::plan_converge_to_record(uninterruptible_ctx, netlink, record, record)?;
+    run_steps_or_roll_back(uninterruptible_ctx, netlink, &steps)
 }
 
 /// A callback that writes no firewall rules, for a change that keeps the tunnel's endpoints.
@@ -183,11 +192,8 @@ pub fn lock_and_change_peers_or_vlans(
     write_guards: WriteFirewallGuardsFn,
     plan_change: impl FnOnce(&TunnelRecord) -> Result<PeerAndVlanChange>,
 ) -> Result<TunnelAddOutcome> {
-    if let Some(bridge) = ctx
-        .registry()?
-        .tunnel(name)?
-        .and_then(|record| record.bridge)
-    {
+    let unlocked_record = ctx.registry()?.tunnel(name)?;
+    if let Some(bridge) = unlocked_record.and_then(|record| record.bridge) {
         repair::recreate_if_missing(ctx, &bridge)?;
     }
 
@@ -243,7 +249,8 @@ pub(crate) fn apply_lower_link_mtu_for_vlan_tag(
     if as_bridge_port.mtu != before.mtu {
         lock_and_change_peers_or_vlans(ctx, port, NO_FIREWALL_GUARD_UPDATE, |record| {
             let mut after = record.clone();
-            (after.mtu, after.asked_mtu) = (as_bridge_port.mtu, as_bridge_port.asked_mtu);
+            after.mtu = as_bridge_port.mtu;
+            after.asked_mtu = as_bridge_port.asked_mtu;
             PeerAndVlanChange::new(ctx, record, after)
         })?;
         port_mtu::lower_attachment_mtus(ctx, &as_bridge_port);

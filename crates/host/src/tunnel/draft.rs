@@ -1,5 +1,7 @@
 //! Builds a tunnel record from a request and the host's state.
 
+use std::net::IpAddr;
+
 use ipnetwork::IpNetwork;
 
 use super::{
@@ -15,7 +17,7 @@ use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::record::RecordState;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, Mac, TunnelSpec};
-use netpipe_sys::firewall::{self, RuleSubnet};
+use netpipe_sys::firewall::{self, IpFamily, RuleSubnet};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{forwarding, kernel_module, tunnel};
@@ -33,13 +35,14 @@ fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelS
 
     // The first GRE tunnel loads the kernel module, which then creates its fallback devices and
     // takes their names.
-    let will_load_gre_module =
-        || spec.kind.is_gre() && kernel_module::find_unloaded_for_link_kind("gre").is_some();
-    if tunnel::is_fallback_device(spec.name.as_str())
-        && existing_link
-            .as_ref()
-            .map_or_else(will_load_gre_module, |link| link.alias.is_none())
-    {
+    let is_reserved = tunnel::is_fallback_device(spec.name.as_str())
+        && match &existing_link {
+            Some(link) => link.alias.is_none(),
+            None => {
+                spec.kind.is_gre() && kernel_module::find_unloaded_for_link_kind("gre").is_some()
+            }
+        };
+    if is_reserved {
         return Err(Error::conflict(format!(
             "the name `{}` is reserved by the kernel",
             spec.name
@@ -47,17 +50,14 @@ fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelS
         .with_hint("specify another name, such as tun1"));
     }
 
-    if let Some(existing_link) = existing_link {
-        return Err(
-            if key_conflict::is_tunnel_mark_of_this_host(ctx, existing_link.alias.as_deref())? {
-                Error::conflict("it exists, but has lost its record")
-                    .with_hint("`netpipe gc` removes it")
-            } else {
-                underlay::foreign_link_error(&existing_link)
-            },
-        );
+    let Some(existing_link) = existing_link else {
+        return Ok(());
+    };
+    if key_conflict::is_tunnel_mark_of_this_host(ctx, existing_link.alias.as_deref())? {
+        return Err(Error::conflict("it exists, but has lost its record")
+            .with_hint("`netpipe gc` removes it"));
     }
-    Ok(())
+    Err(underlay::foreign_link_error(&existing_link))
 }
 
 /// Builds the record and steps for a new tunnel, and frees stale claims on its IP addresses.
@@ -81,35 +81,9 @@ pub fn reclaim_ips_and_plan_tunnel(
     let bridge = find_requested_bridge(netlink, linux_bridge_name)?;
     let underlay_interface = underlay::resolve_for_tunnel_spec(netlink, spec)?;
 
-    let seed = format!(
-        "tunnel {} {} {:?}",
-        ctx.host, spec.name, underlay_interface.local
-    );
-    let mac = match spec.bridge {
-        Some(_) => Mac::from_seed_for_bridge_port(seed.as_bytes()),
-        None => Mac::from_seed(seed.as_bytes()),
-    };
+    let mut record = build_pending_record(ctx, spec, ovs, underlay_interface.local)?;
 
-    let base_record = TunnelRecord {
-        state: RecordState::Pending,
-        chosen_local: if spec.local.is_none() {
-            underlay_interface.local
-        } else {
-            None
-        },
-        dev: spec.dev.clone(),
-        mac: (spec.kind.carries_ethernet() && !ovs).then_some(mac),
-        ovs,
-        ovs_db: if ovs { ctx.ovs_db.clone() } else { None },
-        bridge: spec.bridge.clone(),
-        vlan: spec.vlan,
-        addresses: spec.addresses.iter().map(|address| address.ip).collect(),
-        routes: spec.routes.clone(),
-        topology: ctx.origin.topology_name().cloned(),
-        ..build_minimal_record(ctx, &spec.name, spec.encap(underlay_interface.local))?
-    };
-    let mut record = amend::with_requested_peers_and_vlans(&base_record, spec);
-
+    // Validate the record and complete its MTU settings.
     let mut warnings = validate::check_peers_and_vlans(ctx, netlink, None, &record)?;
     warnings.extend(mtu::choose_for_new_tunnel(
         ctx,
@@ -128,6 +102,7 @@ pub fn reclaim_ips_and_plan_tunnel(
         HostLinkIpAssignmentStage::Planned,
     )?;
 
+    // Plan the links from scratch: none of them exists yet.
     let kernel_state = TunnelKernelState {
         bridge,
         accept_ra: linux_bridge::read_default_accept_ra(),
@@ -148,6 +123,37 @@ pub fn reclaim_ips_and_plan_tunnel(
         steps,
         warnings,
     })
+}
+
+/// Builds the record of a requested tunnel, without its MTU. `local` is the address from which the
+/// tunnel will send.
+fn build_pending_record(
+    ctx: &Context,
+    spec: &TunnelSpec,
+    ovs: bool,
+    local: Option<IpAddr>,
+) -> Result<TunnelRecord> {
+    let seed = format!("tunnel {} {} {:?}", ctx.host, spec.name, local);
+    let mac = match spec.bridge {
+        Some(_) => Mac::from_seed_for_bridge_port(seed.as_bytes()),
+        None => Mac::from_seed(seed.as_bytes()),
+    };
+
+    let base_record = TunnelRecord {
+        state: RecordState::Pending,
+        chosen_local: if spec.local.is_none() { local } else { None },
+        dev: spec.dev.clone(),
+        mac: (spec.kind.carries_ethernet() && !ovs).then_some(mac),
+        ovs,
+        ovs_db: if ovs { ctx.ovs_db.clone() } else { None },
+        bridge: spec.bridge.clone(),
+        vlan: spec.vlan,
+        addresses: spec.addresses.iter().map(|address| address.ip).collect(),
+        routes: spec.routes.clone(),
+        topology: ctx.origin.topology_name().cloned(),
+        ..build_minimal_record(ctx, &spec.name, spec.encap(local))?
+    };
+    Ok(amend::with_requested_peers_and_vlans(&base_record, spec))
 }
 
 /// Looks up the requested bridge. Returns `None` if no bridge is requested, or if the bridge will
@@ -174,21 +180,27 @@ fn find_requested_bridge(
 
 /// Returns a warning if the tunnel has routes but the host does not forward packets.
 fn forwarding_disabled_warning(spec: &TunnelSpec) -> Option<String> {
-    let enable_commands: Vec<String> = [false, true]
-        .into_iter()
-        .filter(|ipv6| spec.routes.iter().any(|route| route.is_ipv6() == *ipv6))
-        .filter_map(|ipv6| {
-            forwarding::find_disabled_sysctl(ipv6, forwarding::DEFAULT_CONF_INTERFACE)
-        })
-        .map(|key| format!("sysctl -w {key}=1"))
-        .collect();
+    let mut enable_commands = Vec::new();
+    for family in IpFamily::ALL {
+        let has_route = spec
+            .routes
+            .iter()
+            .any(|route| IpFamily::from_ip(route.ip()) == family);
+        if has_route
+            && let Some(key) =
+                forwarding::find_disabled_sysctl(family, forwarding::DEFAULT_CONF_INTERFACE)
+        {
+            enable_commands.push(format!("sysctl -w {key}=1"));
+        }
+    }
 
-    (!enable_commands.is_empty()).then(|| {
-        format!(
-            "IP forwarding is off on this host, so containers cannot use the routes: {}",
-            enable_commands.join("; ")
-        )
-    })
+    if enable_commands.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "IP forwarding is off on this host, so containers cannot use the routes: {}",
+        enable_commands.join("; ")
+    ))
 }
 
 /// Returns a warning for each of the tunnel's routes whose forwarded packets the host's firewall
@@ -218,32 +230,36 @@ fn routed_traffic_firewall_warnings(spec: &TunnelSpec) -> Vec<String> {
 /// Fails if the request contradicts the tunnel's record. Omitted options keep their recorded
 /// values.
 pub fn check_matches_request(record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
-    reject_differing_options(&describe_differing_tunnel_options(
-        record,
-        &record_with_requested_options(record, spec),
-    ))
-    .map_err(|error| {
-        match spec
-            .remotes()
-            .find(|host| record.bridge.is_some() && !record.has_remote(*host))
-        {
-            Some(host) => error.with_hint(format!(
-                "or add that host: netpipe tunnel peer add {} {host}",
-                record.name
-            )),
-            None => error,
-        }
-    })
+    let requested_record = record_with_requested_options(record, spec);
+    let differences = describe_differing_tunnel_options(record, &requested_record);
+    let Err(error) = reject_differing_options(&differences) else {
+        return Ok(());
+    };
+
+    let new_peer = spec.remotes().find(|host| !record.has_remote(*host));
+    if let Some(host) = new_peer
+        && record.bridge.is_some()
+    {
+        return Err(error.with_hint(format!(
+            "or add that host: netpipe tunnel peer add {} {host}",
+            record.name
+        )));
+    }
+    Err(error)
 }
 
-fn format_current_and_requested_value<T: ToString>(
-    setting: &'static str,
+/// Returns a sentence about `setting` if its current and requested values are displayed
+/// differently.
+fn describe_difference<T: ToString>(
+    setting: &str,
     current: Option<T>,
     requested: Option<T>,
-) -> (&'static str, String, String) {
+) -> Option<String> {
     let format_value =
         |value: Option<T>| value.map_or_else(|| "none".into(), |value| value.to_string());
-    (setting, format_value(current), format_value(requested))
+    let current: String = format_value(current);
+    let requested: String = format_value(requested);
+    (current != requested).then(|| format!("its {setting} is {current}, not {requested}"))
 }
 
 /// Returns a copy of the record with the requested options, for comparison with the stored record.
@@ -291,74 +307,49 @@ pub(super) fn describe_differing_tunnel_options(
     };
     let format_on_off = |enabled: bool| Some(if enabled { "on" } else { "off" });
 
-    let current_encap = &record.encap;
-    let requested_encap = &requested_record.encap;
-    let id_label = if current_encap.kind.is_gre() {
-        "key"
-    } else {
-        "VNI"
-    };
-
-    let rows = [
-        format_current_and_requested_value(
+    let (old, new) = (&record.encap, &requested_record.encap);
+    let id_label = if old.kind.is_gre() { "key" } else { "VNI" };
+    let encap_differences = [
+        describe_difference(
             "kind",
-            Some(current_encap.to_kernel_form().kind),
-            Some(requested_encap.to_kernel_form().kind),
+            Some(old.to_kernel_form().kind),
+            Some(new.to_kernel_form().kind),
         ),
-        format_current_and_requested_value("local end", current_encap.local, requested_encap.local),
-        format_current_and_requested_value(
-            "remote end",
-            current_encap.remote,
-            requested_encap.remote,
-        ),
-        format_current_and_requested_value(id_label, current_encap.id, requested_encap.id),
-        format_current_and_requested_value("UDP port", current_encap.port, requested_encap.port),
-        format_current_and_requested_value(
-            "TTL",
-            Some(current_encap.ttl),
-            Some(requested_encap.ttl),
-        ),
-        format_current_and_requested_value(
-            "type of service",
-            Some(current_encap.tos),
-            Some(requested_encap.tos),
-        ),
-        format_current_and_requested_value(
+        describe_difference("local end", old.local, new.local),
+        describe_difference("remote end", old.remote, new.remote),
+        describe_difference(id_label, old.id, new.id),
+        describe_difference("UDP port", old.port, new.port),
+        describe_difference("TTL", Some(old.ttl), Some(new.ttl)),
+        describe_difference("type of service", Some(old.tos), Some(new.tos)),
+        describe_difference(
             "learning",
-            format_on_off(current_encap.learning),
-            format_on_off(requested_encap.learning),
-        ),
-        format_current_and_requested_value(
-            "device",
-            record.dev.as_ref(),
-            requested_record.dev.as_ref(),
-        ),
-        format_current_and_requested_value("MTU", Some(record.mtu), Some(requested_record.mtu)),
-        format_current_and_requested_value(
-            "bridge",
-            record.bridge.as_ref(),
-            requested_record.bridge.as_ref(),
-        ),
-        format_current_and_requested_value("VLAN", record.vlan, requested_record.vlan),
-        format_current_and_requested_value(
-            "trunk",
-            record.vlans.as_trunk(),
-            requested_record.vlans.as_trunk(),
-        ),
-        format_current_and_requested_value(
-            "address list",
-            format_list(&record.addresses),
-            format_list(&requested_record.addresses),
-        ),
-        format_current_and_requested_value(
-            "route list",
-            format_list(&record.routes),
-            format_list(&requested_record.routes),
+            format_on_off(old.learning),
+            format_on_off(new.learning),
         ),
     ];
 
-    rows.into_iter()
-        .filter(|(_, current, requested)| current != requested)
-        .map(|(setting, current, requested)| format!("its {setting} is {current}, not {requested}"))
+    let (old, new) = (record, requested_record);
+    let link_differences = [
+        describe_difference("device", old.dev.as_ref(), new.dev.as_ref()),
+        describe_difference("MTU", Some(old.mtu), Some(new.mtu)),
+        describe_difference("bridge", old.bridge.as_ref(), new.bridge.as_ref()),
+        describe_difference("VLAN", old.vlan, new.vlan),
+        describe_difference("trunk", old.vlans.as_trunk(), new.vlans.as_trunk()),
+        describe_difference(
+            "address list",
+            format_list(&old.addresses),
+            format_list(&new.addresses),
+        ),
+        describe_difference(
+            "route list",
+            format_list(&old.routes),
+            format_list(&new.routes),
+        ),
+    ];
+
+    encap_differences
+        .into_iter()
+        .chain(link_differences)
+        .flatten()
         .collect()
 }

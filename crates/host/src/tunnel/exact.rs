@@ -53,10 +53,10 @@ pub fn create_or_reconfigure_tunnel(
     };
 
     let error_prefix = format!("cannot change tunnel `{}`", spec.name);
-    let Some(record) = with_error_context(&error_prefix, || {
+    let changed_record = with_error_context(&error_prefix, || {
         transition::change_tunnel(ctx, &spec.name, write_guards, build_new_record)
-    })?
-    else {
+    })?;
+    let Some(record) = changed_record else {
         return super::add(ctx, request, write_guards);
     };
 
@@ -86,33 +86,25 @@ pub fn build_new_record_if_options_differ(
     let contradicts_record = draft::check_matches_request(before, &spec).is_err();
 
     // A request without VLAN options keeps the VLANs that `vlan add` gave the tunnel.
-    if spec.vlans.is_empty()
-        && spec.vlan.is_none()
-        && !before.vlans.no_default
-        && spec.bridge == before.bridge
-    {
+    let has_vlan_options = !spec.vlans.is_empty() || spec.vlan.is_some();
+    if !has_vlan_options && !before.vlans.no_default && spec.bridge == before.bridge {
         spec.vlans = before.vlans.clone();
     }
 
     let netlink = &mut ctx.open_host_netlink()?;
-    let tunnel_draft = match draft::reclaim_ips_and_plan_tunnel(
+    let draft_result = draft::reclaim_ips_and_plan_tunnel(
         &super::context_with_tunnel_ovs_db(ctx, before),
         netlink,
         &spec,
         ovs,
         ExistingTunnelPolicy::Ignore,
-    ) {
-        // Planning fails without a route to the peers. Ignore a failure if the tunnel would not
-        // change anyway.
-        Err(_)
-            if !contradicts_record
-                && amend::with_requested_peers_and_vlans(before, &spec) == *before
-                && list_omitted_options_that_stay(before, &spec).is_empty() =>
-        {
-            return Ok(None);
-        }
-        tunnel_draft => tunnel_draft?,
-    };
+    );
+    // Planning fails without a route to the peers. Ignore a failure if the tunnel would not
+    // change anyway.
+    if draft_result.is_err() && !contradicts_record && adds_and_omits_nothing(before, &spec) {
+        return Ok(None);
+    }
+    let tunnel_draft = draft_result?;
 
     let mut after = merge_old_record_into_requested(before, tunnel_draft.record);
     let reasons = describe_changes(before, &after);
@@ -143,6 +135,12 @@ pub fn build_new_record_if_options_differ(
     }))
 }
 
+/// Returns whether the request neither adds peers or VLANs nor omits a recorded option.
+fn adds_and_omits_nothing(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
+    amend::with_requested_peers_and_vlans(record, spec) == *record
+        && list_omitted_options_that_stay(record, spec).is_empty()
+}
+
 /// Returns the requested record, merged with the existing tunnel's owners. Also keeps netpipe's
 /// earlier choices (local address, MAC, peer order, MTU) where they still apply.
 fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecord) -> TunnelRecord {
@@ -162,11 +160,8 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
         .remotes()
         .filter(|host| after.has_remote(*host))
         .count();
-    if kept_peer_count > 0
-        && before.chosen_local.is_some()
-        && after.chosen_local.is_some()
-        && after.dev == before.dev
-    {
+    let was_and_is_chosen = before.chosen_local.is_some() && after.chosen_local.is_some();
+    if kept_peer_count > 0 && was_and_is_chosen && after.dev == before.dev {
         after.chosen_local = before.chosen_local;
         after.encap.local = before.encap.local;
     }
@@ -182,31 +177,35 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
         after.encap.remote = before.encap.remote;
         after.peers.clone_from(&before.peers);
     } else if after.is_mesh() && !link_changes::can_rename_links_while_up(&after) {
-        let first_peer = choose_first_peer_avoiding_renames(
-            &Vec::from_iter(before.remotes()),
-            &Vec::from_iter(after.remotes()),
-        )
-        .or(after.encap.remote);
-        after.peers = after
-            .remotes()
-            .filter(|host| Some(*host) != first_peer)
-            .collect();
-        after.encap.remote = first_peer;
+        reorder_peers_to_avoid_renames(before, &mut after);
     }
 
-    // Keep an MTU that was lowered to make room for a VLAN tag, if nothing else affecting it
-    // changes.
-    if before.asked_mtu == Some(after.mtu)
-        && has_same_peers
+    // netpipe may have lowered the requested MTU, for example to make room for a VLAN tag. Keep the
+    // lowered MTU if the peers, VLANs, bridge and encapsulation all stay the same.
+    let has_same_mtu_inputs = has_same_peers
         && after.vlans == before.vlans
         && after.bridge == before.bridge
-        && after.encap == before.encap
-    {
+        && after.encap == before.encap;
+    if before.asked_mtu == Some(after.mtu) && has_same_mtu_inputs {
         after.mtu = before.mtu;
         after.asked_mtu = before.asked_mtu;
         after.fragments = before.fragments;
     }
     after
+}
+
+/// Moves a peer to the front of the mesh `after` so that, if possible, no link has to be renamed.
+fn reorder_peers_to_avoid_renames(before: &TunnelRecord, after: &mut TunnelRecord) {
+    let old_peers: Vec<_> = before.remotes().collect();
+    let new_peers: Vec<_> = after.remotes().collect();
+    let first_peer =
+        choose_first_peer_avoiding_renames(&old_peers, &new_peers).or(after.encap.remote);
+
+    after.encap.remote = first_peer;
+    after.peers = new_peers
+        .into_iter()
+        .filter(|host| Some(*host) != first_peer)
+        .collect();
 }
 
 /// Chooses the first peer of a mesh so that no link has to be renamed. Returns `None` if there is
@@ -217,12 +216,17 @@ fn choose_first_peer_avoiding_renames(before: &[IpAddr], after: &[IpAddr]) -> Op
     kept_first_peer.or(new_peer).copied()
 }
 
+/// Returns one sentence for each way in which `before` differs from `after`.
 fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> {
-    let removed_peers = before.remotes().filter(|host| !after.has_remote(*host));
-    let mut reasons = Vec::from_iter(removed_peers.map(|host| format!("it has the peer {host}")));
-    let added_peers = after.remotes().filter(|host| !before.has_remote(*host));
-    reasons.extend(added_peers.map(|host| format!("it has no peer {host}")));
+    let mut reasons = Vec::new();
+    for host in before.remotes().filter(|host| !after.has_remote(*host)) {
+        reasons.push(format!("it has the peer {host}"));
+    }
+    for host in after.remotes().filter(|host| !before.has_remote(*host)) {
+        reasons.push(format!("it has no peer {host}"));
+    }
 
+    // Changed peers are already reported, so do not report the remote end as well.
     let mut comparable_record = after.clone();
     if !reasons.is_empty() {
         comparable_record.encap.remote = before.encap.remote;
@@ -303,6 +307,7 @@ pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelS
     Ok(())
 }
 
+/// Describes the recorded options that the request omits and that a plain `tunnel add` keeps.
 fn list_omitted_options_that_stay(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
     let omitted_peers = record.remotes().filter(|host| {
         spec.group != Some(*host) && spec.remotes().all(|requested| requested != *host)
@@ -318,16 +323,16 @@ fn list_omitted_options_that_stay(record: &TunnelRecord, spec: &TunnelSpec) -> V
         kept.push(format!("the VLANs {}", added.all_vlans()));
     }
 
-    if spec.local.is_none() && record.chosen_local.is_none() {
-        kept.extend(
-            record
-                .encap
-                .local
-                .map(|local| format!("the local end {local}")),
-        );
+    if spec.local.is_none()
+        && record.chosen_local.is_none()
+        && let Some(local) = record.encap.local
+    {
+        kept.push(format!("the local end {local}"));
     }
-    if spec.dev.is_none() {
-        kept.extend(record.dev.as_ref().map(|dev| format!("the device `{dev}`")));
+    if spec.dev.is_none()
+        && let Some(dev) = &record.dev
+    {
+        kept.push(format!("the device `{dev}`"));
     }
     kept
 }

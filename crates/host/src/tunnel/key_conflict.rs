@@ -25,14 +25,12 @@ pub fn reject_key_in_use(
     let records = ctx.registry()?.tunnels()?;
 
     // When a tunnel is being changed, its existing links are no conflict.
-    let stored_records = records
-        .iter()
-        .filter(|record| record.name == tunnel_record.name);
-    let versions = Vec::from_iter(
-        stored_records
-            .flat_map(TunnelRecord::current_and_replaced)
-            .chain([tunnel_record]),
-    );
+    let mut versions = vec![tunnel_record];
+    for stored in &records {
+        if stored.name == tunnel_record.name {
+            versions.extend(stored.current_and_replaced());
+        }
+    }
     let is_link_of_tunnel = |link: &str| versions.iter().any(|record| record.has_link(link));
 
     let link_conflicts = |other: &&KernelTunnel| {
@@ -70,6 +68,7 @@ pub fn reject_key_in_use(
     }
 }
 
+/// Returns a description of who manages the tunnel `other`, and a hint on how to free its key.
 fn describe_tunnel_owner(ctx: &Context, other: &KernelTunnel) -> Result<(&'static str, String)> {
     let name = &other.link.name;
     let alias = other.link.alias.as_deref();
@@ -139,32 +138,36 @@ pub fn add_key_used_in_other_netns_hint(
     }
 }
 
+/// Searches the other namespaces for a conflicting tunnel that was created in this namespace.
+/// Returns the namespace's path and the tunnel's name.
 fn find_in_other_netns(encap: &TunnelEncapParams) -> Option<(PathBuf, String)> {
     let host_netns = Netns::current().ok()?;
-    let find_conflicting_tunnel = || {
-        let mut netlink = NetlinkSocket::open().ok()?;
-        let mut tunnels = tunnel::list(&mut netlink).ok()?.into_iter();
-        tunnels.find(|candidate: &KernelTunnel| {
-            candidate.encap.conflicts_with(encap)
-                && other_netns::is_peer_or_parent_in_netns(
-                    &mut netlink,
-                    &candidate.link,
-                    host_netns.as_fd(),
-                )
-        })
-    };
-
     let search_netns = |path: PathBuf| {
-        let conflicting = Netns::open(&path)
-            .ok()?
-            .run_inside(find_conflicting_tunnel)
-            .ok()??;
-        Some((path, conflicting.link.name))
+        let netns = Netns::open(&path).ok()?;
+        let search_result = netns
+            .run_inside(|| find_moved_tunnel(encap, &host_netns))
+            .ok()?;
+        Some((path, search_result?.link.name))
     };
 
     other_netns::run_on_helper_thread(|| {
         other_netns::list_netns_paths_except_current()
             .into_iter()
             .find_map(search_netns)
+    })
+}
+
+/// Finds a tunnel in the current namespace that conflicts with `encap` and was created in
+/// `host_netns`.
+fn find_moved_tunnel(encap: &TunnelEncapParams, host_netns: &Netns) -> Option<KernelTunnel> {
+    let mut netlink = NetlinkSocket::open().ok()?;
+    let tunnels = tunnel::list(&mut netlink).ok()?;
+    tunnels.into_iter().find(|candidate| {
+        candidate.encap.conflicts_with(encap)
+            && other_netns::is_peer_or_parent_in_netns(
+                &mut netlink,
+                &candidate.link,
+                host_netns.as_fd(),
+            )
     })
 }

@@ -26,63 +26,101 @@ impl TunnelLinkState {
     }
 }
 
+/// The deletions that precede a change to or from Open vSwitch ports.
+#[derive(Default)]
+struct PlannedDeletions {
+    steps: Vec<Step>,
+    /// Whether the deleted ports or links are recreated under the same names.
+    recreates_links: bool,
+    /// Whether the peer of a deleted Open vSwitch port becomes the tunnel's first peer.
+    has_promoted_peer: bool,
+}
+
+/// Plans deleting the old Open vSwitch ports that `after` lacks, or has in another bridge.
+fn plan_old_port_deletions(
+    ctx: &Context,
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+) -> Result<PlannedDeletions> {
+    let old_links = before.per_link_records();
+    let new_bridge = after.bridge.as_ref().map(IfName::as_str);
+
+    let mut deletions = PlannedDeletions::default();
+    for port in ovs_tunnel::list_ports_of_tunnel(ctx, before)? {
+        let keeps_bridge = after.ovs && new_bridge == Some(port.bridge.as_str());
+        if keeps_bridge && after.has_link(&port.name) {
+            continue;
+        }
+
+        if !keeps_bridge {
+            deletions.recreates_links = true;
+        } else if port.encap.remote == after.encap.remote {
+            deletions.has_promoted_peer = true;
+        }
+        if let Some(link) = old_links
+            .iter()
+            .find(|link| link.name.as_str() == port.name)
+        {
+            deletions
+                .steps
+                .push(ovs_tunnel::plan_port_deletion(ctx, link));
+        }
+    }
+    Ok(deletions)
+}
+
+/// Plans deleting all links of a kernel tunnel that moves to Open vSwitch.
+fn plan_old_kernel_link_deletions(
+    ctx: &Context,
+    before: &TunnelRecord,
+) -> Result<PlannedDeletions> {
+    let kernel_states =
+        underlay::read_kernel_state_per_tunnel_link(&mut ctx.open_host_netlink()?, before)?;
+    Ok(PlannedDeletions {
+        steps: before
+            .per_link_records()
+            .iter()
+            .map(plan::delete_link_step)
+            .collect(),
+        recreates_links: kernel_states.iter().any(|state| state.tunnel.is_some()),
+        has_promoted_peer: false,
+    })
+}
+
+/// Plans all steps that turn the links or ports of `before` into those of `after`.
 pub(super) fn plan_links_from_old_to_new_record(
     ctx: &Context,
     before: &TunnelRecord,
     after: &TunnelRecord,
 ) -> Result<Vec<Step>> {
-    let mut steps = Vec::new();
-    // Set if the old ports or links are deleted and recreated under the same names.
-    let mut recreates_links = false;
-    // Set if the peer of a deleted Open vSwitch port becomes the tunnel's first peer.
-    let mut has_promoted_peer = false;
-
-    if before.ovs {
-        for port in ovs_tunnel::list_ports_of_tunnel(ctx, before)? {
-            let changes_bridge =
-                !after.ovs || after.bridge.as_ref().map(IfName::as_str) != Some(&port.bridge);
-            recreates_links |= changes_bridge;
-            if changes_bridge || !after.has_link(&port.name) {
-                let link = before
-                    .per_link_records()
-                    .into_iter()
-                    .find(|link| link.name.as_str() == port.name);
-                has_promoted_peer |= !changes_bridge && port.encap.remote == after.encap.remote;
-                steps.extend(link.map(|link| ovs_tunnel::plan_port_deletion(ctx, &link)));
-            }
-        }
+    let PlannedDeletions {
+        mut steps,
+        recreates_links,
+        has_promoted_peer,
+    } = if before.ovs {
+        plan_old_port_deletions(ctx, before, after)?
     } else if after.ovs {
-        let link_states =
-            underlay::read_kernel_state_per_tunnel_link(&mut ctx.open_host_netlink()?, before)?;
-        recreates_links = link_states
-            .iter()
-            .any(|kernel_state| kernel_state.tunnel.is_some());
-        steps.extend(before.per_link_records().iter().map(plan::delete_link_step));
-    }
+        plan_old_kernel_link_deletions(ctx, before)?
+    } else {
+        PlannedDeletions::default()
+    };
 
-    steps.extend(if after.ovs {
-        ovs_tunnel::plan_create_or_update_ports(
+    if after.ovs {
+        let existing_policy = ExistingTunnelPolicy::ignore_if(recreates_links);
+        steps.extend(ovs_tunnel::plan_create_or_update_ports(
             ctx,
             before,
             after,
-            ExistingTunnelPolicy::ignore_if(recreates_links),
-        )?
+            existing_policy,
+        )?);
     } else {
         let mut link_states = read_old_and_new_link_states(ctx, before, after)?;
-        let mut handover = Vec::new();
         if !can_rename_links_while_up(after) {
-            handover.extend(
-                plan_gre_link_taking_over_peer(before, after, &mut link_states)
-                    .into_iter()
-                    .flatten(),
-            );
+            let handover = plan_gre_link_taking_over_peer(before, after, &mut link_states);
+            steps.extend(handover.into_iter().flatten());
         }
-        [
-            handover,
-            plan_kernel_tunnel_link_changes(before, after, link_states),
-        ]
-        .concat()
-    });
+        steps.extend(plan_kernel_tunnel_link_changes(before, after, link_states));
+    }
 
     if has_promoted_peer
         && let Some(remote) = after.encap.remote
@@ -101,25 +139,29 @@ pub(super) fn plan_links_from_old_to_new_record(
 /// (`tnl_port_add__` in ofproto/tunnel.c), so in the meantime only one of the two ports sets
 /// `local_ip`. Making both changes in one transaction would lose packets.
 fn plan_ovs_port_taking_over_peer(steps: &mut Vec<Step>, first_port: &IfName, local: IpAddr) {
-    let handover = steps.iter_mut().find_map(|step| match step {
-        Step::Ovs(OvsStep::SetPort { db, port, before }) if port.name == *first_port => {
-            let mut interim = port.clone();
-            interim.protected = true;
-            if interim.options.remove("local_ip").is_none() {
-                interim.options.insert("local_ip".into(), local.to_string());
-            }
-            Some(Step::Ovs(OvsStep::SetPort {
-                db: db.clone(),
-                before: std::mem::replace(before, interim.clone()),
-                port: interim,
-            }))
-        }
-        _ => None,
-    });
+    let first_port_update = steps.iter_mut().find(
+        |step| matches!(step, Step::Ovs(OvsStep::SetPort { port, .. }) if port.name == *first_port),
+    );
+    let Some(Step::Ovs(OvsStep::SetPort { db, port, before })) = first_port_update else {
+        return;
+    };
 
-    if let Some(handover) = handover {
-        steps.insert(0, handover);
+    // The interim configuration is the final one with `local_ip` toggled.
+    let mut interim = port.clone();
+    interim.protected = true;
+    let had_local_ip = interim.options.remove("local_ip").is_some();
+    if !had_local_ip {
+        interim.options.insert("local_ip".into(), local.to_string());
     }
+
+    // The existing update now starts from the interim configuration.
+    let original = std::mem::replace(before, interim.clone());
+    let handover = OvsStep::SetPort {
+        db: db.clone(),
+        before: original,
+        port: interim,
+    };
+    steps.insert(0, Step::Ovs(handover));
 }
 
 /// Plans deleting the tunnel's previous bridge, if netpipe created that bridge automatically and it
@@ -180,23 +222,26 @@ fn is_link_reusable(
     after: &TunnelRecord,
     kernel_state: &TunnelKernelState,
 ) -> bool {
-    kernel_state.tunnel.as_ref().is_some_and(|kernel_tunnel| {
-        let encap = TunnelEncapParams {
-            remote: after.encap.remote,
-            ..kernel_tunnel.encap.clone()
-        };
-        let is_in_bridge = kernel_state.vlans.is_some()
-            || after.bridge.is_none() && kernel_tunnel.link.master.is_none();
+    let Some(kernel_tunnel) = &kernel_state.tunnel else {
+        return false;
+    };
 
-        // A GRE link must already have the right underlay device: a killed peer takeover may have
-        // left it with another one.
-        encap.to_kernel_form() == after.encap.to_kernel_form()
-            && kernel_tunnel.encap.is_over_ipv6() == after.encap.is_over_ipv6()
-            && kernel_tunnel.fragments == after.fragments
-            && (kernel_tunnel.dev == kernel_state.dev
-                || before.dev == after.dev && !after.encap.kind.is_gre())
-            && (before.bridge == after.bridge || is_in_bridge)
-    })
+    let encap_with_new_remote = TunnelEncapParams {
+        remote: after.encap.remote,
+        ..kernel_tunnel.encap.clone()
+    };
+    let has_same_encap = encap_with_new_remote.to_kernel_form() == after.encap.to_kernel_form()
+        && kernel_tunnel.encap.is_over_ipv6() == after.encap.is_over_ipv6()
+        && kernel_tunnel.fragments == after.fragments;
+
+    // A GRE link must already have the right underlay device: a killed peer takeover may have
+    // left it with another one.
+    let has_usable_device = kernel_tunnel.dev == kernel_state.dev
+        || (before.dev == after.dev && !after.encap.kind.is_gre());
+
+    let is_in_desired_bridge = kernel_state.vlans.is_some()
+        || (after.bridge.is_none() && kernel_tunnel.link.master.is_none());
+    has_same_encap && has_usable_device && (before.bridge == after.bridge || is_in_desired_bridge)
 }
 
 /// Returns whether the tunnel's links can be renamed while they are up.
@@ -264,24 +309,27 @@ fn plan_kernel_tunnel_link_changes(
         .iter()
         .any(|link| link.remote() == after.encap.remote);
 
+    // Rename or redirect the links that can stay, after deleting the others.
+    let find_desired_index = |link: &TunnelLinkState| {
+        desired_links
+            .iter()
+            .position(|desired| desired.encap.remote == link.remote())
+    };
     let mut steps = Vec::new();
     let mut edits = Vec::new();
     for mut link in existing_links {
-        let is_reusable = is_link_reusable(before, after, &link.kernel_state);
-        let find_desired_index = |link: &TunnelLinkState| {
-            desired_links
-                .iter()
-                .position(|desired| desired.encap.remote == link.remote())
-        };
-        if is_reusable
-            && !has_first_remote
-            && link.record.name == after.name
-            && find_desired_index(&link).is_none()
-        {
+        if !is_link_reusable(before, after, &link.kernel_state) {
+            steps.push(plan::delete_link_step(&link.record));
+            continue;
+        }
+
+        let is_spare_first_link =
+            link.record.name == after.name && find_desired_index(&link).is_none();
+        if is_spare_first_link && !has_first_remote {
             edits.extend(plan_remote_address_change(&mut link.kernel_state, after));
         }
 
-        match find_desired_index(&link).filter(|_| is_reusable) {
+        match find_desired_index(&link) {
             Some(index) => {
                 edits.extend(plan_mesh_link_rename(&mut link, &desired_links[index]));
                 states[index] = link.kernel_state;
@@ -300,27 +348,33 @@ fn plan_kernel_tunnel_link_changes(
             .retain(|host| Some(*host) != before.encap.remote || !after.peers.contains(host));
     }
 
-    let additions = plan::converge_all_links_steps(before, after, &states);
-    match states
+    steps.extend(plan_link_configuration(before, after, &states));
+    steps
+}
+
+/// Plans creating the missing links, and updating the peers, routes and addresses. `states` has
+/// one entry for each link of `after`.
+fn plan_link_configuration(
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+    states: &[TunnelKernelState],
+) -> Vec<Step> {
+    let additions = plan::converge_all_links_steps(before, after, states);
+    let kept_first_link = states
         .first()
-        .filter(|kernel_state| plan::link_matches_record(after, kernel_state))
-    {
-        Some(first_link_state) => {
-            steps.extend(plan_peer_and_route_removals(
-                before,
-                after,
-                first_link_state,
-            ));
-            steps.extend(addresses::plan_replacement(
-                &after.name,
-                &first_link_state.addresses,
-                &before.addresses,
-                &after.addresses,
-                additions,
-            ));
-        }
-        None => steps.extend(additions),
-    }
+        .filter(|state| plan::link_matches_record(after, state));
+    let Some(first_link_state) = kept_first_link else {
+        return additions;
+    };
+
+    let mut steps = plan_peer_and_route_removals(before, after, first_link_state);
+    steps.extend(addresses::plan_replacement(
+        &after.name,
+        &first_link_state.addresses,
+        &before.addresses,
+        &after.addresses,
+        additions,
+    ));
     steps
 }
 

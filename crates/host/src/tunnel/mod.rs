@@ -31,6 +31,7 @@ use netpipe_registry::record::{RECORD_VERSION, RecordState};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelEncapParams, TunnelKind, TunnelSpec, VlanEdits};
 use netpipe_sys::lock::FileLock;
+use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::tunnel::{self, KernelTunnel};
 use ovs_tunnel::OvsTunnelPort;
 
@@ -92,24 +93,24 @@ fn validate_spec_and_detect_ovs(ctx: &Context, spec: &TunnelSpec) -> Result<(Tun
         .map(|name| ctx.canonical_link_name(&name))
         .transpose()?;
 
-    let ovs = match &spec.bridge {
+    let is_ovs = match &spec.bridge {
         Some(bridge) => ovs_bridge::name_refers_to_ovs(ctx, bridge)?,
         None => false,
     };
 
     // The `gre` port type of Open vSwitch carries Ethernet frames, like the kernel's `gretap`.
-    if ovs && spec.kind == TunnelKind::Gre {
+    if is_ovs && spec.kind == TunnelKind::Gre {
         spec.kind = TunnelKind::Gretap;
     }
 
     let spec = spec.validated()?;
-    if ovs {
+    if is_ovs {
         with_error_context(&cannot_add_tunnel_error_prefix(&spec), || {
             ovs_tunnel::reject_unsupported_options(&spec)
         })?;
     }
 
-    Ok((spec, ovs))
+    Ok((spec, is_ovs))
 }
 
 fn cannot_add_tunnel_error_prefix(spec: &TunnelSpec) -> String {
@@ -126,14 +127,14 @@ pub fn add(
     spec: &TunnelSpec,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<TunnelAddOutcome> {
-    let (spec, ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
+    let (spec, is_ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
     transition::await_or_finish_pending_change(ctx, &spec.name, write_guards)?;
     if let Some(bridge_name) = &spec.bridge {
         bridge::repair::recreate_if_missing(ctx, bridge_name)?;
     }
 
     let outcome = with_error_context(&cannot_add_tunnel_error_prefix(spec), || {
-        lock_and_add(ctx, spec, *ovs, write_guards)
+        lock_and_add(ctx, spec, *is_ovs, write_guards)
     })?;
 
     port_mtu::lower_attachment_mtus(ctx, &outcome.record);
@@ -171,14 +172,15 @@ fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &Tunn
     });
 }
 
+/// Creates the tunnel, or extends the existing one, under the locks of the tunnel and its bridge.
 fn lock_and_add(
     ctx: &Context,
     spec: &TunnelSpec,
-    ovs: bool,
+    is_ovs: bool,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<TunnelAddOutcome> {
     let _tunnel_lock = ctx.lock_tunnel(&spec.name)?;
-    if ovs {
+    if is_ovs {
         ovs_tunnel::adopt_if_unrecorded(ctx, &spec.name)?;
     }
     let existing_record = reconcile::load_and_recover(ctx, &spec.name)?;
@@ -187,11 +189,8 @@ fn lock_and_add(
 
     if let Some(record) = existing_record {
         draft::check_matches_request(&record, spec)?;
-        let amendment = amend::PeerAndVlanChange::new(
-            ctx,
-            &record,
-            amend::with_requested_peers_and_vlans(&record, spec),
-        )?;
+        let after = amend::with_requested_peers_and_vlans(&record, spec);
+        let amendment = amend::PeerAndVlanChange::new(ctx, &record, after)?;
         return amendment.apply(ctx, write_guards);
     }
 
@@ -199,7 +198,7 @@ fn lock_and_add(
         ctx,
         &mut netlink,
         spec,
-        ovs,
+        is_ovs,
         ExistingTunnelPolicy::Respect,
     )?;
     let record = lifecycle::install_with_firewall_guards(
@@ -233,10 +232,10 @@ pub fn dry_run_add(
     spec: &TunnelSpec,
     existing_policy: ExistingTunnelPolicy,
 ) -> Result<Vec<String>> {
-    let (spec, ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
+    let (spec, is_ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
 
     plan_to_shell_commands(&cannot_add_tunnel_error_prefix(spec), || {
-        let existing_record = if *ovs {
+        let existing_record = if *is_ovs {
             find(ctx, &spec.name)?
         } else {
             ctx.registry()?.tunnel(&spec.name)?
@@ -245,19 +244,15 @@ pub fn dry_run_add(
             && existing_policy == ExistingTunnelPolicy::Respect
         {
             draft::check_matches_request(&record, spec)?;
-            return amend::PeerAndVlanChange::new(
-                ctx,
-                &record,
-                amend::with_requested_peers_and_vlans(&record, spec),
-            )?
-            .plan_steps(ctx);
+            let after = amend::with_requested_peers_and_vlans(&record, spec);
+            return amend::PeerAndVlanChange::new(ctx, &record, after)?.plan_steps(ctx);
         }
 
         let tunnel_draft = draft::reclaim_ips_and_plan_tunnel(
             ctx,
             &mut ctx.open_host_netlink()?,
             spec,
-            *ovs,
+            *is_ovs,
             existing_policy,
         )?;
         for warning in tunnel_draft.warnings {
@@ -336,6 +331,7 @@ pub fn resume_interrupted_command(
     Ok(())
 }
 
+/// Returns the error that [`add`] would report because the request contradicts the record.
 pub fn find_request_mismatch(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
     draft::check_matches_request(record, spec).err()
 }
@@ -356,28 +352,41 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
         let netlink = &mut ctx.open_host_netlink()?;
         let _tunnel_lock = ctx.lock_tunnel(name)?;
         // A repair may have finished the removal meanwhile.
-        if let Some(record) = ctx
-            .registry()?
-            .tunnel(name)?
-            .filter(|record| record.removing)
+        let current_record = ctx.registry()?.tunnel(name)?;
+        if let Some(record) = current_record
+            && record.removing
         {
             lifecycle::remove_port_route_or_tunnel(ctx, netlink, &record)?;
         }
 
         if let Some(bridge) = &record.bridge {
-            if !record.ovs
-                && links::find(netlink, bridge)?.is_some_and(|link| link.mtu == record.mtu)
-            {
-                bridge::mtu::recompute_and_set_kernel_bridge_mtu(ctx, bridge)?;
-            }
-            bridge::mtu::disable_accept_ra_again(ctx, bridge, record.mtu)?;
-            bridge::bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
+            restore_bridge_after_removal(ctx, netlink, bridge, &record)?;
         }
-
         Ok(true)
     })
 }
 
+/// Undoes a removed tunnel's effect on its bridge's MTU. Also deletes the record of an
+/// automatically created bridge that no longer exists.
+fn restore_bridge_after_removal(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    bridge: &IfName,
+    removed: &TunnelRecord,
+) -> Result<()> {
+    let has_tunnel_mtu =
+        !removed.ovs && links::find(netlink, bridge)?.is_some_and(|link| link.mtu == removed.mtu);
+    if has_tunnel_mtu {
+        bridge::mtu::recompute_and_set_kernel_bridge_mtu(ctx, bridge)?;
+    }
+
+    bridge::mtu::disable_accept_ra_again(ctx, bridge, removed.mtu)?;
+    bridge::bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
+    Ok(())
+}
+
+/// Marks the tunnel's record as being removed, and returns it. Returns `None` if there is no such
+/// tunnel.
 fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     let _tunnel_lock = ctx.lock_tunnel(name)?;
     if ctx.registry()?.tunnel(name)?.is_none() {
@@ -398,12 +407,14 @@ fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>
 
 pub fn dry_run_delete(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
     let Some(record) = find(ctx, name)? else {
-        return reject_foreign_tunnel(ctx, name).map(|()| Vec::new());
+        reject_foreign_tunnel(ctx, name)?;
+        return Ok(Vec::new());
     };
     let steps = reconcile::plan_teardown_of_old_and_new_links(ctx, &record)?;
     Ok(steps_to_shell_commands(&steps, ""))
 }
 
+/// Fails if `name`, which has no record, is a tunnel that `tunnel del` must not remove.
 fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
     reject_mesh_peer_link(ctx, name)?;
 
@@ -437,50 +448,72 @@ pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> 
     let mut entries = Vec::new();
     for record in ctx.registry()?.tunnel_record_results()? {
         match record {
-            Ok(record) => {
-                let links = record.per_link_records();
-                let is_link = |kernel_tunnel: &mut KernelTunnel| {
-                    links
-                        .iter()
-                        .any(|link| kernel_tunnel.link.alias == Some(link.owner_mark()))
-                };
-                let is_port = |port: &mut OvsTunnelPort| port.owned && record.has_link(&port.name);
-                let matching_tunnels = Vec::from_iter(kernel_tunnels.extract_if(.., is_link));
-                let matching_ports = Vec::from_iter(ports.extract_if(.., is_port));
-
-                let has_all_links = matching_tunnels.len() + matching_ports.len() == links.len();
-                entries.push(TunnelListEntry {
-                    kernel_tunnel: matching_tunnels.into_iter().find(|kernel_tunnel| {
-                        has_all_links && kernel_tunnel.link.alias == Some(record.owner_mark())
-                    }),
-                    ovs_port: matching_ports
-                        .into_iter()
-                        .find(|port| has_all_links && port.name == record.name.as_str()),
-                    record: Some(record),
-                });
-            }
+            Ok(record) => entries.push(take_links_of_record(
+                record,
+                &mut kernel_tunnels,
+                &mut ports,
+            )),
             Err((_, error)) => ctx.warn(error.to_string()),
         }
     }
 
     // The remaining links and ports have no record.
-    entries.extend(
-        kernel_tunnels
-            .into_iter()
-            .map(|kernel_tunnel| TunnelListEntry {
-                kernel_tunnel: Some(kernel_tunnel),
-                ..TunnelListEntry::default()
-            }),
-    );
-    entries.extend(ports.into_iter().map(|port| TunnelListEntry {
-        ovs_port: Some(port),
-        ..TunnelListEntry::default()
-    }));
+    for kernel_tunnel in kernel_tunnels {
+        entries.push(TunnelListEntry {
+            kernel_tunnel: Some(kernel_tunnel),
+            ..TunnelListEntry::default()
+        });
+    }
+    for port in ports {
+        entries.push(TunnelListEntry {
+            ovs_port: Some(port),
+            ..TunnelListEntry::default()
+        });
+    }
 
     entries.sort_by(|a, b| a.name().cmp(b.name()));
     Ok(entries)
 }
 
+/// Removes a recorded tunnel's links from `kernel_tunnels` and `ports`, and returns its list entry.
+fn take_links_of_record(
+    record: TunnelRecord,
+    kernel_tunnels: &mut Vec<KernelTunnel>,
+    ports: &mut Vec<OvsTunnelPort>,
+) -> TunnelListEntry {
+    let links = record.per_link_records();
+    let is_recorded_link = |tunnel: &mut KernelTunnel| {
+        links
+            .iter()
+            .any(|link| tunnel.link.alias == Some(link.owner_mark()))
+    };
+    let is_recorded_port = |port: &mut OvsTunnelPort| port.owned && record.has_link(&port.name);
+    let matching_tunnels: Vec<_> = kernel_tunnels.extract_if(.., is_recorded_link).collect();
+    let matching_ports: Vec<_> = ports.extract_if(.., is_recorded_port).collect();
+
+    let has_all_links = matching_tunnels.len() + matching_ports.len() == links.len();
+    if !has_all_links {
+        return TunnelListEntry {
+            record: Some(record),
+            ..TunnelListEntry::default()
+        };
+    }
+
+    // A mesh has one link per peer. The entry shows the link that has the tunnel's own name.
+    let kernel_tunnel = matching_tunnels
+        .into_iter()
+        .find(|tunnel| tunnel.link.alias == Some(record.owner_mark()));
+    let ovs_port = matching_ports
+        .into_iter()
+        .find(|port| port.name == record.name.as_str());
+    TunnelListEntry {
+        record: Some(record),
+        kernel_tunnel,
+        ovs_port,
+    }
+}
+
+/// Returns the list entry of the tunnel `name`, whoever created the tunnel.
 pub fn require_recorded_or_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<TunnelListEntry> {
     // Read the record first, so that an unreadable one is an error. The listing would only warn.
     ctx.registry()?.tunnel(name)?;

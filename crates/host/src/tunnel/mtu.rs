@@ -17,6 +17,10 @@ use netpipe_sys::ovsdb;
 /// The minimum MTU of a link (`ETH_MIN_MTU` in linux/if_ether.h; RFC 791).
 const ETH_MIN_MTU: u32 = 68;
 
+/// The maximum MTU of a link (`ETH_MAX_MTU` in linux/if_ether.h).
+const ETH_MAX_MTU: u32 = 65535;
+
+/// Returns the underlay interface with the lowest MTU among those that lead to the tunnel's peers.
 pub(super) fn find_lowest_mtu_path(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -39,7 +43,7 @@ pub(super) fn max_unfragmented_mtu(
         .encap
         .mtu_over_underlay(underlay_interface.mtu)
         .saturating_sub(tag_bytes)
-        .min(65535)
+        .min(ETH_MAX_MTU)
 }
 
 /// Returns whether the tunnel is Ethernet in GRE over IPv6, which the kernel never fragments
@@ -66,7 +70,8 @@ pub(super) fn choose_for_new_tunnel(
 
     let mut warnings = Vec::new();
     if mtu > max_mtu && is_unfragmentable_ip6gretap(record) {
-        (record.mtu, record.asked_mtu) = (max_mtu, Some(mtu));
+        record.mtu = max_mtu;
+        record.asked_mtu = Some(mtu);
         warnings.push(format!(
             "the MTU is {max_mtu} instead of {mtu}, because GRE over IPv6 drops larger packets"
         ));
@@ -107,22 +112,20 @@ pub(super) fn fit_record_to_path_mtu(
     let Some(underlay_interface) = find_lowest_mtu_path(netlink, record) else {
         return Ok(None);
     };
-    if !record.encap.kind.carries_ethernet()
-        || record.mtu <= max_unfragmented_mtu(record, &underlay_interface)
-    {
+    let max_mtu = max_unfragmented_mtu(record, &underlay_interface);
+    if !record.encap.kind.carries_ethernet() || record.mtu <= max_mtu {
         return Ok(None);
     }
 
-    if before.mtu > max_unfragmented_mtu(before, &underlay_interface)
-        && !record.ovs
-        && !is_unfragmentable_ip6gretap(record)
-    {
+    let was_already_too_large = before.mtu > max_unfragmented_mtu(before, &underlay_interface);
+    let can_fragment = !record.ovs && !is_unfragmentable_ip6gretap(record);
+    if was_already_too_large && can_fragment {
         record.fragments = record.encap.kind.is_gre();
         return Ok((record != before).then(|| fragmentation_warning(record, &underlay_interface)));
     }
 
     record.asked_mtu.get_or_insert(before.mtu);
-    record.mtu = max_unfragmented_mtu(record, &underlay_interface);
+    record.mtu = max_mtu;
     require_minimum_mtu(record, &underlay_interface)?;
     larger_port_mtu_warning(ctx, netlink, record, &underlay_interface)
 }
@@ -170,35 +173,20 @@ fn larger_port_mtu_warning(
     record: &TunnelRecord,
     underlay_interface: &UnderlayInterface,
 ) -> Result<Option<String>> {
-    let (Some(name), mtu) = (&record.bridge, record.mtu) else {
+    let Some(name) = &record.bridge else {
         return Ok(None);
     };
+    let mtu = record.mtu;
     let host_links = links::list(netlink)?;
     let Some(bridge) = host_links.iter().find(|link| link.name == name.as_str()) else {
         return Ok(None);
     };
 
-    let mut ovs_bridges = if record.ovs {
-        ovsdb::list_bridges(&mut super::context_with_tunnel_ovs_db(ctx, record).connect_ovsdb()?)?
-    } else {
-        Vec::new()
-    };
-    ovs_bridges.retain(|ovs_bridge| ovs_bridge.name == bridge.name);
-    let is_port = |link: &&Link| match ovs_bridges.first() {
-        Some(ovs_bridge) => {
-            link.name != underlay_interface.link
-                && ovs_bridge
-                    .ports_except_local()
-                    .any(|port| port.name == link.name)
-        }
-        None => link.master == Some(bridge.index),
-    };
-
+    let ports = list_bridge_ports(ctx, record, bridge, &host_links, underlay_interface)?;
     let attachment_ends = port_mtu::list_attachment_host_ends(ctx, name)?;
     let is_attachment_end = |port: &str| attachment_ends.iter().any(|end| end.as_str() == port);
-    let larger_ports: Vec<_> = host_links
-        .iter()
-        .filter(is_port)
+    let larger_ports: Vec<_> = ports
+        .into_iter()
         .filter(|port| {
             port.mtu > mtu
                 && !is_attachment_end(&port.name)
@@ -207,17 +195,45 @@ fn larger_port_mtu_warning(
         .map(|port| format!("`{}`", escape_and_truncate(&port.name)))
         .collect();
 
-    let advice = format!("the tunnel drops their larger packets: set their MTU to {mtu}");
-    Ok(match (larger_ports.is_empty(), bridge.mtu > mtu) {
-        (false, _) => Some(format!(
+    if !larger_ports.is_empty() {
+        let advice = format!("the tunnel drops their larger packets: set their MTU to {mtu}");
+        return Ok(Some(format!(
             "these ports of `{name}` have a larger MTU than the tunnel's {mtu}: {}; {advice}",
             larger_ports.join(", ")
-        )),
-        (true, true) if !record.ovs && !is_created_by_netpipe(bridge) => Some(format!(
+        )));
+    }
+    if bridge.mtu > mtu && !record.ovs && !is_created_by_netpipe(bridge) {
+        return Ok(Some(format!(
             "bridge `{name}` is not managed by netpipe and may keep its MTU of {}, larger than \
              the tunnel's {mtu}: attach with --mtu {mtu}",
             bridge.mtu
-        )),
-        _ => None,
-    })
+        )));
+    }
+    Ok(None)
+}
+
+/// Selects the ports of the tunnel's `bridge` from `host_links`. For an Open vSwitch bridge, omits
+/// the underlay interface.
+fn list_bridge_ports<'l>(
+    ctx: &Context,
+    record: &TunnelRecord,
+    bridge: &Link,
+    host_links: &'l [Link],
+    underlay_interface: &UnderlayInterface,
+) -> Result<Vec<&'l Link>> {
+    let ovs_bridges = if record.ovs {
+        ovsdb::list_bridges(&mut super::context_with_tunnel_ovs_db(ctx, record).connect_ovsdb()?)?
+    } else {
+        Vec::new()
+    };
+    let ovs_bridge = ovs_bridges.iter().find(|row| row.name == bridge.name);
+
+    let is_port = |link: &&Link| match ovs_bridge {
+        Some(row) => {
+            link.name != underlay_interface.link
+                && row.ports_except_local().any(|port| port.name == link.name)
+        }
+        None => link.master == Some(bridge.index),
+    };
+    Ok(host_links.iter().filter(is_port).collect())
 }

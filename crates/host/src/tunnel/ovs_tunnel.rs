@@ -25,6 +25,12 @@ use netpipe_sys::sysctl;
 /// The default TTL of a tunnel, in both Open vSwitch and netpipe.
 const DEFAULT_TTL: u8 = 64;
 
+/// The TTL value that means "copy the inner packet's TTL".
+const INHERIT_TTL: u8 = 0;
+
+/// The type of service value that means "copy the inner packet's type of service".
+const INHERIT_TOS: u8 = 1;
+
 /// The Open vSwitch interface options that are set from the tunnel's record
 /// (ovs-vswitchd.conf.db(5), "Tunnel Options").
 const MANAGED_INTERFACE_OPTIONS: [&str; 6] =
@@ -68,88 +74,103 @@ pub(super) fn plan_create_or_update_ports(
     let ctx = &context_with_tunnel_ovs_db(ctx, record);
     let bridge = resolve_ovs_bridge_by_name(ctx, name)?;
 
-    let mut steps = Vec::new();
-    if bridge.row.is_none() {
-        let store = Some(ctx.store_id()?);
-        let mac = linux_bridge::default_mac(ctx, &bridge.name);
-        let accept_ra = linux_bridge::read_default_accept_ra();
-        steps.extend(plan::create_bridge_steps(
-            &bridge,
-            store,
-            mac,
-            None,
-            accept_ra.as_deref(),
-        ));
-    }
+    let mut steps = plan_missing_bridge(ctx, &bridge)?;
     steps.extend(plan_finishing_auto_bridge(ctx, &bridge)?);
 
+    let respects_existing = existing_policy == ExistingTunnelPolicy::Respect;
+    let tunnel_links = record.per_link_records();
     let mut client = ctx.connect_ovsdb()?;
-    let mut ports_and_links = Vec::new();
-    for link in record.per_link_records() {
-        ports_and_links.push((
-            ovsdb::find_port_and_bridge(&mut client, link.name.as_str())?
-                .filter(|_| existing_policy == ExistingTunnelPolicy::Respect),
-            link,
-        ));
+    let mut existing_ports = Vec::new();
+    for link in &tunnel_links {
+        let existing_port = ovsdb::find_port_and_bridge(&mut client, link.name.as_str())?;
+        existing_ports.push(if respects_existing {
+            existing_port
+        } else {
+            None
+        });
     }
 
     // A new port copies the VLANs of the tunnel's existing ports, because the record may not list
     // them all.
-    let sibling_vlan = ports_and_links
+    let sibling_vlan = existing_ports
         .iter()
-        .find_map(|(existing_port, _)| existing_port.as_ref()?.1.access_or_trunk_vlan());
-    for (existing_port, link) in ports_and_links {
+        .flatten()
+        .find_map(|(_, port_row)| port_row.access_or_trunk_vlan());
+
+    for (link, existing_port) in tunnel_links.iter().zip(existing_ports) {
         let db = bridge.db.clone();
-        let mut port = build_port_config(&link, name);
-        let current_vlan = existing_port
-            .as_ref()
-            .map_or(sibling_vlan.clone(), |(_, row)| row.access_or_trunk_vlan());
-        port.vlan = desired_port_vlan(old_record, record, current_vlan.clone());
+        let mut port = build_port_config(link, name);
         port.protected = record.is_mesh();
 
-        match existing_port {
-            Some((existing_bridge, port_row))
-                if existing_bridge != name.as_str()
-                    || port_row.owner_mark() != Some(TUNNEL_OWNER_MARK) =>
-            {
-                return Err(port_name_in_use_error(&existing_bridge, &port_row));
+        let Some((existing_bridge, port_row)) = existing_port else {
+            let same_named_link = links::find(&mut ctx.open_host_netlink()?, &link.name)?;
+            if respects_existing && let Some(foreign_link) = same_named_link {
+                return Err(underlay::foreign_link_error(&foreign_link));
             }
-            Some((_, port_row)) => {
-                let interface = port_row.first_interface().cloned().unwrap_or_default();
-                // Compare the parsed options, because one value can be written in several ways.
-                let has_same_encap = parse_encap_options(link.encap.kind, &interface.options)
-                    == parse_encap_options(link.encap.kind, &port.options);
-                let is_kept = |(key, _): &(String, String)| {
-                    has_same_encap || !MANAGED_INTERFACE_OPTIONS.contains(&key.as_str())
-                };
-                port.options
-                    .extend(interface.options.clone().into_iter().filter(is_kept));
-                port.protected |= port_row.protected && !old_record.is_mesh();
+            port.vlan = desired_port_vlan(old_record, record, sibling_vlan.clone());
+            steps.push(Step::Ovs(OvsStep::AddPort { db, port }));
+            continue;
+        };
+        if existing_bridge != name.as_str() || port_row.owner_mark() != Some(TUNNEL_OWNER_MARK) {
+            return Err(port_name_in_use_error(&existing_bridge, &port_row));
+        }
 
-                let before = OvsPortConfig {
-                    kind: Some(interface.kind),
-                    options: interface.options,
-                    vlan: current_vlan.clone(),
-                    protected: port_row.protected,
-                    ..port.clone()
-                };
-                let port = Box::new(port);
-                let before = Box::new(before);
-                steps.extend((port != before).then_some(Step::Ovs(OvsStep::SetPort {
-                    db,
-                    port,
-                    before,
-                })));
-            }
-            None => match links::find(&mut ctx.open_host_netlink()?, &link.name)?
-                .filter(|_| existing_policy == ExistingTunnelPolicy::Respect)
-            {
-                Some(foreign_link) => return Err(underlay::foreign_link_error(&foreign_link)),
-                None => steps.push(Step::Ovs(OvsStep::AddPort { db, port })),
-            },
+        port.vlan = desired_port_vlan(old_record, record, port_row.access_or_trunk_vlan());
+        if port_row.protected && !old_record.is_mesh() {
+            port.protected = true;
+        }
+        keep_existing_options(&mut port, &port_row, link.encap.kind);
+        let before = Box::new(with_current_settings(&port, &port_row));
+        let port = Box::new(port);
+        if port != before {
+            steps.push(Step::Ovs(OvsStep::SetPort { db, port, before }));
         }
     }
     Ok(steps)
+}
+
+/// Plans creating the bridge if the database does not have it.
+fn plan_missing_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
+    if bridge.row.is_some() {
+        return Ok(Vec::new());
+    }
+
+    let store = Some(ctx.store_id()?);
+    let mac = linux_bridge::default_mac(ctx, &bridge.name);
+    let accept_ra = linux_bridge::read_default_accept_ra();
+    Ok(plan::create_bridge_steps(
+        bridge,
+        store,
+        mac,
+        None,
+        accept_ra.as_deref(),
+    ))
+}
+
+/// Copies the existing port's unmanaged options into `port`. Also copies the managed options if
+/// they mean the same, because one value can be written in several ways.
+fn keep_existing_options(port: &mut OvsPortConfig, port_row: &OvsPortRow, kind: TunnelKind) {
+    let interface = port_row.first_interface().cloned().unwrap_or_default();
+    let has_same_encap =
+        parse_encap_options(kind, &interface.options) == parse_encap_options(kind, &port.options);
+
+    for (key, value) in interface.options {
+        if has_same_encap || !MANAGED_INTERFACE_OPTIONS.contains(&key.as_str()) {
+            port.options.insert(key, value);
+        }
+    }
+}
+
+/// Returns a copy of `port` with the settings that the database currently has in `port_row`.
+fn with_current_settings(port: &OvsPortConfig, port_row: &OvsPortRow) -> OvsPortConfig {
+    let interface = port_row.first_interface().cloned().unwrap_or_default();
+    OvsPortConfig {
+        kind: Some(interface.kind),
+        options: interface.options,
+        vlan: port_row.access_or_trunk_vlan(),
+        protected: port_row.protected,
+        ..port.clone()
+    }
 }
 
 /// Returns the VLAN mode that the port should have: the recorded VLANs, plus any VLANs in
@@ -159,21 +180,24 @@ fn desired_port_vlan(
     record: &TunnelRecord,
     current_mode: Option<PortVlanMode>,
 ) -> Option<PortVlanMode> {
-    let current_mode = current_mode.filter(|_| old_record.vlan.is_none());
+    let current_mode = if old_record.vlan.is_none() {
+        current_mode
+    } else {
+        None
+    };
     if record.vlans.is_empty() {
-        return record
-            .vlan
-            .map(PortVlanMode::Access)
-            .or(current_mode.filter(|_| old_record.vlans.is_empty()));
+        return match record.vlan {
+            Some(vlan) => Some(PortVlanMode::Access(vlan)),
+            None if old_record.vlans.is_empty() => current_mode,
+            None => None,
+        };
     }
 
-    let unrecorded_vlans = old_record.vlans.reverted_from(
-        current_mode
-            .as_ref()
-            .map(PortVlans::from)
-            .unwrap_or_default(),
-        None,
-    );
+    let current_vlans = current_mode
+        .as_ref()
+        .map(PortVlans::from)
+        .unwrap_or_default();
+    let unrecorded_vlans = old_record.vlans.reverted_from(current_vlans, None);
     let merged_trunk = record.vlans.applied_to(unrecorded_vlans, None).as_trunk();
     merged_trunk
         .or_else(|| record.vlans.as_trunk())
@@ -245,31 +269,6 @@ pub(super) fn resolve_ovs_bridge_by_name(ctx: &Context, name: &IfName) -> Result
 /// Builds the Open vSwitch port configuration for one link of a tunnel, without VLANs.
 fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
     let encap = &link.encap;
-    let format_or_inherit = |number: u8, inherit_value: u8| {
-        if number == inherit_value {
-            "inherit".to_owned()
-        } else {
-            number.to_string()
-        }
-    };
-    let values = [
-        encap.remote.map(|ip| ip.to_string()),
-        encap
-            .local
-            .filter(|_| link.chosen_local.is_none())
-            .map(|ip| ip.to_string()),
-        encap.id.map(|id| id.to_string()),
-        encap
-            .port
-            .filter(|_| encap.port != encap.kind.default_udp_port())
-            .map(|port| port.to_string()),
-        Some(format_or_inherit(encap.ttl, 0)).filter(|_| encap.ttl != DEFAULT_TTL),
-        Some(format_or_inherit(encap.tos, 1)).filter(|_| encap.tos != 0),
-    ];
-
-    let keep_if_set = |(key, value): (&str, Option<String>)| Some((key.to_owned(), value?));
-    // Linux drops UDP over IPv6 without a checksum.
-    let checksum = (encap.is_over_ipv6() && !encap.kind.is_gre()).then(|| "true".into());
     let kind = match encap.kind {
         TunnelKind::Vxlan => "vxlan",
         TunnelKind::Geneve => "geneve",
@@ -281,16 +280,56 @@ fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
         bridge: bridge.clone(),
         name: link.name.clone(),
         kind: Some(kind.into()),
-        options: MANAGED_INTERFACE_OPTIONS
-            .into_iter()
-            .zip(values)
-            .chain([("csum", checksum)])
-            .filter_map(keep_if_set)
-            .collect(),
+        options: build_interface_options(link),
         vlan: None,
         protected: false,
         mark: TUNNEL_OWNER_MARK.into(),
     }
+}
+
+/// Builds the interface options for one link of a tunnel. Omits those that have their default
+/// values.
+fn build_interface_options(link: &TunnelRecord) -> BTreeMap<String, String> {
+    let encap = &link.encap;
+    let format_or_inherit = |number: u8, inherit_value: u8| {
+        if number == inherit_value {
+            "inherit".to_owned()
+        } else {
+            number.to_string()
+        }
+    };
+    let mut options = BTreeMap::new();
+    let mut set_option = |key: &str, value: String| {
+        options.insert(key.to_owned(), value);
+    };
+
+    if let Some(remote) = encap.remote {
+        set_option("remote_ip", remote.to_string());
+    }
+    if let Some(local) = encap.local
+        && link.chosen_local.is_none()
+    {
+        set_option("local_ip", local.to_string());
+    }
+    if let Some(id) = encap.id {
+        set_option("key", id.to_string());
+    }
+    if let Some(port) = encap.port
+        && encap.port != encap.kind.default_udp_port()
+    {
+        set_option("dst_port", port.to_string());
+    }
+    if encap.ttl != DEFAULT_TTL {
+        set_option("ttl", format_or_inherit(encap.ttl, INHERIT_TTL));
+    }
+    if encap.tos != 0 {
+        set_option("tos", format_or_inherit(encap.tos, INHERIT_TOS));
+    }
+    // Linux drops UDP over IPv6 without a checksum.
+    if encap.is_over_ipv6() && !encap.kind.is_gre() {
+        set_option("csum", "true".into());
+    }
+    options
 }
 
 fn port_name_in_use_error(bridge: &str, port_row: &OvsPortRow) -> Error {
@@ -461,8 +500,8 @@ fn parse_encap_options(kind: TunnelKind, options: &BTreeMap<String, String>) -> 
         local: parse_ip("local_ip"),
         remote: parse_ip("remote_ip"),
         id: options.get("key").and_then(|key| key.parse().ok()),
-        ttl: parse_number("ttl", 0, DEFAULT_TTL),
-        tos: parse_number("tos", 1, 0),
+        ttl: parse_number("ttl", INHERIT_TTL, DEFAULT_TTL),
+        tos: parse_number("tos", INHERIT_TOS, 0),
         port: options
             .get("dst_port")
             .and_then(|port| port.parse().ok())

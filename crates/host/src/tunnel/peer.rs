@@ -163,18 +163,22 @@ pub fn format_peer_removals_for_other_hosts(
     let mut removals = Vec::new();
     for tunnel in &other_tunnels {
         let name = &tunnel.name;
-        let mut add_command = |command| {
+        let (departed, remaining): (Vec<IpAddr>, Vec<IpAddr>) =
+            tunnel.remotes().partition(|ip| addresses.contains(ip));
+        let commands = if tunnel.encap.remote.is_some() && remaining.is_empty() {
+            vec![format!("netpipe tunnel del {name}")]
+        } else {
+            departed
+                .iter()
+                .map(|ip| format!("netpipe tunnel peer del {name} {ip}"))
+                .collect()
+        };
+
+        for command in commands {
             removals.push(PeerRemovalCommandLine {
                 host: tunnel.host.clone(),
                 command,
             });
-        };
-        if tunnel.encap.remote.is_some() && tunnel.remotes().all(|ip| addresses.contains(&ip)) {
-            add_command(format!("netpipe tunnel del {name}"));
-            continue;
-        }
-        for ip in tunnel.remotes().filter(|ip| addresses.contains(ip)) {
-            add_command(format!("netpipe tunnel peer del {name} {ip}"));
         }
     }
     Ok(removals)

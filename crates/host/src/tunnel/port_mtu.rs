@@ -22,9 +22,10 @@ pub fn list_attachment_host_ends(ctx: &Context, bridge: &IfName) -> Result<Vec<I
 /// must hold no bridge or tunnel lock, because the attachments' targets must be locked first. A
 /// failure is only a warning, since the tunnel works anyway.
 pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
-    let (Some(bridge), vlan, mtu) = (&tunnel.bridge, tunnel.vlan, tunnel.mtu) else {
+    let Some(bridge) = &tunnel.bridge else {
         return;
     };
+    let mtu = tunnel.mtu;
 
     let attachments = ctx
         .registry()
@@ -37,7 +38,7 @@ pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
         Vec::new()
     });
 
-    let may_use_tunnel = |record: &AttachmentRecord| match (record.access_vlan(), vlan) {
+    let may_use_tunnel = |record: &AttachmentRecord| match (record.access_vlan(), tunnel.vlan) {
         (Some(attachment_vlan), Some(tunnel_vlan)) => attachment_vlan == tunnel_vlan,
         _ => true,
     };
@@ -69,18 +70,20 @@ pub fn raise_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
             continue;
         };
 
-        let update_ports = |bridge_mtus: BridgeAndPortMtus| {
-            bridge_mtus.update_port_mtus(ctx, record.mtu, |mtu| mtu == record.mtu)
-        };
-        let bridge_mtus =
-            BridgeAndPortMtus::read(&super::context_with_tunnel_ovs_db(ctx, record), bridge);
-        if let Err(error) =
-            bridge_mtus.and_then(|bridge_mtus| bridge_mtus.map_or(Ok(()), update_ports))
-        {
+        if let Err(error) = raise_mtus_on_bridge(ctx, record, bridge) {
             ctx.warn(format!(
                 "attachments to `{bridge}` may keep the tunnel's MTU of {}: {error}",
                 record.mtu
             ));
         }
     }
+}
+
+/// Recomputes the MTU of the ports of `bridge` that have the MTU of `tunnel`.
+fn raise_mtus_on_bridge(ctx: &Context, tunnel: &TunnelRecord, bridge: &IfName) -> Result<()> {
+    let tunnel_ctx = super::context_with_tunnel_ovs_db(ctx, tunnel);
+    let Some(bridge_mtus) = BridgeAndPortMtus::read(&tunnel_ctx, bridge)? else {
+        return Ok(());
+    };
+    bridge_mtus.update_port_mtus(ctx, tunnel.mtu, |mtu| mtu == tunnel.mtu)
 }

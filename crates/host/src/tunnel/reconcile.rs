@@ -60,10 +60,10 @@ pub fn find_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     if record.replaces.is_some()
         && let Ok(_link_changes_lock) = ctx.lock_link_changes()
     {
-        let current_record = ctx.registry()?.tunnel(&record.name)?;
-        return current_record.map_or(Ok(Vec::new()), |current_record| {
-            describe_drift(ctx, &current_record)
-        });
+        return match ctx.registry()?.tunnel(&record.name)? {
+            Some(current_record) => describe_drift(ctx, &current_record),
+            None => Ok(Vec::new()),
+        };
     }
     describe_drift(ctx, record)
 }
@@ -107,6 +107,7 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     Ok(lines)
 }
 
+/// Describes the tunnel's links that are missing, have other endpoints, or report an error.
 fn describe_broken_links(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -119,22 +120,19 @@ fn describe_broken_links(
             .collect());
     }
 
-    let links =
-        record
-            .per_link_records()
-            .into_iter()
-            .zip(underlay::read_kernel_state_per_tunnel_link(
-                netlink, record,
-            )?);
-    let broken =
-        links.filter(|(link, kernel_state)| !plan::link_matches_record(link, kernel_state));
-    let lines = broken.map(
-        |(TunnelRecord { name, .. }, kernel_state)| match kernel_state.tunnel {
+    let kernel_states = underlay::read_kernel_state_per_tunnel_link(netlink, record)?;
+    let mut lines = Vec::new();
+    for (link, kernel_state) in record.per_link_records().iter().zip(&kernel_states) {
+        if plan::link_matches_record(link, kernel_state) {
+            continue;
+        }
+        let name = &link.name;
+        lines.push(match kernel_state.tunnel {
             None => format!("the link `{name}` is missing"),
             Some(_) => format!("the endpoints of link `{name}` differ from the record"),
-        },
-    );
-    Ok(lines.collect())
+        });
+    }
+    Ok(lines)
 }
 
 /// Returns whether a kernel link is a per-peer link of the mesh tunnel named `mesh`.
@@ -153,7 +151,10 @@ fn format_lost_local_address(local: IpAddr) -> String {
 /// unreadable record.
 pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
     let records = ctx.registry()?.tunnel_record_results()?.into_iter();
-    let unreadable_names: Vec<_> = records.filter_map(|result| Some(result.err()?.0)).collect();
+    let unreadable_names: Vec<_> = records
+        .filter_map(|result| result.err())
+        .map(|(name, _error)| name)
+        .collect();
     let kernel_tunnels = tunnel::list(&mut ctx.open_host_netlink()?);
 
     let mut names = Vec::new();
@@ -174,42 +175,51 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
 /// link was deleted.
 pub fn delete_own_unrecorded_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
     let _lock = ctx.lock_tunnel(name)?;
-    let lookup_error = || format!("cannot look up the link `{name}`");
     let mut netlink = ctx.open_host_netlink()?;
-    let kernel_tunnel =
-        match tunnel::find(&mut netlink, name.as_str()).or_fail_with(lookup_error)? {
-            Some(kernel_tunnel) if key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)? => {
-                kernel_tunnel
-            }
-            _ => return Ok(false),
-        };
+    let Some(kernel_tunnel) = find_own_unrecorded_tunnel(ctx, &mut netlink, name)? else {
+        return Ok(false);
+    };
 
     let step = Step::Tunnel(TunnelStep::Del {
         name: name.clone(),
         mark: kernel_tunnel.link.alias,
         group: 0,
     });
-    first_failed_step_error(
-        Executor::new(&mut netlink, None, &ctx.interrupt).run_steps_best_effort(&[step]),
-    )
-    .map(|()| true)
+    let failures = Executor::new(&mut netlink, None, &ctx.interrupt).run_steps_best_effort(&[step]);
+    first_failed_step_error(failures)?;
+    Ok(true)
+}
+
+/// Returns the tunnel link `name` if it has netpipe's owner mark but no record.
+fn find_own_unrecorded_tunnel(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+) -> Result<Option<KernelTunnel>> {
+    let kernel_tunnel =
+        tunnel::find(netlink, name.as_str()).or_fail_with(|| format_lookup_error(name))?;
+    let Some(kernel_tunnel) = kernel_tunnel else {
+        return Ok(None);
+    };
+
+    let is_unrecorded = key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)?;
+    Ok(is_unrecorded.then_some(kernel_tunnel))
+}
+
+fn format_lookup_error(name: &IfName) -> String {
+    format!("cannot look up the link `{name}`")
 }
 
 /// Stores a record for a tunnel that has netpipe's owner mark but no record. Uses the copy in the
 /// host's journal if there is one, and otherwise builds the record from the kernel's state.
 pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     let _lock = ctx.lock_tunnel(name)?;
-    let lookup_error = || format!("cannot look up the link `{name}`");
     let mut netlink = ctx.open_host_netlink()?;
-    let kernel_tunnel =
-        match tunnel::find(&mut netlink, name.as_str()).or_fail_with(lookup_error)? {
-            Some(kernel_tunnel) if key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)? => {
-                kernel_tunnel
-            }
-            _ => return Ok(()),
-        };
+    let Some(kernel_tunnel) = find_own_unrecorded_tunnel(ctx, &mut netlink, name)? else {
+        return Ok(());
+    };
 
-    let tunnels = tunnel::list(&mut netlink).or_fail_with(lookup_error)?;
+    let tunnels = tunnel::list(&mut netlink).or_fail_with(|| format_lookup_error(name))?;
     if tunnels
         .iter()
         .any(|mesh| is_mesh_peer_link(&kernel_tunnel, &mesh.link.name))
@@ -225,19 +235,30 @@ pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
             .insert_record(&decode::<TunnelRecord>(&key, value)?);
     }
 
-    let host_links = links::list(&mut netlink)?;
+    insert_record_from_kernel_state(ctx, &mut netlink, name, kernel_tunnel, &tunnels)
+}
+
+/// Stores a record that describes `kernel_tunnel` as it is. `tunnels` has all tunnel links of the
+/// host, including the per-peer links of a mesh.
+fn insert_record_from_kernel_state(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    kernel_tunnel: KernelTunnel,
+    tunnels: &[KernelTunnel],
+) -> Result<()> {
+    let host_links = links::list(netlink)?;
     let link_name_by_index = |index: Option<u32>| -> Option<IfName> {
         let link = host_links.iter().find(|link| Some(link.index) == index)?;
         link.name.parse().ok()
     };
 
-    let mut addresses = links::list_addresses(&mut netlink)?;
+    let mut addresses = links::list_addresses(netlink)?;
     addresses.retain(|address| {
         address.link == kernel_tunnel.link.index && !address.link_scope && !address.temporary
     });
 
-    let mut peers =
-        fdb::list_flood_remotes(&mut netlink, kernel_tunnel.link.index).unwrap_or_default();
+    let mut peers = fdb::list_flood_remotes(netlink, kernel_tunnel.link.index).unwrap_or_default();
     peers.retain(|peer| Some(*peer) != kernel_tunnel.encap.remote && !peer.is_multicast());
     let mesh_links = tunnels
         .iter()
@@ -249,8 +270,8 @@ pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
         .iter()
         .find(|link| Some(link.index) == kernel_tunnel.link.master && link.vlan_filtering)
     {
-        let port_vlans = bridge_vlan::get_port_vlans(&mut netlink, kernel_tunnel.link.index)
-            .or_fail_with(lookup_error)?;
+        let port_vlans = bridge_vlan::get_port_vlans(netlink, kernel_tunnel.link.index)
+            .or_fail_with(|| format_lookup_error(name))?;
         vlans = vlans.updated_for_vlan_command(
             &port_vlans.all_vlans(),
             &port_vlans,
@@ -378,6 +399,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
     }
 }
 
+/// Reads the tunnel's record, after finishing or undoing a command that was interrupted.
 pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     let Some(record) = ctx.registry()?.tunnel(name)? else {
         return Ok(None);
@@ -396,16 +418,19 @@ pub(super) fn record_with_current_boot_and_local_ip(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
 ) -> Result<TunnelRecord> {
-    let bridge = record
-        .bridge
-        .as_ref()
-        .map(|name| links::find(netlink, name));
-    let current_bridge_mtu =
-        plan::bridge_mtu_if_too_large(bridge.transpose()?.flatten().as_ref(), record.mtu);
+    let bridge = match &record.bridge {
+        Some(name) => links::find(netlink, name)?,
+        None => None,
+    };
+    let current_bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.mtu);
 
     // A bridge MTU from an earlier boot is stale.
-    let same_boot = record.boot_id == ctx.boot_id()?;
-    let recorded_bridge_mtu = record.bridge_mtu.filter(|_| same_boot);
+    let is_same_boot = record.boot_id == ctx.boot_id()?;
+    let recorded_bridge_mtu = if is_same_boot {
+        record.bridge_mtu
+    } else {
+        None
+    };
 
     let mut after = TunnelRecord {
         boot_id: ctx.boot_id()?.to_owned(),

@@ -16,6 +16,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
 use netpipe_exec::{Executor, fault_injection};
+use netpipe_plan::Step;
 use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::IfName;
@@ -83,11 +84,9 @@ pub(super) fn await_or_finish_pending_change(
     name: &IfName,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<()> {
-    if ctx
-        .registry()?
-        .tunnel(name)?
-        .is_none_or(|record| record.replaces.is_none())
-    {
+    let record = ctx.registry()?.tunnel(name)?;
+    let has_pending_change = record.is_some_and(|record| record.replaces.is_some());
+    if !has_pending_change {
         return Ok(());
     }
 
@@ -95,29 +94,33 @@ pub(super) fn await_or_finish_pending_change(
     finish_killed_change(ctx, name, write_guards)
 }
 
+/// Finishes or undoes the tunnel's pending change, if it has one. The caller holds the lock on link
+/// changes, so the command that began the change is no longer running.
 fn finish_killed_change(
     ctx: &Context,
     name: &IfName,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<()> {
     let lock = ctx.lock_tunnel(name)?;
-    if let Some(mut after) = ctx
-        .registry()?
-        .tunnel(name)?
-        .filter(|record| !record.removing)
-        && let Some(before) = after.replaces.take()
-    {
-        lifecycle::reject_record_of_other_netns(ctx, &after)?;
-        TunnelTransition {
-            ctx,
-            before: &before,
-            after: &after,
-            write_guards,
-            mode: TransitionMode::Resumed,
-        }
-        .finish_or_undo(lock)?;
+    let Some(mut after) = ctx.registry()?.tunnel(name)? else {
+        return Ok(());
+    };
+    if after.removing {
+        return Ok(());
     }
-    Ok(())
+    let Some(before) = after.replaces.take() else {
+        return Ok(());
+    };
+    lifecycle::reject_record_of_other_netns(ctx, &after)?;
+
+    let transition = TunnelTransition {
+        ctx,
+        before: &before,
+        after: &after,
+        write_guards,
+        mode: TransitionMode::Resumed,
+    };
+    transition.finish_or_undo(lock)
 }
 
 fn concurrent_change_error() -> Error {
@@ -151,12 +154,14 @@ impl TunnelTransition<'_> {
     /// change began.
     fn read_record(self) -> Result<Option<TunnelRecord>> {
         let record = self.ctx.registry()?.tunnel(&self.after.name)?;
-        Ok(record.filter(|record| {
-            record == self.after
-                || !record.removing && record.replaces.as_deref() == Some(self.before)
-        }))
+        let is_pending = |record: &TunnelRecord| {
+            !record.removing && record.replaces.as_deref() == Some(self.before)
+        };
+        Ok(record.filter(|record| record == self.after || is_pending(record)))
     }
 
+    /// Carries out the change, and restores the old tunnel if that fails. Releases the tunnel's
+    /// `lock` before updating the attachments' MTUs, because their targets must be locked first.
     fn finish_or_undo(self, lock: FileLock) -> Result<()> {
         let outcome =
             fault_injection::inject_if_due("the record").and_then(|()| self.change_links());
@@ -189,7 +194,8 @@ impl TunnelTransition<'_> {
             mode: TransitionMode::Undo,
             ..self
         };
-        reverse.write_record(&self.read_record()?.ok_or_else(concurrent_change_error)?)?;
+        let stored_record = self.read_record()?.ok_or_else(concurrent_change_error)?;
+        reverse.write_record(&stored_record)?;
         reverse.change_links()?;
         drop(lock);
 
@@ -203,10 +209,20 @@ impl TunnelTransition<'_> {
             .iter()
             .chain(&self.after.bridge)
             .collect();
-        Ok(self
+        let (locks, _) = self
             .ctx
-            .lock_links(&mut self.ctx.open_host_netlink()?, &names)?
-            .0)
+            .lock_links(&mut self.ctx.open_host_netlink()?, &names)?;
+        Ok(locks)
+    }
+
+    /// Returns whether the change connects something new, and could therefore create a loop.
+    fn may_close_loop(self) -> bool {
+        let Self { before, after, .. } = self;
+        let adds_peer = after.remotes().any(|host| !before.has_remote(host));
+        let changes_segment = before.bridge != after.bridge
+            || before.encap.id != after.encap.id
+            || before.port_vlans() != after.port_vlans();
+        self.mode != TransitionMode::Undo && (changes_segment || adds_peer)
     }
 
     fn change_links(self) -> Result<()> {
@@ -232,11 +248,6 @@ impl TunnelTransition<'_> {
             (self.write_guards)(ctx)?;
         }
 
-        let may_close_loop = self.mode != TransitionMode::Undo
-            && (before.bridge != after.bridge
-                || before.encap.id != after.encap.id
-                || before.port_vlans() != after.port_vlans()
-                || after.remotes().any(|host| !before.has_remote(host)));
         let mut steps = link_changes::plan_links_from_old_to_new_record(ctx, before, after)?;
         if self.mode == TransitionMode::Resumed && !after.ovs {
             steps.extend(addresses::plan_promote_secondaries_reset(
@@ -247,25 +258,29 @@ impl TunnelTransition<'_> {
 
         let mut netlink = ctx.open_host_netlink()?;
         let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
-        let outcome = executor
-            .run_steps(&steps)
-            .and_then(|()| match &after.bridge {
-                Some(bridge) => apply_port_vlans_and_probe_for_loop(
-                    ctx,
-                    &mut executor,
-                    bridge,
-                    LoopCheck::probe_if(may_close_loop),
-                ),
-                // Converge once more, because the kernel deletes a link's routes together with its
-                // last IPv4 address.
-                None => executor.run_steps(&reconcile::plan_converge_to_record(
-                    ctx,
-                    &mut ctx.open_host_netlink()?,
-                    after,
-                    after,
-                )?),
-            });
+        let outcome = self.run_steps_and_finish_links(&mut executor, &steps);
         keep_or_roll_back_steps(executor, outcome, || Ok(()))
+    }
+
+    /// Runs `steps`. Then sets the VLANs of a bridge port, or restores the routes of any other tunnel.
+    fn run_steps_and_finish_links(self, executor: &mut Executor<'_>, steps: &[Step]) -> Result<()> {
+        let Self { ctx, after, .. } = self;
+        executor.run_steps(steps)?;
+
+        if let Some(bridge) = &after.bridge {
+            let loop_check = LoopCheck::probe_if(self.may_close_loop());
+            return apply_port_vlans_and_probe_for_loop(ctx, executor, bridge, loop_check);
+        }
+
+        // Converge once more, because the kernel deletes a link's routes together with its last
+        // IPv4 address.
+        let mut netlink = ctx.open_host_netlink()?;
+        executor.run_steps(&reconcile::plan_converge_to_record(
+            ctx,
+            &mut netlink,
+            after,
+            after,
+        )?)
     }
 
     fn update_mtus_and_commit(self) -> Result<()> {
@@ -285,13 +300,11 @@ impl TunnelTransition<'_> {
         let _bridge_locks = self.lock_bridges()?;
         let record = self.read_record()?.ok_or_else(concurrent_change_error)?;
         self.remove_old_bridge_settings()?;
-        ctx.registry()?.update_record(
-            &record,
-            &TunnelRecord {
-                replaces: None,
-                ..record.clone()
-            },
-        )
+        let committed_record = TunnelRecord {
+            replaces: None,
+            ..record.clone()
+        };
+        ctx.registry()?.update_record(&record, &committed_record)
     }
 
     /// Removes bridge settings that only the tunnel's old configuration needed, and an automatic

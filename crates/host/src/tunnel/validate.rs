@@ -89,6 +89,8 @@ pub(super) fn shared_mac_learning_warning(record: &TunnelRecord) -> Option<Strin
     })
 }
 
+/// Fails if `peer` cannot be a peer of the tunnel. Returns a warning if the route to `peer` has
+/// another source address than the tunnel sends from.
 fn check_peer_address_and_route(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -103,9 +105,8 @@ fn check_peer_address_and_route(
     }
 
     let route_source = match underlay::resolve_for_tunnel_peer(netlink, record, peer) {
-        Ok(path) => path
-            .local
-            .filter(|_| record.chosen_local.is_some() && !record.ovs),
+        Ok(path) if record.chosen_local.is_some() && !record.ovs => path.local,
+        Ok(_) => None,
         Err(error) if error.kind() == ErrorKind::Usage || record.is_mesh() => return Err(error),
         // A VXLAN peer is accepted without a route, because the route may be added later.
         Err(_) => None,
@@ -122,67 +123,87 @@ fn check_peer_address_and_route(
     }))
 }
 
-fn check_bridge_vlan_and_mesh_support(
+/// Fails if the bridge `name` cannot carry the tunnel's VLANs. Returns whether the bridge runs STP.
+fn check_vlan_support_and_detect_stp(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
     name: &IfName,
-) -> Result<Option<String>> {
-    let has_stp = if record.ovs {
+) -> Result<bool> {
+    if record.ovs {
         if !record.vlans.is_empty() && record.vlans.as_trunk().is_none() {
             return Err(Error::conflict(
                 "an Open vSwitch trunk requires a tagged VLAN, and only its PVID can be untagged",
             )
             .with_hint("repeat `netpipe tunnel add` with --exact, and --vlan or another --trunk"));
         }
-        ovs_tunnel::resolve_ovs_bridge_by_name(
-            &super::context_with_tunnel_ovs_db(ctx, record),
-            name,
-        )?
-        .row
-        .is_some_and(|bridge_row| bridge_row.stp)
-    } else if let Some(bridge) = linux_bridge::find(ctx, name)? {
-        if record.port_vlans().is_some() {
-            vlan_filtering::require_enabled_if_foreign(&bridge.link)?;
-            // Plan enabling VLAN filtering only as a check: planning fails if a port would be cut
-            // off.
-            vlan_filtering::plan_enable(netlink, name, Some(&bridge.link), &bridge.ports, None)?;
-        }
-        bridge.link.stp
-    } else {
-        false
+        let tunnel_ctx = super::context_with_tunnel_ovs_db(ctx, record);
+        let bridge = ovs_tunnel::resolve_ovs_bridge_by_name(&tunnel_ctx, name)?;
+        return Ok(bridge.row.is_some_and(|bridge_row| bridge_row.stp));
+    }
+
+    let Some(bridge) = linux_bridge::find(ctx, name)? else {
+        return Ok(false);
     };
+    if record.port_vlans().is_some() {
+        vlan_filtering::require_enabled_if_foreign(&bridge.link)?;
+        // Plan enabling VLAN filtering only as a check: planning fails if a port would be cut off.
+        vlan_filtering::plan_enable(netlink, name, Some(&bridge.link), &bridge.ports, None)?;
+    }
+    Ok(bridge.link.stp)
+}
+
+/// Fails if an attachment is an isolated port of the bridge `name`, which has a mesh tunnel.
+fn reject_isolated_attachments(ctx: &Context, name: &IfName) -> Result<()> {
+    let isolated = ctx
+        .registry()?
+        .find_attachments_on_link(name, |attachment| {
+            attachment
+                .bridge_flags
+                .contains(&BridgeOrPortFlag::Isolated)
+        })?;
+    let Some(attachment) = isolated.first() else {
+        return Ok(());
+    };
+
+    Err(Error::conflict(format!(
+        "`{}` has an isolated port in `{name}`, which would reach no host of a mesh",
+        attachment.owner.target
+    ))
+    .with_hint("turn portIsolation off, or use vxlan"))
+}
+
+/// Fails if the bridge `name` cannot carry the tunnel's VLANs or mesh. Returns a warning if STP may
+/// block the tunnel.
+fn check_bridge_vlan_and_mesh_support(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+    name: &IfName,
+) -> Result<Option<String>> {
+    let has_stp = check_vlan_support_and_detect_stp(ctx, netlink, record, name)?;
 
     let registry = ctx.registry()?;
     if record.is_mesh() {
         if has_stp {
             return Err(Error::conflict(format!(
                 "`{name}` runs the spanning tree protocol (STP), which would separate two hosts \
-                 of a mesh"
+                         of a mesh"
             ))
             .with_hint("a mesh has no loop: use a bridge without --stp"));
         }
-
-        let isolated = registry.find_attachments_on_link(name, |attachment| {
-            attachment
-                .bridge_flags
-                .contains(&BridgeOrPortFlag::Isolated)
-        })?;
-        if let Some(attachment) = isolated.first() {
-            return Err(Error::conflict(format!(
-                "`{}` has an isolated port in `{name}`, which would reach no host of a mesh",
-                attachment.owner.target
-            ))
-            .with_hint("turn portIsolation off, or use vxlan"));
-        }
+        reject_isolated_attachments(ctx, name)?;
     }
 
-    let mut other_tunnels = registry
-        .tunnels()?
-        .into_iter()
-        .filter(|other| other.name != record.name && other.bridge == record.bridge);
-    let conflicting_tunnel =
-        other_tunnels.find(|other| has_stp && other.port_vlans() != record.port_vlans());
+    let tunnels = registry.tunnels()?;
+    if !has_stp {
+        return Ok(None);
+    }
+    let conflicting_tunnel = tunnels.iter().find(|other| {
+        other.name != record.name
+            && other.bridge == record.bridge
+            && other.port_vlans() != record.port_vlans()
+    });
     Ok(conflicting_tunnel.map(|other| {
         format!(
             "the spanning tree (STP) of `{name}` ignores VLANs: if `{}` and `{}` lead to the \

@@ -50,53 +50,89 @@ pub fn change_port_vlans(
     request: &VlanChangeRequest,
     dry_run: bool,
 ) -> Result<Vec<String>> {
-    let VlanChangeRequest {
-        bridge,
-        port,
-        vlans,
-        ..
-    } = request;
-
     with_error_context(&cannot_change_vlans_error_prefix(op, request), || {
+        let VlanChangeRequest { bridge, port, .. } = request;
         let is_ovs = ovs_bridge::exists(ctx, bridge)?;
-        if is_ovs
-            && find_tunnel_for_port(ctx, bridge, port)?.is_none_or(|tunnel| tunnel.vlans.is_empty())
-        {
-            reject_attachment_port(ctx, port)?;
-            let tagging = match op {
-                VlanOp::Add if request.pvid || request.untagged => {
-                    ovs_trunk::DesiredVlanTagging::Untagged
-                }
-                VlanOp::Add => ovs_trunk::DesiredVlanTagging::Tagged,
-                VlanOp::Del => ovs_trunk::DesiredVlanTagging::Absent,
-            };
-            return ovs_trunk::require_vlans_as_requested(ctx, bridge, port, vlans, tagging)
-                .map(|()| Vec::new());
+        if is_ovs {
+            let tunnel = find_tunnel_for_port(ctx, bridge, port)?;
+            let is_trunk_tunnel = tunnel.is_some_and(|tunnel| !tunnel.vlans.is_empty());
+            if !is_trunk_tunnel {
+                require_ovs_port_as_requested(ctx, op, request)?;
+                return Ok(Vec::new());
+            }
         }
 
         apply_and_record_port_vlan_edits(ctx, bridge, port, dry_run, |edits| {
-            let mut after = edits.clone();
-            match op {
-                VlanOp::Add if is_ovs => {
-                    after.added = compute_vlans_after_add(&edits.added, request)?;
-                }
-                VlanOp::Add => {}
-                VlanOp::Del => after.added.remove(vlans),
-            }
-            if !is_ovs {
-                match compute_linux_port_edits(ctx, op, request, edits) {
-                    // The port no longer exists, so change only its record.
-                    Err(error) if error.kind() == ErrorKind::NotFound && after != *edits => {}
-                    edited => after = edited?,
-                }
-            }
+            let after = if is_ovs {
+                compute_ovs_tunnel_edits(op, request, edits)?
+            } else {
+                compute_edits_of_present_or_missing_port(ctx, op, request, edits)?
+            };
 
             // Include the named VLANs in the edits to revert, so that they are reset in the kernel
             // even if they were not recorded.
-            edits.added.add_tagged(vlans);
+            edits.added.add_tagged(&request.vlans);
             Ok(after)
         })
     })
+}
+
+/// Fails unless an Open vSwitch port, which netpipe does not change, already matches the request.
+fn require_ovs_port_as_requested(
+    ctx: &Context,
+    op: VlanOp,
+    request: &VlanChangeRequest,
+) -> Result<()> {
+    reject_attachment_port(ctx, &request.port)?;
+
+    let tagging = match op {
+        VlanOp::Add if request.pvid || request.untagged => ovs_trunk::DesiredVlanTagging::Untagged,
+        VlanOp::Add => ovs_trunk::DesiredVlanTagging::Tagged,
+        VlanOp::Del => ovs_trunk::DesiredVlanTagging::Absent,
+    };
+    ovs_trunk::require_vlans_as_requested(
+        ctx,
+        &request.bridge,
+        &request.port,
+        &request.vlans,
+        tagging,
+    )
+}
+
+/// Returns the VLAN edits of an Open vSwitch tunnel after the request.
+fn compute_ovs_tunnel_edits(
+    op: VlanOp,
+    request: &VlanChangeRequest,
+    edits: &VlanEdits,
+) -> Result<VlanEdits> {
+    let mut after = edits.clone();
+    match op {
+        VlanOp::Add => after.added = compute_vlans_after_add(&edits.added, request)?,
+        VlanOp::Del => after.added.remove(&request.vlans),
+    }
+    Ok(after)
+}
+
+/// Returns the VLAN edits of a Linux bridge's port after the request. If the port no longer exists,
+/// its recorded VLANs can still be removed.
+fn compute_edits_of_present_or_missing_port(
+    ctx: &Context,
+    op: VlanOp,
+    request: &VlanChangeRequest,
+    edits: &VlanEdits,
+) -> Result<VlanEdits> {
+    match compute_linux_port_edits(ctx, op, request, edits) {
+        Err(error) if error.kind() == ErrorKind::NotFound && op == VlanOp::Del => {
+            let mut after = edits.clone();
+            after.added.remove(&request.vlans);
+            if after == *edits {
+                Err(error)
+            } else {
+                Ok(after)
+            }
+        }
+        result => result,
+    }
 }
 
 /// Works like [`change_port_vlans`], but replaces all recorded VLAN edits of a Linux bridge's port.
@@ -155,32 +191,16 @@ fn apply_and_record_port_vlan_edits(
     dry_run: bool,
     compute_edits: impl Fn(&mut VlanEdits) -> Result<VlanEdits>,
 ) -> Result<Vec<String>> {
-    let mut steps: Vec<Step> = Vec::new();
     if let Some(tunnel) = find_tunnel_for_port(ctx, bridge, port)? {
-        let mut plan_change = |record: &TunnelRecord| {
-            let mut outdated = record.vlans.clone();
-            let mut after = record.clone();
-            after.vlans = compute_edits(&mut outdated)?;
-            let mut amendment = PeerAndVlanChange::new(ctx, record, after)?;
-            amendment.outdated.vlans = outdated;
-            steps = amendment.plan_steps(ctx)?;
-            Ok(amendment)
-        };
-
-        if dry_run {
-            plan_change(&tunnel)?;
-        } else {
-            amend::lock_and_change_peers_or_vlans(
-                ctx,
-                port,
-                amend::NO_FIREWALL_GUARD_UPDATE,
-                plan_change,
-            )?;
-        }
+        let steps = apply_tunnel_vlan_edits(ctx, port, &tunnel, dry_run, compute_edits)?;
         return Ok(steps_to_shell_commands(&steps, ""));
     }
 
-    let lock = (!dry_run).then(|| ctx.lock_bridge(bridge)).transpose()?;
+    let lock = if dry_run {
+        None
+    } else {
+        Some(ctx.lock_bridge(bridge)?)
+    };
     let mut outdated = read_recorded_edits_of_port(ctx, bridge, port)?;
     let old_vlans = outdated.added.all_vlans();
     let edits = compute_edits(&mut outdated)?;
@@ -188,7 +208,7 @@ fn apply_and_record_port_vlan_edits(
 
     let (before, after) =
         recorded_vlans::bridge_record_with_port_vlan_edits(ctx, bridge, port, edits.clone())?;
-    steps = recorded_vlans::plan_port_vlans(ctx, &after, Some((port, &outdated)))?;
+    let steps = recorded_vlans::plan_port_vlans(ctx, &after, Some((port, &outdated)))?;
 
     if !dry_run {
         bridge_record::write_record_then_apply(ctx, before.as_ref(), &after, || {
@@ -205,6 +225,38 @@ fn apply_and_record_port_vlan_edits(
         }
     }
     Ok(steps_to_shell_commands(&steps, ""))
+}
+
+/// Changes the VLANs of a tunnel, which are kept in its own record. Returns the planned steps.
+fn apply_tunnel_vlan_edits(
+    ctx: &Context,
+    name: &IfName,
+    tunnel: &TunnelRecord,
+    dry_run: bool,
+    compute_edits: impl Fn(&mut VlanEdits) -> Result<VlanEdits>,
+) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    let mut plan_change = |record: &TunnelRecord| {
+        let mut outdated = record.vlans.clone();
+        let mut after = record.clone();
+        after.vlans = compute_edits(&mut outdated)?;
+        let mut amendment = PeerAndVlanChange::new(ctx, record, after)?;
+        amendment.outdated.vlans = outdated;
+        steps = amendment.plan_steps(ctx)?;
+        Ok(amendment)
+    };
+
+    if dry_run {
+        plan_change(tunnel)?;
+    } else {
+        amend::lock_and_change_peers_or_vlans(
+            ctx,
+            name,
+            amend::NO_FIREWALL_GUARD_UPDATE,
+            plan_change,
+        )?;
+    }
+    Ok(steps)
 }
 
 fn cannot_change_vlans_error_prefix(op: VlanOp, request: &VlanChangeRequest) -> String {
@@ -411,19 +463,19 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
         .filter_map(key_by_host_end)
         .collect();
 
-    let mut entries: Vec<VlanListEntry> = list_vlan_memberships(&mut netlink)?
-        .into_iter()
-        .filter_map(|member| {
-            let bridge = bridges.get(&member.bridge)?.clone();
-            let record = records.remove(&member.name);
-            let attachment = record.filter(|record| record.link.as_str() == bridge.name);
-            Some(VlanListEntry {
-                bridge,
-                member,
-                attachment,
-            })
-        })
-        .collect();
+    let mut entries = Vec::new();
+    for member in list_vlan_memberships(&mut netlink)? {
+        let Some(bridge) = bridges.get(&member.bridge).cloned() else {
+            continue;
+        };
+        let record = records.remove(&member.name);
+        let attachment = record.filter(|record| record.link.as_str() == bridge.name);
+        entries.push(VlanListEntry {
+            bridge,
+            member,
+            attachment,
+        });
+    }
 
     entries.sort_by_key(|entry| {
         (
@@ -435,46 +487,54 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
     Ok(entries)
 }
 
+/// Lists the bridge ports that netpipe restores after a reboot, as pairs of bridge and port. A
+/// recorded bridge counts as a port of itself.
+fn list_restored_ports(ctx: &Context) -> Result<Vec<(IfName, IfName)>> {
+    let registry = ctx.registry()?;
+    let mut ports = Vec::new();
+    for tunnel in registry.tunnels()? {
+        if let Some(bridge) = tunnel.bridge
+            && tunnel.vlan.is_none()
+        {
+            ports.push((bridge, tunnel.name));
+        }
+    }
+
+    let nics = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
+    for record in nics.into_iter().flatten() {
+        ports.push((record.bridge, record.nic));
+    }
+
+    let bridges = registry.list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
+    for BridgeRecord { name, config, .. } in bridges.into_iter().flatten() {
+        let Some(config) = config else { continue };
+        for port in config.ports {
+            ports.push((name.clone(), port));
+        }
+        ports.push((name.clone(), name));
+    }
+    Ok(ports)
+}
+
 /// Lists the VLANs that a reboot would erase, by bridge and port: the unrecorded VLANs of the ports
 /// that netpipe restores.
 pub fn list_unrecorded_port_vlans(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>> {
-    let registry = ctx.registry()?;
+    let ports = list_restored_ports(ctx)?;
     let netlink = &mut ctx.open_host_netlink()?;
-
-    let tunnels = registry
-        .tunnels()?
-        .into_iter()
-        .filter(|tunnel| tunnel.vlan.is_none());
-    let mut ports =
-        Vec::from_iter(tunnels.filter_map(|tunnel| Some((tunnel.bridge?, tunnel.name))));
-    let nics = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
-    ports.extend(
-        nics.into_iter()
-            .flatten()
-            .map(|record| (record.bridge, record.nic)),
-    );
-    let bridges = registry.list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
-    for BridgeRecord { name, config, .. } in bridges.into_iter().flatten() {
-        let bridge_ports = config
-            .iter()
-            .flat_map(|config| config.ports.iter().chain([&name]));
-        ports.extend(bridge_ports.map(|port| (name.clone(), port.clone())));
-    }
 
     let mut unrecorded = Vec::new();
     for (bridge, port) in ports {
         let filtering_bridge = links::find(netlink, &bridge)?.filter(|link| link.vlan_filtering);
-        if let Some((master, link)) = filtering_bridge.zip(links::find(netlink, &port)?) {
-            let mut vlans = read_port_vlans(netlink, &link)?;
-            vlans.remove(
-                &read_recorded_edits_of_port(ctx, &bridge, &port)?
-                    .added
-                    .all_vlans(),
-            );
-            vlans.remove(&master.default_pvid.into_iter().collect());
-            if !vlans.is_empty() {
-                unrecorded.push((bridge, port, vlans));
-            }
+        let (Some(master), Some(link)) = (filtering_bridge, links::find(netlink, &port)?) else {
+            continue;
+        };
+
+        let mut vlans = read_port_vlans(netlink, &link)?;
+        let recorded = read_recorded_edits_of_port(ctx, &bridge, &port)?;
+        vlans.remove(&recorded.added.all_vlans());
+        vlans.remove(&master.default_pvid.into_iter().collect());
+        if !vlans.is_empty() {
+            unrecorded.push((bridge, port, vlans));
         }
     }
     Ok(unrecorded)

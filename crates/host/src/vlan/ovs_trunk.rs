@@ -31,13 +31,14 @@ pub(super) fn require_vlans_as_requested(
             .with_hint(format!("see `netpipe bridge show {bridge}`"))
     })?;
 
-    format_needed_vsctl_vlan_settings(&port_row, vlans, tagging).map_or(Ok(()), |settings| {
-        Err(
-            Error::conflict("netpipe does not change the trunks of Open vSwitch").with_hint(
-                format!("do it yourself: ovs-vsctl set port {port} {settings}"),
-            ),
-        )
-    })
+    let Some(settings) = format_needed_vsctl_vlan_settings(&port_row, vlans, tagging) else {
+        return Ok(());
+    };
+    Err(
+        Error::conflict("netpipe does not change the trunks of Open vSwitch").with_hint(format!(
+            "do it yourself: ovs-vsctl set port {port} {settings}"
+        )),
+    )
 }
 
 /// Returns the `ovs-vsctl` settings that a port needs to carry `vlans` as requested, or `None` if
@@ -47,11 +48,19 @@ fn format_needed_vsctl_vlan_settings(
     vlans: &VlanSet,
     tagging: DesiredVlanTagging,
 ) -> Option<String> {
-    let default_mode = port.tag.map_or("trunk", |_| "access");
+    let default_mode = if port.tag.is_some() {
+        "access"
+    } else {
+        "trunk"
+    };
     let mode = port.vlan_mode.as_deref().unwrap_or(default_mode);
     let is_trunk = mode == "trunk" || mode.starts_with("native-");
     let listed_vlans = port.trunks.iter().copied().filter_map(VlanId::new);
-    let mut trunks: VlanSet = listed_vlans.filter(|_| is_trunk).collect();
+    let mut trunks: VlanSet = if is_trunk {
+        listed_vlans.collect()
+    } else {
+        VlanSet::default()
+    };
     let carries_all = is_trunk && port.trunks.is_empty();
     let first_vlan = vlans.ids().next().map(VlanId::get);
 

@@ -46,9 +46,9 @@ pub(super) fn require_same_verdicts_on_bridge_and_nic(
         .iter()
         .take(MAX_CHECKED_ADDRESSES)
         .map(|address| address.ip);
-    let links = [nic.as_str(), bridge.as_str()];
-    let Ok(Some((blocker, unblocked_link))) = find_flow_blocked_on_one_link_only(links, addresses)
-    else {
+    let search_result =
+        find_flow_blocked_on_one_link_only(nic.as_str(), bridge.as_str(), addresses);
+    let Ok(Some((blocker, unblocked_link))) = search_result else {
         return Ok(());
     };
 
@@ -69,24 +69,27 @@ pub(super) fn require_same_verdicts_on_bridge_and_nic(
 
 /// Finds a rule that certainly blocks a packet on one of the two links but not on the other.
 /// Returns the rule and the name of the link that is not blocked.
-fn find_flow_blocked_on_one_link_only(
-    links: [&str; 2],
+fn find_flow_blocked_on_one_link_only<'l>(
+    nic: &'l str,
+    bridge: &'l str,
     addresses: impl Iterator<Item = IpNetwork>,
-) -> Result<Option<(FirewallBlockerAdvice, &str)>> {
+) -> Result<Option<(FirewallBlockerAdvice, &'l str)>> {
     let mut simulator = FirewallSimulator::open()?;
     let sockets = HostSockets::read();
 
     for address in addresses {
-        let [first, second] = links.map(|link| build_sample_flows(link, address, &sockets));
-        for (first, second) in first.iter().zip(&second) {
-            let mut find_blocker = |flow| {
-                simulator
-                    .find_blockers(flow, BridgeNfCallFlags::default())
-                    .map(|mut blockers| blockers.pop())
-            };
-            match (find_blocker(first)?, find_blocker(second)?) {
-                (Some(blocker), None) => return Ok(Some((blocker, links[1]))),
-                (None, Some(blocker)) => return Ok(Some((blocker, links[0]))),
+        let nic_flows = build_sample_flows(nic, address, &sockets);
+        let bridge_flows = build_sample_flows(bridge, address, &sockets);
+        for (nic_flow, bridge_flow) in nic_flows.iter().zip(&bridge_flows) {
+            let nic_blocker = simulator
+                .find_blockers(nic_flow, BridgeNfCallFlags::default())?
+                .pop();
+            let bridge_blocker = simulator
+                .find_blockers(bridge_flow, BridgeNfCallFlags::default())?
+                .pop();
+            match (nic_blocker, bridge_blocker) {
+                (Some(blocker), None) => return Ok(Some((blocker, bridge))),
+                (None, Some(blocker)) => return Ok(Some((blocker, nic))),
                 _ => {}
             }
         }
@@ -190,23 +193,27 @@ fn find_listening_ports(sockets: &[(SocketAddr, SocketAddr)], host_ip: IpAddr) -
         .collect()
 }
 
-/// Parses the local and remote endpoint from a line of /proc/net/tcp (proc_net(5)). An address is
-/// written as 32-bit words in the host's byte order.
-fn parse_proc_socket_line(line: &str) -> Option<(SocketAddr, SocketAddr)> {
-    let parse_endpoint = |field: &str| {
-        let (digits, port) = field.split_once(':')?;
-        let mut bytes = Vec::new();
-        for offset in (0..digits.len()).step_by(8) {
-            let word = u32::from_str_radix(digits.get(offset..offset + 8)?, 16).ok()?;
-            bytes.extend(word.to_ne_bytes());
-        }
-        let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
-            Ok(octets) => IpAddr::from(octets),
-            Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
-        };
-        Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
-    };
+/// Parses an `ADDRESS:PORT` field of /proc/net/tcp. The address is written as 32-bit words in the
+/// host's byte order.
+fn parse_endpoint(field: &str) -> Option<SocketAddr> {
+    const HEX_DIGITS_PER_WORD: usize = 8;
 
+    let (digits, port) = field.split_once(':')?;
+    let mut bytes = Vec::new();
+    for offset in (0..digits.len()).step_by(HEX_DIGITS_PER_WORD) {
+        let word_digits = digits.get(offset..offset + HEX_DIGITS_PER_WORD)?;
+        bytes.extend(u32::from_str_radix(word_digits, 16).ok()?.to_ne_bytes());
+    }
+
+    let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
+        Ok(octets) => IpAddr::from(octets),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
+    };
+    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
+}
+
+/// Parses the local and remote endpoint from a line of /proc/net/tcp (proc_net(5)).
+fn parse_proc_socket_line(line: &str) -> Option<(SocketAddr, SocketAddr)> {
     let mut fields = line.split_whitespace().skip(1);
     Some((
         parse_endpoint(fields.next()?)?,

@@ -156,7 +156,9 @@ fn enslave_nic_and_write_record(
 
     record.lifecycle.restoring = previous.is_some();
     // A restored port keeps the topology that owned it.
-    if let Some(previous) = previous.filter(|_| is_repair || record.topology.is_some()) {
+    if let Some(previous) = previous
+        && (is_repair || record.topology.is_some())
+    {
         record.topology.clone_from(&previous.topology);
     }
 
@@ -170,11 +172,10 @@ fn enslave_nic_and_write_record(
 
     firewall_check::require_same_verdicts_on_bridge_and_nic(request, &record, previous)?;
     let confirm = probe_gateways_before_move(ctx, request, &record, &snapshot)?;
-    let confirmed = confirm
-        .iter()
-        .flat_map(|(queries, _)| queries)
-        .map(|query| query.neighbour)
-        .collect();
+    let confirmed = match &confirm {
+        Some((queries, _seconds)) => queries.iter().map(|query| query.neighbour).collect(),
+        None => Vec::new(),
+    };
 
     let steps = plan_enslave_nic(&record, &snapshot, confirm);
     install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)?;
@@ -367,18 +368,14 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
             ctx.warn(advice.to_string());
         }
 
-        let confirm = record.moved.as_ref().zip(request.confirm_seconds);
-        let confirm = confirm.map(|(moved, seconds)| {
-            (
-                preconditions::build_gateway_probes(moved, &snapshot),
-                seconds,
-            )
-        });
-        Ok(plan_enslave_nic(
-            &record,
-            &snapshot,
-            confirm.filter(|(queries, _)| !queries.is_empty()),
-        ))
+        let mut confirm = None;
+        if let (Some(moved), Some(seconds)) = (&record.moved, request.confirm_seconds) {
+            let queries = preconditions::build_gateway_probes(moved, &snapshot);
+            if !queries.is_empty() {
+                confirm = Some((queries, seconds));
+            }
+        }
+        Ok(plan_enslave_nic(&record, &snapshot, confirm))
     })
 }
 
@@ -393,28 +390,38 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
         let _lock = ctx.lock_bridge_port_and_routes(bridge, nic)?;
         let mut netlink = ctx.open_host_netlink()?;
 
-        let was_port = match find_record(ctx, bridge, nic)? {
-            None => match plan_unrecorded_port_removal(ctx, &mut netlink, bridge, nic) {
-                // The link no longer exists or is in another bridge, so only delete the port from
-                // the bridge's record.
-                Err(_) if remove_from_bridge_record(ctx, bridge, nic)? => return Ok(true),
-                steps => {
-                    let steps = steps?;
-                    run_steps_or_roll_back(ctx, &mut netlink, &steps)?;
-                    !steps.is_empty()
-                }
-            },
-            Some(record) => {
-                check_addresses_can_move_back(ctx, &record)?;
-                ctx.interrupt.fail_if_interrupted()?;
-                lifecycle::remove_port_route_or_tunnel(ctx, &mut netlink, &record)?;
-                true
-            }
+        let Some(record) = find_record(ctx, bridge, nic)? else {
+            return delete_unrecorded_port(ctx, &mut netlink, bridge, nic);
         };
+        check_addresses_can_move_back(ctx, &record)?;
+        ctx.interrupt.fail_if_interrupted()?;
 
+        lifecycle::remove_port_route_or_tunnel(ctx, &mut netlink, &record)?;
         remove_from_bridge_record(ctx, bridge, nic)?;
-        Ok(was_port)
+        Ok(true)
     })
+}
+
+/// Removes a port that has no record of its own. Returns whether it was a port.
+fn delete_unrecorded_port(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    bridge: &IfName,
+    nic: &IfName,
+) -> Result<bool> {
+    let steps = match plan_unrecorded_port_removal(ctx, netlink, bridge, nic) {
+        Ok(steps) => steps,
+        Err(error) => {
+            // The link no longer exists or is in another bridge, so only delete the port from the
+            // bridge's record.
+            let was_listed = remove_from_bridge_record(ctx, bridge, nic)?;
+            return if was_listed { Ok(true) } else { Err(error) };
+        }
+    };
+
+    run_steps_or_roll_back(ctx, netlink, &steps)?;
+    remove_from_bridge_record(ctx, bridge, nic)?;
+    Ok(!steps.is_empty())
 }
 
 /// Deletes a port from its bridge's recorded options. Returns whether the record listed the port.
@@ -533,16 +540,15 @@ fn plan_unrecorded_port_removal(
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<PortLinkWithOptionalRecord>> {
     let bridge = linux_bridge::require_bridge(ctx, name)?;
     let mut records = list_nic_port_records_of_bridge(ctx, name)?;
-    let ports = bridge.ports.into_iter().map(|link| {
+    let mut ports = Vec::new();
+    for link in bridge.ports {
         let record_index = records
             .iter()
             .position(|record| record.nic.as_str() == link.name);
-        PortLinkWithOptionalRecord {
-            record: record_index.map(|index| records.swap_remove(index)),
-            link,
-        }
-    });
-    Ok(ports.collect())
+        let record = record_index.map(|index| records.swap_remove(index));
+        ports.push(PortLinkWithOptionalRecord { link, record });
+    }
+    Ok(ports)
 }
 
 fn find_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Option<NicPortRecord>> {

@@ -73,12 +73,12 @@ pub(super) fn check_removal_keeps_host_online(
         .as_ref()
         .is_some_and(|moved| moved.addresses.is_empty());
     let management = detect_link_manager(snapshot.bridge.as_ref());
-    let Some(manager) = management
-        .manager()
-        .filter(|_| has_no_addresses_to_return && snapshot.is_nic_in_bridge())
-    else {
+    let Some(manager) = management.manager() else {
         return Ok(());
     };
+    if !has_no_addresses_to_return || !snapshot.is_nic_in_bridge() {
+        return Ok(());
+    }
 
     let NicPortRecord { bridge, nic, .. } = record;
     let name = manager.name();
@@ -106,14 +106,15 @@ pub(super) fn build_manager_reconfig_advice(
     let has_expiring_address =
         addresses.any(|address| address.ip.is_ipv4() && address.lifetime.is_some());
     let Some(manager) = management.manager() else {
-        return (has_expiring_address && !snapshot.is_bridge_managed).then(|| {
-            NetworkManagerAdvice {
-                problem: format!(
-                    "the address of `{nic}` is leased, and expires unless the host's DHCP client \
-                 runs on `{bridge}` from now on"
-                ),
-                commands: Vec::new(),
-            }
+        if !has_expiring_address || snapshot.is_bridge_managed {
+            return None;
+        }
+        return Some(NetworkManagerAdvice {
+            problem: format!(
+                "the address of `{nic}` is leased, and expires unless the host's DHCP client \
+                         runs on `{bridge}` from now on"
+            ),
+            commands: Vec::new(),
         });
     };
 

@@ -1,7 +1,6 @@
 //! Reads the state of a bridge and a NIC, and builds a port record from it.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use super::{NicPortAddRequest, network_managers};
 use crate::bridge::linux_bridge;
@@ -76,16 +75,7 @@ pub fn build_port_record(
     if let Some(master) = nic.master
         && !was_port
     {
-        let master = link::get_by_index(&mut ctx.open_host_netlink()?, master);
-        let name = master.ok().flatten().map_or("?".into(), |link| link.name);
-        return Err(
-            Error::conflict(format!("`{}` is already a port of `{name}`", nic.name)).with_hint(
-                format!(
-                    "remove it from the bridge first: {}",
-                    format_port_removal_command(ctx, &nic.name)
-                ),
-            ),
-        );
+        return Err(port_of_other_master_error(ctx, nic, master)?);
     }
     reject_port_of_other_bridge(ctx, request)?;
 
@@ -110,6 +100,17 @@ pub fn build_port_record(
         moved,
         topology: ctx.origin.topology_name().cloned(),
     })
+}
+
+/// Builds the error for a NIC that is a port of the link with the index `master_index`.
+fn port_of_other_master_error(ctx: &Context, nic: &Link, master_index: u32) -> Result<Error> {
+    let master = link::get_by_index(&mut ctx.open_host_netlink()?, master_index);
+    let name = master.ok().flatten().map_or("?".into(), |link| link.name);
+    let command = format_port_removal_command(ctx, &nic.name);
+    Ok(
+        Error::conflict(format!("`{}` is already a port of `{name}`", nic.name))
+            .with_hint(format!("remove it from the bridge first: {command}")),
+    )
 }
 
 /// Fails if the NIC is recorded as a port of another bridge, because the repairs of the two records
@@ -137,20 +138,22 @@ fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Re
 /// recorded port or a netpipe bridge, because `ip link` would not move the interface's addresses
 /// back.
 pub fn format_port_removal_command(ctx: &Context, nic: &str) -> String {
-    let find_netpipe_bridge = || {
-        let mut netlink = ctx.open_host_netlink().ok()?;
-        let port = link::find(&mut netlink, nic).ok()??;
-        let bridge = link::get_by_index(&mut netlink, port.master?).ok()??;
-        let name: IfName = bridge.name.parse().ok()?;
-        let records = super::list_nic_port_records_of_bridge(ctx, &name).ok()?;
-        let is_recorded = records.iter().any(|record| record.nic.as_str() == nic);
-        (is_recorded || linux_bridge::is_created_by_netpipe(&bridge)).then_some(name)
-    };
-
-    match find_netpipe_bridge() {
+    match find_managing_bridge(ctx, nic) {
         Some(bridge) => format!("netpipe bridge port del {bridge} {nic}"),
         None => format!("ip link set {nic} nomaster"),
     }
+}
+
+/// Returns the bridge of `nic`, if netpipe created that bridge or has a record of the port.
+fn find_managing_bridge(ctx: &Context, nic: &str) -> Option<IfName> {
+    let mut netlink = ctx.open_host_netlink().ok()?;
+    let port = link::find(&mut netlink, nic).ok()??;
+    let bridge = link::get_by_index(&mut netlink, port.master?).ok()??;
+    let name: IfName = bridge.name.parse().ok()?;
+
+    let records = super::list_nic_port_records_of_bridge(ctx, &name).ok()?;
+    let is_recorded = records.iter().any(|record| record.nic.as_str() == nic);
+    (is_recorded || linux_bridge::is_created_by_netpipe(&bridge)).then_some(name)
 }
 
 fn require_bridge<'a>(
@@ -225,6 +228,8 @@ fn address_already_on_bridge_error(bridge: &Link, RawAddress { ip, .. }: &RawAdd
         .with_hint(format!("remove one: ip address del {ip} dev {name}"))
 }
 
+/// Collects the addresses, routes and sysctls that move from the NIC to the bridge, together with
+/// the bridge's original settings. Fails if something cannot be moved.
 fn collect_nic_ip_config_to_move(
     ctx: &Context,
     request: &NicPortAddRequest,
@@ -234,10 +239,12 @@ fn collect_nic_ip_config_to_move(
     is_repair: bool,
 ) -> Result<MovedNicConfig> {
     let skips_address_checks = is_repair || snapshot.is_bridge_managed;
-    if !(is_repair && snapshot.nic_addresses_to_move().is_empty()) {
+    let is_repair_without_addresses = is_repair && snapshot.nic_addresses_to_move().is_empty();
+    if !is_repair_without_addresses {
         check_can_move_addresses(ctx, request, bridge)?;
     }
 
+    // Link-local IPv6 addresses are copied to the bridge; all others are moved.
     let nic_addresses = snapshot.addresses_on_link(Some(nic)).into_iter().cloned();
     let (mut copied, addresses): (Vec<_>, Vec<_>) =
         nic_addresses.partition(|address| address.is_ipv6_link_local());
@@ -252,9 +259,8 @@ fn collect_nic_ip_config_to_move(
             .iter()
             .any(|bridge_address| bridge_address.is_same(address))
     };
-    if let Some(duplicate) = addresses
-        .iter()
-        .find(|address| is_on_bridge(address) && !skips_address_checks)
+    if !skips_address_checks
+        && let Some(duplicate) = addresses.iter().find(|address| is_on_bridge(address))
     {
         return Err(address_already_on_bridge_error(bridge, duplicate));
     }
@@ -377,28 +383,25 @@ pub fn build_gateway_probes(
         .into_iter()
         .chain(&moved.copied)
         .collect();
-    let choose_source = |gateway: IpAddr| {
-        nic_addresses
-            .iter()
-            .find(|address| address.ip.contains(gateway))
-            .or_else(|| {
-                nic_addresses
-                    .iter()
-                    .find(|address| address.ip.is_ipv4() == gateway.is_ipv4())
-            })
-            .map(|address| address.ip.ip())
-    };
-
     let gateways: BTreeSet<_> = moved
         .routes
         .iter()
         .filter_map(|route| route.gateway)
         .collect();
-    gateways
-        .into_iter()
-        .filter_map(|neighbour| {
-            let source = choose_source(neighbour)?;
-            Some(NeighbourQuery { neighbour, source })
-        })
-        .collect()
+    let mut queries = Vec::new();
+    for neighbour in gateways {
+        let in_subnet = nic_addresses
+            .iter()
+            .find(|address| address.ip.contains(neighbour));
+        let in_family = nic_addresses
+            .iter()
+            .find(|address| address.ip.is_ipv4() == neighbour.is_ipv4());
+        if let Some(address) = in_subnet.or(in_family) {
+            queries.push(NeighbourQuery {
+                neighbour,
+                source: address.ip.ip(),
+            });
+        }
+    }
+    queries
 }

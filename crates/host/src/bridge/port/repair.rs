@@ -43,6 +43,21 @@ fn reenslave_nic_and_move_addresses(
     }
 }
 
+/// Plans taking the NIC out of the bridge, so that its DHCP client can get a new lease. Fails if the
+/// NIC is already out and still waits for that lease.
+fn plan_release_for_new_lease(
+    record: &NicPortRecord,
+    snapshot: &BridgeAndNicSnapshot,
+) -> Result<Vec<Step>> {
+    if !snapshot.is_nic_in_bridge() {
+        return Err(network_managers::waiting_for_manager_error(
+            record,
+            "the network manager",
+        ));
+    }
+    Ok(plan_nic_restore(record, snapshot, true))
+}
+
 impl RecordedPortRouteOrTunnel for NicPortRecord {
     const REMOVED_MESSAGE: &'static str = "given back";
 
@@ -82,23 +97,15 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
     fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
         let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
         if network_managers::has_lost_dhcp_lease(self, &snapshot) {
-            return if snapshot.is_nic_in_bridge() {
-                Ok(plan_nic_restore(self, &snapshot, true))
-            } else {
-                Err(network_managers::waiting_for_manager_error(
-                    self,
-                    "the network manager",
-                ))
-            };
+            return plan_release_for_new_lease(self, &snapshot);
         }
 
-        let updated_record =
-            port_record_with_new_nic_config(self, &snapshot).filter(|_| self.lifecycle.is_active());
-        Ok(add_nic_to_bridge_steps(
-            updated_record.as_ref().unwrap_or(self),
-            &snapshot,
-            None,
-        ))
+        let updated_record = port_record_with_new_nic_config(self, &snapshot);
+        let record = match &updated_record {
+            Some(updated) if self.lifecycle.is_active() => updated,
+            _ => self,
+        };
+        Ok(add_nic_to_bridge_steps(record, &snapshot, None))
     }
 
     fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
@@ -128,14 +135,8 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
 
         let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
         if network_managers::has_lost_dhcp_lease(self, &snapshot) {
-            return if snapshot.is_nic_in_bridge() {
-                run_steps_or_roll_back(ctx, netlink, &plan_nic_restore(self, &snapshot, true))
-            } else {
-                Err(network_managers::waiting_for_manager_error(
-                    self,
-                    "the network manager",
-                ))
-            };
+            let steps = plan_release_for_new_lease(self, &snapshot)?;
+            return run_steps_or_roll_back(ctx, netlink, &steps);
         }
         reenslave_nic_and_move_addresses(ctx, netlink, self, &snapshot)
     }
