@@ -187,8 +187,9 @@ pub fn ip_config_steps(
     steps.extend(requested_sysctl_steps(desired, netns_state, link_exists)?);
 
     let dev = || desired.dev.clone();
-    let addresses = desired.addresses.iter();
-    steps.extend(addresses.map(|ip| Step::new_add_address(NetnsSide::Target, desired.dev, *ip)));
+    for ip in desired.addresses {
+        steps.push(Step::new_add_address(NetnsSide::Target, desired.dev, *ip));
+    }
     if !netns_state.link(desired.dev).is_some_and(|link| link.up) {
         steps.push(Step::new_link_up(NetnsSide::Target, desired.dev));
     }
@@ -260,38 +261,43 @@ fn ipv6_and_rp_filter_sysctl_steps(
         .into_iter()
         .collect();
     let dev = desired.dev;
-    let mut set_if = |key: String, value: &str, needs_change: &dyn Fn(&str) -> bool| {
-        let current =
-            netns_state
-                .sysctls
-                .get(&sysctl_key_for_link_or_default(&key, dev, link_exists));
-        if let Some(before) = current.filter(|current| needs_change(current)) {
-            steps.push(Step::new_set_sysctl(
-                NetnsSide::Target,
-                Sysctl::new(key, value),
-                before,
-            ));
-        }
+    let current_value = |key: &str| {
+        let current_key = sysctl_key_for_link_or_default(key, dev, link_exists);
+        netns_state.sysctls.get(&current_key)
     };
 
     if desired.families.v6 {
-        set_if(
+        for key in [
             format!("net/ipv6/conf/{dev}/disable_ipv6"),
-            "0",
-            &|current| current != "0",
-        );
-        set_if(LO_DISABLE_IPV6_SYSCTL.into(), "0", &|current| {
-            current != "0"
-        });
+            LO_DISABLE_IPV6_SYSCTL.into(),
+        ] {
+            if let Some(before) = current_value(&key)
+                && before != "0"
+            {
+                steps.push(Step::new_set_sysctl(
+                    NetnsSide::Target,
+                    Sysctl::new(key, "0"),
+                    before,
+                ));
+            }
+        }
     }
+
     if desired.families.v4 {
         // The kernel uses the larger of `all/rp_filter` and the link's value. Strict mode (1) drops
         // packets that arrive on a link other than the reverse route; loose mode (2) does not.
         let all_rp_filter = netns_state.sysctls.get("net/ipv4/conf/all/rp_filter");
         let all_strict = all_rp_filter.is_some_and(|value| value == "1");
-        set_if(format!("net/ipv4/conf/{dev}/rp_filter"), "2", &|current| {
-            current == "1" || (all_strict && current == "0")
-        });
+        let key = format!("net/ipv4/conf/{dev}/rp_filter");
+        if let Some(before) = current_value(&key)
+            && (before == "1" || (all_strict && before == "0"))
+        {
+            steps.push(Step::new_set_sysctl(
+                NetnsSide::Target,
+                Sysctl::new(key, "2"),
+                before,
+            ));
+        }
     }
     steps
 }
@@ -355,34 +361,38 @@ fn default_routes_to_replace(
     desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<RouteWithIfName>> {
-    let competing_routes = netns_state.routes.iter().filter(|other| {
-        other.is_default()
-            && other.destination.is_ipv4() == route.destination.is_ipv4()
-            && if desired.keeps_other_defaults {
-                other.metric == route.metric
-            } else {
-                other.metric <= route.metric
-            }
-    });
+    let mut replaced = Vec::new();
+    for other_route in &netns_state.routes {
+        let is_same_family = other_route.destination.is_ipv4() == route.destination.is_ipv4();
+        let has_competing_metric = if desired.keeps_other_defaults {
+            other_route.metric == route.metric
+        } else {
+            other_route.metric <= route.metric
+        };
+        if !other_route.is_default() || !is_same_family || !has_competing_metric {
+            continue;
+        }
 
-    competing_routes
-        .map(|other_route| {
-            let dev = netns_state
-                .link_name(other_route.link)
-                .and_then(|name| name.parse().ok());
-            match dev {
-                Some(dev) if !other_route.multipath => Ok(RouteWithIfName {
-                    dev,
-                    route: other_route.clone(),
-                }),
-                _ => Err(Error::conflict(format!(
-                    "the default route `{other_route}` has several next hops or a next-hop \
-                     object, and could not be restored"
-                ))
-                .with_hint("pass --metric to add a default route beside it")),
-            }
-        })
-        .collect()
+        let dev = netns_state
+            .link_name(other_route.link)
+            .and_then(|name| name.parse().ok());
+        match dev {
+            Some(dev) if !other_route.multipath => replaced.push(RouteWithIfName {
+                dev,
+                route: other_route.clone(),
+            }),
+            _ => return Err(unrestorable_default_route_error(other_route)),
+        }
+    }
+    Ok(replaced)
+}
+
+fn unrestorable_default_route_error(route: &Route) -> Error {
+    Error::conflict(format!(
+        "the default route `{route}` has several next hops or a next-hop object, and could not be \
+             restored"
+    ))
+    .with_hint("pass --metric to add a default route beside it")
 }
 
 /// Lists the sysctls whose current values are needed to plan a recorded attachment.

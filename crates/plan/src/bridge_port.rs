@@ -103,11 +103,12 @@ pub fn add_nic_to_bridge_steps(
     let nic = &record.nic;
     let mut steps = Vec::new();
 
-    let remaining_on_nic = record
-        .moved
-        .as_ref()
-        .filter(|_| snapshot.is_bridge_managed)
-        .map(|moved| addresses_and_routes_still_on_nic(moved, snapshot));
+    let remaining_on_nic = match &record.moved {
+        Some(moved) if snapshot.is_bridge_managed => {
+            Some(addresses_and_routes_still_on_nic(moved, snapshot))
+        }
+        _ => None,
+    };
     let moved = remaining_on_nic.as_ref().or(record.moved.as_ref());
     if let Some(moved) = moved {
         steps.extend(copy_mac_ips_sysctls_to_bridge_steps(
@@ -199,15 +200,25 @@ fn is_lease_gone_from_nic_and_bridge(
         |route: &RawRoute| route.is_proto_dhcp() && route.source == Some(address.ip.ip());
     let is_leased =
         address.lifetime.is_some() || moved.routes.iter().any(is_dhcp_route_from_address);
-    let mut links = [&snapshot.bridge, &snapshot.nic].into_iter();
-    is_leased
-        && record.lifecycle.is_active()
-        && links.all(|link| snapshot.find_address(link.as_ref(), address).is_none())
+    let is_on = |link: &Option<Link>| snapshot.find_address(link.as_ref(), address).is_some();
+    is_leased && record.lifecycle.is_active() && !is_on(&snapshot.bridge) && !is_on(&snapshot.nic)
 }
 
 /// Returns whether a recorded route must not be restored, because it expired with a lease or
 /// another route has replaced it.
 fn is_route_expired_or_replaced(
+    record: &NicPortRecord,
+    moved: &MovedNicConfig,
+    snapshot: &BridgeAndNicSnapshot,
+    route: &RawRoute,
+) -> bool {
+    has_route_expired_with_lease(record, moved, snapshot, route)
+        || (record.lifecycle.is_active() && is_route_replaced(moved, snapshot, route))
+}
+
+/// Returns whether a route came with an expired lease, or needs an expired address to reach its
+/// gateway.
+fn has_route_expired_with_lease(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,
@@ -224,10 +235,18 @@ fn is_route_expired_or_replaced(
     };
     let provides_route = |address: &&RawAddress| {
         let same_family = address.ip.is_ipv4() == route.destination.is_ipv4();
-        route.source == Some(address.ip.ip()) || route.is_proto_dhcp() && same_family
+        route.source == Some(address.ip.ip()) || (route.is_proto_dhcp() && same_family)
     };
     let is_cut_off = expired.iter().any(reaches_gateway) && !valid.iter().any(reaches_gateway);
+    expired.iter().any(provides_route) || is_cut_off
+}
 
+/// Returns whether an unrecorded route on a link other than the NIC has taken the place of `route`.
+fn is_route_replaced(
+    moved: &MovedNicConfig,
+    snapshot: &BridgeAndNicSnapshot,
+    route: &RawRoute,
+) -> bool {
     let has_index =
         |link: &Option<Link>, index| link.as_ref().is_some_and(|link| link.index == index);
     let replaces_route = |(link, other): &(u32, RawRoute)| {
@@ -241,9 +260,7 @@ fn is_route_expired_or_replaced(
             && !has_index(&snapshot.nic, *link)
             && (has_same_rank || is_next_lease)
     };
-    let is_replaced = record.lifecycle.is_active() && snapshot.routes.iter().any(replaces_route);
-
-    expired.iter().any(provides_route) || is_cut_off || is_replaced
+    snapshot.routes.iter().any(replaces_route)
 }
 
 /// Plans lowering the bridge's MTU to the NIC's, if it is larger.
@@ -291,9 +308,10 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
         {
             // A DHCP client on the NIC may have renewed the address with another lifetime.
             let renewed = snapshot.find_address(snapshot.nic.as_ref(), address);
-            let address = renewed
-                .filter(|_| record.lifecycle.is_active())
-                .unwrap_or(address);
+            let address = match renewed {
+                Some(renewed) if record.lifecycle.is_active() => renewed,
+                _ => address,
+            };
             let address = address.with_label_for_link(record.nic.as_str(), name.as_str());
             let dev = name.clone();
             steps.push(Step::Lan(HostIpConfigStep::AddAddress { dev, address }));
@@ -384,25 +402,25 @@ fn nic_addresses_to_restore(
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<RawAddress> {
-    let missing = moved.addresses.iter().filter(|address| {
-        snapshot
-            .find_address(snapshot.nic.as_ref(), address)
-            .is_none()
-    });
-
-    let to_restore = missing.filter_map(|address| {
-        let on_bridge = snapshot.find_address(snapshot.bridge.as_ref(), address);
-        match (address.lifetime, on_bridge) {
-            (Some(_), None) => None,
-            (Some(_), Some(on_bridge)) => {
-                let mut address = address.clone();
-                address.lifetime = on_bridge.lifetime;
-                Some(address)
-            }
-            (None, _) => Some(address.clone()),
+    let mut to_restore = Vec::new();
+    for recorded in &moved.addresses {
+        if snapshot
+            .find_address(snapshot.nic.as_ref(), recorded)
+            .is_some()
+        {
+            continue;
         }
-    });
-    to_restore.collect()
+
+        let mut address = recorded.clone();
+        if recorded.lifetime.is_some() {
+            let Some(on_bridge) = snapshot.find_address(snapshot.bridge.as_ref(), recorded) else {
+                continue;
+            };
+            address.lifetime = on_bridge.lifetime;
+        }
+        to_restore.push(address);
+    }
+    to_restore
 }
 
 /// Plans restoring the NIC's routes, and moving back the routes that have their own record.
@@ -417,53 +435,42 @@ fn restore_nic_route_steps(
     let bridge_link = snapshot.bridge.as_ref();
     let nic_link = snapshot.nic.as_ref();
 
-    if nic_link.is_some() {
-        for route in &moved.connected {
-            // Add a connected route only if the NIC already has its address. Otherwise the kernel
-            // creates the route when the address is restored.
-            let mut nic_addresses = snapshot.addresses_on_link(nic_link).into_iter();
-            let has_subnet_address =
-                nic_addresses.any(|address| address.implies_prefix_route(route.destination));
-            if has_subnet_address && !snapshot.has_route(nic_link, route) {
-                let dev = nic.clone();
-                let route = route.clone();
-                steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
+    // Without the NIC, the routes have nowhere to go, so only remove them from the bridge.
+    if nic_link.is_none() {
+        for route in &moved.routes {
+            if snapshot.has_route(bridge_link, route) {
+                let (dev, route) = (bridge.clone(), route.clone());
+                steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
             }
+        }
+        return steps;
+    }
+
+    // Add a connected route only if the NIC already has its address. Otherwise the kernel creates
+    // the route when the address is restored.
+    let nic_addresses = snapshot.addresses_on_link(nic_link);
+    for route in &moved.connected {
+        let has_subnet_address = nic_addresses
+            .iter()
+            .any(|address| address.implies_prefix_route(route.destination));
+        if has_subnet_address && !snapshot.has_route(nic_link, route) {
+            let (dev, route) = (nic.clone(), route.clone());
+            steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
         }
     }
 
-    // Routes that the kernel removed meanwhile, such as when the address of a lease expired, may be
-    // impossible to restore.
+    // Skip routes that the kernel removed meanwhile, such as when the address of a lease expired.
+    // They may be impossible to restore.
+    let is_bridge_up = bridge_link.is_some_and(|bridge| bridge.up);
     let is_lost = |route: &RawRoute| {
-        let are_links_present = bridge_link.is_some_and(|bridge| bridge.up) && nic_link.is_some();
-        are_links_present
+        is_bridge_up
             && !snapshot.has_route(bridge_link, route)
             && !snapshot.has_route(nic_link, route)
     };
     let restorable_routes = moved.routes.iter().filter(|route| !is_lost(route));
-    let recorded_routes = match nic_link {
-        Some(_) => recorded_routes_to_move_back(moved, snapshot),
-        None => Vec::new(),
-    };
-
-    for route in restorable_routes.chain(recorded_routes) {
-        match nic_link {
-            Some(_) => {
-                push_move_route_steps(
-                    &mut steps,
-                    snapshot,
-                    route,
-                    (bridge, bridge_link),
-                    (nic, nic_link),
-                );
-            }
-            None if snapshot.has_route(bridge_link, route) => {
-                let dev = bridge.clone();
-                let route = route.clone();
-                steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
-            }
-            None => {}
-        }
+    let (from, to) = ((bridge, bridge_link), (nic, nic_link));
+    for route in restorable_routes.chain(recorded_routes_to_move_back(moved, snapshot)) {
+        push_move_route_steps(&mut steps, snapshot, route, from, to);
     }
     steps
 }
@@ -660,10 +667,10 @@ fn find_address_renewed_on_nic<'a>(
     /// The tolerance when comparing the two lifetimes, which the kernel rounds separately.
     const LIFETIME_TOLERANCE_SECS: u32 = 2;
     let on_nic = snapshot.find_address(snapshot.nic.as_ref(), address)?;
-    let (_, valid) = snapshot
-        .find_address(snapshot.bridge.as_ref(), address)?
-        .lifetime?;
-    (on_nic.lifetime?.1 > valid.saturating_add(LIFETIME_TOLERANCE_SECS)).then_some(on_nic)
+    let on_bridge = snapshot.find_address(snapshot.bridge.as_ref(), address)?;
+    let (_, valid_on_bridge) = on_bridge.lifetime?;
+    let (_, valid_on_nic) = on_nic.lifetime?;
+    (valid_on_nic > valid_on_bridge.saturating_add(LIFETIME_TOLERANCE_SECS)).then_some(on_nic)
 }
 
 /// Returns whether a DHCP client has put a leased address back on the NIC while the NIC is a port.

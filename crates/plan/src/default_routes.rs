@@ -56,27 +56,31 @@ pub fn find_overriding_engine_route<'a>(
     default: DefaultRouteNextHop,
     netns_state: &'a NetnsSnapshot,
 ) -> Option<&'a Route> {
+    let uses_default_metric = record.container.is_some() && record.metric.is_none();
+    if !uses_default_metric {
+        return None;
+    }
+
     let desired = default.to_route(metrics_for_attachment(record)).ok()?;
     let own_link = netns_state.link(&record.owner.ifname)?.index;
-    let same_family = |route: &&Route| route.destination == desired.destination;
-    let mut candidates = netns_state.routes.iter().filter(same_family);
-    let own_route =
-        candidates.find(|route| route.link == own_link && route.gateway == desired.gateway)?;
+    let default_routes = || {
+        netns_state
+            .routes
+            .iter()
+            .filter(|route| route.destination == desired.destination)
+    };
+    let own_route = default_routes()
+        .find(|route| route.link == own_link && route.gateway == desired.gateway)?;
 
-    let mut default_routes = netns_state.routes.iter().filter(same_family);
     let is_attachment_link = |link| {
         let name = netns_state.link_name(link);
-        let mut names = others.iter().map(|other| other.owner.ifname.as_str());
-        names.any(|other| Some(other) == name)
+        others
+            .iter()
+            .any(|other| Some(other.owner.ifname.as_str()) == name)
     };
-    let takes_precedence = |route: &&Route| {
+    default_routes().find(|route| {
         route.link != own_link && route.metric < own_route.metric && !is_attachment_link(route.link)
-    };
-
-    let uses_default_metric = record.container.is_some() && record.metric.is_none();
-    default_routes
-        .find(takes_precedence)
-        .filter(|_| uses_default_metric)
+    })
 }
 
 pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRouteNextHop> {
@@ -118,18 +122,16 @@ pub fn is_not_displaced_by_other_attachment(
     others: &[AttachmentRecord],
     default: DefaultRouteNextHop,
 ) -> bool {
+    let Ok(route) = default.to_route(metrics_for_attachment(record)) else {
+        return false;
+    };
+
     let mut displaced = others
         .iter()
         .filter(|other| other.owner != record.owner && other.netns_cookie == record.netns_cookie)
         .flat_map(|other| &other.saved.routes)
         .filter(|saved| saved.dev == record.owner.ifname);
-
-    default
-        .to_route(metrics_for_attachment(record))
-        .is_ok_and(|route| {
-            let destination_and_gateway = (route.destination, route.gateway);
-            !displaced.any(|saved| {
-                (saved.route.destination, saved.route.gateway) == destination_and_gateway
-            })
-        })
+    !displaced.any(|saved| {
+        saved.route.destination == route.destination && saved.route.gateway == route.gateway
+    })
 }

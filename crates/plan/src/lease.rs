@@ -96,12 +96,11 @@ pub fn dhcp_or_slaac_request_steps(
             ..build_accept_ra_config(record)
         })));
     }
-    steps.extend(kinds.iter().map(|kind| {
-        let before = record.leasing.leases_of_kind(*kind).next().cloned();
-        Step::Dhcp(DhcpStep::Ask(Box::new(build_dhcp_or_slaac_request(
-            record, *kind, before,
-        ))))
-    }));
+    for &kind in kinds {
+        let before = record.leasing.leases_of_kind(kind).next().cloned();
+        let request = build_dhcp_or_slaac_request(record, kind, before);
+        steps.push(Step::Dhcp(DhcpStep::Ask(Box::new(request))));
+    }
     steps
 }
 
@@ -113,7 +112,11 @@ pub fn build_dhcp_or_slaac_request(
     before: Option<AddressLease>,
 ) -> DhcpOrSlaacRequest {
     let timeout = record.leasing.options.timeout;
-    let port = record.host_ifname.clone();
+    let port = if record.kind == LinkKind::Bridge {
+        record.host_ifname.clone()
+    } else {
+        None
+    };
     DhcpOrSlaacRequest {
         kind,
         client: dhcp_client_identity(record),
@@ -122,7 +125,7 @@ pub fn build_dhcp_or_slaac_request(
         optional: false,
         timeout_secs: timeout.unwrap_or_default().0,
         is_user_timeout: timeout.is_some(),
-        port: port.filter(|_| record.kind == LinkKind::Bridge),
+        port,
     }
 }
 
@@ -172,19 +175,26 @@ impl OldAndNewLeases<'_> {
             _ => false,
         };
 
-        let is_planned = |step: &Step| steps.contains(step);
-        let mut route_steps: Vec<_> = old_route_steps
-            .into_iter()
-            .filter(|step| !is_readded(step) && !is_planned(step))
-            .collect();
-        route_steps.extend(new_route_steps.into_iter().filter(|step| match step {
-            Step::AddRoute(route) => {
-                let deletes_route = |step: &Step| matches!(step, Step::DelRoute(deleted_route) if deleted_route == route);
-                !self.link_has_route(&route.route) || steps.iter().any(deletes_route)
+        // Delete the old routes, unless the new leases have them too or the steps above already
+        // delete them.
+        let mut route_steps = old_route_steps;
+        route_steps.retain(|step| !is_readded(step) && !steps.contains(step));
+
+        // Add the new routes that will be missing, and displace other links' default routes.
+        for step in new_route_steps {
+            let is_needed = match &step {
+                Step::AddRoute(route) => {
+                    !self.link_has_route(&route.route)
+                        || steps.contains(&Step::DelRoute(route.clone()))
+                }
+                Step::DelRoute(other_route) => other_route.dev != *dev,
+                _ => false,
+            };
+            if is_needed {
+                route_steps.push(step);
             }
-            Step::DelRoute(other_route) => other_route.dev != *dev,
-            _ => false,
-        }));
+        }
+
         steps.extend(route_steps);
         Ok(steps)
     }
@@ -219,7 +229,11 @@ impl OldAndNewLeases<'_> {
         let dev = &self.record.owner.ifname;
         let recorded = self.record.mtu;
         let offered_mtu = |leases: &[AddressLease]| leases.iter().find_map(|lease| lease.mtu);
-        let desired_mtu = offered_mtu(self.new).or(offered_mtu(self.old).map(|_| recorded))?;
+        let desired_mtu = match offered_mtu(self.new) {
+            Some(mtu) => mtu,
+            None if offered_mtu(self.old).is_some() => recorded,
+            None => return None,
+        };
         let current_mtu = self.netns_state.link(dev).map_or(recorded, |link| link.mtu);
         (current_mtu != desired_mtu)
             .then(|| Step::new_set_mtu(NetnsSide::Target, dev, desired_mtu, current_mtu))
@@ -432,10 +446,12 @@ fn remove_lease_from_link_steps(
     let dev = &record.owner.ifname;
     let lease_gateway = lease.default_via.filter(IpAddr::is_ipv4);
     let v4 = lease.kind.is_v4();
-    let mut others = record.leasing.leases.iter().filter(|other| *other != lease);
-    let (user_routes, user_defaults) = if others.any(|other| {
-        other.kind.is_v4() == v4 && is_leased_address_on_link(record, other, netns_state)
-    }) {
+    let has_other_lease = record.leasing.leases.iter().any(|other| {
+        other != lease
+            && other.kind.is_v4() == v4
+            && is_leased_address_on_link(record, other, netns_state)
+    });
+    let (user_routes, user_defaults) = if has_other_lease {
         // Keep the user's routes: another lease of this family still reaches their gateways.
         Default::default()
     } else {
@@ -472,35 +488,35 @@ pub fn release_and_delete_address_steps(
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
 ) -> Vec<Step> {
-    record
-        .leasing
-        .leases
-        .iter()
-        .filter(|lease| kinds.contains(&lease.kind) && lease.kind != LeaseKind::Slaac)
-        .flat_map(|lease| {
-            let delete_address =
-                Step::new_delete_address(NetnsSide::Target, &record.owner.ifname, lease.address);
-            let client_and_lease = Box::new((dhcp_client_identity(record), lease.clone()));
-            [
-                Step::Dhcp(DhcpStep::Release(client_and_lease)),
-                delete_address,
-            ]
-        })
-        .collect()
+    let dev = &record.owner.ifname;
+    let mut steps = Vec::new();
+    for lease in &record.leasing.leases {
+        if lease.kind == LeaseKind::Slaac || !kinds.contains(&lease.kind) {
+            continue;
+        }
+        let client_and_lease = Box::new((dhcp_client_identity(record), lease.clone()));
+        steps.push(Step::Dhcp(DhcpStep::Release(client_and_lease)));
+        steps.push(Step::new_delete_address(
+            NetnsSide::Target,
+            dev,
+            lease.address,
+        ));
+    }
+    steps
 }
 
 /// Plans rolling back a request for additional leases that a crash interrupted.
 pub fn undo_interrupted_request_steps(record: &AttachmentRecord) -> Vec<Step> {
     let adding = &record.leasing.adding;
     let mut steps = release_and_delete_address_steps(record, adding);
-    let is_remaining_ipv6_kind = |kind: &LeaseKind| !kind.is_v4() && !adding.contains(kind);
-    if adding.iter().any(|kind| !kind.is_v4())
-        && !record
-            .leasing
-            .requested_kinds
-            .iter()
-            .any(is_remaining_ipv6_kind)
-    {
+    // Stop accepting router advertisements if only the interrupted request needed them.
+    let was_adding_ipv6 = adding.iter().any(|kind| !kind.is_v4());
+    let keeps_ipv6 = record
+        .leasing
+        .requested_kinds
+        .iter()
+        .any(|kind| !kind.is_v4() && !adding.contains(kind));
+    if was_adding_ipv6 && !keeps_ipv6 {
         steps.push(Step::Dhcp(DhcpStep::Ignore(build_accept_ra_config(record))));
     }
     steps

@@ -100,8 +100,10 @@ fn check_gateway_on_link(
     new_leases: &[AddressLease],
     gateway: IpAddr,
 ) -> Result<()> {
-    let ipv4_lease = new_leases.iter().find(|lease| lease.kind.is_v4());
-    let Some(lease) = ipv4_lease.filter(|_| gateway.is_ipv4()) else {
+    if gateway.is_ipv6() {
+        return Ok(());
+    }
+    let Some(lease) = new_leases.iter().find(|lease| lease.kind.is_v4()) else {
         return Ok(());
     };
     if has_onlink_route_to(&lease.routes, gateway) || has_onlink_route_to(&record.routes, gateway) {
@@ -146,9 +148,14 @@ pub(super) fn user_routes_enabled_by_new_leases(
     let mut routes = Vec::new();
     let mut defaults = Vec::new();
     for v4 in [true, false] {
-        let is_of_family = |lease: &&AddressLease| lease.kind.is_v4() == v4;
-        let mut leases = record.leasing.leases.iter().filter(is_of_family);
-        if new_leases.iter().any(|lease| is_of_family(&lease)) && !leases.any(lease_stays) {
+        let is_of_family = |lease: &AddressLease| lease.kind.is_v4() == v4;
+        let gets_lease = new_leases.iter().any(is_of_family);
+        let keeps_lease = record
+            .leasing
+            .leases
+            .iter()
+            .any(|lease| is_of_family(lease) && lease_stays(lease));
+        if gets_lease && !keeps_lease {
             let (family_routes, family_defaults) = list_for_family(record, v4);
             routes.extend(family_routes);
             defaults.extend(family_defaults);
@@ -157,7 +164,9 @@ pub(super) fn user_routes_enabled_by_new_leases(
 
     let is_reachable = |gateway| check_gateway_on_link(record, new_leases, gateway).is_ok();
     routes.retain(|route| route.via.is_none_or(is_reachable));
-    defaults
-        .retain(|default| !matches!(default, DefaultRouteNextHop::Via(via) if !is_reachable(*via)));
+    defaults.retain(|default| match default {
+        DefaultRouteNextHop::Via(via) => is_reachable(*via),
+        DefaultRouteNextHop::OnLinkV4 | DefaultRouteNextHop::OnLinkV6 => true,
+    });
     (routes, defaults)
 }

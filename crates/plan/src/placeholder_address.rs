@@ -69,79 +69,103 @@ impl PlaceholderAddressesAndRoutes {
     /// Returns the steps that add the placeholders of `dev`, and the steps that delete them
     /// together with any that a killed change has left.
     pub fn into_add_and_delete_steps(
-        mut self,
+        self,
         dev: &IfName,
         netns_state: &NetnsSnapshot,
     ) -> (Vec<Step>, Vec<Step>) {
         let Some(link) = netns_state.link(dev) else {
             return Default::default();
         };
+        let leftover_routes: Vec<&Route> = netns_state
+            .routes
+            .iter()
+            .filter(|route| route.metric == PLACEHOLDER_ROUTE_METRIC)
+            .collect();
 
-        // Put IPv6 placeholders on the loopback, because a link cannot have the same IPv6 address
-        // twice.
-        let choose_link = |ip: IpAddr| {
-            if ip.is_ipv4() {
-                link.index
-            } else {
-                LOOPBACK_IFINDEX
-            }
-        };
-        let find_name = |index| netns_state.link_name(index)?.parse::<IfName>().ok();
-
-        let mut add_steps = Vec::new();
-        for ip in self.addresses {
-            let mut link_addresses = netns_state.addresses_on_link(choose_link(ip));
-            let has_copy = link_addresses.any(|address| {
-                address.ip.ip() == ip
-                    && (ip.is_ipv6() || address.ip == ip.into())
-                    && !is_short_lived_copy_of_address(address)
-            });
-            if !has_copy && (ip.is_ipv4() || can_hold_ipv6_on_loopback(dev, netns_state)) {
-                add_steps
-                    .extend(find_name(choose_link(ip)).map(|dev| Step::AddStandIn { dev, ip }));
-            }
-        }
-
-        // Add the most specific routes first, so that a wide route never takes the traffic of a
-        // narrow one.
-        self.routes
-            .sort_by_key(|placeholder| Reverse(placeholder.route.destination.prefix()));
-        let leftover_routes = Vec::from_iter(
-            netns_state
-                .routes
-                .iter()
-                .filter(|route| route.metric == PLACEHOLDER_ROUTE_METRIC),
-        );
-        self.routes.retain(|placeholder| {
-            leftover_routes
-                .iter()
-                .all(|route| route.destination != placeholder.route.destination)
-        });
+        let mut add_steps = self.add_address_steps(dev, link.index, netns_state);
         if link.up {
-            add_steps.extend(self.routes.into_iter().map(Step::AddRoute));
+            add_steps.extend(self.into_add_route_steps(&leftover_routes));
         }
 
         let mut delete_steps = Vec::new();
         for route in leftover_routes.into_iter().cloned() {
-            delete_steps.extend(
-                find_name(route.link).map(|dev| Step::DelRoute(RouteWithIfName { dev, route })),
-            );
-        }
-        delete_steps.extend(add_steps.iter().rev().filter_map(Step::inverse));
-
-        for address in netns_state
-            .addresses
-            .iter()
-            .filter(|address| is_short_lived_copy_of_address(address))
-        {
-            let ip = address.ip.ip();
-            if address.link == choose_link(ip) {
-                delete_steps
-                    .extend(find_name(address.link).map(|dev| Step::DelStandIn { dev, ip }));
+            if let Some(dev) = find_link_name(route.link, netns_state) {
+                delete_steps.push(Step::DelRoute(RouteWithIfName { dev, route }));
             }
         }
+        delete_steps.extend(add_steps.iter().rev().filter_map(Step::inverse));
+        delete_steps.extend(delete_leftover_address_steps(link.index, netns_state));
         (add_steps, delete_steps)
     }
+
+    /// Plans adding the placeholder addresses that are needed and possible.
+    fn add_address_steps(
+        &self,
+        dev: &IfName,
+        link_index: u32,
+        netns_state: &NetnsSnapshot,
+    ) -> Vec<Step> {
+        let mut steps = Vec::new();
+        for &ip in &self.addresses {
+            let holder_index = choose_placeholder_link(ip, link_index);
+            let has_lasting_copy = netns_state.addresses_on_link(holder_index).any(|address| {
+                address.ip.ip() == ip
+                    && (ip.is_ipv6() || address.ip == ip.into())
+                    && !is_short_lived_copy_of_address(address)
+            });
+            let is_possible = ip.is_ipv4() || can_hold_ipv6_on_loopback(dev, netns_state);
+            if !has_lasting_copy
+                && is_possible
+                && let Some(dev) = find_link_name(holder_index, netns_state)
+            {
+                steps.push(Step::AddStandIn { dev, ip });
+            }
+        }
+        steps
+    }
+
+    /// Plans adding the placeholder routes, except where a killed change has left one.
+    fn into_add_route_steps(self, leftover_routes: &[&Route]) -> Vec<Step> {
+        let mut routes = self.routes;
+        routes.retain(|placeholder| {
+            leftover_routes
+                .iter()
+                .all(|route| route.destination != placeholder.route.destination)
+        });
+
+        // Add the most specific routes first, so that a wide route never takes the traffic of a
+        // narrow one.
+        routes.sort_by_key(|placeholder| Reverse(placeholder.route.destination.prefix()));
+        routes.into_iter().map(Step::AddRoute).collect()
+    }
+}
+
+/// Plans deleting the placeholder addresses that a killed change has left for a link.
+fn delete_leftover_address_steps(link_index: u32, netns_state: &NetnsSnapshot) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for address in &netns_state.addresses {
+        let ip = address.ip.ip();
+        let is_placeholder = is_short_lived_copy_of_address(address)
+            && address.link == choose_placeholder_link(ip, link_index);
+        if is_placeholder && let Some(dev) = find_link_name(address.link, netns_state) {
+            steps.push(Step::DelStandIn { dev, ip });
+        }
+    }
+    steps
+}
+
+/// Returns the index of the link that holds the placeholder of `ip`. IPv6 placeholders go on the
+/// loopback, because a link cannot have the same IPv6 address twice.
+fn choose_placeholder_link(ip: IpAddr, link_index: u32) -> u32 {
+    if ip.is_ipv4() {
+        link_index
+    } else {
+        LOOPBACK_IFINDEX
+    }
+}
+
+fn find_link_name(index: u32, netns_state: &NetnsSnapshot) -> Option<IfName> {
+    netns_state.link_name(index)?.parse().ok()
 }
 
 pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, netns_state: &NetnsSnapshot) -> bool {

@@ -14,12 +14,54 @@ use netpipe_spec::{IfName, Mac};
 use netpipe_sys::firewall::NftExpr::{Accept, AnyHeaderBit, Bits, Drop, Frame, Header, Jump, Port};
 use netpipe_sys::firewall::{L4Protocol::Udp, NfHook, NftChain, NftExpr, PacketSide};
 
+const IPPROTO_HOPOPTS: u8 = 0;
 const IPPROTO_ICMP: u8 = 1;
 const IPPROTO_IGMP: u8 = 2;
 const IPPROTO_TCP: u8 = 6;
+const IPPROTO_ROUTING: u8 = 43;
 const IPPROTO_FRAGMENT: u8 = 44;
 const IPPROTO_AH: u8 = 51;
 const IPPROTO_ICMPV6: u8 = 58;
+const IPPROTO_DSTOPTS: u8 = 60;
+
+const ETHERTYPE_IPV4: u16 = 0x0800;
+const ETHERTYPE_ARP: u16 = 0x0806;
+const ETHERTYPE_IPV6: u16 = 0x86dd;
+
+// Byte offsets of header fields.
+const ETHERNET_SOURCE: u32 = 6;
+const ARP_PROTOCOL_TYPE: u32 = 2;
+const ARP_SENDER: u32 = 8;
+const IPV4_FRAGMENT_OFFSET: u32 = 6;
+const IPV4_PROTOCOL: u32 = 9;
+const IPV4_SOURCE: u32 = 12;
+const IPV6_PAYLOAD_LENGTH: u32 = 4;
+const IPV6_NEXT_HEADER: u32 = 6;
+const IPV6_SOURCE: u32 = 8;
+/// The offset field of a fragment header that directly follows the IPv6 header.
+const IPV6_FRAGMENT_OFFSET: u32 = 42;
+const NEIGHBOUR_ADVERT_TARGET: u32 = 8;
+
+// Message types of IGMP (RFC 3376, RFC 4286), ICMP (RFC 792, RFC 1256) and ICMPv6 (RFC 2710,
+// RFC 3810, RFC 4286, RFC 4861).
+const IGMP_QUERY: u8 = 0x11;
+const IGMP_MULTICAST_ROUTER_ADVERT: u8 = 0x30;
+const ICMP_REDIRECT: u8 = 5;
+const ICMP_ROUTER_ADVERT: u8 = 9;
+const MLD_QUERY: u8 = 130;
+const MLD_REPORT: u8 = 131;
+const ND_ROUTER_SOLICIT: u8 = 133;
+const ND_ROUTER_ADVERT: u8 = 134;
+const ND_NEIGHBOUR_SOLICIT: u8 = 135;
+const ND_NEIGHBOUR_ADVERT: u8 = 136;
+const ND_REDIRECT: u8 = 137;
+const MLD2_REPORT: u8 = 143;
+const ICMPV6_MULTICAST_ROUTER_ADVERT: u8 = 151;
+
+const DHCP_SERVER_PORT: u16 = 67;
+const DHCP_CLIENT_PORT: u16 = 68;
+const DHCPV6_CLIENT_PORT: u16 = 546;
+const DHCPV6_SERVER_PORT: u16 = 547;
 
 /// A bridge port, and the source MAC and IP addresses that its container may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,11 +75,10 @@ pub struct SecuredPort {
 
 impl SecuredPort {
     pub fn from_record(record: &AttachmentRecord) -> Option<Self> {
-        let name = record
-            .host_ifname
-            .as_ref()
-            .filter(|_| record.has_port_security())?
-            .clone();
+        if !record.has_port_security() {
+            return None;
+        }
+        let name = record.host_ifname.clone()?;
 
         let mac @ Mac([a, b, c, d, e, f]) = record.mac;
         // Derive the link-local address from the MAC (modified EUI-64, RFC 4291 appendix A).
@@ -67,113 +108,178 @@ impl SecuredPort {
     /// Builds the port's filter chains. For speed, TCP from the first address passes after only two
     /// rules. A VLAN-tagged frame is dropped, because it has none of the accepted EtherTypes.
     pub fn build_nft_chains(&self) -> [NftChain; 3] {
-        let from_own_mac =
-            |ethertype: u16| Frame(6, [&self.mac.0[..], &ethertype.to_be_bytes()].concat());
-        let from4 = |ip: [u8; 4]| vec![from_own_mac(0x0800), Header(12, ip.into())];
-        let from6 = |ip: [u8; 16]| vec![from_own_mac(0x86dd), Header(8, ip.into())];
-        let arp = |ip: [u8; 4]| {
-            let sender = Header(8, [&self.mac.0[..], &ip].concat());
-            vec![
-                from_own_mac(0x0806),
-                Header(2, vec![8, 0, 6, 4]),
-                sender,
-                Accept,
-            ]
-        };
-        let match_message =
-            |protocol, kind| vec![NftExpr::Protocol(protocol), Bits(0, vec![0xff], vec![kind])];
-        let rule = |start: Vec<NftExpr>, rest: &[NftExpr]| [&start, rest].concat();
+        [
+            NftChain::new_regular("from-ipv4", build_ipv4_rules()),
+            NftChain::new_regular("from-ipv6", self.build_ipv6_rules()),
+            // The priority of -500 puts the chain ahead of flowtables, which forward at this hook.
+            NftChain::new_base(
+                "sources",
+                NfHook::Prerouting,
+                -500,
+                self.build_source_rules(),
+            ),
+        ]
+    }
 
-        // Accept later fragments: they have no ports or types, and are useless without the first.
-        let mut ipv4 = vec![
-            vec![Header(9, vec![IPPROTO_TCP]), Accept],
-            vec![AnyHeaderBit(6, 0x1fff), Accept],
+    /// Builds the rules that check a frame's source MAC and IP address.
+    fn build_source_rules(&self) -> Vec<Vec<NftExpr>> {
+        let from_own_mac = |ethertype: u16| {
+            Frame(
+                ETHERNET_SOURCE,
+                [&self.mac.0[..], &ethertype.to_be_bytes()].concat(),
+            )
+        };
+        let from_ipv4 =
+            |ip: [u8; 4]| vec![from_own_mac(ETHERTYPE_IPV4), Header(IPV4_SOURCE, ip.into())];
+        let from_ipv6 =
+            |ip: [u8; 16]| vec![from_own_mac(ETHERTYPE_IPV6), Header(IPV6_SOURCE, ip.into())];
+        let accept_arp_from = |ip: [u8; 4]| {
+            // The protocol type is IPv4, followed by the lengths of a MAC and an IPv4 address.
+            let is_for_ipv4 = Header(ARP_PROTOCOL_TYPE, vec![8, 0, 6, 4]);
+            let sender = Header(ARP_SENDER, [&self.mac.0[..], &ip].concat());
+            vec![from_own_mac(ETHERTYPE_ARP), is_for_ipv4, sender, Accept]
+        };
+
+        // Allow what a host without an address sends: DHCP requests, duplicate address probes,
+        // router solicitations and multicast group reports.
+        let dhcp_request = vec![
+            Port(Udp, PacketSide::Source, DHCP_CLIENT_PORT),
+            Port(Udp, PacketSide::Destination, DHCP_SERVER_PORT),
+            Accept,
         ];
-        let mut ipv6 = vec![
-            vec![Header(6, vec![IPPROTO_TCP]), Accept],
+        let mut rare_rules = vec![
+            accept_arp_from([0; 4]),
+            [from_ipv4([0; 4]), dhcp_request].concat(),
+        ];
+        for kind in [
+            MLD_REPORT,
+            ND_ROUTER_SOLICIT,
+            ND_NEIGHBOUR_SOLICIT,
+            MLD2_REPORT,
+        ] {
+            rare_rules.push(
+                [
+                    from_ipv6([0; 16]),
+                    message_rule(IPPROTO_ICMPV6, kind, &[Accept]),
+                ]
+                .concat(),
+            );
+        }
+
+        let mut common_rules = Vec::new();
+        for ip in &self.addresses {
+            match ip {
+                IpAddr::V4(ip) => {
+                    common_rules.push([from_ipv4(ip.octets()), vec![Jump("from-ipv4")]].concat());
+                    rare_rules.push(accept_arp_from(ip.octets()));
+                }
+                IpAddr::V6(ip) => {
+                    common_rules.push([from_ipv6(ip.octets()), vec![Jump("from-ipv6")]].concat());
+                }
+            }
+        }
+        [common_rules, rare_rules, vec![vec![Drop]]].concat()
+    }
+
+    /// Builds the rules for IPv6 packets from one of the port's addresses.
+    fn build_ipv6_rules(&self) -> Vec<Vec<NftExpr>> {
+        let mut rules = vec![
+            vec![Header(IPV6_NEXT_HEADER, vec![IPPROTO_TCP]), Accept],
+            // Accept later fragments: they have no ports or types, and are useless without the
+            // first.
             vec![
-                Header(6, vec![IPPROTO_FRAGMENT]),
-                AnyHeaderBit(42, 0xfff8),
+                Header(IPV6_NEXT_HEADER, vec![IPPROTO_FRAGMENT]),
+                AnyHeaderBit(IPV6_FRAGMENT_OFFSET, 0xfff8),
                 Accept,
             ],
             // Drop the authentication header, because nftables does not look behind it.
             vec![NftExpr::Protocol(IPPROTO_AH), Drop],
-            // Drop a first fragment that has no data.
-            vec![Header(4, vec![0, 8, IPPROTO_FRAGMENT]), Drop],
+            // Drop a first fragment that has no data: its payload is only the 8-byte fragment
+            // header.
+            vec![
+                Header(IPV6_PAYLOAD_LENGTH, vec![0, 8, IPPROTO_FRAGMENT]),
+                Drop,
+            ],
         ];
+
         // Drop fragments with further extension headers. Those could push the transport header into
         // a later fragment (RFC 7113), and nftables would then mistake the frame's padding for it.
-        ipv6.extend(
-            [0, 43, IPPROTO_FRAGMENT, 60].map(|next| vec![NftExpr::FragmentOf(next), Drop]),
-        );
+        for next_header in [
+            IPPROTO_HOPOPTS,
+            IPPROTO_ROUTING,
+            IPPROTO_FRAGMENT,
+            IPPROTO_DSTOPTS,
+        ] {
+            rules.push(vec![NftExpr::FragmentOf(next_header), Drop]);
+        }
 
-        // Allow what a host without an address sends: DHCP requests, duplicate address probes,
-        // router solicitations and multicast group reports.
-        let dhcp = rule(
-            from4([0; 4]),
-            &[
-                Port(Udp, PacketSide::Source, 68),
-                Port(Udp, PacketSide::Destination, 67),
-                Accept,
-            ],
-        );
-        let mut sources = Vec::new();
-        let mut rare_rules = vec![arp([0; 4]), dhcp];
-        let from_unspecified = |kind| {
-            [
-                from6([0; 16]),
-                match_message(IPPROTO_ICMPV6, kind),
-                vec![Accept],
-            ]
-            .concat()
-        };
-        rare_rules.extend([131, 133, 135, 143].map(from_unspecified));
+        // Accept neighbour advertisements for the port's own addresses. Drop all others, and the
+        // messages that only a router may send.
         for ip in &self.addresses {
-            match ip {
-                IpAddr::V4(ip) => {
-                    sources.push(rule(from4(ip.octets()), &[Jump("from-ipv4")]));
-                    rare_rules.push(arp(ip.octets()));
-                }
-                IpAddr::V6(ip) => {
-                    sources.push(rule(from6(ip.octets()), &[Jump("from-ipv6")]));
-                    let target = Bits(8, vec![0xff; 16], ip.octets().into());
-                    ipv6.push(rule(match_message(IPPROTO_ICMPV6, 136), &[target, Accept]));
-                }
+            if let IpAddr::V6(ip) = ip {
+                let target = Bits(NEIGHBOUR_ADVERT_TARGET, vec![0xff; 16], ip.octets().into());
+                rules.push(message_rule(
+                    IPPROTO_ICMPV6,
+                    ND_NEIGHBOUR_ADVERT,
+                    &[target, Accept],
+                ));
             }
         }
-
-        // Drop multicast queries, redirects, router advertisements, and neighbour advertisements
-        // for other addresses.
-        let router_messages = [
-            (IPPROTO_IGMP, 0x11),
-            (IPPROTO_IGMP, 0x30),
-            (IPPROTO_ICMP, 5),
-            (IPPROTO_ICMP, 9),
-        ];
-        ipv4.extend(
-            router_messages.map(|(protocol, kind)| rule(match_message(protocol, kind), &[Drop])),
-        );
-        ipv6.extend(
-            [130, 134, 136, 137, 151]
-                .map(|kind| rule(match_message(IPPROTO_ICMPV6, kind), &[Drop])),
-        );
-        for (rules, dhcp_server, dhcp_client) in [(&mut ipv4, 67, 68), (&mut ipv6, 547, 546)] {
-            rules.push(vec![Port(Udp, PacketSide::Source, dhcp_server), Drop]);
-            rules.push(vec![Port(Udp, PacketSide::Destination, dhcp_client), Drop]);
-            // Accept all other packets that have a transport header: these two rules match any
-            // first bit, but not a frame that ends before the header. One rule with an empty mask
-            // would do the same, but nft 1.1 cannot load that from a saved ruleset.
-            rules.extend([0, 0x80].map(|bit| vec![Bits(0, vec![0x80], vec![bit]), Accept]));
+        for kind in [
+            MLD_QUERY,
+            ND_ROUTER_ADVERT,
+            ND_NEIGHBOUR_ADVERT,
+            ND_REDIRECT,
+            ICMPV6_MULTICAST_ROUTER_ADVERT,
+        ] {
+            rules.push(message_rule(IPPROTO_ICMPV6, kind, &[Drop]));
         }
 
-        let source_rules = [sources, rare_rules, vec![vec![Drop]]].concat();
-        [
-            NftChain::new_regular("from-ipv4", ipv4),
-            NftChain::new_regular("from-ipv6", ipv6),
-            // The priority of -500 puts the chain ahead of flowtables, which forward at this hook.
-            NftChain::new_base("sources", NfHook::Prerouting, -500, source_rules),
-        ]
+        rules.extend(drop_dhcp_replies_and_accept_rest(
+            DHCPV6_SERVER_PORT,
+            DHCPV6_CLIENT_PORT,
+        ));
+        rules
     }
+}
+
+/// Builds the rules for IPv4 packets from one of the port's addresses.
+fn build_ipv4_rules() -> Vec<Vec<NftExpr>> {
+    let mut rules = vec![
+        vec![Header(IPV4_PROTOCOL, vec![IPPROTO_TCP]), Accept],
+        // Accept later fragments: they have no ports or types, and are useless without the first.
+        vec![AnyHeaderBit(IPV4_FRAGMENT_OFFSET, 0x1fff), Accept],
+        // Drop the messages that only a router may send.
+        message_rule(IPPROTO_IGMP, IGMP_QUERY, &[Drop]),
+        message_rule(IPPROTO_IGMP, IGMP_MULTICAST_ROUTER_ADVERT, &[Drop]),
+        message_rule(IPPROTO_ICMP, ICMP_REDIRECT, &[Drop]),
+        message_rule(IPPROTO_ICMP, ICMP_ROUTER_ADVERT, &[Drop]),
+    ];
+    rules.extend(drop_dhcp_replies_and_accept_rest(
+        DHCP_SERVER_PORT,
+        DHCP_CLIENT_PORT,
+    ));
+    rules
+}
+
+/// Builds a rule that matches IGMP, ICMP or ICMPv6 messages of one type, and continues with `rest`.
+fn message_rule(protocol: u8, kind: u8, rest: &[NftExpr]) -> Vec<NftExpr> {
+    let mut rule = vec![NftExpr::Protocol(protocol), Bits(0, vec![0xff], vec![kind])];
+    rule.extend_from_slice(rest);
+    rule
+}
+
+/// Builds the last rules of an IP family's chain.
+fn drop_dhcp_replies_and_accept_rest(server_port: u16, client_port: u16) -> [Vec<NftExpr>; 4] {
+    [
+        vec![Port(Udp, PacketSide::Source, server_port), Drop],
+        vec![Port(Udp, PacketSide::Destination, client_port), Drop],
+        // Accept all other packets that have a transport header: these two rules match any first
+        // bit, but not a frame that ends before the header. One rule with an empty mask would do
+        // the same, but nft 1.1 cannot load that from a saved ruleset.
+        vec![Bits(0, vec![0x80], vec![0]), Accept],
+        vec![Bits(0, vec![0x80], vec![0x80]), Accept],
+    ]
 }
 
 /// Fails if port security is requested on Open vSwitch's userspace datapath. That datapath reads

@@ -12,6 +12,8 @@ use netpipe_sys::qdisc::{
     Netem, PSCHED_TICK_NANOS, RootQdiscOwnership, ShapingQdiscs, Tbf, burst_to_ticks,
 };
 
+const NANOS_PER_SEC: u64 = 1_000_000_000;
+
 /// The bytes that a frame has beyond its MTU: the Ethernet header and two VLAN tags.
 const FRAME_OVERHEAD_BYTES: u32 = 14 + 2 * 4;
 
@@ -53,7 +55,8 @@ fn compute_netem_params(shape: &TrafficShape, mtu: u32) -> Netem {
     let speed = shape.rate.map_or(ASSUMED_LINK_BYTES_PER_SEC, |rate| {
         rate.0.min(ASSUMED_LINK_BYTES_PER_SEC)
     });
-    let bytes_in_flight = u128::from(speed) * u128::from(delay + jitter) / 1_000_000_000;
+    let bytes_in_flight =
+        u128::from(speed) * u128::from(delay + jitter) / u128::from(NANOS_PER_SEC);
     // Allow 50% more packets, because not all packets are full-sized.
     let packets = bytes_in_flight * 3 / 2 / u128::from(mtu.max(1));
     let packets = u64::try_from(packets).unwrap_or(MAX_NETEM_QUEUE_PACKETS);
@@ -93,13 +96,13 @@ fn compute_tbf_params(shape: &TrafficShape, rate: BytesPerSecond, mtu: u32) -> R
         return Err(Error::usage(format!(
             "{} at {rate} last longer than the kernel can count, {} seconds",
             ByteSize(burst),
-            u64::from(u32::MAX) * PSCHED_TICK_NANOS / 1_000_000_000
+            u64::from(u32::MAX) * PSCHED_TICK_NANOS / NANOS_PER_SEC
         ))
         .with_hint("specify a higher rate or a smaller burst"));
     }
 
     let latency = shape.latency.unwrap_or(DEFAULT_TBF_LATENCY);
-    let queued_bytes = u128::from(rate.0) * u128::from(latency.0) / 1_000_000_000;
+    let queued_bytes = u128::from(rate.0) * u128::from(latency.0) / u128::from(NANOS_PER_SEC);
     let limit = queued_bytes + u128::from(burst);
     Ok(Tbf {
         rate: rate.0,
@@ -145,19 +148,28 @@ pub fn new_link_qdisc_steps(
     enter_peer: Option<&str>,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    let plan_shaping = |record: &AttachmentRecord| {
-        let desired = desired_qdiscs(record)?;
-        let step = || set_qdiscs_step(&record.owner.ifname, desired, ShapingQdiscs::default());
-        Ok::<_, Error>((!desired.is_empty()).then(step))
-    };
-
-    steps.extend(plan_shaping(record)?);
-    if let (Some(enter), Some(peer_record)) = (enter_peer, record.peer_view()) {
-        steps.extend(
-            plan_shaping(&peer_record)?.map(|step| veth_step::step_in_peer_netns(enter, step)),
-        );
+    if let Some(step) = initial_qdisc_step(record)? {
+        steps.push(step);
+    }
+    if let (Some(enter), Some(peer_record)) = (enter_peer, record.peer_view())
+        && let Some(step) = initial_qdisc_step(&peer_record)?
+    {
+        steps.push(veth_step::step_in_peer_netns(enter, step));
     }
     Ok(steps)
+}
+
+/// Plans the qdiscs of a link that has none yet. Returns `None` if the record has no shape.
+fn initial_qdisc_step(record: &AttachmentRecord) -> Result<Option<Step>> {
+    let desired = desired_qdiscs(record)?;
+    if desired.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(set_qdiscs_step(
+        &record.owner.ifname,
+        desired,
+        ShapingQdiscs::default(),
+    )))
 }
 
 /// A step that replaces a link's qdiscs, with up to three netlink messages. The current root qdisc
@@ -192,7 +204,7 @@ impl ShapingStep {
         let root_changes = before.netem.is_some() != desired.netem.is_some();
 
         let mut lines = Vec::new();
-        if desired.is_empty() || root_changes && !before.is_empty() {
+        if desired.is_empty() || (root_changes && !before.is_empty()) {
             lines.push(tc("del", "root".into()));
         }
         if let Some(netem) = &desired.netem {
@@ -230,12 +242,14 @@ fn format_netem_args(netem: &Netem) -> String {
         ("corrupt", netem.corrupt),
         ("reorder", netem.reorder),
     ];
-    let probabilities = probabilities
-        .iter()
-        .filter(|(_, probability)| *probability != 0);
-    arguments.extend(probabilities.map(|(name, probability)| {
-        format!("{name} {}", Percent::from_netem_probability(*probability))
-    }));
+    for (name, probability) in probabilities {
+        if probability != 0 {
+            arguments.push(format!(
+                "{name} {}",
+                Percent::from_netem_probability(probability)
+            ));
+        }
+    }
     arguments.join(" ")
 }
 

@@ -1,8 +1,6 @@
 //! Plans creating the missing parts of a kernel tunnel from its record and the current state, and
 //! plans removing the tunnel.
 
-use std::net::IpAddr;
-
 use ipnetwork::IpNetwork;
 
 use crate::link_kind::bridge;
@@ -71,7 +69,7 @@ pub fn converge_all_links_steps(
         let port = DesiredBridgePort {
             is_first: link.name == record.name,
             is_isolated: record.is_mesh()
-                || !old_record.is_mesh() && is_port_currently_isolated(kernel_state),
+                || (!old_record.is_mesh() && is_port_currently_isolated(kernel_state)),
             vlans: record.vlan.map_or(edited_vlans, PortVlans::for_access_port),
         };
         steps.extend(converge_one_link_steps(&link, kernel_state, &port));
@@ -99,10 +97,12 @@ fn converge_one_link_steps(
     port: &DesiredBridgePort,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
-    let existing = kernel_state
-        .tunnel
-        .as_ref()
-        .filter(|_| link_matches_record(record, kernel_state));
+    // A link that does not match the record is recreated, so plan as if it were missing.
+    let existing = if link_matches_record(record, kernel_state) {
+        kernel_state.tunnel.as_ref()
+    } else {
+        None
+    };
     let name = &record.name;
 
     if existing.is_none() && kernel_state.tunnel.is_some() {
@@ -267,37 +267,31 @@ fn address_route_and_peer_steps(
     let is_missing =
         |current: &[IpNetwork], network: &IpNetwork| !link_exists || !current.contains(network);
 
-    for ip in record
-        .addresses
-        .iter()
-        .filter(|ip| is_missing(&kernel_state.addresses, ip))
-    {
-        steps.push(Step::new_add_address(NetnsSide::Host, name, *ip));
+    for &ip in &record.addresses {
+        if is_missing(&kernel_state.addresses, &ip) {
+            steps.push(Step::new_add_address(NetnsSide::Host, name, ip));
+        }
     }
-    for to in record
-        .routes
-        .iter()
-        .filter(|to| is_missing(&kernel_state.routes, to))
-    {
-        let name = name.clone();
-        let to = *to;
-        steps.push(Step::Tunnel(TunnelStep::AddRoute { name, to }));
+    for &to in &record.routes {
+        if is_missing(&kernel_state.routes, &to) {
+            let name = name.clone();
+            steps.push(Step::Tunnel(TunnelStep::AddRoute { name, to }));
+        }
     }
 
     // The kernel also keeps a VXLAN tunnel's remote as a flood entry, which can be deleted and so
     // may need restoring.
-    let needs_flood_entry =
-        |ip: &&IpAddr| link_exists && record.encap.kind == TunnelKind::Vxlan && !ip.is_multicast();
-    for host in record
-        .encap
-        .remote
-        .iter()
-        .filter(needs_flood_entry)
-        .chain(&record.peers)
+    let mut peers = record.peers.clone();
+    let is_existing_vxlan = link_exists && record.encap.kind == TunnelKind::Vxlan;
+    if is_existing_vxlan
+        && let Some(remote) = record.encap.remote
+        && !remote.is_multicast()
     {
-        if !link_exists || !kernel_state.peers.contains(host) {
+        peers.insert(0, remote);
+    }
+    for host in peers {
+        if !link_exists || !kernel_state.peers.contains(&host) {
             let name = name.clone();
-            let host = *host;
             steps.push(Step::Tunnel(TunnelStep::AddPeer { name, host }));
         }
     }

@@ -160,12 +160,13 @@ pub fn find_routes_to_delete_first(
 
     let is_stale = |route: &&Route| {
         let is_in = |routes: &[Route]| routes.iter().any(|entry| entry.is_same_as(route));
-        is_in(&old_routes) && !is_in(&new_routes)
-            || route.gateway.is_some_and(loses_subnet)
-            || freed
-                .iter()
-                .any(|address| Some(address.ip()) == route.source)
-            || route.destination.is_ipv4() && loses_all(&IpNetwork::is_ipv4)
+        let is_dropped = is_in(&old_routes) && !is_in(&new_routes);
+        let loses_gateway = route.gateway.is_some_and(loses_subnet);
+        let loses_source = freed
+            .iter()
+            .any(|address| Some(address.ip()) == route.source);
+        let loses_family = route.destination.is_ipv4() && loses_all(&IpNetwork::is_ipv4);
+        is_dropped || loses_gateway || loses_source || loses_family
     };
 
     let link_routes = netns_state
@@ -217,26 +218,7 @@ pub fn address_update_steps(
 
     let demoted = find_addresses_to_reorder(before, after, missing, netns_state);
 
-    // The kernel may strip the preferred source from routes that use a resized address
-    // (`rt6_remove_prefsrc` in net/ipv6/route.c), so recreate them. Routes of other links are
-    // spared while the address has a placeholder.
-    let own_link = netns_state.link(dev).map(|link| link.index);
-    let routes_with_source = netns_state.routes.iter().filter(|route| {
-        !route.multipath
-            && (Some(route.link) == own_link
-                || !placeholder_address::can_hold_ipv6_on_loopback(dev, netns_state))
-            && !route.is_proto_kernel()
-            && route.metric != placeholder_address::PLACEHOLDER_ROUTE_METRIC
-            && resized
-                .iter()
-                .any(|address| Some(address.ip()) == route.source)
-    });
-    let routes_with_source = Vec::from_iter(routes_with_source.filter_map(|route| {
-        Some(RouteWithIfName {
-            dev: netns_state.link_name(route.link)?.parse().ok()?,
-            route: route.clone(),
-        })
-    }));
+    let routes_with_source = find_routes_losing_source(dev, &resized, netns_state);
 
     let mut placeholders = PlaceholderAddressesAndRoutes::default();
     for route in &routes_with_source {
@@ -270,13 +252,14 @@ pub fn address_update_steps(
     }
     steps.extend(routes_with_source.into_iter().map(Step::AddRoute));
 
+    // Turn `promote_secondaries` on for the duration of the steps, if they delete an IPv4 address.
     let key = promote_secondaries_sysctl_key(dev.as_str());
-    if old.iter().chain(&demoted).any(IpNetwork::is_ipv4)
-        && netns_state
-            .sysctls
-            .get(&key)
-            .is_some_and(|value| value == "0")
-    {
+    let deletes_ipv4 = old.iter().chain(&demoted).any(IpNetwork::is_ipv4);
+    let is_promotion_off = netns_state
+        .sysctls
+        .get(&key)
+        .is_some_and(|value| value == "0");
+    if deletes_ipv4 && is_promotion_off {
         let promote = Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, "1"), "0");
         steps.extend(promote.inverse());
         steps.insert(0, promote);
@@ -286,6 +269,42 @@ pub fn address_update_steps(
         changes: steps,
         delete_placeholders,
     }
+}
+
+/// Returns the routes to recreate because their preferred source is a `resized` IPv6 address, which
+/// the kernel may strip from them (`rt6_remove_prefsrc` in net/ipv6/route.c). Routes of other links
+/// are spared while the address has a placeholder.
+fn find_routes_losing_source(
+    dev: &IfName,
+    resized: &[IpNetwork],
+    netns_state: &NetnsSnapshot,
+) -> Vec<RouteWithIfName> {
+    let own_link = netns_state.link(dev).map(|link| link.index);
+    let has_placeholder = placeholder_address::can_hold_ipv6_on_loopback(dev, netns_state);
+
+    let mut routes = Vec::new();
+    for route in &netns_state.routes {
+        let has_resized_source = resized
+            .iter()
+            .any(|address| Some(address.ip()) == route.source);
+        let is_spared = has_placeholder && Some(route.link) != own_link;
+        let can_recreate = !route.multipath
+            && !route.is_proto_kernel()
+            && route.metric != placeholder_address::PLACEHOLDER_ROUTE_METRIC;
+        if !has_resized_source || is_spared || !can_recreate {
+            continue;
+        }
+
+        if let Some(name) = netns_state.link_name(route.link)
+            && let Ok(dev) = name.parse()
+        {
+            routes.push(RouteWithIfName {
+                dev,
+                route: route.clone(),
+            });
+        }
+    }
+    routes
 }
 
 /// Adds placeholders for the part of an IPv6 subnet that both records have, including the routes
@@ -353,7 +372,10 @@ fn find_addresses_to_reorder(
 ) -> Vec<IpNetwork> {
     let [old, new] = [before, after]
         .map(|record| BTreeSet::from_iter(record.addresses.iter().filter(|ip| ip.is_ipv4())));
-    let Some(link) = netns_state.link(&after.owner.ifname).filter(|_| old != new) else {
+    if old == new {
+        return Vec::new();
+    }
+    let Some(link) = netns_state.link(&after.owner.ifname) else {
         return Vec::new();
     };
 

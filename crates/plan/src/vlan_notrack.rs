@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use netpipe_lookup::vlan_bridges::{NOTRACK_TABLE, NotrackAllOrFragments, VlanFilteringBridge};
+use netpipe_spec::Mac;
 use netpipe_sys::firewall::NftExpr::{
     Accept, AnyHeaderBit, Frame, Header, In, Jump, NoTrack, ToMac, ToOwnMac,
 };
@@ -29,29 +30,32 @@ fn bridge_ports_nft_set_name(frames: NotrackAllOrFragments, family: IpFamily) ->
     }
 }
 
-/// Builds the table that exempts the bridges' VLAN ports from connection tracking. Returns `None`
-/// if no port needs it.
-pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> {
+/// Returns the set elements for the ports to exempt, and the host's MACs on the bridges where only
+/// fragments are exempt.
+fn collect_exempt_ports(bridges: &[VlanFilteringBridge]) -> (BTreeSet<SetElement>, BTreeSet<Mac>) {
     let mut elements = BTreeSet::new();
     let mut host_macs = BTreeSet::new();
-
     for bridge in bridges {
-        for family in IpFamily::ALL
+        let untracked_families = IpFamily::ALL
             .into_iter()
-            .filter(|family| !bridge.tracked.contains(family))
-        {
+            .filter(|family| !bridge.tracked.contains(family));
+        for family in untracked_families {
             for (port, frames) in &bridge.ports {
-                elements.insert(SetElement::new(
-                    bridge_ports_nft_set_name(*frames, family),
-                    &[NftValue::Link(port.clone())],
-                    &[],
-                ));
+                let set = bridge_ports_nft_set_name(*frames, family);
+                elements.insert(SetElement::new(set, &[NftValue::Link(port.clone())], &[]));
                 if *frames == NotrackAllOrFragments::Fragments {
                     host_macs.extend(bridge.host_macs.iter().copied());
                 }
             }
         }
     }
+    (elements, host_macs)
+}
+
+/// Builds the table that exempts the bridges' VLAN ports from connection tracking. Returns `None`
+/// if no port needs it.
+pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> {
+    let (elements, host_macs) = collect_exempt_ports(bridges);
     if elements.is_empty() {
         return None;
     }
@@ -61,14 +65,11 @@ pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> 
     let mut sets = Vec::new();
     // The fragment tests follow RFC 791 section 3.1 and RFC 8200 section 4.5. A VLAN-tagged frame
     // matches neither EtherType.
+    let is_ipv4_fragment = AnyHeaderBit(6, 0x3fff); // "More fragments", or an offset.
+    let is_ipv6_fragment = Header(6, vec![44]); // The next header is a fragment header.
     for (family, chain, ether_type, is_fragment) in [
-        (
-            IpFamily::V4,
-            "untagged4",
-            [0x08, 0x00],
-            AnyHeaderBit(6, 0x3fff),
-        ),
-        (IpFamily::V6, "untagged6", [0x86, 0xdd], Header(6, vec![44])),
+        (IpFamily::V4, "untagged4", [0x08, 0x00], is_ipv4_fragment),
+        (IpFamily::V6, "untagged6", [0x86, 0xdd], is_ipv6_fragment),
     ] {
         let all_frames_set = bridge_ports_nft_set_name(NotrackAllOrFragments::All, family);
         let fragments_set = bridge_ports_nft_set_name(NotrackAllOrFragments::Fragments, family);

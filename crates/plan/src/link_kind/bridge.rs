@@ -60,8 +60,10 @@ pub fn create_bridge_steps(
         creation_mark: Some(mark.clone()),
     }];
 
-    let accept_ra = accept_ra.filter(|_| mtu.is_none_or(|mtu| mtu >= IPV6_MIN_MTU));
-    steps.extend(disable_accept_ra_step(name, accept_ra));
+    let has_ipv6 = mtu.is_none_or(|mtu| mtu >= IPV6_MIN_MTU);
+    if has_ipv6 {
+        steps.extend(disable_accept_ra_step(name, accept_ra));
+    }
     steps.extend([
         Step::new_mark_created_link(NetnsSide::Host, name, mark),
         Step::new_link_up(NetnsSide::Host, name),
@@ -154,7 +156,9 @@ pub fn attach_steps(
     if record.vlan.is_some() && !has_vlan_filtering {
         steps.push(Step::Vlan(VlanStep::new_enable_filtering(&name)));
     }
-    if let (ExistingOrMissingBridge::Existing(link), Some(_)) = (bridge, &record.vlan) {
+    if let ExistingOrMissingBridge::Existing(link) = bridge
+        && record.vlan.is_some()
+    {
         steps.extend(disable_mcast_snooping_step(link));
     }
     if !input.rules.is_empty() {
@@ -163,12 +167,12 @@ pub fn attach_steps(
 
     steps.push(add_veth_pair_step(record, Some(name.clone()), master)?);
     for flag in &record.bridge_flags {
-        match bridge {
-            _ if flag.is_port_flag() => {
-                steps.push(Step::new_enable_bridge_flag(host_ifname, *flag));
-            }
-            ExistingOrMissingBridge::Existing(link) if link.flags.contains(flag) => {}
-            _ => steps.push(Step::new_enable_bridge_flag(&name, *flag)),
+        let bridge_has_flag =
+            matches!(bridge, ExistingOrMissingBridge::Existing(link) if link.flags.contains(flag));
+        if flag.is_port_flag() {
+            steps.push(Step::new_enable_bridge_flag(host_ifname, *flag));
+        } else if !bridge_has_flag {
+            steps.push(Step::new_enable_bridge_flag(&name, *flag));
         }
     }
 

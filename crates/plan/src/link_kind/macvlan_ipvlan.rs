@@ -89,43 +89,40 @@ fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Re
 /// those addresses only to containers (`arp_filter`). Otherwise other machines would learn a MAC
 /// for the host that disappears with the last container.
 pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> {
-    let name = &shim_state.shim.name;
-    let mut steps = Vec::new();
-    if !shim_state.is_fully_configured() {
-        // Recreate a shim that a crash left unfinished.
-        if shim_state.existing_link.is_some() {
-            steps.push(teardown::delete_host_shim_step(&shim_state.shim));
-        }
-
-        steps.push(Step::Nic(NicSubinterfaceStep::AddShim {
-            shim: shim_state.shim.clone(),
-        }));
-        steps.extend(host_shim_sysctl_steps(shim_state));
-        steps.push(Step::new_link_up(NetnsSide::Host, name));
-        steps.extend(
-            shim_state
-                .nic_addresses
-                .iter()
-                .filter_map(|address| match address.ip() {
-                    IpAddr::V6(ip) => Some(Step::Nic(NicSubinterfaceStep::AddProxy {
-                        dev: name.clone(),
-                        ip,
-                    })),
-                    IpAddr::V4(_) => None,
-                }),
-        );
-        steps.push(Step::new_mark_created_link(
-            NetnsSide::Host,
-            name,
-            shim_state.shim.mark.clone(),
-        ));
-    } else if !shim_state
-        .existing_link
-        .as_ref()
-        .is_some_and(|link| link.up)
-    {
-        steps.push(Step::new_link_up(NetnsSide::Host, name));
+    let shim = &shim_state.shim;
+    let link_up = Step::new_link_up(NetnsSide::Host, &shim.name);
+    if shim_state.is_fully_configured() {
+        let is_up = shim_state
+            .existing_link
+            .as_ref()
+            .is_some_and(|link| link.up);
+        return if is_up { Vec::new() } else { vec![link_up] };
     }
+
+    // Recreate a shim that a crash left unfinished.
+    let mut steps = Vec::new();
+    if shim_state.existing_link.is_some() {
+        steps.push(teardown::delete_host_shim_step(shim));
+    }
+
+    steps.push(Step::Nic(NicSubinterfaceStep::AddShim {
+        shim: shim.clone(),
+    }));
+    steps.extend(host_shim_sysctl_steps(shim_state));
+    steps.push(link_up);
+    for address in &shim_state.nic_addresses {
+        if let IpAddr::V6(ip) = address.ip() {
+            let dev = shim.name.clone();
+            steps.push(Step::Nic(NicSubinterfaceStep::AddProxy { dev, ip }));
+        }
+    }
+
+    let mark = shim.mark.clone();
+    steps.push(Step::new_mark_created_link(
+        NetnsSide::Host,
+        &shim.name,
+        mark,
+    ));
     steps
 }
 

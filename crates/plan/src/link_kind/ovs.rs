@@ -58,8 +58,10 @@ pub fn create_bridge_steps(
         },
     })];
 
-    let accept_ra = accept_ra.filter(|_| mtu.is_none_or(|mtu| mtu >= IPV6_MIN_MTU));
-    steps.extend(disable_accept_ra_step(name, accept_ra));
+    let has_ipv6 = mtu.is_none_or(|mtu| mtu >= IPV6_MIN_MTU);
+    if has_ipv6 {
+        steps.extend(disable_accept_ra_step(name, accept_ra));
+    }
     steps.push(Step::new_link_up(NetnsSide::Host, name));
     steps
 }

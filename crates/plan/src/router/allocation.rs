@@ -42,27 +42,37 @@ pub fn find_free_subnet_for_new_network(
             .any(|used_subnet| subnets_overlap(*used_subnet, *subnet))
     };
     if ipv6 {
-        let derive_subnet = |attempt: u8| {
-            let random = u128::from_be_bytes(Md5::digest(format!("{seed} {attempt}")).into());
-            let first = Ipv6Addr::from_bits(0xfd << 120 | random >> 88 << 80);
-            build_ip_network(first.into(), 64)
-        };
-        return (0..u8::MAX).map(derive_subnet).find(is_free);
+        return (0..u8::MAX)
+            .map(|attempt| derive_unique_local_subnet(seed, attempt))
+            .find(is_free);
     }
 
     // Most used subnets were chosen by this function, so a set lookup rejects them without a linear
     // search.
     let used_set: BTreeSet<_> = used.iter().collect();
-    let subnets_in_pool = |(first, length): (Ipv4Addr, u8)| {
-        (0..1u32 << (AUTO_SUBNET_PREFIX_LEN - length)).map(move |index| {
-            let start = first.to_bits() + (index << (32 - AUTO_SUBNET_PREFIX_LEN));
-            build_ip_network(Ipv4Addr::from_bits(start).into(), AUTO_SUBNET_PREFIX_LEN)
-        })
-    };
     AUTO_SUBNET_POOLS
         .into_iter()
         .flat_map(subnets_in_pool)
         .find(|subnet| !used_set.contains(subnet) && is_free(subnet))
+}
+
+/// Derives a /64 from the prefix `fd` and a 40-bit global ID (RFC 4193 section 3.1).
+fn derive_unique_local_subnet(seed: &str, attempt: u8) -> IpNetwork {
+    let digest: [u8; 16] = Md5::digest(format!("{seed} {attempt}")).into();
+    let mut octets = [0; 16];
+    octets[0] = 0xfd;
+    octets[1..6].copy_from_slice(&digest[..5]);
+    build_ip_network(Ipv6Addr::from(octets).into(), 64)
+}
+
+/// Splits a pool, given as its first address and prefix length, into automatic subnets.
+fn subnets_in_pool((first, prefix_len): (Ipv4Addr, u8)) -> impl Iterator<Item = IpNetwork> {
+    let subnet_count = 1u32 << (AUTO_SUBNET_PREFIX_LEN - prefix_len);
+    let subnet_size = 1u32 << (32 - AUTO_SUBNET_PREFIX_LEN);
+    (0..subnet_count).map(move |index| {
+        let start = Ipv4Addr::from_bits(first.to_bits() + index * subnet_size);
+        build_ip_network(start.into(), AUTO_SUBNET_PREFIX_LEN)
+    })
 }
 
 /// Returns the conventional gateway of a subnet: its first address after the network address.
@@ -115,15 +125,20 @@ pub fn choose_layer2_segment_number(
     spec: &NetworkSpec,
     networks: &[(NetworkName, NetworkRecord)],
 ) -> Option<u8> {
-    if spec.tenant.is_none() || !spec.layer2 && spec.vlan.is_none() {
+    let is_layer2 = spec.layer2 || spec.vlan.is_some();
+    if spec.tenant.is_none() || !is_layer2 {
         return None;
     }
 
     let mut used = BTreeSet::new();
     for (other_name, record) in networks {
-        match record.segment.filter(|_| record.spec.tenant == spec.tenant) {
-            Some(existing) if other_name == name => return Some(existing),
-            number => used.extend(number),
+        if record.spec.tenant == spec.tenant
+            && let Some(number) = record.segment
+        {
+            if other_name == name {
+                return Some(number);
+            }
+            used.insert(number);
         }
     }
     (1..=names::MAX_SEGMENTS_PER_TENANT).find(|number| !used.contains(number))
@@ -140,8 +155,8 @@ pub fn reject_subnet_or_vlan_conflict<'n>(
         build_ip_network(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10),
         names::uplink_supernet(IpFamily::V6),
     ];
-    if let Some((subnet, reserved)) =
-        first_overlapping_subnets(&spec.subnets, &reserved_ranges).filter(|_| spec.is_managed())
+    if spec.is_managed()
+        && let Some((subnet, reserved)) = first_overlapping_subnets(&spec.subnets, &reserved_ranges)
     {
         return Err(Error::usage(format!(
             "subnet {subnet} overlaps {reserved}, which is reserved for links between routers \
@@ -154,11 +169,8 @@ pub fn reject_subnet_or_vlan_conflict<'n>(
     for (name, other) in others.filter(|(_, other)| spec.is_managed() || other.is_managed()) {
         let is_on_same_bridge = spec.bridge.is_some() && spec.bridge == other.bridge;
         let either_tenant = spec.tenant.as_ref().or(other.tenant.as_ref());
-        if let (Some(tenant), Some(vlan)) = (
-            either_tenant,
-            spec.vlan
-                .filter(|_| is_on_same_bridge && spec.vlan == other.vlan),
-        ) {
+        let is_in_same_vlan = is_on_same_bridge && spec.vlan == other.vlan;
+        if is_in_same_vlan && let (Some(tenant), Some(vlan)) = (either_tenant, spec.vlan) {
             return Err(Error::conflict(format!(
                 "network `{name}` is in VLAN {vlan} of that bridge, and tenant `{tenant}` needs \
                  the VLAN for one network alone"
@@ -167,14 +179,19 @@ pub fn reject_subnet_or_vlan_conflict<'n>(
         }
 
         let has_same_tenant = spec.tenant.is_some() && spec.tenant == other.tenant;
-        tenant_network_count += usize::from(has_same_tenant);
-        let relation = match (spec.nat, other.nat) {
-            _ if has_same_tenant => "of the same tenant",
-            (true, true) => "which has NAT too",
-            (true, _) | (_, true) if is_on_same_bridge && either_tenant.is_some() => {
-                "on the same bridge"
-            }
-            _ => continue,
+        if has_same_tenant {
+            tenant_network_count += 1;
+        }
+
+        // Subnets may overlap unless the networks are related in one of these ways.
+        let relation = if has_same_tenant {
+            "of the same tenant"
+        } else if spec.nat && other.nat {
+            "which has NAT too"
+        } else if (spec.nat || other.nat) && is_on_same_bridge && either_tenant.is_some() {
+            "on the same bridge"
+        } else {
+            continue;
         };
         if let Some((subnet, other_subnet)) =
             first_overlapping_subnets(&spec.subnets, &other.subnets)

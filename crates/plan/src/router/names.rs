@@ -9,7 +9,8 @@ use md5::{Digest, Md5};
 use netpipe_spec::{IfName, Mac, NetworkName, OWNER_MARK_PREFIX, StoreId, TenantName};
 use netpipe_sys::firewall::IpFamily;
 
-/// The highest tenant number. Each tenant has a /31 within [`uplink_supernet`].
+/// The highest tenant number. Each tenant has a /31, and for IPv6 a /127, within
+/// [`uplink_supernet`].
 pub const MAX_TENANTS: u16 = netpipe_registry::tenant_numbers::MAX_TENANT_NUMBER;
 
 /// The firewall pattern that matches the host-side names of all router uplinks.
@@ -39,6 +40,9 @@ pub const MAX_SEGMENTS_PER_TENANT: u8 = 127;
 /// The first byte of a fabric's VNIs. Its upper four bits distinguish them from the VNIs of other
 /// tunnels, which may share the UDP port.
 pub const VNI_HIGH_BYTE: u8 = 0xe0;
+
+/// The number of low bits of a VNI that hold the segment number. The tenant number comes next.
+const VNI_SEGMENT_BITS: u32 = 7;
 
 pub const GRE_KEY: u32 = 0x6e70_6661;
 
@@ -175,12 +179,12 @@ pub fn fabric_hub_netns_name(store: StoreId) -> String {
 
 /// Returns the VNI for a tenant's routed traffic (segment 0), or for one of its layer 2 networks.
 pub fn tenant_segment_to_vni(tenant: u16, segment: u8) -> u32 {
-    u32::from(VNI_HIGH_BYTE) << 16 | u32::from(tenant) << 7 | u32::from(segment)
+    (u32::from(VNI_HIGH_BYTE) << 16) | (u32::from(tenant) << VNI_SEGMENT_BITS) | u32::from(segment)
 }
 
 /// Extracts the tenant number from a VNI built by [`tenant_segment_to_vni`].
 pub fn vni_to_tenant_number(vni: u32) -> u16 {
-    u16::try_from(vni >> 7 & u32::from(MAX_TENANTS)).unwrap_or_default()
+    u16::try_from((vni >> VNI_SEGMENT_BITS) & u32::from(MAX_TENANTS)).unwrap_or_default()
 }
 
 /// Returns the overlay MAC of a host, which is the same in all routers.

@@ -121,9 +121,10 @@ impl LocalOverlayConfig {
         mac: Mac,
         store: StoreId,
     ) -> DesiredOverlayLink {
+        // With GRE or WireGuard, VXLAN runs inside that tunnel, on its default port.
         let is_carried = self.transport != FabricTransport::Vxlan;
+        let port = if is_carried { None } else { self.port };
         let is_routed = name == names::routed_vxlan_ifname() || name == names::hub_probe_ifname();
-        let port = self.port.filter(|_| !is_carried);
 
         DesiredOverlayLink {
             encap: Some(TunnelEncapParams {
@@ -192,12 +193,15 @@ impl LocalOverlayConfig {
             let vtep_address = self.vtep_address(node.number, vtep.address);
             objects.push(NetnsConfigObject::Fdb(link.clone(), mac, vtep_address));
 
-            let families = [IpFamily::V4]
-                .into_iter()
-                .chain(has_ipv6.then_some(IpFamily::V6));
-            let hops =
-                families.map(|family| names::overlay_next_hop_ip_of_host(node.number, family));
-            objects.extend(hops.map(|ip| NetnsConfigObject::Neighbour(link.clone(), ip, mac)));
+            let families: &[IpFamily] = if has_ipv6 {
+                &IpFamily::ALL
+            } else {
+                &[IpFamily::V4]
+            };
+            for &family in families {
+                let next_hop = names::overlay_next_hop_ip_of_host(node.number, family);
+                objects.push(NetnsConfigObject::Neighbour(link.clone(), next_hop, mac));
+            }
         }
         objects
     }

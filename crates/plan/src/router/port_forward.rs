@@ -22,28 +22,20 @@ pub struct DnatPortMapKind {
 impl DnatPortMapKind {
     /// Builds the DNAT maps that the host's table and each router's table have.
     pub fn build_all_nft_maps() -> Vec<NftSet> {
-        let kinds = IpFamily::ALL.into_iter().flat_map(|family| {
-            [
-                Self {
-                    family,
-                    by_address: false,
-                },
-                Self {
-                    family,
-                    by_address: true,
-                },
-            ]
-        });
-        kinds
-            .map(|map| {
-                let key = Vec::from_iter(map.key_fields().into_iter().map(SetKeyField::key_type));
-                NftSet::new(
-                    map.nft_map_name(),
-                    &key,
-                    &[NftDataType::Address(map.family), NftDataType::Port],
-                )
-            })
-            .collect()
+        let mut maps = Vec::new();
+        for family in IpFamily::ALL {
+            for by_address in [false, true] {
+                let kind = Self { family, by_address };
+                let key_types: Vec<_> = kind
+                    .key_fields()
+                    .into_iter()
+                    .map(SetKeyField::key_type)
+                    .collect();
+                let value_types = [NftDataType::Address(family), NftDataType::Port];
+                maps.push(NftSet::new(kind.nft_map_name(), &key_types, &value_types));
+            }
+        }
+        maps
     }
 
     pub fn dnat_expr(self) -> NftExpr {

@@ -51,19 +51,21 @@ impl TenantSnatRange {
     /// Returns the range as a subnet. For IPv6 this is always the uplinks' own subnet, which is
     /// already private.
     pub fn subnet(self, family: IpFamily) -> IpNetwork {
-        match self.0.filter(|_| family == IpFamily::V4) {
-            Some(first) => names::build_ip_network(first.into(), RANGE_PREFIX_LEN),
-            None => names::uplink_supernet(family),
+        match (self.0, family) {
+            (Some(first), IpFamily::V4) => names::build_ip_network(first.into(), RANGE_PREFIX_LEN),
+            _ => names::uplink_supernet(family),
         }
     }
 
     /// Returns the translated address of the tenant with this number.
     pub fn tenant_address(self, number: u16, family: IpFamily) -> IpAddr {
+        if family == IpFamily::V4
+            && let Some(private_ip) = self.tenant_private_ipv4(number)
+        {
+            return private_ip.into();
+        }
         let [_, uplink_address] = names::uplink_address_pair(number, family);
-        let private = self
-            .tenant_private_ipv4(number)
-            .filter(|_| family == IpFamily::V4);
-        private.map_or(uplink_address.ip(), IpAddr::V4)
+        uplink_address.ip()
     }
 
     /// Returns a tenant's private IPv4 address, or `None` if the tenant uses its uplink's own
@@ -80,17 +82,25 @@ impl TenantSnatRange {
     /// Returns the host's route to a tenant's private address, or `None` for the link-local range,
     /// which needs no route.
     pub fn host_route_to_tenant(self, number: u16) -> Option<NetnsConfigObject> {
+        if !self.is_private() {
+            return None;
+        }
+
         let [_, router] = names::uplink_address_pair(number, IpFamily::V4);
         let to = self.tenant_address(number, IpFamily::V4);
         let link = names::host_uplink_ifname(number);
-        self.0
-            .map(|_| port::build_route_object(to.into(), Some(&link), Some(router.ip())))
+        Some(port::build_route_object(
+            to.into(),
+            Some(&link),
+            Some(router.ip()),
+        ))
     }
 }
 
 /// Returns the address that has the same offset as `ip`, in the range that starts at `first`.
 fn same_offset_in_range(ip: Ipv4Addr, first: Ipv4Addr) -> Ipv4Addr {
-    Ipv4Addr::from_bits(first.to_bits() | ip.to_bits() & u32::MAX >> RANGE_PREFIX_LEN)
+    let offset = ip.to_bits() & (u32::MAX >> RANGE_PREFIX_LEN);
+    Ipv4Addr::from_bits(first.to_bits() | offset)
 }
 
 /// Converts a tenant's private address to its link-local one, which connections from before an

@@ -126,7 +126,8 @@ impl DhcpStep {
             Self::Ask(request) => format_udhcpc_or_rdisc6_command(request, enter),
             Self::Forget(request) => format_release_command(request.kind, &request.client, enter),
             Self::Release(client_and_lease) => {
-                format_release_command(client_and_lease.1.kind, &client_and_lease.0, enter)
+                let (client, lease) = &**client_and_lease;
+                format_release_command(lease.kind, client, enter)
             }
             Self::Follow(config) => format_accept_ra_commands(config, enter),
             Self::Ignore(AcceptRaConfig { dev, .. }) => {

@@ -161,14 +161,14 @@ fn format_host_route_commands(route: &HostRouteToContainer, verb: &str) -> Strin
         "add" => format!("ip neigh replace {ip} lladdr {mac} dev {dev} nud permanent\n"),
         _ => format!("ip neigh del {ip} dev {dev}\n"),
     });
-    let source = route
-        .source
-        .filter(|_| verb == "add")
-        .map(|ip| format!(" src {ip}"));
+    let source = match route.source {
+        Some(ip) if verb == "add" => format!(" src {ip}"),
+        _ => String::new(),
+    };
 
     format!(
         "{}ip route {verb} {ip} dev {dev}{} proto static",
         neighbour.unwrap_or_default(),
-        source.unwrap_or_default()
+        source
     )
 }

@@ -108,26 +108,7 @@ impl OvsStep {
     /// Returns the equivalent `ovs-vsctl` or `ethtool` command.
     pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
-            Self::AddBridge { db, bridge } => {
-                let name = &bridge.name;
-                let datapath = bridge
-                    .datapath_type
-                    .as_ref()
-                    .map(|kind| format!(" datapath_type={kind}"));
-                let mtu = bridge
-                    .mtu
-                    .map(|mtu| format!(" -- set Interface {name} mtu_request={mtu}"));
-                let stp = if bridge.stp { " stp_enable=true" } else { "" };
-                format!(
-                    "{} add-br {name} -- set Bridge {name}{}{stp} other_config:hwaddr='\"{}\"' \
-                     {}{}",
-                    format_vsctl_prefix(db),
-                    datapath.unwrap_or_default(),
-                    bridge.mac,
-                    format_owner_mark_arg(&bridge.mark),
-                    mtu.unwrap_or_default()
-                )
-            }
+            Self::AddBridge { db, bridge } => format_add_bridge_command(db, bridge),
             Self::DelBridge { db, name, .. } => {
                 format!("{} del-br {name}", format_vsctl_prefix(db))
             }
@@ -147,17 +128,11 @@ impl OvsStep {
             Self::SetBridge {
                 db, name, setting, ..
             } => {
-                let change = match setting {
-                    OvsBridgeSetting::Stp(on) => format!("set Bridge {name} stp_enable={on}"),
-                    OvsBridgeSetting::Mac(mac) => {
-                        format!("set Bridge {name} other_config:hwaddr='\"{mac}\"'")
-                    }
-                    OvsBridgeSetting::Mtu(Some(mtu)) => {
-                        format!("set Interface {name} mtu_request={mtu}")
-                    }
-                    OvsBridgeSetting::Mtu(None) => format!("clear Interface {name} mtu_request"),
-                };
-                format!("{} {change}", format_vsctl_prefix(db))
+                format!(
+                    "{} {}",
+                    format_vsctl_prefix(db),
+                    format_bridge_setting_args(name, setting)
+                )
             }
             Self::AddPort { db, port } => {
                 format_vsctl_port_command(db, &format!("add-port {}", port.bridge), port)
@@ -178,6 +153,37 @@ impl OvsStep {
             }
             Self::DisableChecksumOffload { dev } => format!("{enter} ethtool -K {dev} tx off"),
         }
+    }
+}
+
+fn format_add_bridge_command(db: &OvsdbRemote, bridge: &OvsBridgeConfig) -> String {
+    let name = &bridge.name;
+    let datapath = bridge
+        .datapath_type
+        .as_ref()
+        .map(|kind| format!(" datapath_type={kind}"));
+    let mtu = bridge
+        .mtu
+        .map(|mtu| format!(" -- set Interface {name} mtu_request={mtu}"));
+    let stp = if bridge.stp { " stp_enable=true" } else { "" };
+
+    format!(
+        "{} add-br {name} -- set Bridge {name}{}{stp} other_config:hwaddr='\"{}\"' {}{}",
+        format_vsctl_prefix(db),
+        datapath.unwrap_or_default(),
+        bridge.mac,
+        format_owner_mark_arg(&bridge.mark),
+        mtu.unwrap_or_default()
+    )
+}
+
+/// Formats the `ovs-vsctl` arguments that apply one setting to the bridge `name`.
+fn format_bridge_setting_args(name: &IfName, setting: &OvsBridgeSetting) -> String {
+    match setting {
+        OvsBridgeSetting::Stp(on) => format!("set Bridge {name} stp_enable={on}"),
+        OvsBridgeSetting::Mac(mac) => format!("set Bridge {name} other_config:hwaddr='\"{mac}\"'"),
+        OvsBridgeSetting::Mtu(Some(mtu)) => format!("set Interface {name} mtu_request={mtu}"),
+        OvsBridgeSetting::Mtu(None) => format!("clear Interface {name} mtu_request"),
     }
 }
 

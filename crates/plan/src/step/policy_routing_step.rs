@@ -218,18 +218,19 @@ pub fn plan_route_and_rule_removals(
         })
     };
 
+    let [old_rules, new_rules] = [before, after]
+        .map(|record| desired_source_ip_rules(record, record.addresses.iter().map(IpNetwork::ip)));
+    let removed_rules = old_rules
+        .into_iter()
+        .filter(|rule| !new_rules.contains(rule));
+    let mut steps: Vec<_> = removed_rules.map(PolicyRoutingStep::DelRule).collect();
+
     let kept = desired_non_main_table_routes(after);
-    let mut steps = Vec::new();
     for route in desired_non_main_table_routes(before).into_iter().rev() {
         if !kept.contains(&route) && exists(&route) {
             let dev = dev.clone();
             steps.push(PolicyRoutingStep::DelRoute { dev, route });
         }
     }
-
-    let [old, new] = [before, after]
-        .map(|record| desired_source_ip_rules(record, record.addresses.iter().map(IpNetwork::ip)));
-    let surplus = old.into_iter().filter(|rule| !new.contains(rule));
-    steps.splice(..0, surplus.map(PolicyRoutingStep::DelRule));
     steps
 }

@@ -9,6 +9,11 @@ use crate::step::HostToTargetVeth;
 use crate::{NetnsSide, RouteWithIfName, Step};
 use netpipe_spec::{BridgeOrPortFlag, IfName, Mac};
 
+/// The route protocol that iproute2 uses by default (linux/rtnetlink.h).
+const RTPROT_BOOT: u8 = 3;
+/// The route protocol that netpipe uses.
+const RTPROT_STATIC: u8 = 4;
+
 impl Step {
     /// Returns the equivalent iproute2, sysctl, iptables or arping commands. `enter` is the command
     /// prefix that runs a program in the target, such as `nsenter --net=/run/netns/blue`.
@@ -228,10 +233,9 @@ fn format_route_command(verb: &str, RouteWithIfName { dev, route }: &RouteWithIf
         0 => String::new(),
         tos => format!(" tos {tos:#x}"),
     };
-    // 3 is `RTPROT_BOOT`, iproute2's default. 4 is `RTPROT_STATIC`, which netpipe uses.
     let protocol = match route.protocol {
-        3 => String::new(),
-        4 => " proto static".to_owned(),
+        RTPROT_BOOT => String::new(),
+        RTPROT_STATIC => " proto static".to_owned(),
         other => format!(" proto {other}"),
     };
 

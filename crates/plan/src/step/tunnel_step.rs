@@ -209,24 +209,55 @@ fn format_ip_link_add_command(tunnel: &NewTunnelLink) -> String {
     let kind = encap.link_kind();
 
     let mut arguments = vec![format!("ip link add {name}")];
-    arguments.extend(tunnel.mac.map(|mac| format!("address {mac}")));
+    if let Some(mac) = tunnel.mac {
+        arguments.push(format!("address {mac}"));
+    }
     arguments.push(format!("mtu {} group {group} type {kind}", tunnel.mtu));
 
-    let id_keyword = if encap.kind.is_gre() { "key" } else { "id" };
-    arguments.extend(encap.id.map(|number| format!("{id_keyword} {number}")));
-    // Geneve has no `local` option in iproute2, because the kernel has none.
-    let local = encap.local.filter(|_| encap.kind != TunnelKind::Geneve);
-    arguments.extend(local.map(|ip| format!("local {ip}")));
-    arguments.extend(encap.remote.map(|ip| {
-        let is_group = ip.is_multicast() && encap.kind == TunnelKind::Vxlan;
-        format!("{} {ip}", if is_group { "group" } else { "remote" })
-    }));
-    arguments.extend(tunnel.dev.as_ref().map(|dev| format!("dev {dev}")));
+    arguments.extend(format_endpoint_args(tunnel));
+    arguments.extend(format_outer_header_args(tunnel));
+    if encap.kind == TunnelKind::Vxlan && !encap.learning {
+        arguments.push("nolearning".into());
+    }
+    arguments.join(" ")
+}
 
-    arguments.push(match encap.ttl {
+/// Formats the `ip link add` arguments for the tunnel's key or VNI, endpoints and underlay device.
+fn format_endpoint_args(tunnel: &NewTunnelLink) -> Vec<String> {
+    let encap = &tunnel.encap;
+    let mut arguments = Vec::new();
+    if let Some(number) = encap.id {
+        let id_keyword = if encap.kind.is_gre() { "key" } else { "id" };
+        arguments.push(format!("{id_keyword} {number}"));
+    }
+
+    // Geneve has no `local` option in iproute2, because the kernel has none.
+    if let Some(ip) = encap.local
+        && encap.kind != TunnelKind::Geneve
+    {
+        arguments.push(format!("local {ip}"));
+    }
+    if let Some(ip) = encap.remote {
+        let is_group = ip.is_multicast() && encap.kind == TunnelKind::Vxlan;
+        arguments.push(format!(
+            "{} {ip}",
+            if is_group { "group" } else { "remote" }
+        ));
+    }
+    if let Some(dev) = &tunnel.dev {
+        arguments.push(format!("dev {dev}"));
+    }
+    arguments
+}
+
+/// Formats the `ip link add` arguments that control the outer IP and UDP headers.
+fn format_outer_header_args(tunnel: &NewTunnelLink) -> Vec<String> {
+    let encap = &tunnel.encap;
+    let mut arguments = vec![match encap.ttl {
         0 => "ttl inherit".into(),
         ttl => format!("ttl {ttl}"),
-    });
+    }];
+
     let is_gre_over_ipv6 = encap.kind.is_gre() && encap.is_over_ipv6();
     let tos_keyword = if is_gre_over_ipv6 { "tclass" } else { "tos" };
     match encap.tos {
@@ -241,9 +272,8 @@ fn format_ip_link_add_command(tunnel: &NewTunnelLink) -> String {
     if tunnel.fragments {
         arguments.push("nopmtudisc ignore-df".into());
     }
-    arguments.extend(encap.port.map(|port| format!("dstport {port}")));
-    if encap.kind == TunnelKind::Vxlan && !encap.learning {
-        arguments.push("nolearning".into());
+    if let Some(port) = encap.port {
+        arguments.push(format!("dstport {port}"));
     }
-    arguments.join(" ")
+    arguments
 }
