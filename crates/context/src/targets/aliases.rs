@@ -27,11 +27,14 @@ pub fn matches_name_or_alias(record: &AttachmentRecord, target: &Target) -> bool
     };
     let compose = record.compose_project_and_service();
 
-    record.owner.target == *target
-        || names.contains(&name.to_ascii_lowercase())
-        || bare_names.any(|bare_name| names.contains(bare_name))
-        || record.is_host_target() && name.strip_prefix("host@") == Some(&record.owner.host)
-        || compose.is_some_and(|(project, service)| format!("{project}-{service}") == name.as_str())
+    let is_dns_name = names.contains(&name.to_ascii_lowercase())
+        || bare_names.any(|bare_name| names.contains(bare_name));
+    let is_attached_host =
+        record.is_host_target() && name.strip_prefix("host@") == Some(&record.owner.host);
+    let is_compose_service =
+        compose.is_some_and(|(project, service)| format!("{project}-{service}") == name.as_str());
+
+    record.owner.target == *target || is_dns_name || is_attached_host || is_compose_service
 }
 
 impl Context {
@@ -98,6 +101,8 @@ impl Context {
     /// Resolves a name to one local target, for a command that can use any replica of a service.
     pub fn resolve_any_local_replica(&self, target: &Target) -> Result<Target> {
         let records = self.find_by_alias_if_no_target(target).unwrap_or_default();
+        // Group the local containers by Compose service, or else by tenant. A single group counts
+        // as replicas.
         let local_services: BTreeSet<_> = records
             .iter()
             .filter(|record| record.owner.host == self.host)

@@ -57,7 +57,7 @@ fn matches_link_address_network_or_alias(
         || matches_ip_mac_or_host_ifname(record, name)
         || matches_ip_network_or_tenant(record, name)
         || record.publish.iter().any(|port| port.to_string() == text)
-        || record.owner.target != container && matches_name_or_alias(record, &container)
+        || (record.owner.target != container && matches_name_or_alias(record, &container))
 }
 
 /// Returns an attachment as seen from each of its ends. Only a veth pair between two targets has

@@ -12,6 +12,9 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{HOST_KEYWORD, HOST_NETNS_PATH, IfName, Target, TargetArg};
 
+/// The shortest text that is looked up as a prefix of a recorded container ID.
+const MIN_ID_PREFIX_LEN: usize = 4;
+
 impl Context {
     /// Connects to the engine named in the record if that engine is listening, and otherwise to
     /// this command's engine.
@@ -163,44 +166,42 @@ impl Context {
         if self.registry()?.target_has_attachments(target)? {
             return Ok(target.clone());
         }
-        if text.len() >= 4
+        if text.len() >= MIN_ID_PREFIX_LEN
             && let Some(recorded) = self.find_target_by_container_id(text)?
         {
             return Ok(recorded);
         }
 
+        // The container may have been renamed, so ask the engine for its ID.
         let lookup = self
             .connect_engine()
             .and_then(|mut engine| engine.find_container(text, &self.interrupt));
-        Ok(match lookup {
-            Ok(container) => self.find_target_by_container_id(&container.id)?,
-            Err(_) => None,
+        if let Ok(container) = lookup
+            && let Some(recorded) = self.find_target_by_container_id(&container.id)?
+        {
+            return Ok(recorded);
         }
-        .unwrap_or_else(|| target.clone()))
+        Ok(target.clone())
     }
 
+    /// Returns the name under which a resolved target is recorded, which differs from its current
+    /// name if its container was renamed.
     pub fn recorded_name_of_resolved(&self, resolved_target: &ResolvedTarget) -> Result<Target> {
-        let has_no_records = || {
-            Ok::<_, Error>(
-                !self
-                    .registry()?
-                    .target_has_attachments(&resolved_target.target)?,
-            )
-        };
-        Ok(match &resolved_target.container {
-            Some(id) if has_no_records()? => self.find_target_by_container_id(id)?,
-            _ => None,
+        let target = &resolved_target.target;
+        if let Some(id) = &resolved_target.container
+            && !self.registry()?.target_has_attachments(target)?
+            && let Some(recorded) = self.find_target_by_container_id(id)?
+        {
+            return Ok(recorded);
         }
-        .unwrap_or_else(|| resolved_target.target.clone()))
+        Ok(target.clone())
     }
 
     /// Returns the name under which the container with this ID or ID prefix is recorded.
     fn find_target_by_container_id(&self, prefix: &str) -> Result<Option<Target>> {
+        let filters = [AttachmentFilter::ContainerId(prefix)];
         let mut matching: Option<AttachmentRecord> = None;
-        for record in self
-            .registry()?
-            .find_attachments(&[AttachmentFilter::ContainerId(prefix)])?
-        {
+        for record in self.registry()?.find_attachments(&filters)? {
             let previous = matching.as_ref();
             if previous.is_some_and(|previous| previous.container != record.container) {
                 return Err(Error::usage(format!(

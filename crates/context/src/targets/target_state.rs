@@ -138,18 +138,13 @@ pub fn query_and_lock_attachment(
             return Ok(None);
         };
 
-        let identity = |record: &AttachmentRecord| {
-            let container_and_boot = (record.container.clone(), record.boot_id.clone());
-            let peer = record.peer.as_ref().map(|peer| peer.target.clone());
-            (container_and_boot, record.netns_cookie, peer)
-        };
         let is_current = match &target_state {
             TargetState::Here(resolved_target)
             | TargetState::Renewed(resolved_target)
             | TargetState::Recreated(resolved_target) => resolved_target.still_has_same_netns(),
             TargetState::Stopped | TargetState::Gone(_) => true,
         };
-        if is_current && identity(&record) == identity(&expected) {
+        if is_current && has_same_ends(&record, &expected) {
             return Ok(Some(LockedAttachment {
                 record,
                 target_state,
@@ -160,6 +155,16 @@ pub fn query_and_lock_attachment(
         ctx.interrupt.fail_if_interrupted()?;
         expected = record;
     }
+}
+
+/// Returns whether two records name the same container, network namespace and veth peer.
+fn has_same_ends(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
+    let a_peer = a.peer.as_ref().map(|peer| &peer.target);
+    let b_peer = b.peer.as_ref().map(|peer| &peer.target);
+    a.container == b.container
+        && a.boot_id == b.boot_id
+        && a.netns_cookie == b.netns_cookie
+        && a_peer == b_peer
 }
 
 /// Rejects a record that was created from another host network namespace. The record's target may
@@ -246,17 +251,17 @@ fn query_container_state(
     // Ignore the engine's container directory if it is not visible, as when netpipe runs in a
     // container.
     let directory = record.described_in.as_ref().filter(|path| path.is_dir());
-    let container = match (
-        inspect_container_cached(ctx, target, &mut engine, name_or_id)?,
-        directory,
-    ) {
-        (None, Some(directory)) => starting::find_container_on_disk(directory, name_or_id)?,
-        (container, _) => container,
-    };
+    let mut container = inspect_container_cached(ctx, target, &mut engine, name_or_id)?;
+    if container.is_none()
+        && let Some(directory) = directory
+    {
+        container = starting::find_container_on_disk(directory, name_or_id)?;
+    }
     if let Some(container) = container {
         return classify_running_or_stopped(ctx, record, &mut engine, container);
     }
 
+    // The recorded container is gone. Look for a new container with its name.
     let replacement = match directory {
         // Look in the recorded engine's directory, because another engine may have a container of
         // the same name.
@@ -318,6 +323,7 @@ fn has_link_and_container_process(ctx: &Context, record: &AttachmentRecord) -> R
     }
 
     let netns_path = ctx.find_netns_path(record.netns_cookie);
+    // The path has the form /proc/PID/ns/net, so its grandparent is the process's directory.
     let process = netns_path
         .as_ref()
         .and_then(|netns_path| netns_path.ancestors().nth(2));
@@ -548,12 +554,8 @@ fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<
 
 /// Returns whether the record's target refers to netpipe's own namespace.
 fn is_target_in_host_netns(record: &AttachmentRecord) -> Result<bool> {
-    match record
-        .owner
-        .target
-        .netns_path()
-        .map(|path| Netns::open(&path))
-    {
+    let path = record.owner.target.netns_path();
+    match path.map(|path| Netns::open(&path)) {
         Some(Ok(netns)) => netns.is_current(),
         _ => Ok(false),
     }
