@@ -74,11 +74,9 @@ impl FabricBackup {
     /// Returns the time of the store's last restore before this backup, and the backup's revision.
     pub fn restore_time_and_revision(&self) -> (u64, Revision) {
         let key = keys::last_restore_key();
-        let record = self.key_values().find(|pair| pair.0 == key);
-        (
-            restore_record::decode_restore_time(record.map(|pair| pair.1)),
-            self.revision,
-        )
+        let record = self.key_values().find(|(stored_key, _)| *stored_key == key);
+        let restore_time = restore_record::decode_restore_time(record.map(|(_, value)| value));
+        (restore_time, self.revision)
     }
 
     pub fn removed_hosts(&self) -> RemovedHosts {

@@ -35,6 +35,9 @@ const MAX_PARALLEL_QUERIES: usize = 64;
 /// The limit on the total number of hosts to query, however many hosts the responses name.
 const MAX_QUERIED_HOSTS: usize = 1024;
 
+/// The maximum length of a host's name, which is that of a DNS name (RFC 1035).
+const MAX_HOST_NAME_LEN: usize = 253;
+
 /// What one host, or a backup, knows about the fabric's hosts.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct HostListSnapshot {
@@ -73,15 +76,21 @@ pub fn fetch_all_host_lists(
     let mut queried = BTreeSet::new();
     while queried.len() < MAX_QUERIED_HOSTS {
         // Also ask hosts that another host reports as removed, because that report may be false.
-        let to_query: Vec<_> = responses
+        let candidates = responses
             .values()
             .chain([backup])
             .flat_map(|source| source.hosts.0.values())
-            .filter(|(node, vtep)| !vtep.behind_nat && !responses.contains_key(&node.key))
-            .map(|(_, vtep)| vtep.address)
-            .filter(|ip| queried.insert(*ip))
-            .take(MAX_PARALLEL_QUERIES)
-            .collect();
+            .filter(|(node, vtep)| !vtep.behind_nat && !responses.contains_key(&node.key));
+        let mut to_query = Vec::new();
+        for (_, vtep) in candidates {
+            let is_new = queried.insert(vtep.address);
+            if is_new {
+                to_query.push(vtep.address);
+            }
+            if to_query.len() == MAX_PARALLEL_QUERIES {
+                break;
+            }
+        }
         if to_query.is_empty() {
             break;
         }
@@ -96,7 +105,8 @@ pub fn fetch_all_host_lists(
                 .collect()
         });
         for response in results {
-            responses.extend([response?]);
+            let (key, host_list) = response?;
+            responses.insert(key, host_list);
         }
     }
 
@@ -151,11 +161,8 @@ fn filter_out_removed_responders(
             let Some(record) = response.removed.0.get(key) else {
                 continue;
             };
-            if let Some(other) = accused_response
-                .removed
-                .0
-                .get(accuser)
-                .filter(|_| key != accuser)
+            if key != accuser
+                && let Some(other) = accused_response.removed.0.get(accuser)
             {
                 return Err(Error::conflict(format!(
                     "the hosts `{}` and `{}` each report that the other was removed",
@@ -209,7 +216,7 @@ pub fn merge_backup_and_peer_host_lists(
 fn are_name_number_and_key_unused(hosts: &FabricHosts, name: &str, node: &NodeRecord) -> bool {
     let clashes =
         |(other, _): &(NodeRecord, _)| other.number == node.number || other.key == node.key;
-    is_valid_name(name, 253, "._-", "._-")
+    is_valid_name(name, MAX_HOST_NAME_LEN, "._-", "._-")
         && (1..=MAX_HOSTS).contains(&node.number)
         && !hosts.0.contains_key(name)
         && !hosts.0.values().any(clashes)
@@ -220,8 +227,10 @@ fn are_name_number_and_key_unused(hosts: &FabricHosts, name: &str, node: &NodeRe
 fn without_manager_role(node: &NodeRecord, vtep: &VtepRecord) -> (NodeRecord, VtepRecord) {
     let mut node = node.clone();
     let mut vtep = vtep.clone();
-    (node.manager, node.member) = (false, None);
-    (vtep.leaving, vtep.member_fails) = (false, false);
+    node.manager = false;
+    node.member = None;
+    vtep.leaving = false;
+    vtep.member_fails = false;
     (node, vtep)
 }
 

@@ -50,23 +50,7 @@ impl FabricAdminClient {
             self.put_missing_keys(backup)?;
         }
 
-        let mut own_key = None;
-        if let Some((node, vtep)) = hosts.0.get(&membership.name) {
-            let member = if self.runs_own_store {
-                self.list_members()?.first().map(|member| member.id)
-            } else {
-                None
-            };
-            let mut node = node.clone();
-            node.member = member;
-            self.kv.txn(&Txn::unconditional(build_host_put_ops(
-                &membership.name,
-                &node,
-                vtep,
-            )?))?;
-            self.grant_host_access(&membership.name, node.key)?;
-            own_key = Some(node.key);
-        }
+        let own_key = self.register_restoring_host(hosts, &membership.name)?;
 
         if let Some((join_request, key)) = contents.newcomer.as_ref().zip(own_key) {
             // Delete the machine ID entry, which still names the machine that had this host name
@@ -93,7 +77,8 @@ impl FabricAdminClient {
         self.kv
             .put(&keys::fabric_settings_key(), &encode(&membership.fabric)?)?;
         self.update_ca_record(|record| {
-            (record.digest, record.maker) = (contents.ca, None);
+            record.digest = contents.ca;
+            record.maker = None;
             // Treat every host as a holder of the CA's key, because any host may have been a
             // manager since the backup.
             if is_lost {
@@ -101,9 +86,34 @@ impl FabricAdminClient {
                     .holders
                     .extend(hosts.0.values().map(|(node, _)| node.key));
             }
-            record.holders.extend(own_key);
+            if let Some(key) = own_key {
+                record.holders.insert(key);
+            }
         })?;
         self.revoke_removed_managers(removed)
+    }
+
+    /// Writes the records of the restoring host, `name`, and grants it access. Returns the digest
+    /// of its key, or `None` if `hosts` does not list it.
+    fn register_restoring_host(
+        &self,
+        hosts: &FabricHosts,
+        name: &str,
+    ) -> Result<Option<HexBytes32>> {
+        let Some((node, vtep)) = hosts.0.get(name) else {
+            return Ok(None);
+        };
+
+        let mut node = node.clone();
+        node.member = if self.runs_own_store {
+            self.list_members()?.first().map(|member| member.id)
+        } else {
+            None
+        };
+        let puts = build_host_put_ops(name, &node, vtep)?;
+        self.kv.txn(&Txn::unconditional(puts))?;
+        self.grant_host_access(name, node.key)?;
+        Ok(Some(node.key))
     }
 
     /// Registers the current hosts, and deletes the records of hosts that were removed after the

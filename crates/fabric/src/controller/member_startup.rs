@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 use crate::controller::role_planner::RaftMemberStatus;
 use netpipe_spec::HexBytes32;
 
-/// How long a new store member may take to start, and when its host may be a manager again if the
-/// member does not start. Both times count from when the member was first seen.
-const START_TIMEOUT_AND_COOLDOWN: (Duration, Duration) =
-    (Duration::from_mins(1), Duration::from_mins(10));
+/// How long a new store member may take to start, from when it was first seen.
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The maximum number of doublings of the start timeout. Each further member on the same host gets
-/// twice the time, because the store's snapshot may just be slow to arrive.
+/// When a host whose member did not start may be a manager again. This time also counts from when
+/// the member was first seen.
+const COOLDOWN: Duration = Duration::from_mins(10);
+
+/// How often the time until `Overdue` may double. It doubles after each overdue member of a host,
+/// because the store's snapshot may just be slow to arrive. The time until `Stuck` is fixed.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,36 +51,36 @@ impl MemberStartupTimers {
         now: Instant,
     ) -> NewRaftMemberStartupLateness {
         let overdue_count = self.overdue_counts.get(&host).copied().unwrap_or(0);
-        let limit = START_TIMEOUT_AND_COOLDOWN.0 * (1 << overdue_count.min(MAX_TIMEOUT_DOUBLINGS));
+        let overdue_timeout = START_TIMEOUT * (1 << overdue_count.min(MAX_TIMEOUT_DOUBLINGS));
 
         if member.is_some_and(|member| !member.has_started) {
-            return match now - *self.since.entry(host).or_insert(now) {
-                waited if waited >= limit => NewRaftMemberStartupLateness::Overdue,
-                waited if waited >= START_TIMEOUT_AND_COOLDOWN.0 => {
-                    NewRaftMemberStartupLateness::Stuck
-                }
-                _ => NewRaftMemberStartupLateness::Fine,
+            let waited = now - *self.since.entry(host).or_insert(now);
+            return if waited >= overdue_timeout {
+                NewRaftMemberStartupLateness::Overdue
+            } else if waited >= START_TIMEOUT {
+                NewRaftMemberStartupLateness::Stuck
+            } else {
+                NewRaftMemberStartupLateness::Fine
             };
         }
 
+        // The member has started, or the host has no member.
         let since = self.since.remove(&host);
         if member.is_some() || !is_manager {
             self.overdue_counts.remove(&host);
-        } else if since.is_some_and(|since| now - since >= limit) {
+        } else if since.is_some_and(|since| now - since >= overdue_timeout) {
             self.overdue_counts.insert(host, overdue_count + 1);
         }
 
-        match since.filter(|since| {
-            !is_manager
-                && (START_TIMEOUT_AND_COOLDOWN.0..START_TIMEOUT_AND_COOLDOWN.1)
-                    .contains(&(now - *since))
-        }) {
-            Some(since) => {
-                self.since.insert(host, since);
-                NewRaftMemberStartupLateness::Stuck
-            }
-            None => NewRaftMemberStartupLateness::Fine,
+        // A dismissed manager still counts as stuck until its cooldown ends.
+        if !is_manager
+            && let Some(since) = since
+            && (START_TIMEOUT..COOLDOWN).contains(&(now - since))
+        {
+            self.since.insert(host, since);
+            return NewRaftMemberStartupLateness::Stuck;
         }
+        NewRaftMemberStartupLateness::Fine
     }
 }
 

@@ -23,6 +23,9 @@ const LAG_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long after the last failure a host keeps reporting that its store member fails.
 const FAILURE_REPORT_DURATION: Duration = Duration::from_mins(1);
 
+/// The number of consecutive failed exits after which the member should be replaced.
+const MAX_FAILED_EXITS: usize = 3;
+
 /// What the controller knows about the health of the local store member.
 #[derive(Default)]
 pub(super) struct LocalMemberHealth {
@@ -50,7 +53,7 @@ impl LocalMemberHealth {
     /// Returns whether the managers should replace this host's store member.
     pub fn needs_replacement(&self) -> bool {
         let keeps_exiting = |(count, last): (usize, Instant)| {
-            count >= 3 && last.elapsed() < FAILURE_REPORT_DURATION
+            count >= MAX_FAILED_EXITS && last.elapsed() < FAILURE_REPORT_DURATION
         };
         self.is_stopped_for_lag || self.exits.is_some_and(keeps_exiting)
     }
@@ -101,7 +104,8 @@ impl Controller {
 
         let is_recovery_requested = FabricFileName::Recover.path(&self.state_dir).exists();
         if is_recovery_requested && !self.health.is_recovering {
-            (self.member, self.health) = (None, LocalMemberHealth::default());
+            self.member = None;
+            self.health = LocalMemberHealth::default();
         }
         self.health.is_recovering = is_recovery_requested;
         if !is_recovery_requested {
@@ -138,12 +142,13 @@ impl Controller {
                     return Ok(());
                 }
                 Some(status) => {
+                    let mut failed_exits = self.health.exits.map_or(0, |(count, _)| count);
                     if !status.success() {
                         self.health.crashed = Some(Instant::now());
+                        failed_exits += 1;
                     }
-                    let previous_exits = self.health.exits.map_or(0, |(count, _)| count);
-                    let count = previous_exits + usize::from(!status.success());
-                    (self.health.exits, self.member) = (Some((count, Instant::now())), None);
+                    self.health.exits = Some((failed_exits, Instant::now()));
+                    self.member = None;
                 }
             }
         }
@@ -157,15 +162,17 @@ impl Controller {
 
     fn update_lag_state(&mut self, membership: &FabricMembership) {
         let health = &mut self.health;
-        if !membership.votes || membership.other_manager_addresses().next().is_none() {
+        let is_voter_among_others =
+            membership.votes && membership.other_manager_addresses().next().is_some();
+        if !is_voter_among_others {
             health.record_read_probe(RespondingVoters::Own, Instant::now());
-        } else if health.checked.get_or_insert_with(Instant::now).elapsed()
-            >= MANAGER_ROUND_INTERVAL
-        {
-            health.record_read_probe(
-                probe_own_then_other_voters(&self.state_dir, membership),
-                Instant::now(),
-            );
+            return;
+        }
+
+        let last_check = *health.checked.get_or_insert_with(Instant::now);
+        if last_check.elapsed() >= MANAGER_ROUND_INTERVAL {
+            let responding = probe_own_then_other_voters(&self.state_dir, membership);
+            health.record_read_probe(responding, Instant::now());
             health.checked = None;
         }
     }
@@ -181,7 +188,9 @@ impl Controller {
             member_process::install_restored_data(&state_dir)?;
         }
 
-        (self.caches, self.admin, self.health) = (None, None, LocalMemberHealth::default());
+        self.caches = None;
+        self.admin = None;
+        self.health = LocalMemberHealth::default();
         self.update_membership(membership, |stored| stored.is_member_superseded = false)
     }
 
@@ -216,12 +225,12 @@ impl Controller {
         };
 
         let admin = self.open_admin(membership)?;
-        if !admin
+        let is_sole_member = admin
             .list_members()?
             .iter()
             .map(|member| member.id)
-            .eq([id])
-        {
+            .eq([id]);
+        if !is_sole_member {
             return Ok(false);
         }
 
@@ -241,7 +250,8 @@ impl Controller {
                 (node.manager, node.member) = (true, Some(id));
             },
         )?;
-        FabricFileName::Recover.remove(&state_dir).map(|()| true)
+        FabricFileName::Recover.remove(&state_dir)?;
+        Ok(true)
     }
 
     pub(super) fn is_recovering(&self) -> bool {

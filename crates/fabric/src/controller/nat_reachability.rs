@@ -52,9 +52,10 @@ impl NatPeerProber {
         watched.retain(|_, peer| peer.is_watched);
 
         let id = store_id::read(state_dir).or_fail_with(|| "cannot read the store's id".into())?;
-        let hub = id.map_or(Ok(None), |id| {
-            router::open_named_netns_if_exists(&names::fabric_hub_netns_name(id))
-        })?;
+        let hub = match id {
+            Some(id) => router::open_named_netns_if_exists(&names::fabric_hub_netns_name(id))?,
+            None => None,
+        };
         let responding =
             hub.map(|hub| wireguard_sync::ping_peers_in_tunnel_without_relay(&hub, &watched));
         let responding = responding.transpose()?.unwrap_or_default();
@@ -64,11 +65,13 @@ impl NatPeerProber {
                 .into_keys()
                 .filter(|number| !responding.contains(number)),
         );
+        // A host that was reachable stays so if this is the first round that it has missed.
         let spared = missed
             .difference(&self.missed)
             .filter(|number| stored.reachable_hosts.contains(number));
         self.reachable = spared.copied().chain(responding).collect();
-        (self.missed, self.last_round) = (missed, Some(Instant::now()));
+        self.missed = missed;
+        self.last_round = Some(Instant::now());
         Ok(self.reachable.clone())
     }
 }

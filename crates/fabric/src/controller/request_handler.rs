@@ -1,6 +1,6 @@
 //! The controller's handlers for requests from other hosts.
 
-use std::net::TcpStream;
+use std::net::{IpAddr, TcpStream};
 use std::path::PathBuf;
 
 use crate::admin::{self, FabricAdminClient};
@@ -87,20 +87,19 @@ impl ControlRequestHandler {
             (Some(_), _) => return channel.reply(Err(removed_hosts::host_removed_error())),
         }
 
-        if let ControlRequest::Managers(fabric) = request {
-            let verified = tls::verify_manager_chain(
+        let verify_caller_is_manager = |channel: &ControlChannel| -> Result<_> {
+            Ok(tls::verify_manager_chain(
                 &channel.peer_certificate_chain(),
                 ca::read_trusted_digest(&self.state_dir)?,
                 unix_now_secs(),
-            );
+            ))
+        };
+        if let ControlRequest::Managers(fabric) = request {
+            let verified = verify_caller_is_manager(&channel)?;
             return channel.reply(verified.and_then(|()| self.save_manager_list(fabric)));
         }
         if let ControlRequest::Knowledge = request {
-            let verified = tls::verify_manager_chain(
-                &channel.peer_certificate_chain(),
-                ca::read_trusted_digest(&self.state_dir)?,
-                unix_now_secs(),
-            );
+            let verified = verify_caller_is_manager(&channel)?;
             let host_list = verified.map(|()| HostListSnapshot::read(&self.state_dir, &membership));
             return channel.reply(host_list).map(drop);
         }
@@ -162,14 +161,14 @@ impl ControlRequestHandler {
         };
 
         let certificate = authority.issue_host_certificate(&caller)?;
-        if !ca.was_manager_at_rotation(caller.digest())
-            && !self
+        // Send the CA's private key only to a host that was a manager at the rotation, or is now.
+        if !ca.was_manager_at_rotation(caller.digest()) {
+            let (_, node) = self
                 .open_manager_session(membership, caller)?
-                .find_calling_host()?
-                .1
-                .manager
-        {
-            ca.key = None;
+                .find_calling_host()?;
+            if !node.manager {
+                ca.key = None;
+            }
         }
         Ok(RemovalOrCaChangeReply::Replaced { ca, certificate })
     }
@@ -217,7 +216,8 @@ impl ManagerSession {
     }
 
     fn ca_key_for_manager(&self) -> Result<String> {
-        if self.find_calling_host()?.1.manager {
+        let (_, node) = self.find_calling_host()?;
+        if node.manager {
             Ok(self.authority.private_key_pem())
         } else {
             Err(Error::failed("only a manager gets the CA's key"))
@@ -236,36 +236,38 @@ impl ManagerSession {
         self.admin.remove_host(&name, delete_records).map(drop)
     }
 
-    fn handle_join(&self, channel: &mut ControlChannel, hello: &JoinHello) -> Result<()> {
+    /// Validates a joining host's first message, and tells it what it needs to prepare the join.
+    fn build_join_offer(&self, hello: &JoinHello, observed_address: IpAddr) -> Result<JoinOffer> {
         let key = self.caller.digest();
-        let observed_address = channel.remote.ip();
-        let offer = self
+        let hosts = self
             .admin
-            .validate_join_hello(hello, key, unix_now_secs())
-            .and_then(|hosts| {
-                let peers = hosts
-                    .0
-                    .into_values()
-                    .filter(|(node, vtep)| node.key != key && !vtep.behind_nat);
-                Ok(JoinOffer {
-                    fabric: self.admin.read_fabric_record()?,
-                    ca: self.authority.certificate.clone(),
-                    ca_history: self.history.clone(),
-                    observed_address,
-                    knows_lists: true,
-                    peers: peers
-                        .map(|(_, vtep)| (vtep.address, vtep.mtu))
-                        .take(MAX_PROBED_PEERS)
-                        .collect(),
-                })
-            });
+            .validate_join_hello(hello, key, unix_now_secs())?;
+        let peers = hosts
+            .0
+            .into_values()
+            .filter(|(node, vtep)| node.key != key && !vtep.behind_nat);
+        Ok(JoinOffer {
+            fabric: self.admin.read_fabric_record()?,
+            ca: self.authority.certificate.clone(),
+            ca_history: self.history.clone(),
+            observed_address,
+            knows_lists: true,
+            peers: peers
+                .map(|(_, vtep)| (vtep.address, vtep.mtu))
+                .take(MAX_PROBED_PEERS)
+                .collect(),
+        })
+    }
+
+    fn handle_join(&self, channel: &mut ControlChannel, hello: &JoinHello) -> Result<()> {
+        let offer = self.build_join_offer(hello, channel.remote.ip());
         channel.reply(offer)?;
 
         channel.use_authenticated_limits();
         let join_request = channel.receive()?;
         let joining_host = JoiningHost {
             name: &hello.name,
-            key,
+            key: self.caller.digest(),
             token: Some(keys::join_token_key(HexBytes32::sha256(&hello.secret))),
         };
 

@@ -52,14 +52,7 @@ pub fn plan_next_manager_or_voter_change(
     members: Option<&[RaftMemberStatus]>,
 ) -> Option<RoleStep> {
     let raft_members = members.unwrap_or_default();
-    let member_of = |host: &HostRoleState| {
-        raft_members
-            .iter()
-            .find(|member| Some(member.id) == host.member)
-    };
-    let is_voter = |host: &HostRoleState| {
-        members.is_none() || member_of(host).is_some_and(|member| member.votes)
-    };
+    let is_voter = |host: &HostRoleState| is_voter(host, members);
     let managers: Vec<_> = hosts.iter().filter(|host| host.is_manager).collect();
 
     if let Some(step) = plan_raft_member_correction(hosts, raft_members) {
@@ -76,44 +69,25 @@ pub fn plan_next_manager_or_voter_change(
         .filter(|host| !host.is_manager && host.is_live)
         .collect();
 
-    let mut kept: Vec<_> = managers
-        .iter()
-        .copied()
-        .filter(|host| host.is_eligible)
-        .collect();
-    kept.sort_by_key(|host| (host.is_lost, !is_voter(host), host.number));
-    kept.truncate(desired_count);
-    // Replace a lost manager only with a live host that is not needed to reach `desired_count`.
-    let replacements = spare.len().saturating_sub(desired_count - kept.len());
-    for _ in 0..replacements {
-        kept.pop_if(|host| host.is_lost);
-    }
+    let kept = choose_managers_to_keep(&managers, members, desired_count, spare.len());
 
+    // Appoint managers if that reaches the desired count, or if no manager would be left.
     let missing = desired_count - kept.len();
-    if missing > 0 && spare.len() >= missing || kept.is_empty() && !spare.is_empty() {
+    let can_reach_desired_count = missing > 0 && spare.len() >= missing;
+    if can_reach_desired_count || (kept.is_empty() && !spare.is_empty()) {
         let chosen = spare.iter().take(missing);
         return Some(RoleStep::Appoint(
             chosen.map(|host| host.name.clone()).collect(),
         ));
     }
 
+    // Dismiss a surplus manager, preferably a dead one, if the store can do without it.
     let mut surplus: Vec<_> = managers
         .iter()
         .filter(|host| !kept.contains(host))
         .collect();
     surplus.sort_by_key(|host| (host.is_live, host.is_eligible));
-    let can_dismiss = |host: &HostRoleState| {
-        let other_voters = managers
-            .iter()
-            .filter(|other| other.name != host.name && is_voter(other));
-        let live_count = other_voters.clone().filter(|other| other.is_live).count();
-        let required_live = if members.is_some() {
-            other_voters.count() / 2 + 1
-        } else {
-            1
-        };
-        !is_voter(host) || live_count >= required_live
-    };
+    let can_dismiss = |host: &HostRoleState| can_spare_manager(host, &managers, members);
     if let Some(host) = surplus.into_iter().find(|host| can_dismiss(host)) {
         return Some(RoleStep::Dismiss(host.name.clone()));
     }
@@ -143,7 +117,8 @@ pub fn plan_next_manager_or_voter_change(
 
     // Start both learners before promoting either, so that there are two voters only briefly.
     let is_ready = |host: &&HostRoleState| {
-        is_voter(host) || host.is_live && member_of(host).is_some_and(|member| member.has_started)
+        let has_started = find_member(host, raft_members).is_some_and(|member| member.has_started);
+        is_voter(host) || (host.is_live && has_started)
     };
     let is_complete = kept.len() == desired_count && kept.iter().all(is_ready);
     if !is_complete {
@@ -151,6 +126,61 @@ pub fn plan_next_manager_or_voter_change(
     }
     let learner = kept.iter().find(|host| !is_voter(host))?;
     learner.member.map(RoleStep::Promote)
+}
+
+fn find_member<'a>(
+    host: &HostRoleState,
+    members: &'a [RaftMemberStatus],
+) -> Option<&'a RaftMemberStatus> {
+    members.iter().find(|member| Some(member.id) == host.member)
+}
+
+/// Returns whether a manager votes. With an external etcd (no `members`), every manager counts.
+fn is_voter(host: &HostRoleState, members: Option<&[RaftMemberStatus]>) -> bool {
+    members.is_none_or(|members| find_member(host, members).is_some_and(|member| member.votes))
+}
+
+/// Chooses at most `desired_count` managers that stay. `spare_count` is the number of live hosts
+/// that could become managers.
+fn choose_managers_to_keep<'a>(
+    managers: &[&'a HostRoleState],
+    members: Option<&[RaftMemberStatus]>,
+    desired_count: usize,
+    spare_count: usize,
+) -> Vec<&'a HostRoleState> {
+    let mut kept: Vec<_> = managers
+        .iter()
+        .copied()
+        .filter(|host| host.is_eligible)
+        .collect();
+    kept.sort_by_key(|host| (host.is_lost, !is_voter(host, members), host.number));
+    kept.truncate(desired_count);
+
+    // Replace a lost manager only with a live host that is not needed to reach `desired_count`.
+    let replacements = spare_count.saturating_sub(desired_count - kept.len());
+    for _ in 0..replacements {
+        kept.pop_if(|host| host.is_lost);
+    }
+    kept
+}
+
+/// Returns whether the fabric can do without the manager `host`: either it does not vote, or
+/// enough of the other voters are live.
+fn can_spare_manager(
+    host: &HostRoleState,
+    managers: &[&HostRoleState],
+    members: Option<&[RaftMemberStatus]>,
+) -> bool {
+    let other_voters = managers
+        .iter()
+        .filter(|other| other.name != host.name && is_voter(other, members));
+    let live_count = other_voters.clone().filter(|other| other.is_live).count();
+    let required_live = if members.is_some() {
+        other_voters.count() / 2 + 1
+    } else {
+        1
+    };
+    !is_voter(host, members) || live_count >= required_live
 }
 
 /// Returns the next step that makes the Raft members match the managers' records.
