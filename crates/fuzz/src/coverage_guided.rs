@@ -83,6 +83,7 @@ impl GuidedFuzzer {
             if self.run_with_coverage(property, &input) {
                 return Some(input);
             }
+            // Keep an input that reached new code, on disk and for further mutation.
             if self.record_new_coverage() {
                 let mut hash = DefaultHasher::new();
                 input.hash(&mut hash);
@@ -112,6 +113,8 @@ impl GuidedFuzzer {
         failed
     }
 
+    /// Adds the last input's edge counts to `seen`. Returns whether any count was of a new
+    /// magnitude.
     fn record_new_coverage(&mut self) -> bool {
         let mut is_new = false;
         let blocks = self.counts.chunks(ZERO_COUNTER_BLOCK.len());
@@ -126,7 +129,9 @@ impl GuidedFuzzer {
             while index < end {
                 if counts[index] != 0 {
                     let bit = 0x80u8 >> counts[index].leading_zeros();
-                    is_new |= seen[index] & bit == 0;
+                    if seen[index] & bit == 0 {
+                        is_new = true;
+                    }
                     seen[index] |= bit;
                 }
                 index += 1;

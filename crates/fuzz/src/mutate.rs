@@ -16,6 +16,7 @@ const DICTIONARY_TOKENS: &str = "0§-1§+1§255§256§4094§4095§65535§65536§
     \0§\n§\r\n§\t§ §\x1b[31m§\x7f§\u{85}§\u{9b}§é§İ§٣§\u{2028}§\u{feff}§😀§\
     /§//§..§::§\"§'§\\§\\n§\\u001b§null§true§[]§{}§&a §*a§<<: §!!str §? §- §: § #§---";
 
+/// Applies one random mutation to `input`. Some mutations copy bytes from one of the `others`.
 pub(super) fn mutate_input(input: &mut Vec<u8>, others: &[Vec<u8>], random: &mut Rng) {
     let other = &others[random.usize(..others.len())];
     let own_range = random_byte_range(input, random);
@@ -30,6 +31,7 @@ pub(super) fn mutate_input(input: &mut Vec<u8>, others: &[Vec<u8>], random: &mut
     let one_byte = offset..input.len().min(offset + 1);
 
     let (range, replacement) = match random.u8(..14) {
+        // Change one byte: flip a bit, randomise it, set a boundary value, or add a small number.
         0 => (one_byte, vec![old_byte ^ (1 << random.u8(..8))]),
         1 => (one_byte, vec![random.u8(..)]),
         2 => (
@@ -40,12 +42,15 @@ pub(super) fn mutate_input(input: &mut Vec<u8>, others: &[Vec<u8>], random: &mut
             one_byte,
             vec![old_byte.wrapping_add_signed(random.i8(-4..=4))],
         ),
+        // Delete a range, or the whole tail.
         4 => (own_range, Vec::new()),
         5 => (offset..input.len(), Vec::new()),
+        // Insert a character, a token, bytes of the other input, or repetitions of a range.
         6 => (offset..offset, vec![random.u8(b' '..=b'~')]),
         7 => (offset..offset, token.to_vec()),
         8 => (offset..offset, other[other_range].to_vec()),
         9 => (offset..offset, input[own_range].repeat(1 << random.u8(..9))),
+        // Overwrite a range, a word or the tail.
         10 => (
             offset..input.len().min(offset + other_range.len()),
             other[other_range].to_vec(),
