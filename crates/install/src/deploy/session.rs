@@ -91,6 +91,12 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often progress is printed during a slow upload.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The number of bytes that are uploaded between two checks for a signal.
+const UPLOAD_CHUNK_BYTES: usize = 1 << 16;
+
+/// The number of characters kept of an output line that may explain a failure.
+const MAX_QUOTED_LINE_CHARS: usize = 300;
+
 /// A shell on the remote host, and the pipes to it.
 struct RemoteShell {
     child: Child,
@@ -132,8 +138,11 @@ impl RemoteShell {
         for chunk in bytes.chunks(libc::PIPE_BUF) {
             let Some(input) = &mut self.input else { return };
             match self.interrupt.wait_writable(input, IDLE_TIMEOUT) {
-                Ok(true) if input.write_all(chunk).is_ok() => {}
-                Ok(true) => self.input = None,
+                Ok(true) => {
+                    if input.write_all(chunk).is_err() {
+                        self.input = None;
+                    }
+                }
                 Ok(false) => self.close_input(),
                 Err(_) => return,
             }
@@ -153,26 +162,32 @@ impl RemoteShell {
             match line.split_once(MESSAGE_PREFIX) {
                 Some((_, message)) => return Ok(message.trim_end().into()),
                 None if line.trim().is_empty() => {}
-                None => self.last_line = line.trim().chars().take(300).collect(),
+                None => self.last_line = line.trim().chars().take(MAX_QUOTED_LINE_CHARS).collect(),
             }
         }
 
         self.close_input();
-        Err(
-            match (self.read_timeout.is_some(), self.last_line.as_str()) {
-                (false, "") => Error::unreachable("ssh has failed").with_hint(SSH_LOGIN_HINT),
-                (false, line) => {
-                    Error::unreachable(format!("ssh has failed, and the host reports: {line}"))
-                        .with_hint(SSH_LOGIN_HINT)
-                }
-                (true, "") => {
-                    Error::unreachable("the connection was lost, or the host is not responding")
-                }
-                (true, line) => {
-                    Error::unreachable(format!("the connection has ended after: {line}"))
-                }
-            },
-        )
+        Err(self.connection_ended_error())
+    }
+
+    /// Builds the error for a shell whose output has ended, quoting its last line if there is one.
+    fn connection_ended_error(&self) -> Error {
+        let line = &self.last_line;
+        let has_logged_in = self.read_timeout.is_some();
+        if !has_logged_in {
+            let error = if line.is_empty() {
+                Error::unreachable("ssh has failed")
+            } else {
+                Error::unreachable(format!("ssh has failed, and the host reports: {line}"))
+            };
+            return error.with_hint(SSH_LOGIN_HINT);
+        }
+
+        if line.is_empty() {
+            Error::unreachable("the connection was lost, or the host is not responding")
+        } else {
+            Error::unreachable(format!("the connection has ended after: {line}"))
+        }
     }
 
     fn expect_message(&mut self, keyword: &str) -> Result<String> {
@@ -188,6 +203,7 @@ impl RemoteShell {
     fn become_root(&mut self, label: &str) -> Result<(String, [Option<IpAddr>; 2])> {
         self.send(BECOME_ROOT_SCRIPT.as_bytes());
         let connection = self.expect_message("connected")?;
+        // `SSH_CONNECTION` has the fields client address, client port, server address, server port.
         let addresses = [0, 2].map(|field| connection.split(' ').nth(field)?.parse().ok());
 
         self.read_timeout = Some(IDLE_TIMEOUT);
@@ -247,7 +263,7 @@ impl RemoteShell {
             }
             self.send(format!("{}\n", file.len()).as_bytes());
             self.expect_message("data")?;
-            for chunk in file.chunks(1 << 16) {
+            for chunk in file.chunks(UPLOAD_CHUNK_BYTES) {
                 self.interrupt.fail_if_interrupted()?;
                 self.send(chunk);
                 sent += chunk.len();
@@ -257,7 +273,12 @@ impl RemoteShell {
                 }
             }
         }
+        self.check_version_and_start_installer(release)
+    }
 
+    /// Tells the host to start the installer, if the uploaded binaries run there and have this
+    /// program's version.
+    fn check_version_and_start_installer(&mut self, release: &ReleaseBinaries) -> Result<()> {
         let source = &release.source;
         let message = self.receive_message()?;
         let hint = format!("pass a release archive of netpipe {VERSION} with --from");
@@ -420,16 +441,7 @@ impl InstallerSession {
         // Clear the first signal, so that only a second one aborts the rollback.
         self.shell.interrupt.clear_received_signal();
 
-        let mut request_undo = || {
-            self.send_request(&InstallerRequest::Undo)?;
-            loop {
-                // Skip the reply to an interrupted request, which arrives first.
-                if let InstallerReply::Undone(failure) = self.receive_final_reply()? {
-                    return Ok::<_, Error>(failure.map(Error::from));
-                }
-            }
-        };
-        let outcome = request_undo();
+        let outcome = self.request_undo();
 
         let label = &self.label;
         error.with_hint(match outcome {
@@ -443,5 +455,17 @@ impl InstallerSession {
                  again in a minute"
             ),
         })
+    }
+
+    /// Asks the installer to roll back, and waits for its confirmation. Returns the installer's
+    /// error if the rollback was incomplete.
+    fn request_undo(&mut self) -> Result<Option<Error>> {
+        self.send_request(&InstallerRequest::Undo)?;
+        loop {
+            // Skip the reply to an interrupted request, which arrives first.
+            if let InstallerReply::Undone(failure) = self.receive_final_reply()? {
+                return Ok(failure.map(Error::from));
+            }
+        }
     }
 }

@@ -41,16 +41,17 @@ impl FromStr for SshDestination {
         let unbracketed = host
             .strip_prefix('[')
             .and_then(|text| text.strip_suffix(']'));
-        let ipv6 =
-            Some(unbracketed.unwrap_or(host)).filter(|text| text.parse::<Ipv6Addr>().is_ok());
-        if !user.is_none_or(is_valid_user_name) || ipv6.is_none() && !is_shell_safe_name(host, "") {
+        let bare_host = unbracketed.unwrap_or(host);
+        let is_ipv6 = bare_host.parse::<Ipv6Addr>().is_ok();
+        let is_valid_host = is_ipv6 || is_shell_safe_name(host, "");
+        if !is_valid_host || !user.is_none_or(is_valid_user_name) {
             let hint = "write HOST or USER@HOST; set a port, a key or a jump host in ~/.ssh/config";
             return Err(invalid_value_error(text, "a valid SSH destination", hint));
         }
 
         Ok(Self {
             user: user.map(Into::into),
-            host: ipv6.unwrap_or(host).into(),
+            host: bare_host.into(),
         })
     }
 }

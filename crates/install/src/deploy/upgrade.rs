@@ -51,6 +51,25 @@ fn cannot_upgrade_error_prefixer(name: &str) -> impl Fn(Error) -> Error {
     move |error| error.with_prefix(&format!("cannot upgrade `{}`", escape_and_truncate(name)))
 }
 
+/// Adds hints that say which hosts were upgraded before `error`, and how to continue.
+fn add_progress_hints(
+    mut error: Error,
+    upgraded_names: &[String],
+    remaining_names: &[String],
+) -> Error {
+    let format_names =
+        |names: &[String]| join_with_commas(names.iter().map(|name| escape_and_truncate(name)));
+    if !upgraded_names.is_empty() {
+        error = error.with_hint(format!("upgraded: {}", format_names(upgraded_names)));
+    }
+    error
+        .with_hint(format!("not upgraded: {}", format_names(remaining_names)))
+        .with_hint(
+            "see `journalctl -u netpipe-agent` on that host, and run the same \
+             command again to continue",
+        )
+}
+
 /// Chooses a host's SSH destination: the `explicit` one, else the `saved` one, else the host's
 /// address. `user` applies unless the explicit destination has a user.
 fn choose_ssh_destination(
@@ -90,26 +109,12 @@ impl FabricUpgradeCommand<'_> {
         let names = Vec::from_iter(hosts.iter().map(|host| host.session.facts.name.clone()));
 
         for (name, host) in names.iter().zip(hosts) {
-            match self
-                .upgrade_host(name, host)
-                .map_err(cannot_upgrade_error_prefixer(name))
-            {
+            match self.upgrade_host(name, host) {
                 Ok(upgraded) => report.push(upgraded),
-                Err(mut error) => {
+                Err(error) => {
+                    let error = cannot_upgrade_error_prefixer(name)(error);
                     let (upgraded_names, remaining_names) = names.split_at(report.len());
-                    let format_names = |names: &[String]| {
-                        join_with_commas(names.iter().map(|name| escape_and_truncate(name)))
-                    };
-                    if !upgraded_names.is_empty() {
-                        error =
-                            error.with_hint(format!("upgraded: {}", format_names(upgraded_names)));
-                    }
-                    return Err(error
-                        .with_hint(format!("not upgraded: {}", format_names(remaining_names)))
-                        .with_hint(
-                            "see `journalctl -u netpipe-agent` on that host, and run the same \
-                         command again to continue",
-                        ));
+                    return Err(add_progress_hints(error, upgraded_names, remaining_names));
                 }
             }
         }
@@ -144,26 +149,49 @@ impl FabricUpgradeCommand<'_> {
         );
 
         status.hosts.sort_by_key(|host| host.this_host);
-        let destinations = status.hosts.into_iter().map(|host| {
+        let mut ordered_hosts = Vec::new();
+        for host in status.hosts {
             if host.this_host {
-                return Ok((host.name, None));
+                ordered_hosts.push((host.name, None));
+                continue;
             }
+
             // Do not use the address of a host behind NAT: that address belongs to its router.
             let name = &host.name;
             let address = (!host.behind_nat).then_some(host.address);
             let explicit = self.destinations.get(name);
-            match choose_ssh_destination(explicit, saved.get(name), address, self.user)? {
-                None => Err(
-                    cannot_upgrade_error_prefixer(name)(Error::usage("it is behind NAT"))
-                        .with_hint(format!(
-                            "specify its destination: --ssh {}=USER@HOST",
-                            escape_and_truncate(name)
-                        )),
-                ),
-                destination => Ok((host.name, destination)),
+            let destination =
+                choose_ssh_destination(explicit, saved.get(name), address, self.user)?;
+            if destination.is_none() {
+                let error = cannot_upgrade_error_prefixer(name)(Error::usage("it is behind NAT"));
+                return Err(error.with_hint(format!(
+                    "specify its destination: --ssh {}=USER@HOST",
+                    escape_and_truncate(name)
+                )));
             }
-        });
-        destinations.collect()
+            ordered_hosts.push((host.name, destination));
+        }
+        Ok(ordered_hosts)
+    }
+
+    /// Starts the installer on the host `name`. Without a `destination`, that is this host.
+    fn open_session(
+        &self,
+        name: &str,
+        destination: Option<&SshDestination>,
+    ) -> Result<InstallerSession> {
+        let opened = InstallerSession::open(
+            &escape_and_truncate(name),
+            destination,
+            self.releases,
+            self.interrupt,
+        );
+        opened.map_err(|error| match destination {
+            Some(tried) if error.kind() == netpipe_base::ErrorKind::Unreachable => error.with_hint(
+                format!("the destination was `{tried}`; --user and --ssh specify another one"),
+            ),
+            _ => error,
+        })
     }
 
     fn connect_and_check_hosts(&self) -> Result<Vec<CheckedHost>> {
@@ -177,20 +205,7 @@ impl FabricUpgradeCommand<'_> {
         }
 
         let check = |name: &str, destination: Option<&SshDestination>| {
-            let opened = InstallerSession::open(
-                &escape_and_truncate(name),
-                destination,
-                self.releases,
-                self.interrupt,
-            );
-            let session = opened.map_err(|error| match destination {
-                Some(tried) if error.kind() == netpipe_base::ErrorKind::Unreachable => error
-                    .with_hint(format!(
-                        "the destination was `{tried}`; --user and --ssh specify another one"
-                    )),
-                _ => error,
-            })?;
-
+            let session = self.open_session(name, destination)?;
             known_hosts.require_expected_host(name, &session.facts)?;
             Ok(CheckedHost {
                 method: checks::choose_install_method(&session.facts, session.is_package)?,

@@ -119,23 +119,27 @@ impl Uninstaller {
     /// Removes everything, and returns the steps that removed the setup's files.
     pub fn run(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<Vec<SetupFileStep>> {
         let state_dir = self.options.state_dir_or_default();
-        let mut journals = vec![
-            self.open_context(StoreAccessMode::Report, interrupt)?
-                .records
-                .journal_path(),
-        ];
+        let initial_journal = self
+            .open_context(StoreAccessMode::Report, interrupt)?
+            .records
+            .journal_path();
+        let mut journals = vec![initial_journal];
 
+        // Leave the fabric, or finish an earlier attempt to leave it.
         let was_member = FabricFileName::Membership.path(&state_dir).exists();
-        let files = [
+        let fabric_files = [
             FabricFileName::Membership,
             FabricFileName::Leaving,
             FabricFileName::Key,
         ];
-        if files.iter().any(|file| file.path(&state_dir).exists()) {
+        if fabric_files
+            .iter()
+            .any(|file| file.path(&state_dir).exists())
+        {
             self.leave_fabric(interrupt, warn)?;
         }
 
-        let report = |ctx: &Context, result: Result<()>| {
+        let finish_step = |ctx: &Context, result: Result<()>| {
             for warning in ctx.take_warnings() {
                 warn(&warning);
             }
@@ -148,7 +152,7 @@ impl Uninstaller {
         let suspend_lock = mirrored_network::lock_to_suspend_mirroring(&ctx)?;
         let removed = docker::remove_netpipe_networks(&ctx)
             .and_then(|()| network_objects::remove_all_netpipe_objects(&ctx));
-        report(&ctx, removed)?;
+        finish_step(&ctx, removed)?;
         if ctx.records.is_shared() {
             let host = escape_and_truncate(&ctx.host);
             warn(&format!(
@@ -159,13 +163,14 @@ impl Uninstaller {
         journals.push(ctx.records.journal_path());
         drop(ctx);
 
-        // Keep the settings file until the end, because a second attempt would need it.
+        // Undo the setup and stop the agent. Keep the settings file until the end, because a second
+        // attempt would need it.
         let settings = self.paths.root.join(settings_file::SETTINGS_FILE);
         let mut plan = self.plan_setup_undo(interrupt)?;
         plan.steps.retain(|step| step.path != settings);
         let undone = plan.run(self.paths.is_host && systemd::is_init_system());
         let stopped = undone.and_then(|_| sigterm_non_systemd_agent(&state_dir, interrupt));
-        report(&plan.ctx, stopped)?;
+        finish_step(&plan.ctx, stopped)?;
 
         drop(suspend_lock);
         netpipe_host::dns::fallback::stop_dns_and_unblock_fallbacks(&state_dir);
@@ -183,7 +188,7 @@ impl Uninstaller {
         let ctx = standalone_settings.build_context(StoreAccessMode::Claim, interrupt.clone())?;
         let removed = network_objects::remove_all_netpipe_objects(&ctx)
             .and_then(|()| network_objects::remove_orphans(&ctx));
-        report(&ctx, removed)?;
+        finish_step(&ctx, removed)?;
         journals.push(ctx.records.journal_path());
         drop(ctx);
 

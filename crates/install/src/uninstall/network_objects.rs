@@ -142,19 +142,8 @@ fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         return detach::detach_interfaces(ctx, target, &selector).map(drop);
     };
 
-    // Disconnect the container through the `podman` command, since Podman has no daemon. Podman
-    // cannot stop a container whose network has lost its plugin.
     if let EngineNetworkName::Podman(name) = &network.name {
-        let mut podman = Command::new("podman");
-        podman.args(["network", "disconnect", "--force", "--"]);
-        podman.arg(name).arg(&network.container);
-        let output = podman.stdin(Stdio::null()).output();
-        if !output.is_ok_and(|output| output.status.success()) {
-            let name = escape_and_truncate(name);
-            ctx.warn(format!(
-                "Podman has not disconnected `{target}` from `{name}`: remove that container"
-            ));
-        }
+        disconnect_from_podman_network(ctx, record, name, &network.container);
     }
 
     let call = NetworkDriverCall {
@@ -171,6 +160,28 @@ fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         )?;
     }
     Ok(())
+}
+
+/// Disconnects a container through the `podman` command, since Podman has no daemon. Podman cannot
+/// stop a container whose network has lost its plugin. A failure is only a warning.
+fn disconnect_from_podman_network(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    network: &str,
+    container: &str,
+) {
+    let mut podman = Command::new("podman");
+    podman.args(["network", "disconnect", "--force", "--"]);
+    podman.arg(network).arg(container);
+    let output = podman.stdin(Stdio::null()).output();
+
+    if !output.is_ok_and(|output| output.status.success()) {
+        let target = &record.owner.target;
+        let name = escape_and_truncate(network);
+        ctx.warn(format!(
+            "Podman has not disconnected `{target}` from `{name}`: remove that container"
+        ));
+    }
 }
 
 /// Removes everything that has netpipe's owner mark but no record.
