@@ -147,14 +147,11 @@ impl<'a> PathWalker<'a> {
 
     /// Returns the router's bridge for a network if it has one, and otherwise `link`.
     fn router_bridge_or_link(&self, network: &TenantOrNatNetwork, link: IfName) -> IfName {
-        let exists = |name: &IfName| {
-            self.router
-                .as_ref()
-                .is_some_and(|router| router.link_by_name(name.as_str()).is_some())
-        };
-        Some(names::layer2_bridge_ifname(&network.name))
-            .filter(exists)
-            .unwrap_or(link)
+        let bridge = names::layer2_bridge_ifname(&network.name);
+        match &self.router {
+            Some(router) if router.link_by_name(bridge.as_str()).is_some() => bridge,
+            _ => link,
+        }
     }
 
     /// Probes the fabric's tunnel to the destination's host, if the path uses that tunnel. Returns
@@ -217,45 +214,9 @@ impl<'a> PathWalker<'a> {
                 .attachments_of(to)
                 .find(|record| attachment_has_address(record, ip))
         });
-        let Some((to, destination)) = self
-            .to
-            .zip(destination.and_then(|record| self.to_tenant_attachment(record)))
-        else {
-            if let Some((remote, overlay)) = self.remote_attachment.zip(self.ctx.fabric_overlay()) {
-                let link = names::routed_vxlan_ifname();
-                self.check_router_link_up(attachment, link.as_str())?;
-                self.check_router_route(ip, link.as_str())?;
-                let detail = format!(
-                    "{detail}, over {} to {}",
-                    overlay.transport, remote.owner.host
-                );
-                self.add_hop(&attachment.router_label(), link.as_str(), detail);
-                return Ok(());
-            }
-
-            if !network.spec.is_routed() || network.spec.layer2 {
-                // Machines behind the VLAN trunk have no records, so an address without a record
-                // may still exist.
-                self.add_hop(
-                    &attachment.router_label(),
-                    self.router_bridge_or_link(network, names::vlan_link_ifname(name))
-                        .as_str(),
-                    detail,
-                );
-                return Ok(());
-            }
-
-            let reason = match self.remote_attachment {
-                Some(remote) => format!(
-                    "{ip} is on host `{}`, to which it has no link",
-                    remote.owner.host
-                ),
-                None => format!("no running container of network `{name}` has {ip}"),
-            };
-            let hint = format!("netpipe list --tenant {}", attachment.tenant);
-            return Err(
-                Blockage::new(attachment.router_label(), reason, hint).without_drift_repair_hint()
-            );
+        let destination = destination.and_then(|record| self.to_tenant_attachment(record));
+        let (Some(to), Some(destination)) = (self.to, destination) else {
+            return self.walk_to_address_without_local_attachment(attachment, network, detail);
         };
 
         let inner = to.require_usable_link(ip)?;
@@ -274,6 +235,48 @@ impl<'a> PathWalker<'a> {
             return Err(blockage);
         }
         Ok(())
+    }
+
+    /// Follows the path from the router to an address of `network` that is not attached on this
+    /// host. `detail` describes the router's hop.
+    fn walk_to_address_without_local_attachment(
+        &mut self,
+        attachment: TenantAttachment<'a>,
+        network: &'a TenantOrNatNetwork,
+        detail: String,
+    ) -> OkOrBlockage {
+        let ip = self.address;
+        let name = &network.name;
+
+        if let Some((remote, overlay)) = self.remote_attachment.zip(self.ctx.fabric_overlay()) {
+            let link = names::routed_vxlan_ifname();
+            self.check_router_link_up(attachment, link.as_str())?;
+            self.check_router_route(ip, link.as_str())?;
+            let detail = format!(
+                "{detail}, over {} to {}",
+                overlay.transport, remote.owner.host
+            );
+            self.add_hop(&attachment.router_label(), link.as_str(), detail);
+            return Ok(());
+        }
+
+        if !network.spec.is_routed() || network.spec.layer2 {
+            // Machines behind the VLAN trunk have no records, so an address without a record may
+            // still exist.
+            let link = self.router_bridge_or_link(network, names::vlan_link_ifname(name));
+            self.add_hop(&attachment.router_label(), link.as_str(), detail);
+            return Ok(());
+        }
+
+        let reason = match self.remote_attachment {
+            Some(remote) => format!(
+                "{ip} is on host `{}`, to which it has no link",
+                remote.owner.host
+            ),
+            None => format!("no running container of network `{name}` has {ip}"),
+        };
+        let hint = format!("netpipe list --tenant {}", attachment.tenant);
+        Err(Blockage::new(attachment.router_label(), reason, hint).without_drift_repair_hint())
     }
 
     /// Follows the path out of the router. Returns the uplink's host end, and the source address
@@ -373,7 +376,7 @@ impl<'a> PathWalker<'a> {
             )));
         }
 
-        if forwarding::find_disabled_sysctl(ip.is_ipv6(), uplink.as_str()).is_some() {
+        if forwarding::find_disabled_sysctl(IpFamily::from_ip(ip), uplink.as_str()).is_some() {
             return Ok(Some(Blockage::with_repair_hint(
                 host,
                 "this host does not forward packets",

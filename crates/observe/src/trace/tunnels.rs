@@ -48,30 +48,34 @@ impl PathWalker<'_> {
         let best = probers.iter().map(rank).max();
         probers.retain(|prober| Some(rank(prober)) == best);
 
-        let drift = probers.iter().find_map(|prober| {
-            let name = &prober.local_end.record.name;
-            let record = ctx.registry().ok()?.tunnel(name).ok()??;
-            let line = tunnel::find_drift(ctx, &record).ok()?.into_iter().next()?;
-            let reason = format!("tunnel `{name}` differs from its record: {line}");
-            Some(Blockage::with_repair_hint(&ctx.host, reason))
-        });
+        let drift = probers
+            .iter()
+            .find_map(|prober| self.check_tunnel_drift(prober));
+        if drift.is_some() {
+            return Ok(drift);
+        }
 
+        let uplink_blockage = self.check_bridge_uplinks(source_port, probers.first());
         let leaves_host = self.remote_attachment.is_some() || !probers.is_empty();
-        let blockage = drift.or_else(|| {
-            self.check_bridge_uplinks(source_port, probers.first())
-                .filter(|_| leaves_host)
-        });
-        let (Some(first), None, Some((true, _))) = (probers.first(), &blockage, best) else {
-            return Ok(blockage);
-        };
+        if leaves_host && uplink_blockage.is_some() {
+            return Ok(uplink_blockage);
+        }
 
+        let Some(first) = probers.first() else {
+            return Ok(None);
+        };
+        if !first.local_end.carries_vlan(vlan) {
+            return Ok(None);
+        }
+
+        // If the records say that a broadcast misses the destination, look for the cause in them.
         let reached = snapshot
             .topology
             .simulate_broadcast(first.local_end.host_bridge_vlan(vlan));
-        if !self
+        let reaches_destination = self
             .remote_attachment
-            .is_some_and(|remote| reached.contains(&attachment_host_bridge_vlan(remote)))
-        {
+            .is_some_and(|remote| reached.contains(&attachment_host_bridge_vlan(remote)));
+        if !reaches_destination {
             let compare = |prober: &TunnelProber<'_>| {
                 snapshot
                     .topology
@@ -85,7 +89,9 @@ impl PathWalker<'_> {
             let remote_end = self
                 .destination_tunnel_end()
                 .filter(|end| !is_direct(first) && end.local_address().is_some());
-            faults.extend(remote_end.map(|end| missing_peer_fault(first.local_end, end)));
+            if let Some(end) = remote_end {
+                faults.push(missing_peer_fault(first.local_end, end));
+            }
             if let Some(fault) = faults.into_iter().min_by_key(|fault| fault.is_risk) {
                 return Ok(Some(self.tunnel_fault_to_blockage(fault)));
             }
@@ -117,6 +123,16 @@ impl PathWalker<'_> {
         blockage.transpose()
     }
 
+    /// Detects a tunnel that differs from its record.
+    fn check_tunnel_drift(&self, prober: &TunnelProber<'_>) -> Option<Blockage> {
+        let ctx = self.ctx;
+        let name = &prober.local_end.record.name;
+        let record = ctx.registry().ok()?.tunnel(name).ok()??;
+        let line = tunnel::find_drift(ctx, &record).ok()?.into_iter().next()?;
+        let reason = format!("tunnel `{name}` differs from its record: {line}");
+        Some(Blockage::with_repair_hint(&ctx.host, reason))
+    }
+
     fn tunnel_fault_to_blockage(&self, fault: TunnelFault) -> Blockage {
         Blockage {
             is_certain: true,
@@ -127,16 +143,16 @@ impl PathWalker<'_> {
     /// Returns the tunnel end on the destination's bridge, preferring an end that carries the
     /// destination's VLAN.
     fn destination_tunnel_end(&self) -> Option<&TunnelEnd> {
-        let segment = attachment_host_bridge_vlan(self.remote_attachment?);
+        let (host, bridge, vlan) = attachment_host_bridge_vlan(self.remote_attachment?);
         self.topology
             .tunnels()
             .topology
             .ends
             .iter()
             .filter(|end| {
-                [segment, (segment.0, None, segment.2)].contains(&end.host_bridge_vlan(segment.2))
+                [(host, bridge, vlan), (host, None, vlan)].contains(&end.host_bridge_vlan(vlan))
             })
-            .max_by_key(|end| (end.record.bridge.is_some(), end.carries_vlan(segment.2)))
+            .max_by_key(|end| (end.record.bridge.is_some(), end.carries_vlan(vlan)))
     }
 
     fn no_answer_fault(&self, prober: &TunnelProber<'_>) -> TunnelFault {
@@ -169,13 +185,11 @@ impl PathWalker<'_> {
 
     /// Probes the tunnels on the path, after all packets were lost.
     pub(super) fn find_dead_tunnel(&self) -> Option<Blockage> {
-        Some(
-            self.tunnel_fault_to_blockage(
-                self.tunnel_probers
-                    .iter()
-                    .find_map(TunnelProber::probe_delivery)?,
-            ),
-        )
+        let fault = self
+            .tunnel_probers
+            .iter()
+            .find_map(TunnelProber::probe_delivery)?;
+        Some(self.tunnel_fault_to_blockage(fault))
     }
 
     /// Probes the MTU of the tunnels on the path, after only large packets were lost.

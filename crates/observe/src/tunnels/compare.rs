@@ -7,9 +7,12 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, LinkKind, NetworkName, TunnelEncapParams, TunnelKind, VlanId};
 
+/// The length of an IEEE 802.1Q VLAN tag, in bytes.
+const VLAN_TAG_LEN: u32 = 4;
+
 #[derive(Debug, Default, PartialEq)]
 pub struct TunnelFault {
-    /// The name of the affected tunnel, bridge or port.
+    /// The name of the affected tunnel or bridge. It is empty unless `with_subject` has set it.
     pub subject: String,
     /// The remote end's host, if no reply comes back through the tunnel.
     pub lost_host: Option<String>,
@@ -308,7 +311,7 @@ impl TunnelTopology {
         let mtu = local_mtu.min(remote_mtu);
         let fits = self
             .max_container_mtu(larger_end)
-            .is_none_or(|container_mtu| container_mtu <= mtu + 4);
+            .is_none_or(|container_mtu| container_mtu <= mtu + VLAN_TAG_LEN);
 
         let name = &local_end.record.name;
         let remote_label = remote_end.label();
@@ -316,7 +319,9 @@ impl TunnelTopology {
             format!("tunnel `{name}` has the MTU {local_mtu}, and {remote_label} has {remote_mtu}");
         let fault = TunnelFault::new(detail, mtu_change_hint(&larger_end.record, mtu))
             .warning_only_if(fits);
-        (local_mtu.abs_diff(remote_mtu) > 4 && !(fits && larger_end.record.ovs)).then_some(fault)
+        let differs_by_more_than_tag = local_mtu.abs_diff(remote_mtu) > VLAN_TAG_LEN;
+        let is_harmless = fits && larger_end.record.ovs;
+        (differs_by_more_than_tag && !is_harmless).then_some(fault)
     }
 }
 
@@ -333,12 +338,13 @@ fn attachment_non_default_network_name(record: &AttachmentRecord) -> Option<&Net
 
 /// Returns whether two attachments on different hosts appear to be in the same network.
 pub fn attachments_likely_share_network(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
-    a.vlan == b.vlan
-        && if a.network.is_some() && b.network.is_some() {
-            a.network == b.network
-        } else {
-            a.vlan.is_some() || a.link == b.link
-        }
+    if a.vlan != b.vlan {
+        return false;
+    }
+    if a.network.is_some() && b.network.is_some() {
+        return a.network == b.network;
+    }
+    a.vlan.is_some() || a.link == b.link
 }
 
 pub fn format_network_bridge_and_vlan(record: &AttachmentRecord) -> String {
@@ -393,15 +399,20 @@ pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -
     let trunk = record.port_vlans().and_then(|vlans| vlans.as_trunk());
 
     let mut args = vec![format!("netpipe tunnel add {kind} {}", record.name)];
-    args.extend(match record.encap.remote.filter(IpAddr::is_multicast) {
-        Some(group) => Some(format!("--group {group} --dev NIC")),
-        None => end.local_address().map(|ip| format!("--remote {ip}")),
-    });
-    args.extend(id.map(|id| format!("{key} {id}")));
-    args.extend(port.map(|port| format!("--port {port}")));
-    args.extend(bridge.map(|name| format!("--bridge {name}")));
-    args.extend(record.vlan.map(|id| format!("--vlan {id}")));
-    args.extend(trunk.map(|trunk| format!("--trunk {trunk}")));
+    if let Some(group) = record.encap.remote.filter(IpAddr::is_multicast) {
+        args.push(format!("--group {group} --dev NIC"));
+    } else if let Some(ip) = end.local_address() {
+        args.push(format!("--remote {ip}"));
+    }
+
+    let optional_args = [
+        id.map(|id| format!("{key} {id}")),
+        port.map(|port| format!("--port {port}")),
+        bridge.map(|name| format!("--bridge {name}")),
+        record.vlan.map(|id| format!("--vlan {id}")),
+        trunk.map(|trunk| format!("--trunk {trunk}")),
+    ];
+    args.extend(optional_args.into_iter().flatten());
     args.join(" ")
 }
 

@@ -51,9 +51,12 @@ impl TunnelAndBridgeSnapshot {
             let remote = record.remotes().next();
             let path = remote.and_then(|ip| resolve_for_tunnel_peer(&mut netlink, record, ip).ok());
             let underlay = path.and_then(|path| link::find(&mut netlink, &path.link).ok()?);
-            record.fragments |= !record.encap.kind.is_gre()
+            let exceeds_underlay_mtu = !record.encap.kind.is_gre()
                 && underlay
                     .is_some_and(|link| record.mtu > record.encap.mtu_over_underlay(link.mtu));
+            if exceeds_underlay_mtu {
+                record.fragments = true;
+            }
 
             if record.encap.kind == TunnelKind::Vxlan {
                 let mut flood_remotes =
@@ -83,7 +86,10 @@ impl TunnelAndBridgeSnapshot {
             } else {
                 None
             };
-            let vlans = port.map_or_else(|| record.port_vlans(), |port| port.1.vlans.clone());
+            let vlans = match port {
+                Some((_bridge, live_port)) => live_port.vlans.clone(),
+                None => record.port_vlans(),
+            };
             snapshot.topology.ends.push(TunnelEnd { record, vlans });
         }
 

@@ -17,6 +17,9 @@ const MAX_PROBE_TARGETS_PER_VLAN: usize = 4;
 /// A packet size that every IPv4 path carries (RFC 791).
 const MIN_IPV4_PACKET_BYTES: u32 = 576;
 
+/// The length of an IEEE 802.1Q VLAN tag, in bytes.
+const VLAN_TAG_BYTES: u32 = 4;
+
 /// Probes a tunnel of this host toward one of its remotes.
 #[derive(Clone, Copy)]
 pub struct TunnelProber<'a> {
@@ -68,7 +71,7 @@ impl TunnelProber<'_> {
     fn remote_host_probe_address(&self) -> Option<Ipv4Addr> {
         let uses_ovs =
             self.local_end.record.ovs || self.remote_end.is_some_and(|end| end.record.ovs);
-        as_ipv4(self.remote).filter(|_| !uses_ovs)
+        if uses_ovs { None } else { as_ipv4(self.remote) }
     }
 
     /// Returns the addresses of a few containers behind the tunnel, each with its VLAN on this
@@ -92,7 +95,7 @@ impl TunnelProber<'_> {
                 });
             let local_vlan = remote_end
                 .arrival_vlan_at(self.local_end, vlan)
-                .map_or(vlan, |segment| segment.2);
+                .map_or(vlan, |(.., arrival_vlan)| arrival_vlan);
             targets.extend(
                 addresses
                     .take(MAX_PROBE_TARGETS_PER_VLAN)
@@ -114,7 +117,7 @@ impl TunnelProber<'_> {
         let attachments = self
             .remote_container_addresses()
             .into_iter()
-            .filter(|target| is_selected(target.0));
+            .filter(|(vlan, _)| is_selected(*vlan));
 
         let mut probes: Vec<(ProbeLinkAndVlanTag<'_>, _)> =
             attachments.map(|(id, ip)| (egress_for(id), ip)).collect();
@@ -123,7 +126,9 @@ impl TunnelProber<'_> {
         } else {
             None
         };
-        probes.extend(host.map(|ip| (egress_for(DEFAULT_VLAN), ip)));
+        if let Some(ip) = host {
+            probes.push((egress_for(DEFAULT_VLAN), ip));
+        }
         probe_for_arp_reply(&probes, host, self.interrupt)
     }
 
@@ -143,19 +148,23 @@ impl TunnelProber<'_> {
         let outer_protocol = describe_outer_protocol(&record.encap);
         // Skip the ICMP probe with Open vSwitch's userspace datapath: the kernel may reject packets
         // that the switch accepts.
-        let bridge = self.port.map(|port| &port.0.link);
+        let bridge = self.port.map(|(bridge, _)| &bridge.link);
         let is_userspace = bridge.is_some_and(|link| link.kind.as_deref() == Some("tun"));
         let tries = if has_reply.is_some() { 6 } else { 2 };
-        let rejection = (!is_userspace)
-            .then(|| reachability::probe_tunnel_for_icmp_error(&record.encap, remote, tries));
+        let rejection = if is_userspace {
+            None
+        } else {
+            reachability::probe_tunnel_for_icmp_error(&record.encap, remote, tries)
+        };
 
         let mut hint = format!("on {remote}: netpipe tunnel list; netpipe doctor");
         let mut is_risk = false;
-        let silent_end = self
-            .remote_end
-            .filter(|_| !matches!(rejection, Some(Some(_))));
-        let lost_host = silent_end.map(|end| end.record.host.clone());
-        let detail = match rejection.flatten() {
+        // The remote host counts as lost only if no ICMP error came back.
+        let lost_host = match rejection {
+            Some(_) => None,
+            None => self.remote_end.map(|end| end.record.host.clone()),
+        };
+        let detail = match rejection {
             Some(TunnelProbeIcmpError::Prohibited) => {
                 format!("a firewall rejects {outer_protocol} of tunnel `{name}` to {remote}")
             }
@@ -215,10 +224,11 @@ impl TunnelProber<'_> {
             .used_vlans(local_end)
             .iter()
             .any(|id| *id != DEFAULT_VLAN);
-        let has_tags = local_end.is_trunk() || local_end.vlans.is_none() && has_vlans;
-        let overhead = MIN_IPV4_PACKET_BYTES
-            - record.encap.mtu_over_underlay(MIN_IPV4_PACKET_BYTES)
-            + 4 * u32::from(has_tags);
+        let has_tags = local_end.is_trunk() || (local_end.vlans.is_none() && has_vlans);
+        let encap_overhead =
+            MIN_IPV4_PACKET_BYTES - record.encap.mtu_over_underlay(MIN_IPV4_PACKET_BYTES);
+        let tag_overhead = if has_tags { VLAN_TAG_BYTES } else { 0 };
+        let overhead = encap_overhead + tag_overhead;
 
         let name = &record.name;
         let needed = mtu + overhead;

@@ -127,7 +127,7 @@ impl TunnelTopology {
         self.attachments
             .iter()
             .map(attachment_host_bridge_vlan)
-            .filter(|segment| *segment == end.host_bridge_vlan(segment.2))
+            .filter(|&(host, bridge, vlan)| (host, bridge, vlan) == end.host_bridge_vlan(vlan))
             .map(|(.., vlan)| vlan)
             .collect()
     }
@@ -188,6 +188,11 @@ impl TunnelTopology {
         let mut seen = BTreeSet::new();
         let mut pending = vec![(start, None::<&TunnelRecord>)];
         while let Some((segment, ingress)) = pending.pop() {
+            let (_, bridge, vlan) = segment;
+            if bridge.is_none() {
+                continue;
+            }
+
             // A bridge never forwards a frame back out of its ingress port, or from one isolated
             // (mesh) port to another.
             let is_blocked = |record: &TunnelRecord| {
@@ -195,20 +200,19 @@ impl TunnelTopology {
                     ingress.name == record.name || ingress.is_mesh() && record.is_mesh()
                 })
             };
-            let local_ends = self
+            let egress_ends = self
                 .ends
                 .iter()
-                .filter(|end| end.host_bridge_vlan(segment.2) == segment);
-            for egress in local_ends.filter(|end| segment.1.is_some() && !is_blocked(&end.record)) {
-                for remote_end in self
-                    .ends
-                    .iter()
-                    .filter(|remote_end| egress.pairs_with(remote_end))
-                {
-                    let next = egress
-                        .arrival_vlan_at(remote_end, segment.2)
-                        .filter(|arrival| seen.insert((*arrival, &remote_end.record.name)));
-                    pending.extend(next.map(|arrival| (arrival, Some(&remote_end.record))));
+                .filter(|end| end.host_bridge_vlan(vlan) == segment && !is_blocked(&end.record));
+            for egress in egress_ends {
+                for remote_end in self.ends.iter().filter(|end| egress.pairs_with(end)) {
+                    let Some(arrival) = egress.arrival_vlan_at(remote_end, vlan) else {
+                        continue;
+                    };
+                    let is_new = seen.insert((arrival, &remote_end.record.name));
+                    if is_new {
+                        pending.push((arrival, Some(&remote_end.record)));
+                    }
                 }
             }
         }
@@ -244,7 +248,7 @@ mod tests {
         topology
             .simulate_broadcast(topology.ends[0].host_bridge_vlan(DEFAULT_VLAN))
             .iter()
-            .map(|segment| segment.0)
+            .map(|&(host, ..)| host)
             .collect()
     }
 
