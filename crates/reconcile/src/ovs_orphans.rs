@@ -26,7 +26,9 @@ pub fn remove_orphans_in_all_ovsdbs(
     let records = ctx.registry()?.attachments()?.records;
     let recorded_dbs = records.into_iter().filter_map(|record| record.ovs_db);
     let mut databases: BTreeSet<OvsdbRemote> = recorded_dbs.collect();
-    databases.extend(ctx.has_ovs().then(|| ctx.ovsdb_address()));
+    if ctx.has_ovs() {
+        databases.insert(ctx.ovsdb_address());
+    }
 
     for db in databases {
         ctx.interrupt.fail_if_interrupted()?;
@@ -65,6 +67,7 @@ fn remove_orphans_in_ovsdb(
             }
 
             let link = netpipe_context::links::find(&mut netlink, &name)?;
+            // Without `force`, keep a port whose other end is still in a container.
             if !force && link.as_ref().is_some_and(stray_links::is_cross_netns_veth) {
                 continue;
             }

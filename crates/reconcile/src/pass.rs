@@ -33,8 +33,9 @@ pub struct ObjectReconcileOutcome {
 }
 
 impl ObjectReconcileOutcome {
-    /// Returns whether the object is an attachment whose container Docker is currently starting or
-    /// stopping. A stopped Docker container has no attachment.
+    /// Returns whether the object is the attachment of a Docker container that is just starting or
+    /// stopping. Docker deletes the attachment when it stops a container. So if the container is
+    /// not running or the record is unfinished, Docker is still working on it.
     pub fn is_docker_starting_or_stopping(&self) -> bool {
         let is_absent = matches!(
             self.diff.remedy,
@@ -92,69 +93,19 @@ pub fn check_or_repair_object(
     })
 }
 
-fn list_objects_in_scope(
-    ctx: &Context,
-    scope: ReconcileScope<'_>,
-) -> Result<Vec<(ObjectKind, Box<dyn ReconciledObject>)>> {
-    let with_kind = |kind| move |object| (kind, object);
+/// Objects to check, each with its kind.
+type ObjectsWithKinds = Vec<(ObjectKind, Box<dyn ReconciledObject>)>;
+
+fn with_kind(kind: ObjectKind, objects: Vec<Box<dyn ReconciledObject>>) -> ObjectsWithKinds {
+    objects.into_iter().map(|object| (kind, object)).collect()
+}
+
+fn list_objects_in_scope(ctx: &Context, scope: ReconcileScope<'_>) -> Result<ObjectsWithKinds> {
     // List record problems first, so that the records are corrected before the host is made to
     // match them.
-    let mut record_problems = match scope {
-        ReconcileScope::Host => Vec::new(),
-        _ => ObjectKind::Records.list_objects(ctx)?,
-    };
-    let keeps_all_problems = record_problems.is_empty() || ctx.records.is_store_behind()?;
-    if let ReconcileScope::Target(target) = scope
-        && !keeps_all_problems
-    {
-        let target_key = WatchKey::Target(ctx.recorded_target_name(target)?);
-        record_problems.retain(|object| object.watch_keys(ctx).contains(&target_key));
-    }
-
-    let mut objects: Vec<_> = record_problems
-        .into_iter()
-        .map(with_kind(ObjectKind::Records))
-        .collect();
-
+    let mut objects = list_record_problems(ctx, scope)?;
     if let ReconcileScope::Target(target) = scope {
-        let attachment_list = check::load_attachments_to_check(ctx, Some(target))?;
-        let used_links =
-            WatchKey::for_links(attachment_list.records.iter().map(|record| &record.link));
-        let mut bridges = ObjectKind::Bridge.list_objects(ctx)?;
-        bridges.retain(|object| {
-            object
-                .watch_keys(ctx)
-                .first()
-                .is_some_and(|key| used_links.contains(key))
-        });
-        objects.extend(bridges.into_iter().map(with_kind(ObjectKind::Bridge)));
-
-        let managed_networks = netpipe_tenants::lookup::read_managed_networks(ctx)?.networks;
-        let networks: Vec<_> = attachment_list
-            .records
-            .iter()
-            .filter_map(|record| managed_networks.get(record.network.as_ref()?))
-            .collect();
-        if *target == Target::Host || networks.iter().any(|spec| spec.has_outbound_nat()) {
-            objects.extend(
-                ObjectKind::Nat
-                    .list_objects(ctx)?
-                    .into_iter()
-                    .map(with_kind(ObjectKind::Nat)),
-            );
-        }
-
-        let tenants: Vec<_> = networks
-            .iter()
-            .filter_map(|spec| Some(spec.tenant.as_ref()?.to_string()))
-            .collect();
-        let mut routers = ObjectKind::Router.list_objects(ctx)?;
-        routers.retain(|object| object.name().is_some_and(|name| tenants.contains(&name)));
-        objects.extend(routers.into_iter().map(with_kind(ObjectKind::Router)));
-
-        let attachments =
-            attachment::attachments_to_reconciled_objects(attachment_list).into_iter();
-        objects.extend(attachments.map(with_kind(ObjectKind::Attachment)));
+        objects.extend(list_objects_of_target(ctx, target)?);
         return Ok(objects);
     }
 
@@ -173,8 +124,64 @@ fn list_objects_in_scope(
             ),
             _ => kind.list_objects(ctx)?,
         };
-        objects.extend(objects_of_kind.into_iter().map(with_kind(kind)));
+        objects.extend(with_kind(kind, objects_of_kind));
     }
+    Ok(objects)
+}
+
+/// Lists the problems in the records that concern `scope`. A store that has lost changes concerns
+/// every target.
+fn list_record_problems(ctx: &Context, scope: ReconcileScope<'_>) -> Result<ObjectsWithKinds> {
+    let mut problems = match scope {
+        ReconcileScope::Host => Vec::new(),
+        _ => ObjectKind::Records.list_objects(ctx)?,
+    };
+
+    let keeps_all_problems = problems.is_empty() || ctx.records.is_store_behind()?;
+    if let ReconcileScope::Target(target) = scope
+        && !keeps_all_problems
+    {
+        let target_key = WatchKey::Target(ctx.recorded_target_name(target)?);
+        problems.retain(|object| object.watch_keys(ctx).contains(&target_key));
+    }
+    Ok(with_kind(ObjectKind::Records, problems))
+}
+
+/// Lists the bridges, NAT and routers that a target's attachments use, and then the attachments.
+fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<ObjectsWithKinds> {
+    let attachment_list = check::load_attachments_to_check(ctx, Some(target))?;
+    let records = &attachment_list.records;
+
+    let used_links = WatchKey::for_links(records.iter().map(|record| &record.link));
+    let mut bridges = ObjectKind::Bridge.list_objects(ctx)?;
+    bridges.retain(|object| {
+        object
+            .watch_keys(ctx)
+            .first()
+            .is_some_and(|key| used_links.contains(key))
+    });
+    let mut objects = with_kind(ObjectKind::Bridge, bridges);
+
+    let managed_networks = netpipe_tenants::lookup::read_managed_networks(ctx)?.networks;
+    let networks: Vec<_> = records
+        .iter()
+        .filter_map(|record| managed_networks.get(record.network.as_ref()?))
+        .collect();
+    if *target == Target::Host || networks.iter().any(|spec| spec.has_outbound_nat()) {
+        let nat_objects = ObjectKind::Nat.list_objects(ctx)?;
+        objects.extend(with_kind(ObjectKind::Nat, nat_objects));
+    }
+
+    let tenants: Vec<_> = networks
+        .iter()
+        .filter_map(|spec| Some(spec.tenant.as_ref()?.to_string()))
+        .collect();
+    let mut routers = ObjectKind::Router.list_objects(ctx)?;
+    routers.retain(|object| object.name().is_some_and(|name| tenants.contains(&name)));
+    objects.extend(with_kind(ObjectKind::Router, routers));
+
+    let attachments = attachment::attachments_to_reconciled_objects(attachment_list);
+    objects.extend(with_kind(ObjectKind::Attachment, attachments));
     Ok(objects)
 }
 
@@ -225,30 +232,7 @@ pub fn check_or_repair_scope(
         )?);
     }
 
-    // Retry failed port repairs: a later repair of a tunnel or an attachment may have created the
-    // port's bridge.
-    let mut outcomes = findings.iter();
-    let last_repaired = outcomes.rposition(|finding| matches!(finding.repair, Some(Ok(()))));
-    for finding in &mut findings[..last_repaired.unwrap_or(0)] {
-        if finding.kind == ObjectKind::Port && matches!(finding.repair, Some(Err(_))) {
-            finding.repair = Some(propagate_interrupt(
-                finding.object.repair(ctx, &finding.diff),
-            )?);
-        }
-    }
-
-    // Check the bridges again: ports that joined a bridge after its repair still lack their VLANs.
-    for finding in &mut findings[..last_repaired.unwrap_or(0)] {
-        if finding.kind == ObjectKind::Bridge
-            && let Ok(diff) = finding.object.compare_with_host(&mut checker)
-            && diff.remedy.is_some()
-        {
-            finding.repair = Some(propagate_interrupt(finding.object.repair(ctx, &diff))?);
-            if finding.diff.remedy.is_none() {
-                finding.diff = diff;
-            }
-        }
-    }
+    repair_ports_and_bridges_again(ctx, &mut checker, &mut findings)?;
 
     // Check multicast snooping and connection tracking last, because they depend on the other
     // repairs. These settings have no record, so they are listed only if they differ.
@@ -261,6 +245,42 @@ pub fn check_or_repair_scope(
         }
     }
     Ok(findings)
+}
+
+/// Revisits the ports and bridges that were handled before the last successful repair, because
+/// later repairs may have affected them.
+fn repair_ports_and_bridges_again(
+    ctx: &Context,
+    checker: &mut DriftChecker<'_>,
+    findings: &mut [ObjectReconcileOutcome],
+) -> Result<()> {
+    let last_repaired = findings
+        .iter()
+        .rposition(|finding| matches!(finding.repair, Some(Ok(()))));
+    let earlier_findings = &mut findings[..last_repaired.unwrap_or(0)];
+
+    // Retry failed port repairs: a later repair of a tunnel or an attachment may have created the
+    // port's bridge.
+    for finding in &mut *earlier_findings {
+        if finding.kind == ObjectKind::Port && matches!(finding.repair, Some(Err(_))) {
+            let result = finding.object.repair(ctx, &finding.diff);
+            finding.repair = Some(propagate_interrupt(result)?);
+        }
+    }
+
+    // Check the bridges again: ports that joined a bridge after its repair still lack their VLANs.
+    for finding in earlier_findings {
+        if finding.kind == ObjectKind::Bridge
+            && let Ok(diff) = finding.object.compare_with_host(checker)
+            && diff.remedy.is_some()
+        {
+            finding.repair = Some(propagate_interrupt(finding.object.repair(ctx, &diff))?);
+            if finding.diff.remedy.is_none() {
+                finding.diff = diff;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Prunes all objects of this host, and removes orphans. An object whose state cannot be determined
@@ -281,7 +301,9 @@ pub fn prune_objects_and_remove_orphans(
         if kind == ObjectKind::Claim {
             let freed = free_kept(ctx, &mut pruned.actions);
             ctx.interrupt.fail_if_interrupted()?;
-            pruned.errors.extend(freed.err());
+            if let Err(error) = freed {
+                pruned.errors.push(error);
+            }
         }
         if kind.is_prunable() {
             prune_objects_of_kind(ctx, kind, &progress, &mut pruned)?;
@@ -321,14 +343,14 @@ fn prune_objects_of_kind(
             .map(|record| record.owner.clone());
         let label = object.label();
         match object.prune(ctx) {
-            Ok(outcome) => {
-                let is_released = matches!(outcome, Some(PruneOutcome::Released(_)));
-                if is_released {
-                    pruned.released.extend(owner);
+            Ok(None) => {}
+            Ok(Some(outcome)) => {
+                if matches!(outcome, PruneOutcome::Released(_))
+                    && let Some(owner) = owner
+                {
+                    pruned.released.push(owner);
                 }
-                pruned
-                    .actions
-                    .extend(outcome.map(|outcome| format!("{label}: {outcome}")));
+                pruned.actions.push(format!("{label}: {outcome}"));
             }
             Err(error) => {
                 if error.kind() == netpipe_base::ErrorKind::Unreachable {

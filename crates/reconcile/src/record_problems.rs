@@ -206,9 +206,9 @@ fn find_local_losers_of_ip_conflict<'d>(
         .filter_map(|owner_record| owner_record.owner.as_ref())
         .chain(&dispute.unlisted_owner)
     {
-        losers.extend(
-            evict::explain_lost_address_or_network(ctx, owner)?.map(|reason| (owner, reason)),
-        );
+        if let Some(reason) = evict::explain_lost_address_or_network(ctx, owner)? {
+            losers.push((owner, reason));
+        }
     }
     Ok(losers)
 }
@@ -241,18 +241,16 @@ impl ReconciledObject for DisputedAddress {
             }
         }
 
-        let evictions = find_local_losers_of_ip_conflict(ctx, self)?
-            .into_iter()
-            .map(|(owner, reason)| {
-                let ip = self.ip;
-                let ifname = &owner.ifname;
-                let target = &owner.target;
-                format!(
-                    "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because \
-                 {reason}"
-                )
-            });
-        let evictions: Vec<_> = evictions.collect();
+        let mut evictions = Vec::new();
+        for (AttachmentId { ifname, target, .. }, reason) in
+            find_local_losers_of_ip_conflict(ctx, self)?
+        {
+            let ip = self.ip;
+            evictions.push(format!(
+                "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because \
+                         {reason}"
+            ));
+        }
         if !evictions.is_empty() {
             return Ok(ObjectDiff::from_lines(evictions));
         }
@@ -288,16 +286,13 @@ impl ReconciledObject for DisputedAddress {
                 registry.add_as_address_owner(&record)?;
             }
         } else if has_unused_local_reservation(ctx, self)? {
-            return registry.update_address_owners(
-                &keys::address_key(&self.network, self.ip),
-                |owners| {
-                    let extra_owners = owners.split_off(owners.len().min(1)).into_iter();
-                    owners
-                        .extend(extra_owners.filter(|owner_record| {
-                            !is_local_engine_reservation(ctx, owner_record)
-                        }));
-                },
-            );
+            // Drop the engine's reservations among the additional owners. The first owner stays.
+            let key = keys::address_key(&self.network, self.ip);
+            return registry.update_address_owners(&key, |owners| {
+                let mut extra_owners = owners.split_off(owners.len().min(1));
+                extra_owners.retain(|owner_record| !is_local_engine_reservation(ctx, owner_record));
+                owners.append(&mut extra_owners);
+            });
         }
         describe_address_conflict(self).map_or(Ok(()), |message| Err(Error::conflict(message)))
     }

@@ -30,14 +30,15 @@ pub(super) fn list_nat_and_host_member_objects(ctx: &Context) -> Result<Reconcil
         || !netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Member)?
             .is_empty();
 
-    let components = [
-        (has_nat, ConvergeComponentId::Nat),
-        (is_member, ConvergeComponentId::Member),
-    ]
-    .into_iter();
-    let mut objects = box_as_reconciled_objects(
-        components.filter_map(|(is_present, component)| is_present.then_some(Ok(component))),
-    );
+    let mut components = Vec::new();
+    if has_nat {
+        components.push(ConvergeComponentId::Nat);
+    }
+    if is_member {
+        components.push(ConvergeComponentId::Member);
+    }
+
+    let mut objects = box_as_reconciled_objects(components.into_iter().map(Ok));
     if is_needed {
         objects.extend(fabric_ports::list_object_if_ports_exist(ctx)?);
     }
@@ -93,8 +94,8 @@ impl ReconciledObject for ConvergeComponentId {
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
-        // Also wait for link changes, because the component's links take their MTU from their
-        // bridges.
+        // Take and release the lock, to let any running change of a bridge or tunnel finish first.
+        // The links of a router or of NAT take their MTU from their bridges.
         drop(ctx.lock_link_changes()?);
         netpipe_tenants::wait_for_running_commands(ctx, self)
     }
@@ -102,37 +103,8 @@ impl ReconciledObject for ConvergeComponentId {
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
         let cookie = self.open_netns(ctx).and_then(|netns| netns.cookie().ok());
         match self {
-            Self::Hub => {
-                let name = ctx.store_id().map(names::fabric_hub_netns_name).into_iter();
-                let file = name.map(|name| WatchKey::File(Path::new(NETNS_DIR).join(name)));
-                let key_file = FabricFileName::WireguardKey.path(&ctx.state_dir);
-                file.chain(cookie.map(WatchKey::Namespace))
-                    .chain([WatchKey::Firewall, WatchKey::Routing])
-                    .chain(key_file.exists().then_some(WatchKey::File(key_file)))
-                    .collect()
-            }
-            Self::Nat => {
-                let managed_networks = lookup::read_managed_networks(ctx).unwrap_or_default();
-                let nat = managed_networks.nat_config();
-
-                let bridges = WatchKey::for_links(nat.gateways.iter().map(|(_, bridge, _)| bridge));
-                let mut keys = [bridges, vec![WatchKey::Firewall, WatchKey::Routing]].concat();
-                keys.extend(WatchKey::for_links(
-                    managed_networks
-                        .exits
-                        .values()
-                        .filter_map(TenantExitSelector::link),
-                ));
-                if nat::engine_isolation::has_non_engine_non_netpipe_bridge(ctx).unwrap_or(true) {
-                    keys.push(WatchKey::BridgePorts);
-                }
-                // Watch the Open vSwitch database too, because its tunnels have no records.
-                if ctx.has_ovs() {
-                    keys.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
-                }
-
-                keys
-            }
+            Self::Hub => hub_watch_keys(ctx, cookie),
+            Self::Nat => nat_watch_keys(ctx),
             Self::Member => vec![WatchKey::Firewall, WatchKey::Routing],
             Self::Router(tenant) => router_watch_keys(ctx, tenant, cookie),
         }
@@ -156,10 +128,49 @@ impl ReconciledObject for ConvergeComponentId {
     }
 }
 
+fn hub_watch_keys(ctx: &Context, cookie: Option<u64>) -> Vec<WatchKey> {
+    let mut keys = Vec::new();
+    if let Ok(name) = ctx.store_id().map(names::fabric_hub_netns_name) {
+        keys.push(WatchKey::File(Path::new(NETNS_DIR).join(name)));
+    }
+    if let Some(cookie) = cookie {
+        keys.push(WatchKey::Namespace(cookie));
+    }
+    keys.extend([WatchKey::Firewall, WatchKey::Routing]);
+
+    let key_file = FabricFileName::WireguardKey.path(&ctx.state_dir);
+    if key_file.exists() {
+        keys.push(WatchKey::File(key_file));
+    }
+    keys
+}
+
+fn nat_watch_keys(ctx: &Context) -> Vec<WatchKey> {
+    let managed_networks = lookup::read_managed_networks(ctx).unwrap_or_default();
+    let nat = managed_networks.nat_config();
+
+    let mut keys = WatchKey::for_links(nat.gateways.iter().map(|(_, bridge, _)| bridge));
+    keys.extend([WatchKey::Firewall, WatchKey::Routing]);
+    let exits = managed_networks.exits.values();
+    keys.extend(WatchKey::for_links(
+        exits.filter_map(TenantExitSelector::link),
+    ));
+
+    if nat::engine_isolation::has_non_engine_non_netpipe_bridge(ctx).unwrap_or(true) {
+        keys.push(WatchKey::BridgePorts);
+    }
+    // Watch the Open vSwitch database too, because its tunnels have no records.
+    if ctx.has_ovs() {
+        keys.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
+    }
+    keys
+}
+
 fn router_watch_keys(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) -> Vec<WatchKey> {
     let mut keys = netns_file_watch_keys(ctx, tenant);
-    keys.extend(cookie.map(WatchKey::Namespace));
-    keys.extend(cookie.map(WatchKey::FirewallOf));
+    if let Some(cookie) = cookie {
+        keys.extend([WatchKey::Namespace(cookie), WatchKey::FirewallOf(cookie)]);
+    }
 
     let desired = ctx.store_id().and_then(|store| {
         Ok(lookup::read_managed_networks(ctx)?.build_desired_router(tenant, store))
@@ -216,8 +227,13 @@ pub(super) fn remove_unused_routers(
     let mut tenants_with_network = BTreeSet::new();
     let mut all_records_readable = true;
     for (_, record) in ctx.registry()?.network_record_results()? {
-        all_records_readable &= record.is_ok();
-        tenants_with_network.extend(record.ok().and_then(|record| record.spec.tenant));
+        let Ok(record) = record else {
+            all_records_readable = false;
+            continue;
+        };
+        if let Some(tenant) = record.spec.tenant {
+            tenants_with_network.insert(tenant);
+        }
     }
 
     let managed_networks = lookup::read_managed_networks(ctx)?;

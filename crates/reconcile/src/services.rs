@@ -37,9 +37,10 @@ pub(super) fn list_backend_services_not_in_store(ctx: &Context) -> Result<Reconc
         for (id, service) in record.service_ids().zip(record.services()) {
             let stored = stored.get(&id);
             if stored.is_none_or(|stored| stored.addresses != service.addresses) {
+                let (tenant, _) = id;
                 missing.push(Ok(MissingService {
                     backend: record.owner.clone(),
-                    tenant: id.0,
+                    tenant,
                     service: service.clone(),
                 }));
             }
@@ -97,12 +98,14 @@ pub(super) fn remove_services_without_backends(
     }
 
     match services::allocate::remove_unused_services(ctx, |_| true, &pruned.released) {
-        Ok(removed) => pruned
-            .actions
-            .extend(removed.iter().map(|((tenant, name), record)| {
+        Ok(removed) => {
+            for ((tenant, name), record) in removed {
                 let freed = join_with_commas(&record.addresses);
-                format!("service {name} of {tenant}: removed, it has no backends; freed {freed}")
-            })),
+                pruned.actions.push(format!(
+                    "service {name} of {tenant}: removed, it has no backends; freed {freed}"
+                ));
+            }
+        }
         Err(error) => pruned.errors.push(error.with_prefix("services")),
     }
 
