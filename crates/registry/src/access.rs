@@ -13,8 +13,11 @@ impl AttachmentRecord {
     /// Returns the name of the veth peer of an attachment in a tenant's network: the port in the
     /// tenant's router, or the bridge port for a VLAN network.
     pub fn tenant_port_name(&self) -> Option<&IfName> {
-        let bridge_port = self.host_ifname.as_ref().filter(|_| self.tenant.is_some());
-        self.router_port.as_ref().or(bridge_port)
+        match &self.router_port {
+            Some(router_port) => Some(router_port),
+            None if self.tenant.is_some() => self.host_ifname.as_ref(),
+            None => None,
+        }
     }
 
     /// Returns the attachment's own access lists, without the network's defaults.
@@ -74,6 +77,7 @@ impl AttachmentRecord {
             return Some((project.as_str(), service.as_str()));
         }
 
+        // Compose names a container `PROJECT-SERVICE-NUMBER`, or the same with underscores.
         let (project_and_service, number) = self.target_dns_name()?.rsplit_once(['-', '_'])?;
         let service = self.compose_service()?;
         let project = project_and_service
@@ -107,9 +111,11 @@ impl AttachmentRecord {
     /// Returns the container's name. Until Docker has reported the container's start, the record
     /// has the name only as its second DNS name, after the short ID.
     pub fn container_name(&self) -> Option<&str> {
-        let pending_dns = self.dns.as_ref().filter(|_| self.awaits_engine_move());
-        let name = pending_dns.and_then(|dns| dns.names.get(1));
-        self.target_dns_name().or(name.map(|alias| alias.as_str()))
+        if !self.awaits_engine_move() {
+            return self.target_dns_name();
+        }
+        let name = self.dns.as_ref()?.names.get(1)?;
+        Some(name.as_str())
     }
 
     /// Returns the target through which the attachment's namespace can be found, even before Docker

@@ -21,9 +21,12 @@ use netpipe_sys::link::Link;
 impl AddressRecord {
     /// Flattens the record into one record per owner: the first owner, followed by its rivals.
     pub fn into_owners(mut self) -> Vec<Self> {
-        let rivals = self.rival.take().map(|rival| rival.into_owners());
-        let rivals = rivals.into_iter().flatten();
-        std::iter::once(self).chain(rivals).collect()
+        let rival = self.rival.take();
+        let mut owners = vec![self];
+        if let Some(rival) = rival {
+            owners.extend(rival.into_owners());
+        }
+        owners
     }
 
     /// Chains the `owners` into one record, reversing [`AddressRecord::into_owners`]. Returns
@@ -52,7 +55,8 @@ impl AddressRecord {
             ReservationNote::Compose(service) => service,
             _ => note.strip_prefix(OWNER_MARK_PREFIX)?,
         };
-        Some(owner_path.split_once('/')?.0)
+        let (host, _) = owner_path.split_once('/')?;
+        Some(host)
     }
 
     /// Returns whether the address is only being kept for the next start of a stopped Docker
@@ -163,6 +167,14 @@ pub struct DisputedAddress {
     pub unlisted_owner: Option<AttachmentId>,
 }
 
+/// An address that an attachment uses, with its keys in all address spaces of its segment.
+struct AddressInUse<'r> {
+    record: &'r AttachmentRecord,
+    network: &'r NetworkName,
+    ip: IpAddr,
+    keys: Vec<Vec<u8>>,
+}
+
 impl Registry<'_> {
     /// Applies `change` to the list of an address's owners, retrying by compare-and-swap.
     pub fn update_address_owners(
@@ -183,12 +195,9 @@ impl Registry<'_> {
                 return Ok(());
             }
 
-            let txn = Txn::when([Compare::mod_revision_equals(key, revision)]);
-            if self
-                .kv
-                .txn(&txn.then([build_set_owners_op(key, after)?]))?
-                .succeeded
-            {
+            let guard = Compare::mod_revision_equals(key, revision);
+            let txn = Txn::when([guard]).then([build_set_owners_op(key, after)?]);
+            if self.kv.txn(&txn)?.succeeded {
                 return Ok(());
             }
         }
@@ -204,10 +213,10 @@ impl Registry<'_> {
 
         for ip in record.all_addresses().map(ipnetwork::IpNetwork::ip) {
             self.update_address_owners(&keys::address_key(network, ip), |owners| {
-                if owners
+                let is_listed = owners
                     .iter()
-                    .any(|entry| entry.owner.as_ref() == Some(owner))
-                {
+                    .any(|entry| entry.owner.as_ref() == Some(owner));
+                if is_listed {
                     return;
                 }
 
@@ -245,34 +254,14 @@ impl Registry<'_> {
         records: &[AttachmentRecord],
         mut other_keys: BTreeSet<Vec<u8>>,
     ) -> Result<Vec<DisputedAddress>> {
-        let mut spaces_by_network: BTreeMap<&NetworkName, Vec<NetworkName>> = BTreeMap::new();
-        let mut used_addresses = Vec::new();
-        for record in records.iter().filter(|record| !record.is_unfinished()) {
-            let Some(network) = &record.network else {
-                continue;
-            };
-            if !spaces_by_network.contains_key(network) {
-                spaces_by_network.insert(network, self.network_address_spaces(network)?);
-            }
-            let spaces = spaces_by_network.get(network).into_iter().flatten();
-
-            // Skip leased addresses: an expired lease may belong to another attachment by now.
-            for ip in record.addresses.iter().map(ipnetwork::IpNetwork::ip) {
-                let keys: Vec<_> = spaces
-                    .clone()
-                    .map(|space| keys::address_key(space, ip))
-                    .collect();
-                for key in &keys {
-                    other_keys.remove(key);
-                }
-                used_addresses.push((record, network, ip, keys));
-            }
+        let used_addresses = self.list_addresses_in_use(records)?;
+        let used_keys = || used_addresses.iter().flat_map(|address| &address.keys);
+        for key in used_keys() {
+            other_keys.remove(key);
         }
 
-        let keys_to_read = used_addresses
-            .iter()
-            .flat_map(|(.., keys)| keys)
-            .chain(&other_keys);
+        // Read all address records at once.
+        let keys_to_read = used_keys().chain(&other_keys);
         let mut stored = BTreeMap::new();
         for pair in self.read_ranges(keys_to_read.cloned().map(RangeRequest::for_key))? {
             // Ignore an unreadable record here, because `gc` and `ip list` report it.
@@ -280,19 +269,25 @@ impl Registry<'_> {
             stored.insert(pair.key, address_record);
         }
 
+        // Compare each attachment with the recorded owners of its addresses.
         let mut disputes = Vec::new();
-        for (record, network, ip, keys) in used_addresses {
-            let entries = keys.iter().filter_map(|key| stored.get(key).cloned());
+        for address in &used_addresses {
+            let entries = address
+                .keys
+                .iter()
+                .filter_map(|key| stored.get(key).cloned());
             let Some(entries) = entries.collect::<Option<Vec<_>>>() else {
                 continue;
             };
-            if let Some(dispute) = detect_address_dispute(record, network, ip, entries)
+            if let Some(dispute) =
+                detect_address_dispute(address.record, address.network, address.ip, entries)
                 && !disputes.contains(&dispute)
             {
                 disputes.push(dispute);
             }
         }
 
+        // Any other address is disputed if it has several owners, one of them on this host.
         for key in &other_keys {
             if let Some(Some(address_record)) = stored.remove(key)
                 && let Some((network, ip)) = keys::parse_network_and_ip(key)
@@ -308,6 +303,39 @@ impl Registry<'_> {
             }
         }
         Ok(disputes)
+    }
+
+    /// Returns the registered addresses of the finished attachments among `records`.
+    fn list_addresses_in_use<'r>(
+        &self,
+        records: &'r [AttachmentRecord],
+    ) -> Result<Vec<AddressInUse<'r>>> {
+        let mut spaces_by_network: BTreeMap<&NetworkName, Vec<NetworkName>> = BTreeMap::new();
+        let mut addresses = Vec::new();
+        for record in records.iter().filter(|record| !record.is_unfinished()) {
+            let Some(network) = &record.network else {
+                continue;
+            };
+            if !spaces_by_network.contains_key(network) {
+                spaces_by_network.insert(network, self.network_address_spaces(network)?);
+            }
+            let spaces = &spaces_by_network[network];
+
+            // Skip leased addresses: an expired lease may belong to another attachment by now.
+            for ip in record.addresses.iter().map(ipnetwork::IpNetwork::ip) {
+                let keys = spaces
+                    .iter()
+                    .map(|space| keys::address_key(space, ip))
+                    .collect();
+                addresses.push(AddressInUse {
+                    record,
+                    network,
+                    ip,
+                    keys,
+                });
+            }
+        }
+        Ok(addresses)
     }
 }
 
@@ -332,7 +360,11 @@ fn detect_address_dispute(
     let is_listed = owners_seen
         .iter()
         .any(|entry| entry.owner.as_ref() == Some(&record.owner));
-    (!is_listed || owners_seen.len() > 1).then(|| DisputedAddress {
+    if is_listed && owners_seen.len() == 1 {
+        return None;
+    }
+
+    Some(DisputedAddress {
         network: network.clone(),
         ip,
         owners: owners_seen,

@@ -39,23 +39,24 @@ pub struct AppliedRevisionsByHost {
 
 impl AppliedRevisionsByHost {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
-        let applied = kv
-            .get_prefix(&keys::all_hosts_marks_and_queries_prefix())?
-            .into_iter()
-            .filter_map(|pair| {
-                let host = keys::parse_applied_key_host(&pair.key)?;
-                let written_at = pair.mod_revision;
-                let AppliedRevisions {
-                    members, networks, ..
-                } = decode(&pair.key, &pair.value).ok()?;
-                // Ignore a report of a revision later than the report itself: it refers to the
-                // store before a restore.
-                (members.max(networks) < written_at)
-                    .then_some((host, AppliedRevisions::new(members, networks)))
-            });
+        let mut applied = BTreeMap::new();
+        for pair in kv.get_prefix(&keys::all_hosts_marks_and_queries_prefix())? {
+            let Some(host) = keys::parse_applied_key_host(&pair.key) else {
+                continue;
+            };
+            let Ok(report) = decode::<AppliedRevisions>(&pair.key, &pair.value) else {
+                continue;
+            };
+
+            // A report can only name revisions from before it was written. Ignore any other report:
+            // it refers to the store before a restore.
+            if report.members.max(report.networks) < pair.mod_revision {
+                applied.insert(host, AppliedRevisions::new(report.members, report.networks));
+            }
+        }
 
         Ok(Self {
-            applied: applied.collect(),
+            applied,
             agents: host::list_running_agents(kv)?,
         })
     }

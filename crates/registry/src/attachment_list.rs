@@ -66,14 +66,7 @@ impl AttachmentList {
 
 /// Decodes an attachment record, and checks that the record belongs under `key`.
 pub fn decode_attachment(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
-    let record = match DECODE_CACHE.get().map(lock_ignoring_poison).as_mut() {
-        Some(cache) => match cache.entry(value.into()) {
-            Entry::Occupied(cached) => cached.get().clone(),
-            Entry::Vacant(vacant) => vacant.insert(decode(key, value)?).clone(),
-        },
-        None => decode(key, value)?,
-    };
-
+    let record = decode_through_cache(key, value)?;
     if keys::attachment_key(&record.owner) == key {
         Ok(record)
     } else {
@@ -85,6 +78,19 @@ pub fn decode_attachment(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
             record.owner
         ))
         .with_hint("another program wrote it; delete it if nothing needs it"))
+    }
+}
+
+/// Decodes an attachment record, using the cache if this process has enabled it.
+fn decode_through_cache(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
+    let Some(cache) = DECODE_CACHE.get() else {
+        return decode(key, value);
+    };
+
+    let mut cache = lock_ignoring_poison(cache);
+    match cache.entry(value.into()) {
+        Entry::Occupied(cached) => Ok(cached.get().clone()),
+        Entry::Vacant(vacant) => Ok(vacant.insert(decode(key, value)?).clone()),
     }
 }
 
@@ -131,27 +137,27 @@ fn keep_readable_and_collect_errors<T>(
     results: Vec<Result<T>>,
     errors: &mut Vec<String>,
 ) -> Vec<T> {
-    results
-        .into_iter()
-        .filter_map(|result| result.map_err(|error| errors.push(error.to_string())).ok())
-        .collect()
+    let mut readable = Vec::new();
+    for result in results {
+        match result {
+            Ok(record) => readable.push(record),
+            Err(error) => errors.push(error.to_string()),
+        }
+    }
+    readable
 }
 
 impl Registry<'_> {
     pub fn read_all_hosts_records(&self) -> Result<AllHostsAttachmentsTunnelsPorts> {
+        let attachments = self.kv.get_prefix(&keys::all_attachments_prefix())?;
+        let tunnels = self.list_records(&keys::every_host_tunnels_prefix())?;
+        let ports = self.list_records(&keys::all_nic_ports_prefix())?;
+
         let mut unreadable = Vec::new();
         Ok(AllHostsAttachmentsTunnelsPorts {
-            attachments: AttachmentList::from_key_values(
-                &self.kv.get_prefix(&keys::all_attachments_prefix())?,
-            ),
-            tunnels: keep_readable_and_collect_errors(
-                self.list_records(&keys::every_host_tunnels_prefix())?,
-                &mut unreadable,
-            ),
-            ports: keep_readable_and_collect_errors(
-                self.list_records(&keys::all_nic_ports_prefix())?,
-                &mut unreadable,
-            ),
+            attachments: AttachmentList::from_key_values(&attachments),
+            tunnels: keep_readable_and_collect_errors(tunnels, &mut unreadable),
+            ports: keep_readable_and_collect_errors(ports, &mut unreadable),
             unreadable,
         })
     }

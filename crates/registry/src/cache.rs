@@ -34,6 +34,7 @@ impl RecordCache {
             keys::agent_memory_cache_prefixes(host).map(KeyRange::from_prefix),
         )?;
 
+        // Subscribe to the raw cache only once, and pass each decoded change to all subscribers.
         let own_host = host.to_owned();
         let subscribers = Arc::<Mutex<Vec<Subscriber>>>::default();
         let shared_subscribers = Arc::clone(&subscribers);
@@ -46,6 +47,7 @@ impl RecordCache {
             );
         });
 
+        // The first subscriber keeps the address index up to date.
         let addresses = Arc::new(Mutex::new(UsedIpsByNetwork::new(host)));
         let cache = Self {
             cache,
@@ -103,8 +105,11 @@ impl RecordCache {
     ) -> Option<T> {
         let is_listed = self.has_initial_list();
         let index = lock_ignoring_poison(&self.addresses);
-        (is_listed && index.note_prefix == reservation_comment_prefix_for_host(host))
-            .then(|| read(&index))
+        let is_for_host = index.note_prefix == reservation_comment_prefix_for_host(host);
+        if !is_listed || !is_for_host {
+            return None;
+        }
+        Some(read(&index))
     }
 }
 
@@ -116,12 +121,8 @@ fn notify_subscribers(
 ) {
     let record;
     let event = match change {
-        KvCacheEvent::Key {
-            key,
-            before,
-            after: now,
-        } => {
-            record = RecordChange::new(own_host, key, before, now);
+        KvCacheEvent::Key { key, before, after } => {
+            record = RecordChange::new(own_host, key, before, after);
             RecordCacheEvent::Changed(key, &record)
         }
         KvCacheEvent::Listed => RecordCacheEvent::Listed,

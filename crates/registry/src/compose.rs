@@ -166,14 +166,14 @@ impl Registry<'_> {
     pub fn list_compose_records(&self) -> Result<Vec<Result<ComposeServiceRecord>>> {
         let mut services =
             self.list_records::<ComposeServiceRecord>(&keys::one_host_compose_prefix(self.host))?;
-        services.retain(|record| {
-            !record
-                .as_ref()
-                .is_ok_and(|record| record.service.as_str() == keys::COMPOSE_HOOKS_KEY_PART)
-        });
+        // A project's hooks are stored under the same prefix, as a service with a reserved name.
+        let is_hooks_record =
+            |record: &ComposeServiceRecord| record.service.as_str() == keys::COMPOSE_HOOKS_KEY_PART;
+        services.retain(|record| !record.as_ref().is_ok_and(is_hooks_record));
         Ok(services)
     }
 
+    /// Returns the addresses that the service has reserved in `network`, each with its label.
     pub fn compose_reservations(
         &self,
         record: &ComposeServiceRecord,
@@ -229,6 +229,7 @@ impl Registry<'_> {
         let mut unreserved_ips = BTreeMap::<_, Vec<_>>::new();
         let mut ops = vec![Op::put(after.key(), encode(after)?)];
 
+        // Take over each of the service's existing reservations. Any other address must be free.
         for (address, note) in to_reserve {
             let key = address.key();
             let existing = self.read_compose_reservation(after, &key)?;
@@ -236,16 +237,13 @@ impl Registry<'_> {
                 key.clone(),
                 encode(&build_ip_reservation_record(note, existing.as_ref()))?,
             ));
-            compares.push(match existing {
-                Some(existing) => existing.unchanged_guard(),
-                None => {
-                    unreserved_ips
-                        .entry(&address.network)
-                        .or_default()
-                        .push(address.ip);
-                    Compare::key_missing(key)
-                }
-            });
+            if let Some(existing) = existing {
+                compares.push(existing.unchanged_guard());
+            } else {
+                compares.push(Compare::key_missing(key));
+                let ips = unreserved_ips.entry(&address.network).or_default();
+                ips.push(address.ip);
+            }
         }
 
         for address in to_free {
@@ -255,6 +253,7 @@ impl Registry<'_> {
             }
         }
 
+        // A newly reserved address must also be free in the segment's other address spaces.
         for (network, ips) in unreserved_ips {
             // Leave room for the comparison that the store client adds, which prevents a change
             // whose response was lost from being applied later.
@@ -270,6 +269,7 @@ impl Registry<'_> {
             return Ok(true);
         }
 
+        // If the service's record is unchanged, then one of the addresses caused the failure.
         if self.get_record(&before.key())?.as_ref() == Some(before) {
             Ok(false)
         } else {

@@ -99,10 +99,11 @@ impl ContainerDescription {
     /// Returns the container's image name without its tag or digest.
     pub fn image_repository(&self) -> &str {
         let without_digest = self.image.split('@').next().unwrap_or_default();
-        let parts = without_digest
-            .rsplit_once(':')
-            .filter(|(_, tag)| !tag.contains('/'));
-        parts.map_or(without_digest, |(repository, _)| repository)
+        match without_digest.rsplit_once(':') {
+            // A colon before a slash belongs to the registry's port, not to a tag.
+            Some((repository, tag)) if !tag.contains('/') => repository,
+            _ => without_digest,
+        }
     }
 }
 
@@ -126,11 +127,11 @@ impl AttachmentRecord {
         let is_ready = |listing: &ContainerDiscoveryRecord| {
             listing.health == BackendHealth::Healthy && !listing.container.is_too_large
         };
-        self.listing.as_ref().is_some_and(is_ready)
-            && matches!(
-                self.phase(),
-                LifecyclePhase::Active | LifecyclePhase::Extending | LifecyclePhase::Updating
-            )
+        let is_usable = matches!(
+            self.phase(),
+            LifecyclePhase::Active | LifecyclePhase::Extending | LifecyclePhase::Updating
+        );
+        is_usable && self.listing.as_ref().is_some_and(is_ready)
     }
 
     /// Returns whether the record makes routers or proxies send new connections to the container.

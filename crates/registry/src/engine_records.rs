@@ -25,6 +25,7 @@ pub struct ComposeAndDockerRecords {
 }
 
 impl ComposeAndDockerRecords {
+    /// Returns whether an undecodable record has a string that is `name` or ends in `:<name>`.
     pub fn unreadable_records_mention(&self, name: &str) -> bool {
         let forms = [format!("\"{name}\""), format!(":{name}\"")];
         self.unreadable
@@ -89,15 +90,13 @@ impl Registry<'_> {
         txn.compares
             .extend(engine_records.unchanged_guards.iter().cloned());
 
-        if self.commit_if_unchanged(
-            &[RecordGuard::new(keys::network_key(name), record)?],
-            txn,
-            DiskSyncMode::Now,
-        )? {
+        let guard = RecordGuard::new(keys::network_key(name), record)?;
+        if self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)? {
             return Ok(true);
         }
 
-        self.require_no_used_addresses(&[name]).map(|()| false)
+        self.require_no_used_addresses(&[name])?;
+        Ok(false)
     }
 
     /// Replaces a record with a version that differs only in its users. Returns `false` if the

@@ -1,5 +1,6 @@
-//! The records of a fabric. Managers write all of them except the VTEP records, which each host
-//! writes for itself.
+//! The records of a fabric: a group of hosts whose tenant networks are joined by tunnels. The
+//! managers, which are the hosts that admit new hosts, write all of these records except the tunnel
+//! endpoint (VTEP) records. Each host writes its own VTEP record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,18 +36,21 @@ pub struct FabricRecord {
     pub generation: u64,
 }
 
+/// The position of the epoch within `FabricRecord::generation`.
+const EPOCH_SHIFT: u32 = 32;
+
 impl FabricRecord {
     /// Returns the time of the store's last recovery or restore, in seconds since 1970, or 0 for
     /// the original store. The epoch is encoded in `generation`, so that earlier releases also
     /// honour and preserve it.
     pub fn epoch(&self) -> u64 {
-        self.generation >> 32
+        self.generation >> EPOCH_SHIFT
     }
 
     /// Starts a new epoch, in which the Raft member at `voter` is the only voter of a store that
     /// supersedes all earlier stores.
     pub fn begin_epoch(&mut self, voter: IpAddr, now: u64) {
-        self.generation = now.max(self.epoch() + 1) << 32;
+        self.generation = now.max(self.epoch() + 1) << EPOCH_SHIFT;
         self.managers = vec![voter];
     }
 
@@ -157,6 +161,14 @@ pub fn list_join_tokens(kv: &dyn Kv) -> Result<Vec<(HexBytes32, JoinTokenRecord)
         .list_readable_records(&keys::join_tokens_prefix(), keys::parse_join_token_digest)
 }
 
+fn quote_host_names(hosts: &[String]) -> String {
+    join_with_commas(
+        hosts
+            .iter()
+            .map(|host| format!("`{}`", escape_and_truncate(host))),
+    )
+}
+
 /// The hosts of a fabric by name. A host whose records cannot be read is omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricHosts(pub BTreeMap<String, (NodeRecord, VtepRecord)>);
@@ -176,15 +188,19 @@ impl FabricHosts {
         let mut hosts = BTreeMap::new();
 
         for (key, value) in pairs {
-            match keys::parse_node_or_vtep(key) {
-                Some((kind, host)) if kind == keys::NODES_KEY_PART => {
-                    nodes.extend(decode(key, value.as_ref()).map(|node| (host, node)));
+            let Some((kind, host)) = keys::parse_node_or_vtep(key) else {
+                continue;
+            };
+
+            if kind == keys::NODES_KEY_PART {
+                if let Ok(node) = decode(key, value.as_ref()) {
+                    nodes.insert(host, node);
                 }
-                Some((kind, host)) if kind == keys::VTEPS_KEY_PART => {
-                    let records = nodes.remove(&host).zip(decode(key, value.as_ref()).ok());
-                    hosts.extend(records.map(|records| (host, records)));
+            } else if kind == keys::VTEPS_KEY_PART {
+                let node = nodes.remove(&host);
+                if let (Some(node), Ok(vtep)) = (node, decode(key, value.as_ref())) {
+                    hosts.insert(host, (node, vtep));
                 }
-                _ => {}
             }
         }
 
@@ -218,11 +234,7 @@ impl FabricHosts {
             return Ok(());
         }
 
-        let hosts = join_with_commas(
-            old_hosts
-                .iter()
-                .map(|host| format!("`{}`", escape_and_truncate(host))),
-        );
+        let hosts = quote_host_names(old_hosts);
         Err(Error::conflict(format!(
             "network `{network}` can have neither default access lists nor an exit: an earlier \
              release of netpipe runs on {hosts}"
@@ -239,11 +251,7 @@ impl FabricHosts {
             return Ok(());
         }
 
-        let hosts = join_with_commas(
-            old_hosts
-                .iter()
-                .map(|host| format!("`{}`", escape_and_truncate(host))),
-        );
+        let hosts = quote_host_names(old_hosts);
         Err(Error::conflict(format!(
             "service `{service}` cannot work on all hosts: an earlier release of netpipe runs \
              on {hosts}"

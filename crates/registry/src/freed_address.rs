@@ -47,6 +47,18 @@ impl FreedIpPreviousOwners {
         }
     }
 
+    /// Adds the names of an `earlier` record of the same address. Returns `None` if the owners
+    /// were on different hosts, or have too many names.
+    fn merged_with(mut self, earlier: Option<Self>) -> Option<Self> {
+        if let Some(earlier) = earlier {
+            if earlier.host != self.host {
+                return None;
+            }
+            self.names.extend(earlier.names);
+        }
+        (self.names.len() <= MAX_OWNER_NAMES).then_some(self)
+    }
+
     /// Returns whether an attachment is on the previous owner's host and has all of that owner's
     /// names, and thus all of its access rights. This is true of a restarted container.
     pub fn is_previous_owner(&self, record: &AttachmentRecord) -> bool {
@@ -88,12 +100,10 @@ impl Registry<'_> {
         ip: IpAddr,
         owners: Option<FreedIpPreviousOwners>,
     ) -> Result<Op> {
-        let earlier = self.freed_address_record(tenant, ip)?;
-        let owners = owners.and_then(|mut merged| {
-            let earlier = earlier.map_or_else(|| merged.clone(), |record| record.0);
-            merged.names.extend(earlier.names);
-            (earlier.host == merged.host && merged.names.len() <= MAX_OWNER_NAMES).then_some(merged)
-        });
+        let earlier = self
+            .freed_address_record(tenant, ip)?
+            .map(|(earlier, _)| earlier);
+        let owners = owners.and_then(|owners| owners.merged_with(earlier));
 
         let unknown = FreedIpPreviousOwners {
             version: RECORD_VERSION,
@@ -120,17 +130,16 @@ impl Registry<'_> {
             return Ok(Vec::new());
         }
 
-        keys.into_iter()
-            .filter_map(|key| keys::parse_network_and_ip(key))
-            .filter(|(network, _)| record.network.as_ref() == Some(network))
-            .map(|(_, ip)| {
-                self.freed_address_put_op(
-                    tenant,
-                    ip,
-                    Some(FreedIpPreviousOwners::from_attachment(record)),
-                )
-            })
-            .collect()
+        let mut ops = Vec::new();
+        for key in keys {
+            if let Some((network, ip)) = keys::parse_network_and_ip(key)
+                && record.network.as_ref() == Some(&network)
+            {
+                let owners = FreedIpPreviousOwners::from_attachment(record);
+                ops.push(self.freed_address_put_op(tenant, ip, Some(owners))?);
+            }
+        }
+        Ok(ops)
     }
 
     /// Records an address as freed, with an unknown previous owner.
@@ -140,9 +149,8 @@ impl Registry<'_> {
             && let Ok(Some(spec)) = self.network(&network)
             && let Some(tenant) = &spec.tenant
         {
-            self.kv.txn(&Txn::unconditional([
-                self.freed_address_put_op(tenant, ip, None)?
-            ]))?;
+            let put = self.freed_address_put_op(tenant, ip, None)?;
+            self.kv.txn(&Txn::unconditional([put]))?;
         }
         Ok(())
     }

@@ -70,6 +70,7 @@ impl Registry<'_> {
             return Ok(true);
         }
 
+        // Replace the JSON comparisons by revision comparisons, unless a record has really changed.
         txn.compares.truncate(caller_compare_count);
         let mut has_other_encoding = false;
         for guard in guards {
@@ -86,7 +87,11 @@ impl Registry<'_> {
             txn.compares.push(unchanged);
         }
 
-        Ok(has_other_encoding && self.commit_txn(&txn, sync_mode)?)
+        // If all records have the expected JSON, a comparison of the caller failed. Do not retry.
+        if !has_other_encoding {
+            return Ok(false);
+        }
+        self.commit_txn(&txn, sync_mode)
     }
 }
 

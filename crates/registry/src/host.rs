@@ -124,10 +124,11 @@ impl Registry<'_> {
         for (prefix, local_host) in self.link_user_prefixes_by_host()? {
             ranges.push(RangeRequest::for_range(range_start, prefix.clone()));
             range_start = prefix_range_end(&prefix);
-            ranges.extend(
-                local_host
-                    .map(|host| RangeRequest::for_prefix(keys::link_users_prefix(&host, link))),
-            );
+            if let Some(host) = local_host {
+                ranges.push(RangeRequest::for_prefix(keys::link_users_prefix(
+                    &host, link,
+                )));
+            }
         }
         ranges.push(RangeRequest::for_range(
             range_start,
@@ -138,7 +139,11 @@ impl Registry<'_> {
         for batch in ranges.chunks(MAX_TXN_OPS) {
             let responses = match batch {
                 [request] => vec![self.kv.range(request)?],
-                requests => host_records::read_ranges_atomically(self.kv, requests.to_vec())?.1,
+                requests => {
+                    let (_, responses) =
+                        host_records::read_ranges_atomically(self.kv, requests.to_vec())?;
+                    responses
+                }
             };
             let pairs = responses.iter().flat_map(|range| &range.kvs);
             let link_users = pairs

@@ -156,17 +156,14 @@ pub(super) fn ips_in_bridge_port_or_tunnel_record(pair: &KeyValue) -> Vec<HostAd
             .map_or_else(|_| Vec::new(), |record| record.host_addresses())
     }
 
-    match &pair.key {
-        key if key.starts_with(&keys::all_bridges_prefix()) => {
-            decode_addresses_as::<BridgeRecord>(pair)
-        }
-        key if key.starts_with(&keys::all_nic_ports_prefix()) => {
-            decode_addresses_as::<NicPortRecord>(pair)
-        }
-        key if key.starts_with(&keys::every_host_tunnels_prefix()) => {
-            decode_addresses_as::<TunnelRecord>(pair)
-        }
-        _ => Vec::new(),
+    if pair.key.starts_with(&keys::all_bridges_prefix()) {
+        decode_addresses_as::<BridgeRecord>(pair)
+    } else if pair.key.starts_with(&keys::all_nic_ports_prefix()) {
+        decode_addresses_as::<NicPortRecord>(pair)
+    } else if pair.key.starts_with(&keys::every_host_tunnels_prefix()) {
+        decode_addresses_as::<TunnelRecord>(pair)
+    } else {
+        Vec::new()
     }
 }
 
@@ -259,32 +256,36 @@ impl Registry<'_> {
         };
 
         let txn = Txn::when([record_unchanged]).then([Op::delete(entry.key())]);
-        Ok(!free || self.kv.txn(&txn)?.succeeded)
+        if !free {
+            return Ok(true);
+        }
+        Ok(self.kv.txn(&txn)?.succeeded)
+    }
+
+    /// Returns the recorded tunnels of the link's host that carry the link's segment.
+    fn tunnels_on_segment(&self, link_id: &HostLinkId) -> Result<Vec<TunnelRecord>> {
+        let records =
+            self.list_records::<TunnelRecord>(&keys::one_host_tunnels_prefix(&link_id.host))?;
+        let is_on_segment = |tunnel: &TunnelRecord| {
+            let link = tunnel.bridge.as_ref().unwrap_or(&tunnel.name);
+            self.canonical_segment(&Segment::new(link, tunnel.vlan))
+                == self.canonical_segment(&link_id.segment())
+        };
+        Ok(records
+            .into_iter()
+            .flatten()
+            .filter(is_on_segment)
+            .collect())
     }
 
     /// Returns whether recorded tunnels connect the links of two hosts.
     pub fn are_connected_by_tunnel(&self, a: &HostLinkId, b: &HostLinkId) -> Result<bool> {
-        let tunnels_on_segment = |link_id: &HostLinkId| -> Result<Vec<TunnelRecord>> {
-            let records =
-                self.list_records::<TunnelRecord>(&keys::one_host_tunnels_prefix(&link_id.host))?;
-            let is_on_segment = |tunnel: &TunnelRecord| {
-                let link = tunnel.bridge.as_ref().unwrap_or(&tunnel.name);
-                self.canonical_segment(&Segment::new(link, tunnel.vlan))
-                    == self.canonical_segment(&link_id.segment())
-            };
-            Ok(records
-                .into_iter()
-                .flatten()
-                .filter(is_on_segment)
-                .collect())
-        };
-
-        let a_tunnels = tunnels_on_segment(a)?;
+        let a_tunnels = self.tunnels_on_segment(a)?;
         if a_tunnels.is_empty() {
             return Ok(false);
         }
 
-        let b_tunnels = tunnels_on_segment(b)?;
+        let b_tunnels = self.tunnels_on_segment(b)?;
         Ok(a_tunnels.iter().any(|a_tunnel| {
             b_tunnels
                 .iter()

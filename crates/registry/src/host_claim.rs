@@ -87,6 +87,8 @@ impl StoredHostRegistration {
         Ok(has_name && decode_other_boot_agent(self.agent.as_ref(), claimant).is_none())
     }
 
+    /// Returns `true` if the claimant's machine owns the name or has no machine ID, and `false` if
+    /// the name is unclaimed. Fails if another machine owns the name.
     fn check_name_ownership(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
         let (Some(machine_id), Some(stored)) = (&claimant.machine, &self.machine) else {
             return Ok(claimant.machine.is_none());
@@ -121,19 +123,11 @@ impl StoredHostRegistration {
     /// running.
     pub fn claim_host_name(&self, kv: &dyn Kv, claimant: &HostNameClaimant<'_>) -> Result<()> {
         let has_name = self.check_name_ownership(claimant)?;
-        if let Some((pair, agent)) = decode_other_boot_agent(self.agent.as_ref(), claimant)
-            && probe_or_evict_agent(kv, pair, agent, claimant)?
-        {
-            return Err(Error::conflict(format!(
-                "host `{}` is already running, with another boot ID: this machine is a clone of \
-                 it",
-                claimant.host
-            ))
-            .with_hint(
-                "give the clone another name and an empty state directory: --host-name NAME \
-                 (NETPIPE_HOST)",
-            )
-            .with_hint("if the clone replaces that machine, shut that one down first"));
+        if let Some((pair, agent)) = decode_other_boot_agent(self.agent.as_ref(), claimant) {
+            let is_running = probe_or_evict_agent(kv, pair, agent, claimant)?;
+            if is_running {
+                return Err(cloned_machine_error(claimant.host));
+            }
         }
 
         if has_name {
@@ -148,12 +142,26 @@ impl StoredHostRegistration {
         let value = encode(&HostMachineIdRecord { version, machine })?;
         let if_unclaimed = Txn::when([Compare::key_missing(key.clone())]);
         if !kv.txn(&if_unclaimed.then([Op::put(key, value)]))?.succeeded {
+            // Another process claimed the name first. Fail unless it did so for this machine.
             Self::read(kv, claimant.host)?.check_name_ownership(claimant)?;
         }
         Ok(())
     }
 }
 
+fn cloned_machine_error(host: &str) -> Error {
+    let message = format!(
+        "host `{host}` is already running, with another boot ID: this machine is a clone of it"
+    );
+    Error::conflict(message)
+        .with_hint(
+            "give the clone another name and an empty state directory: --host-name NAME \
+             (NETPIPE_HOST)",
+        )
+        .with_hint("if the clone replaces that machine, shut that one down first")
+}
+
+/// Decodes an agent's record, and returns it if the agent runs in another boot than the claimant.
 fn decode_other_boot_agent<'p>(
     pair: Option<&'p KeyValue>,
     claimant: &HostNameClaimant<'_>,
@@ -181,7 +189,9 @@ fn probe_or_evict_agent(
     let mut probe_revision = pair.mod_revision;
     let mut deadline = Instant::now();
 
-    if lease.ttl > 0 && lease.granted_ttl - lease.ttl < AGENT_LEASE_OVERDUE_SECS {
+    // Probe the agent only if it has renewed its lease recently. Otherwise evict it at once.
+    let is_lease_fresh = lease.ttl > 0 && lease.granted_ttl - lease.ttl < AGENT_LEASE_OVERDUE_SECS;
+    if is_lease_fresh {
         deadline += AGENT_PROBE_TIMEOUT;
         if !agent.is_probed {
             let probe = encode(&agent.with_liveness_probe())?;
@@ -204,9 +214,11 @@ fn probe_or_evict_agent(
             return Ok(true);
         }
 
-        let delete = if_unchanged(current.mod_revision).then([Op::delete(pair.key.clone())]);
-        if Instant::now() >= deadline && kv.txn(&delete)?.succeeded {
-            return Ok(false);
+        if Instant::now() >= deadline {
+            let delete = if_unchanged(current.mod_revision).then([Op::delete(pair.key.clone())]);
+            if kv.txn(&delete)?.succeeded {
+                return Ok(false);
+            }
         }
         std::thread::sleep(AGENT_PROBE_POLL_INTERVAL);
     }

@@ -123,10 +123,10 @@ fn range_contains_key(range: &RangeRequest, key: &[u8]) -> bool {
 
 /// Returns whether a record belongs in the local copy of `host`.
 pub fn belongs_in_local_copy(host: &str, key: &[u8], value: &[u8]) -> bool {
-    host_key_ranges(host)
+    let is_in_copied_range = host_key_ranges(host)
         .iter()
-        .any(|range| range_contains_key(range, key))
-        || is_address_key(key) && is_address_held_on_host(host, key, value)
+        .any(|range| range_contains_key(range, key));
+    is_in_copied_range || (is_address_key(key) && is_address_held_on_host(host, key, value))
 }
 
 fn is_address_key(key: &[u8]) -> bool {
@@ -169,12 +169,14 @@ impl LocalCopyDelta {
         since: Revision,
         touched: &BTreeSet<Vec<u8>>,
     ) -> Result<Option<Self>> {
+        // Split the touched keys into addresses that the copy lacks, and keys that it has.
         let read_from_copy = |key: &Vec<u8>| copy.get(key).ok().flatten();
         let is_new_address = |key: &&Vec<u8>| is_address_key(key) && read_from_copy(key).is_none();
         let new_address_keys: BTreeSet<_> =
             touched.iter().filter(is_new_address).cloned().collect();
         let touched_in_copy: Vec<_> = touched.iter().filter_map(read_from_copy).collect();
 
+        // In one transaction, read the keys written since `since` and the touched keys.
         let ranges = host_key_ranges(host);
         let modified_requests = ranges
             .iter()
@@ -192,6 +194,7 @@ impl LocalCopyDelta {
         let counts = ranges.into_iter().zip(counts).collect();
         let current: Vec<_> = responses.into_iter().flat_map(|range| range.kvs).collect();
 
+        // Collect the addresses that these records own, in their old or their new version.
         let mut before: Vec<_> = current
             .iter()
             .filter_map(|pair| read_from_copy(&pair.key))
@@ -199,9 +202,8 @@ impl LocalCopyDelta {
         before.extend(touched_in_copy);
         let owned_before = collect_address_keys(&before);
         let owned_now = collect_address_keys(&current);
-        let address_keys: Vec<_> = (&(&owned_before | &owned_now) | &new_address_keys)
-            .into_iter()
-            .collect();
+        let owned_at_any_time = &owned_before | &owned_now;
+        let address_keys = Vec::from_iter(&owned_at_any_time | &new_address_keys);
 
         // Check the owner again: another attachment on this host may have taken over a released
         // address.
@@ -214,9 +216,11 @@ impl LocalCopyDelta {
             .collect();
         current.retain(|pair| !is_address_key(&pair.key) || is_own(pair));
 
+        // Every key involved counts as deleted, unless it has a current value.
         let old_keys = before.into_iter().map(|pair| pair.key).chain(address_keys);
         let mut pairs: BTreeMap<_, _> = old_keys.map(|key| (key, None)).collect();
         pairs.extend(current.into_iter().map(|pair| (pair.key, Some(pair.value))));
+
         // A revision older than the copy's means that the store was restored from a backup, so a
         // delta is not enough.
         Ok((revision >= since).then_some(Self {
@@ -265,7 +269,9 @@ pub fn find_unsynced_keys(
     let mut unsynced = BTreeSet::new();
     for mut range in ranges {
         range.keys_only = true;
-        unsynced.extend(&key_set(copy.range(&range)?) ^ &key_set(shared.range(&range)?));
+        let copied_keys = key_set(copy.range(&range)?);
+        let shared_keys = key_set(shared.range(&range)?);
+        unsynced.extend(copied_keys.symmetric_difference(&shared_keys).cloned());
     }
     Ok(unsynced)
 }
@@ -289,10 +295,8 @@ fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
 /// Returns the key of the record that `key` belongs to. An attachment or host link changes together
 /// with its addresses and index entries, so those keys map to the owner's key.
 pub fn owning_attachment_or_link_key(key: &[u8], value: &[u8]) -> Vec<u8> {
-    if let Ok(AddressRecord {
-        host_link: Some(link),
-        ..
-    }) = decode(key, value)
+    if let Ok(address_record) = decode::<AddressRecord>(key, value)
+        && let Some(link) = address_record.host_link
     {
         return link.record_key();
     }

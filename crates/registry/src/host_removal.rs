@@ -82,6 +82,7 @@ impl Registry<'_> {
             to_remove.records.extend(records);
         }
 
+        // The host's drain record is stored among the addresses.
         for pair in self.kv.get_prefix(&keys::all_addresses_prefix())? {
             if keys::parse_drained_host(&pair.key).is_some_and(|drained| drained == host) {
                 to_remove.records.push(("drains".into(), host.into()));
@@ -119,8 +120,8 @@ impl Registry<'_> {
             return Err(host_running_error(host));
         }
 
-        let tracking_registry =
-            self.with_freed_address_tracking(self.kv.get(&keys::fabric_settings_key())?.is_some());
+        let is_fabric = self.kv.get(&keys::fabric_settings_key())?.is_some();
+        let tracking_registry = self.with_freed_address_tracking(is_fabric);
         for key in &to_remove.address_keys {
             tracking_registry.record_freed_without_owner(key)?;
             self.update_address_owners(key, |owners| {
@@ -150,12 +151,12 @@ impl Registry<'_> {
             .filter(|host| *host != self.host && !agents.contains_key(*host))
             .collect();
 
-        let mut hints: Vec<_> = offline_hosts
-            .into_iter()
-            .take(3)
-            .map(host_del_hint)
-            .collect();
-        hints.retain(|hint| !error.hints().contains(hint));
-        hints.into_iter().fold(error, Error::with_hint)
+        let mut error = error;
+        for hint in offline_hosts.into_iter().take(3).map(host_del_hint) {
+            if !error.hints().contains(&hint) {
+                error = error.with_hint(hint);
+            }
+        }
+        error
     }
 }

@@ -37,21 +37,15 @@ type StoredKeyValues = BTreeMap<Vec<u8>, KeyValue>;
 pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
     let mut changed_count = 0;
     for _ in 0..MAX_CAS_ATTEMPTS {
-        let shared_prefixes = [keys::all_addresses_prefix()];
-        let mut stored = StoredKeyValues::new();
-        for prefix in shared_prefixes
-            .into_iter()
-            .chain(keys::host_record_prefixes(snapshot.host))
-        {
-            let pairs = kv.get_prefix(&prefix)?.into_iter();
-            stored.extend(pairs.map(|pair| (pair.key.clone(), pair)));
-        }
+        let stored = read_addresses_and_host_records(kv, snapshot.host)?;
 
         let mut all_committed = true;
         let changes = snapshot.plan_store_changes(&stored)?;
-        for batch in netpipe_store::split_into_txn_batches(&changes, MAX_TXN_OPS / 2, |(_, op)| {
-            op.put_value_len()
-        }) {
+        let batches =
+            netpipe_store::split_into_txn_batches(&changes, MAX_TXN_OPS / 2, |(_, op)| {
+                op.put_value_len()
+            });
+        for batch in batches {
             let unchanged = batch.iter().map(|(key, _)| {
                 let revision = stored.get(key).map_or(0, |pair| pair.mod_revision);
                 Compare::mod_revision_equals(key.clone(), revision)
@@ -69,6 +63,19 @@ pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -
         }
     }
     Err(concurrent_change_error())
+}
+
+/// Reads the addresses of all hosts, and the records of `host`.
+fn read_addresses_and_host_records(kv: &dyn Kv, host: &str) -> Result<StoredKeyValues> {
+    let prefixes =
+        std::iter::once(keys::all_addresses_prefix()).chain(keys::host_record_prefixes(host));
+    let mut stored = StoredKeyValues::new();
+    for prefix in prefixes {
+        for pair in kv.get_prefix(&prefix)? {
+            stored.insert(pair.key.clone(), pair);
+        }
+    }
+    Ok(stored)
 }
 
 /// Adds to `pairs` an address entry for each address that the bridge, port and tunnel records in
@@ -139,15 +146,17 @@ impl LocalRecordSnapshot<'_> {
                 continue;
             }
 
-            let put = || local_value.map(|value| Op::put(key.clone(), value.clone()));
             if keys::parse_network_and_ip(key).is_some() {
-                address_changes.extend(
-                    self.plan_address_change(key, stored_pair)?
-                        .map(|op| (key.clone(), op)),
-                );
+                if let Some(op) = self.plan_address_change(key, stored_pair)? {
+                    address_changes.push((key.clone(), op));
+                }
             } else if own_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
-                let op = put().or_else(|| self.is_complete.then(|| Op::delete(key.clone())));
-                record_changes.extend(op.map(|op| (key.clone(), op)));
+                let op = match local_value {
+                    Some(value) => Op::put(key.clone(), value.clone()),
+                    None if self.is_complete => Op::delete(key.clone()),
+                    None => continue,
+                };
+                record_changes.push((key.clone(), op));
             }
         }
 
@@ -186,25 +195,7 @@ impl LocalRecordSnapshot<'_> {
     ) -> Vec<AddressRecord> {
         let is_own = |owner: &AddressRecord| owner.owner_host() == Some(self.host);
         if !local.iter().any(is_own) {
-            if stored.is_empty() {
-                // Skip service addresses: they are republished only together with the service's
-                // record.
-                local
-                    .retain(|owner| owner.owner_host().is_none() && owner.service_name().is_none());
-                return local;
-            }
-
-            let without_removed_owner = |owner: AddressRecord| {
-                if self.is_complete {
-                    owner.without_owner_on_host(self.host)
-                } else {
-                    Some(owner)
-                }
-            };
-            return stored
-                .into_iter()
-                .filter_map(without_removed_owner)
-                .collect();
+            return self.owners_of_address_unused_here(local, stored);
         }
 
         local.retain(is_own);
@@ -213,13 +204,15 @@ impl LocalRecordSnapshot<'_> {
             // has moved here since. A running container also takes precedence over a stopped
             // container.
             let runs_here = !local.iter().all(AddressRecord::is_for_stopped_container);
+            let is_from_outdated_backup = predates_data_loss && backup.is_outdated;
             let is_on_other_host =
                 |owner: &AddressRecord| owner.owner_host().is_some_and(|host| host != self.host);
             let is_superseded = |owner: &AddressRecord| {
-                predates_data_loss && backup.is_outdated
-                    || runs_here && owner.is_for_stopped_container()
+                is_from_outdated_backup || (runs_here && owner.is_for_stopped_container())
             };
-            stored.retain(|owner| !is_on_other_host(owner) || !is_superseded(owner));
+            stored.retain(|owner| !(is_on_other_host(owner) && is_superseded(owner)));
+
+            // A stopped container on this host yields to any remaining owner on another host.
             if !runs_here && stored.iter().any(is_on_other_host) {
                 local.clear();
             }
@@ -230,10 +223,34 @@ impl LocalRecordSnapshot<'_> {
         let reservation_ended = predates_data_loss || local.iter().any(|owner| owner.reserved);
         stored.retain(|owner| owner.owner_host().is_some() || !reservation_ended);
 
+        // Replace this host's stored owners by the local ones, keeping their rank among the owners.
         let own_index = stored.iter().position(is_own).unwrap_or(stored.len());
         stored.retain(|owner| !is_own(owner));
         stored.splice(own_index..own_index, local);
         stored
+    }
+
+    /// Merges the owners of an address that has no owner on this host in `local`.
+    fn owners_of_address_unused_here(
+        &self,
+        mut local: Vec<AddressRecord>,
+        stored: Vec<AddressRecord>,
+    ) -> Vec<AddressRecord> {
+        if stored.is_empty() {
+            // Restore the reservations that belong to no host. Skip service addresses: they are
+            // republished only together with the service's record.
+            local.retain(|owner| owner.owner_host().is_none() && owner.service_name().is_none());
+            return local;
+        }
+
+        // Only a complete snapshot proves that this host has released the address.
+        if !self.is_complete {
+            return stored;
+        }
+        stored
+            .into_iter()
+            .filter_map(|owner| owner.without_owner_on_host(self.host))
+            .collect()
     }
 }
 

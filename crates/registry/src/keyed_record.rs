@@ -159,12 +159,10 @@ impl Registry<'_> {
         // both versions share.
         let mut entries = host_address_diff_ops(Some(record), Some(before))?;
         let current_addresses = record.host_addresses();
-        for shared_address in before
-            .host_addresses()
-            .iter()
-            .filter(|address| current_addresses.contains(address))
-        {
-            entries.push(shared_address.put_op()?);
+        for address in before.host_addresses() {
+            if current_addresses.contains(&address) {
+                entries.push(address.put_op()?);
+            }
         }
 
         self.commit_with_address_ops(&[], txn, entries, DiskSyncMode::Now)

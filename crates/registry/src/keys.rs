@@ -21,13 +21,21 @@ fn build_key<const N: usize>(parts: [&str; N]) -> Vec<u8> {
     key.into_bytes()
 }
 
+/// Reverses the escaping of one part in `build_key`.
+fn unescape_key_part(part: &str) -> String {
+    part.replace("%2F", "/").replace("%25", "%")
+}
+
 /// Splits a key whose first part is `kind` into its remaining, unescaped parts. Returns `None`
 /// unless there are exactly `N`.
 fn split_key<const N: usize>(key: &[u8], kind: &str) -> Option<[String; N]> {
     let rest = std::str::from_utf8(key).ok()?.strip_prefix(ROOT_PREFIX)?;
     let rest = rest.strip_prefix('/')?.strip_prefix(kind)?;
-    let unescape = |part: &str| part.replace("%2F", "/").replace("%25", "%");
-    let parts: Vec<_> = rest.strip_prefix('/')?.split('/').map(unescape).collect();
+    let parts: Vec<_> = rest
+        .strip_prefix('/')?
+        .split('/')
+        .map(unescape_key_part)
+        .collect();
     parts.try_into().ok()
 }
 
@@ -110,7 +118,7 @@ pub fn parse_record_kind_and_name(key: &[u8]) -> Option<(String, String)> {
         .split('/');
     let kind = parts.nth(1)?.to_owned();
     let name = parts.skip(1).collect::<Vec<_>>().join(" ");
-    Some((kind, name.replace("%2F", "/").replace("%25", "%")))
+    Some((kind, unescape_key_part(&name)))
 }
 
 /// Returns the prefix of each kind of record that belongs to a single host. The key part after each
@@ -180,8 +188,7 @@ pub fn is_index_key(key: &[u8]) -> bool {
 pub fn parse_host_name_and_prefix(prefix: &[u8], key: &[u8]) -> Option<(String, Vec<u8>)> {
     let rest = key.strip_prefix(prefix)?;
     let part = rest.split(|byte| *byte == b'/').next()?;
-    let host = std::str::from_utf8(part).ok()?;
-    let host = host.replace("%2F", "/").replace("%25", "%");
+    let host = unescape_key_part(std::str::from_utf8(part).ok()?);
     Some((host, [prefix, part, b"/"].concat()))
 }
 
@@ -291,16 +298,13 @@ pub fn keys_writable_by_host(name: &str) -> ([Vec<u8>; 4], Vec<Vec<u8>>) {
     let prefixes = host_record_prefixes(name)
         .into_iter()
         .chain([build_key(["marks", name, ""])]);
-    (
-        [
-            host_machine_id_key,
-            running_agent_key,
-            host_last_write_key,
-            vtep_key,
-        ]
-        .map(|key| key(name)),
-        prefixes.collect(),
-    )
+    let single_keys = [
+        host_machine_id_key(name),
+        running_agent_key(name),
+        host_last_write_key(name),
+        vtep_key(name),
+    ];
+    (single_keys, prefixes.collect())
 }
 
 pub fn networks_prefix() -> Vec<u8> {
@@ -334,6 +338,7 @@ pub fn network_addresses_prefix(network: &NetworkName) -> Vec<u8> {
 /// Returns a key prefix that covers a subnet's addresses: the leading octets or groups that all of
 /// the addresses share as text.
 pub fn subnet_addresses_prefix(network: &NetworkName, subnet: IpNetwork) -> Vec<u8> {
+    // Leave out the last octet or group, because no separator follows it.
     let bits = usize::from(subnet.prefix());
     let parts: Vec<String> = match subnet.network() {
         IpAddr::V4(ip) => {

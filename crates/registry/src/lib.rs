@@ -119,52 +119,8 @@ impl From<AddressConflict> for Error {
             host,
         } = conflict;
 
-        let note = ReservationNote::from(existing.note.as_deref().unwrap_or_default());
         let network = existing.actual_network.as_ref().unwrap_or(&network);
-        let free_hint = |owner_host: &str, command: String| {
-            if owner_host == host {
-                format!("specify another address, or free it: {command}")
-            } else {
-                format!("specify another address, or free it on host `{owner_host}`: {command}")
-            }
-        };
-        let belongs_to = format!("belongs to {}", existing.describe_owner());
-
-        let (ownership, hint) = match (&existing.host_link, &existing.owner, note) {
-            (Some(link), ..) => (
-                belongs_to,
-                free_hint(&link.host, link.delete_command_hint()),
-            ),
-            (.., ReservationNote::Docker(owner_host, DockerContainerReservation { name, .. })) => (
-                format!("belongs to the Docker container `{name}` on that network"),
-                free_hint(
-                    owner_host,
-                    "remove the container, then run `netpipe gc`".to_owned(),
-                ),
-            ),
-            (_, Some(owner), _) => {
-                let command = format!("netpipe detach {} {}", owner.target, owner.ifname);
-                (belongs_to, free_hint(&owner.host, command))
-            }
-            (_, None, ReservationNote::Compose(service)) => (
-                format!("is reserved for the Compose service `{service}`"),
-                "specify another address, or take the service down: docker compose down".to_owned(),
-            ),
-            (_, None, ReservationNote::Service(_)) => (
-                belongs_to,
-                "specify another address; `netpipe gc` frees this one once the service has no \
-                 backends"
-                    .to_owned(),
-            ),
-            (_, None, ReservationNote::Other) if existing.is_engine_reservation() => (
-                belongs_to,
-                "specify another address, or remove the container".to_owned(),
-            ),
-            (_, None, ReservationNote::Other) => (
-                "is reserved with `netpipe ip reserve`".to_owned(),
-                format!("specify another address, or free it: netpipe ip release {network} {ip}"),
-            ),
-        };
+        let (ownership, hint) = describe_ownership_and_remedy(&existing, network, ip, &host);
 
         let error = Self::conflict(format!("address {ip} of network `{network}` {ownership}"));
         let error = error.with_hint(hint);
@@ -174,6 +130,60 @@ impl From<AddressConflict> for Error {
             }
             _ => error,
         }
+    }
+}
+
+/// Returns a phrase that says who has the address `ip`, and a hint on how to free the address from
+/// the point of view of `host`.
+fn describe_ownership_and_remedy(
+    existing: &AddressRecord,
+    network: &NetworkName,
+    ip: IpAddr,
+    host: &str,
+) -> (String, String) {
+    let belongs_to = format!("belongs to {}", existing.describe_owner());
+    let free_hint = |owner_host: &str, command: String| {
+        if owner_host == host {
+            format!("specify another address, or free it: {command}")
+        } else {
+            format!("specify another address, or free it on host `{owner_host}`: {command}")
+        }
+    };
+    if let Some(link) = &existing.host_link {
+        return (
+            belongs_to,
+            free_hint(&link.host, link.delete_command_hint()),
+        );
+    }
+
+    let note = ReservationNote::from(existing.note.as_deref().unwrap_or_default());
+    match (&existing.owner, note) {
+        (_, ReservationNote::Docker(owner_host, DockerContainerReservation { name, .. })) => {
+            let ownership = format!("belongs to the Docker container `{name}` on that network");
+            let command = "remove the container, then run `netpipe gc`".to_owned();
+            (ownership, free_hint(owner_host, command))
+        }
+        (Some(owner), _) => {
+            let command = format!("netpipe detach {} {}", owner.target, owner.ifname);
+            (belongs_to, free_hint(&owner.host, command))
+        }
+        (None, ReservationNote::Compose(service)) => (
+            format!("is reserved for the Compose service `{service}`"),
+            "specify another address, or take the service down: docker compose down".to_owned(),
+        ),
+        (None, ReservationNote::Service(_)) => {
+            let hint = "specify another address; `netpipe gc` frees this one once the service has no \
+                 backends";
+            (belongs_to, hint.to_owned())
+        }
+        (None, ReservationNote::Other) if existing.is_engine_reservation() => (
+            belongs_to,
+            "specify another address, or remove the container".to_owned(),
+        ),
+        (None, ReservationNote::Other) => (
+            "is reserved with `netpipe ip reserve`".to_owned(),
+            format!("specify another address, or free it: netpipe ip release {network} {ip}"),
+        ),
     }
 }
 
@@ -233,7 +243,10 @@ struct ReservationTxn {
 /// Returns how many transaction operations reserving `record` takes, out of the 128 that etcd
 /// allows.
 pub fn reservation_op_count(record: &AttachmentRecord) -> usize {
-    2 + record.all_addresses().count() + usize::from(record.peer.is_some())
+    // The record itself, and its entry in the index of the link's users.
+    const FIXED_OPS: usize = 2;
+    let veth_index_ops = usize::from(record.peer.is_some());
+    FIXED_OPS + record.all_addresses().count() + veth_index_ops
 }
 
 impl<'a> Registry<'a> {
@@ -268,6 +281,7 @@ impl<'a> Registry<'a> {
         let compares = &mut reservation.txn.compares;
         let ops = &mut reservation.txn.success;
 
+        // Write the record and its index entries, provided that the stored record is unchanged.
         match previous {
             None => compares.push(Compare::key_missing(key.clone())),
             Some(previous) => reservation
@@ -279,8 +293,8 @@ impl<'a> Registry<'a> {
             Op::put(key, encode(record)?),
             build_link_user_put_op(record),
         ]);
-        if let Some(previous) =
-            previous.filter(|previous| previous.parent_link() != record.parent_link())
+        if let Some(previous) = previous
+            && previous.parent_link() != record.parent_link()
         {
             ops.push(Op::delete(keys::link_user_key(
                 &previous.owner,
@@ -289,6 +303,7 @@ impl<'a> Registry<'a> {
         }
         ops.extend(veth_index::build_update_ops(previous, record)?);
 
+        // Claim each new address, which must be free or have a reservation to borrow.
         let Some(network) = &record.network else {
             return Ok(());
         };
@@ -345,9 +360,9 @@ impl<'a> Registry<'a> {
             match batch {
                 [request] => responses.push(self.kv.range(request)?),
                 batched_requests => {
-                    responses.extend(
-                        host_records::read_ranges_atomically(self.kv, batched_requests.to_vec())?.1,
-                    );
+                    let (_, ranges) =
+                        host_records::read_ranges_atomically(self.kv, batched_requests.to_vec())?;
+                    responses.extend(ranges);
                 }
             }
         }
@@ -364,10 +379,12 @@ impl<'a> Registry<'a> {
     ) -> AddressConflict {
         // The owning attachment may have moved to another network since the address record was
         // written.
-        if let (Some(owner_network), Some(owner)) = (&mut existing.actual_network, &existing.owner)
+        if existing.actual_network.is_some()
+            && let Some(owner) = &existing.owner
             && let Ok(Some(record)) = self.attachment(owner)
+            && record.network.is_some()
         {
-            *owner_network = record.network.unwrap_or_else(|| owner_network.clone());
+            existing.actual_network = record.network;
         }
 
         AddressConflict {
@@ -463,17 +480,24 @@ impl<'a> Registry<'a> {
             reservation.txn.success.extend(uniqueness.ops);
         }
 
-        if self.commit_if_unchanged(
-            &reservation.guards,
-            reservation.txn,
-            disk_sync_mode_for_attachments(&[record]),
-        )? {
+        let sync_mode = disk_sync_mode_for_attachments(&[record]);
+        if self.commit_if_unchanged(&reservation.guards, reservation.txn, sync_mode)? {
             return Ok(ReservationOutcome::Reserved(()));
         }
+        self.explain_failed_reservation(record, new_ips)
+    }
 
+    /// Finds the address among `new_ips` that made a reservation fail. If all of them are free,
+    /// fails with the error for a concurrent change.
+    fn explain_failed_reservation(
+        &self,
+        record: &AttachmentRecord,
+        new_ips: &[IpAddr],
+    ) -> Result<ReservationOutcome<()>> {
         let Some(network) = &record.network else {
             return Err(concurrent_change_error());
         };
+
         // Check the other address spaces first: an address reserved here may be in use there.
         if let Some(conflict) = self.find_sibling_space_conflict(&[(record, new_ips)])? {
             return Ok(ReservationOutcome::AddressInUse(Box::new(conflict)));
@@ -539,11 +563,10 @@ impl<'a> Registry<'a> {
             active_records.push(active);
         }
 
-        let succeeded =
-            self.commit_if_unchanged(&guards, Txn::unconditional(ops), DiskSyncMode::Later)?;
-        succeeded
-            .then_some(active_records)
-            .ok_or_else(concurrent_change_error)
+        if !self.commit_if_unchanged(&guards, Txn::unconditional(ops), DiskSyncMode::Later)? {
+            return Err(concurrent_change_error());
+        }
+        Ok(active_records)
     }
 
     pub fn update_attachment(
@@ -552,8 +575,10 @@ impl<'a> Registry<'a> {
         after: &AttachmentRecord,
     ) -> Result<()> {
         let (guard, txn) = build_attachment_update_txn(before, after)?;
-        let committed = self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)?;
-        committed.then_some(()).ok_or_else(concurrent_change_error)
+        if !self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)? {
+            return Err(concurrent_change_error());
+        }
+        Ok(())
     }
 
     /// Marks a pending record as active, frees whatever the attachment replaces, and returns the
@@ -566,9 +591,9 @@ impl<'a> Registry<'a> {
         txn.compares.extend(superseded.compares);
         txn.success.extend(superseded.success);
 
-        let committed = self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Later)?;
-        committed
-            .then_some(active)
-            .ok_or_else(concurrent_change_error)
+        if !self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Later)? {
+            return Err(concurrent_change_error());
+        }
+        Ok(active)
     }
 }

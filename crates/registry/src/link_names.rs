@@ -45,11 +45,11 @@ impl LinkAltnameCache {
             .collect();
 
         let links = &mut *self.links.borrow_mut();
-        links.primary_by_altname.extend(
-            altnames
-                .iter()
-                .map(|altname| (altname.clone(), name.clone())),
-        );
+        for altname in &altnames {
+            links
+                .primary_by_altname
+                .insert(altname.clone(), name.clone());
+        }
         links.by_primary_name.insert(
             name,
             AltnamesAndPvid {
@@ -93,12 +93,8 @@ impl LinkAltnameCache {
             .primary_by_altname
             .get(&segment.link)
             .unwrap_or(&segment.link);
-        Segment::new(
-            link,
-            segment
-                .vlan
-                .filter(|id| Some(*id) != self.default_pvid(link)),
-        )
+        let is_default_vlan = segment.vlan == self.default_pvid(link);
+        Segment::new(link, if is_default_vlan { None } else { segment.vlan })
     }
 
     /// Returns whether an attachment is on the bridge and VLAN of a network with port security,

@@ -95,6 +95,8 @@ impl Registry<'_> {
         Ok(self.kv.get(&keys::address_key(network, ip))?.is_some())
     }
 
+    /// Reserves an address with an optional note. Returns `false` if the address is already in use
+    /// on the network's segment.
     pub fn add_reservation(
         &self,
         network: &NetworkName,
@@ -105,7 +107,9 @@ impl Registry<'_> {
         let key = keys::address_key(network, ip);
 
         let mut spaces = self.sibling_address_spaces(network)?;
-        spaces.retain(|space| !(record.is_manual_reservation() && space.is_for_host_addresses()));
+        if record.is_manual_reservation() {
+            spaces.retain(|space| !space.is_for_host_addresses());
+        }
         let mut guards = self.build_absence_guards(&spaces, &[ip], MAX_TXN_OPS)?;
         guards.push(Compare::key_missing(key.clone()));
 
@@ -215,6 +219,8 @@ impl Registry<'_> {
         })
     }
 
+    /// Removes `owner` from the owners of an address that its attachment no longer lists. Returns
+    /// whether the owner was removed.
     pub fn free_orphan_address(
         &self,
         network: &NetworkName,
@@ -332,15 +338,14 @@ impl Registry<'_> {
         spec: &NetworkSpec,
         released: &[IpAddr],
     ) -> Result<()> {
+        let is_in_subnets = |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
         let outside = self
             .used_addresses(Some(name))?
             .into_iter()
-            .find(|(_, ip, _)| {
-                let mut subnets = spec.subnets.iter();
-                !subnets.any(|subnet| subnet.contains(*ip)) && !released.contains(ip)
-            });
+            .map(|(_, ip, _)| ip)
+            .find(|ip| !is_in_subnets(ip) && !released.contains(ip));
 
-        if let Some((_, ip, _)) = outside {
+        if let Some(ip) = outside {
             return Err(Error::conflict(format!(
                 "{ip} is in use, and would be outside the subnets of network `{name}`"
             ))
@@ -368,8 +373,10 @@ impl Registry<'_> {
         let key = keys::network_key(name);
         let guard = RecordGuard::new(key.clone(), before)?;
         let txn = Txn::unconditional([Op::put(key, encode(after)?)]);
-        let committed = self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)?;
-        committed.then_some(()).ok_or_else(concurrent_change_error)
+        if !self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)? {
+            return Err(concurrent_change_error());
+        }
+        Ok(())
     }
 
     /// Deletes a network if its record still matches `before` and it has no address in use. Returns

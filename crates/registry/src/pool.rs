@@ -105,21 +105,23 @@ impl<'a> AddressPool<'a> {
             )?;
         }
 
-        let choose_in_subnet = |subnet: &IpNetwork| {
+        let mut chosen = Vec::new();
+        for subnet in &network.subnets {
             let free =
                 self.find_free_in_subnet(registry, *subnet, known_used.clone(), lost_races)?;
-            free.ok_or_else(|| {
+            let Some(address) = free else {
                 let error = Error::conflict(format!(
                     "subnet {subnet} of network `{name}` has no free address"
-                ));
-                let error =
-                    error.with_hint(format!("see `netpipe ip list {name}`, or add a subnet"));
-                registry.add_offline_host_hints(name, error)
-            })
-        };
-        network.subnets.iter().map(choose_in_subnet).collect()
+                ))
+                .with_hint(format!("see `netpipe ip list {name}`, or add a subnet"));
+                return Err(registry.add_offline_host_hints(name, error));
+            };
+            chosen.push(address);
+        }
+        Ok(chosen)
     }
 
+    /// Chooses a free address in one subnet. Returns `None` if the subnet is full.
     fn find_free_in_subnet(
         &self,
         registry: &Registry<'_>,
@@ -127,6 +129,7 @@ impl<'a> AddressPool<'a> {
         mut known_used: KnownUsedAddresses<'a>,
         lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
+        // An address space that was too large to read may have few addresses in this subnet.
         for (space, _) in std::mem::take(&mut known_used.unread_spaces) {
             let prefix = keys::subnet_addresses_prefix(space, subnet);
             self.read_used_addresses(registry, space, &prefix, &mut known_used)?;
@@ -158,9 +161,7 @@ impl<'a> AddressPool<'a> {
         } else {
             candidates.take(spread).collect()
         };
-        Ok(random_usize()
-            .checked_rem(free.len())
-            .map(|index| free[index]))
+        Ok(pick_at_random(&free))
     }
 
     /// Adds the used addresses under `prefix` to `known_used`. If there are too many, only records
@@ -238,22 +239,22 @@ impl<'a> AddressPool<'a> {
             .take(2 * used_count)
             .collect();
 
-        let record = self
-            .reusing_owner
-            .map(|owner| registry.attachment(owner))
-            .transpose()?;
-        let mut first_batch = record
-            .flatten()
-            .map_or_else(Vec::new, |record| record.addresses);
+        let owner_record = match self.reusing_owner {
+            Some(owner) => registry.attachment(owner)?,
+            None => None,
+        };
+        let mut first_batch = owner_record.map_or_else(Vec::new, |record| record.addresses);
         first_batch.retain(|address| candidates.contains(address));
-        if lost_races == 0 {
-            first_batch.extend(candidates.get(used_count));
+        if lost_races == 0
+            && let Some(likely_lowest) = candidates.get(used_count)
+        {
+            first_batch.push(*likely_lowest);
         }
 
         let random_batch = |_| {
-            let lookups =
-                (0..LOOKUPS_PER_ROUND).filter_map(|_| random_usize().checked_rem(candidates.len()));
-            lookups.map(|index| candidates[index]).collect()
+            (0..LOOKUPS_PER_ROUND)
+                .filter_map(|_| pick_at_random(&candidates))
+                .collect()
         };
         for batch in std::iter::once(first_batch).chain((0..MAX_LOOKUP_ROUNDS).map(random_batch)) {
             let lookups = batch.iter().flat_map(|address| {
@@ -285,8 +286,11 @@ impl<'a> AddressPool<'a> {
     }
 }
 
-fn random_usize() -> usize {
-    RandomState::new().hash_one(()) as usize
+/// Returns a random element of `addresses`, or `None` if there is none.
+fn pick_at_random(addresses: &[IpNetwork]) -> Option<IpNetwork> {
+    let random = RandomState::new().hash_one(()) as usize;
+    let index = random.checked_rem(addresses.len())?;
+    Some(addresses[index])
 }
 
 /// Returns the addresses of a subnet that `auto` may allocate, lowest first: the subnet's ranges,
@@ -380,6 +384,8 @@ mod tests {
                 .filter(|offset| *offset != gap)
                 .collect::<Vec<_>>()
         };
+        // A small address space yields its lowest free address, and a large one the next after the
+        // used addresses.
         assert_eq!(
             find_free_address(&all_but(200, 77), &[]).unwrap(),
             nth_address(77)
@@ -393,12 +399,14 @@ mod tests {
             nth_address(602)
         );
 
+        // Sampling may miss a gap.
         let with_gap = find_free_address(&all_but(600, 77), &[]).unwrap();
         assert!(
             with_gap == nth_address(77) || with_gap > nth_address(600),
             "{with_gap}"
         );
 
+        // In a nearly full subnet, the last free address is still found.
         assert_eq!(
             find_free_address(&all_but(1022, 900), &[]).unwrap(),
             nth_address(900)

@@ -78,23 +78,7 @@ impl AttachmentFilter<'_> {
             Self::ShortId(id) => record.short_container_id() == Some(id),
             Self::ContainerId(prefix) => container.is_some_and(|id| id.starts_with(prefix)),
             Self::EngineId(id) => engine_id == Some(id),
-            Self::AnyId(prefix) => {
-                let peer_container = record
-                    .peer
-                    .as_ref()
-                    .and_then(|peer| peer.container.as_deref());
-                let dns_names = record.dns.iter().flat_map(|dns| &dns.names);
-                [
-                    container,
-                    engine_id,
-                    peer_container,
-                    record.target_dns_name(),
-                ]
-                .into_iter()
-                .flatten()
-                .chain(dns_names.map(|name| name.as_str()))
-                .any(|id| id.starts_with(prefix))
-            }
+            Self::AnyId(prefix) => container_ids_and_names(record).any(|id| id.starts_with(prefix)),
             Self::Sandbox(sandbox) => record.sandbox.as_ref() == Some(sandbox),
             Self::Netns(boot_id, cookie) => record.is_in_netns(boot_id, cookie),
             Self::Mac(mac) => record.mac == mac,
@@ -137,6 +121,29 @@ impl AttachmentFilter<'_> {
             .ok()
             .filter(|record| self.matches(record))
     }
+}
+
+/// Returns the IDs and names of an attachment's container, and the ID of its veth peer's container.
+fn container_ids_and_names(record: &AttachmentRecord) -> impl Iterator<Item = &str> {
+    let engine_id = record
+        .engine_network
+        .as_ref()
+        .map(|network| network.container.as_str());
+    let peer_id = record
+        .peer
+        .as_ref()
+        .and_then(|peer| peer.container.as_deref());
+    let dns_names = record.dns.iter().flat_map(|dns| &dns.names);
+
+    [
+        record.container.as_deref(),
+        engine_id,
+        peer_id,
+        record.target_dns_name(),
+    ]
+    .into_iter()
+    .flatten()
+    .chain(dns_names.map(|name| name.as_str()))
 }
 
 /// Escapes `text` as it would appear inside a JSON string, without the quotes.
@@ -224,13 +231,12 @@ impl Registry<'_> {
             );
         }
 
+        let requests = owners
+            .iter()
+            .map(keys::attachment_key)
+            .map(RangeRequest::for_key);
         let mut members = Vec::new();
-        for pair in self.read_ranges(
-            owners
-                .iter()
-                .map(keys::attachment_key)
-                .map(RangeRequest::for_key),
-        )? {
+        for pair in self.read_ranges(requests)? {
             members.push(decode_attachment(&pair.key, &pair.value)?);
         }
         members.retain(|member| AttachmentFilter::Network(network).matches(member));
@@ -317,6 +323,8 @@ impl Registry<'_> {
             return Ok(decode_matches(&self.kv.range(&request)?.kvs));
         }
 
+        // Take the newer records as they are. Read the copy's other candidates from the store,
+        // which may have deleted them.
         let mut records = decode_matches(&newer.kvs);
         let is_unchanged = |key: &Vec<u8>| {
             newer
@@ -324,15 +332,18 @@ impl Registry<'_> {
                 .binary_search_by_key(&key, |pair| &pair.key)
                 .is_err()
         };
-        let candidates = copied.into_iter().filter(may_match).map(|pair| pair.key);
-        for batch in Vec::from_iter(candidates.filter(is_unchanged)).chunks(limit.min(MAX_TXN_OPS))
-        {
+        let candidate_keys: Vec<_> = copied
+            .into_iter()
+            .filter(may_match)
+            .map(|pair| pair.key)
+            .filter(is_unchanged)
+            .collect();
+        for batch in candidate_keys.chunks(limit.min(MAX_TXN_OPS)) {
             if records.len() >= limit {
                 break;
             }
-            records.extend(decode_matches(&host_records::get_given_keys_in_batches(
-                self.kv, batch,
-            )?));
+            let pairs = host_records::get_given_keys_in_batches(self.kv, batch)?;
+            records.extend(decode_matches(&pairs));
         }
 
         records.sort_by_cached_key(|record| keys::attachment_key(&record.owner));
@@ -362,15 +373,13 @@ impl Registry<'_> {
         Ok(pairs.into_iter().filter_map(move |pair| {
             let (_, ip) = keys::parse_network_and_ip(&pair.key)?;
             let note = decode::<AddressRecord>(&pair.key, &pair.value).ok()?.note?;
-            let is_kept = match ReservationNote::from(note.as_str()) {
-                ReservationNote::Docker(host, container) => {
-                    host != self.host
-                        && !container.in_use
-                        && (requested_ip.is_some() || container.name == name)
-                }
-                _ => false,
+            let ReservationNote::Docker(host, container) = ReservationNote::from(note.as_str())
+            else {
+                return None;
             };
-            is_kept.then_some((ip, note))
+            let is_stopped_elsewhere = host != self.host && !container.in_use;
+            let is_requested = requested_ip.is_some() || container.name == name;
+            (is_stopped_elsewhere && is_requested).then_some((ip, note))
         }))
     }
 }

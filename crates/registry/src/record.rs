@@ -163,14 +163,14 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
 
     // Skip the separate parse of the `version` field if the JSON's prefix shows version 1. That
     // parse would take a third of the decoding time.
-    let VersionField { version } = if value.starts_with(VERSION_1_JSON_PREFIX) {
-        VersionField {
-            version: RECORD_VERSION,
-        }
+    let version = if value.starts_with(VERSION_1_JSON_PREFIX) {
+        RECORD_VERSION
     } else {
-        serde_json::from_slice(value).map_err(unreadable)?
+        let field: VersionField = serde_json::from_slice(value).map_err(unreadable)?;
+        field.version
     };
 
+    // Only the records of networks have later versions.
     let is_network = || crate::keys::parse_network_name(key).is_some();
     let max_version = if version > RECORD_VERSION && is_network() {
         VERSION_WITH_PORT_SECURITY
@@ -247,10 +247,12 @@ fn serialize_network_with_version<S: Serializer>(
         spec: &'s NetworkSpec,
     }
 
-    let version = match spec.has_access_lists_or_exit() {
-        _ if spec.port_security => VERSION_WITH_PORT_SECURITY,
-        true => VERSION_WITH_ACCESS_LISTS,
-        false => RECORD_VERSION,
+    let version = if spec.port_security {
+        VERSION_WITH_PORT_SECURITY
+    } else if spec.has_access_lists_or_exit() {
+        VERSION_WITH_ACCESS_LISTS
+    } else {
+        RECORD_VERSION
     };
     VersionedSpec { version, spec }.serialize(out)
 }

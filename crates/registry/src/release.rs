@@ -55,9 +55,10 @@ impl Registry<'_> {
                 };
                 let mut record: AttachmentRecord = decode(&pair.key, &pair.value)?;
                 if !record.detaching {
+                    record.detaching = true;
                     // Drop the discovery listing: a whole batch of listings would not fit into one
                     // transaction.
-                    (record.detaching, record.listing) = (true, None);
+                    record.listing = None;
                     compares.push(Compare::mod_revision_equals(
                         pair.key.clone(),
                         pair.mod_revision,
@@ -67,12 +68,11 @@ impl Registry<'_> {
                 marked.push(record);
             }
 
-            if ops.is_empty()
-                || self
-                    .kv
-                    .txn_unsynced(&Txn::when(compares).then(ops))?
-                    .succeeded
-            {
+            if ops.is_empty() {
+                return Ok(marked);
+            }
+            let txn = Txn::when(compares).then(ops);
+            if self.kv.txn_unsynced(&txn)?.succeeded {
                 return Ok(marked);
             }
         }
@@ -108,7 +108,8 @@ impl Registry<'_> {
                 }
             }
 
-            if self.kv.txn(&txn.then(ops))?.succeeded && is_last_batch {
+            let is_committed = self.kv.txn(&txn.then(ops))?.succeeded;
+            if is_committed && is_last_batch {
                 return Ok(());
             }
         }
@@ -138,8 +139,11 @@ impl Registry<'_> {
     ) -> Result<Vec<VersionedAddressRecord>> {
         let mut owned = Vec::with_capacity(keys.len());
         for key in keys {
-            let entry = self.read_versioned_address(key)?;
-            owned.extend(entry.filter(|entry| entry.record.has_owner(owner)));
+            if let Some(entry) = self.read_versioned_address(key)?
+                && entry.record.has_owner(owner)
+            {
+                owned.push(entry);
+            }
         }
         Ok(owned)
     }
@@ -164,10 +168,10 @@ impl Registry<'_> {
             txn.success.push(entry.into_remove_owner_op(&record.owner)?);
         }
 
-        if replaced.peer.is_some()
-            && crate::veth_index::peer_index_key(replaced)
-                != crate::veth_index::peer_index_key(record)
-        {
+        // Delete the old veth peer's index entry, unless the new record has taken it over.
+        let has_same_peer = crate::veth_index::peer_index_key(replaced)
+            == crate::veth_index::peer_index_key(record);
+        if replaced.peer.is_some() && !has_same_peer {
             let entry = self.find_peer_index_entry(replaced)?;
             if let Some((key, revision)) = entry {
                 let unchanged = Compare::mod_revision_equals(key.clone(), revision);
@@ -242,9 +246,8 @@ impl Registry<'_> {
     pub(super) fn remove_address_owner(&self, key: &[u8], owner: &AttachmentId) -> Result<bool> {
         let is_owned = |record: &AddressRecord| record.has_owner(owner);
         if self.records_freed_addresses
-            && self
-                .read_versioned_address(key)?
-                .is_some_and(|entry| is_owned(&entry.record))
+            && let Some(entry) = self.read_versioned_address(key)?
+            && is_owned(&entry.record)
         {
             self.record_freed_without_owner(key)?;
         }

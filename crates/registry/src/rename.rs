@@ -40,7 +40,9 @@ impl Registry<'_> {
         }
 
         let guard = RecordGuard::new(keys::attachment_key(old_id), before)?;
-        let committed = self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)?;
-        committed.then_some(()).ok_or_else(concurrent_change_error)
+        if !self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)? {
+            return Err(concurrent_change_error());
+        }
+        Ok(())
     }
 }

@@ -37,27 +37,32 @@ impl AddressRecord {
         }
     }
 
+    /// Returns whether the address is reserved, whether or not an attachment has borrowed it.
     pub fn is_reservation(&self) -> bool {
-        self.owner.is_none() && self.host_link.is_none() || self.reserved
+        self.is_unused() || self.reserved
+    }
+
+    /// Returns whether neither an attachment nor a host's link has the address.
+    fn is_unused(&self) -> bool {
+        self.owner.is_none() && self.host_link.is_none()
+    }
+
+    /// Returns the note if netpipe wrote it, and `None` for a user's note.
+    fn netpipe_note(&self) -> Option<&str> {
+        self.note
+            .as_deref()
+            .filter(|note| note.starts_with(OWNER_MARK_PREFIX))
     }
 
     /// Returns whether this is an unused reservation made by `ip reserve`, which only keeps
     /// containers from getting the address.
     pub fn is_manual_reservation(&self) -> bool {
-        let has_netpipe_note = self
-            .note
-            .as_deref()
-            .is_some_and(|note| note.starts_with(OWNER_MARK_PREFIX));
-        self.owner.is_none() && self.host_link.is_none() && !has_netpipe_note
+        self.is_unused() && self.netpipe_note().is_none()
     }
 
     /// Returns whether a container engine has reserved the address for a container.
     pub fn is_engine_reservation(&self) -> bool {
-        let note = self
-            .note
-            .as_deref()
-            .filter(|note| note.starts_with(OWNER_MARK_PREFIX));
-        note.is_some_and(|note| {
+        self.netpipe_note().is_some_and(|note| {
             !matches!(
                 ReservationNote::from(note),
                 ReservationNote::Compose(_) | ReservationNote::Service(_)

@@ -262,20 +262,18 @@ impl<'a> Registry<'a> {
         &self,
         lookups: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
     ) -> Result<Vec<AddressConflict>> {
-        let to_conflicts = |pair: &KeyValue| {
-            let (space, ip) = keys::parse_network_and_ip(&pair.key)?;
+        let mut conflicts = Vec::new();
+        for pair in self.read_address_entries(lookups)? {
+            let Some((space, ip)) = keys::parse_network_and_ip(&pair.key) else {
+                continue;
+            };
             let record = decode(&pair.key, &pair.value)
                 .unwrap_or_else(|_| AddressRecord::new_reservation(None));
-            Some(
-                record
-                    .into_owners()
-                    .into_iter()
-                    .map(move |owner| self.build_address_conflict(owner, &space, ip)),
-            )
-        };
-
-        let pairs = self.read_address_entries(lookups)?;
-        Ok(pairs.iter().filter_map(to_conflicts).flatten().collect())
+            for owner in record.into_owners() {
+                conflicts.push(self.build_address_conflict(owner, &space, ip));
+            }
+        }
+        Ok(conflicts)
     }
 
     /// Returns the first owner of `ip` on a network's segment, with the address space in which it
@@ -352,10 +350,10 @@ impl<'a> Registry<'a> {
         &self,
         new_addresses: &RecordsWithNewAddresses<'r>,
     ) -> Result<Option<Vec<AddressUniquenessCheck<'r>>>> {
-        if new_addresses
+        let has_any_segment = new_addresses
             .iter()
-            .all(|(record, _)| Segment::from_attachment(record).is_none())
-        {
+            .any(|(record, _)| Segment::from_attachment(record).is_some());
+        if !has_any_segment {
             return Ok(Some(Vec::new()));
         }
 
@@ -371,7 +369,7 @@ impl<'a> Registry<'a> {
 
             let segment = self.canonical_segment(&record_segment);
             let mut spaces = self.segment_address_spaces(&segment, &networks);
-            let is_foreign = !spaces.contains(network);
+            let is_network_on_other_segment = !spaces.contains(network);
 
             // Use the per-host space that is named after the link as the record spells it, because
             // the address is later freed under that name.
@@ -383,14 +381,15 @@ impl<'a> Registry<'a> {
             spaces.retain(|space| space != network);
 
             for ip in *ips {
-                if !seen_addresses.insert((segment.default_address_space(), *ip)) {
+                let is_unique = seen_addresses.insert((segment.default_address_space(), *ip));
+                if !is_unique {
                     return Ok(None);
                 }
                 checks.extend(spaces.iter().map(|space| AddressUniquenessCheck {
                     space: space.clone(),
                     ip: *ip,
                     record: Some(record),
-                    claims: is_foreign && host_space.as_ref() == Some(space),
+                    claims: is_network_on_other_segment && host_space.as_ref() == Some(space),
                 }));
             }
         }
@@ -468,12 +467,14 @@ impl<'a> Registry<'a> {
                 .collect();
 
             for check in checks.iter().filter(|check| check.space == *space) {
-                let key = check.key();
-                if used_ips.contains(&check.ip)
-                    && !self
-                        .read_versioned_address(&key)?
-                        .is_some_and(|existing| check.is_compatible_with(&existing.record))
-                {
+                if !used_ips.contains(&check.ip) {
+                    continue;
+                }
+
+                let existing = self.read_versioned_address(&check.key())?;
+                let is_compatible =
+                    existing.is_some_and(|existing| check.is_compatible_with(&existing.record));
+                if !is_compatible {
                     // The address is in use. Return a comparison that fails, so that the caller
                     // looks up the owner.
                     return Ok(vec![check.absence_guard()]);
@@ -490,18 +491,14 @@ impl<'a> Registry<'a> {
         &self,
         new_addresses: &RecordsWithNewAddresses<'_>,
     ) -> Result<Option<AddressConflict>> {
-        for check in self
+        let checks = self
             .sibling_addresses_to_check(new_addresses)?
-            .into_iter()
-            .flatten()
-        {
-            let mut conflicts = self
-                .find_address_owners([(&check.space, check.ip)].into_iter())?
-                .into_iter();
-            if let Some(conflict) =
-                conflicts.find(|conflict| !check.is_compatible_with(&conflict.existing))
-            {
-                return Ok(Some(conflict));
+            .unwrap_or_default();
+        for check in checks {
+            for conflict in self.find_address_owners(std::iter::once((&check.space, check.ip)))? {
+                if !check.is_compatible_with(&conflict.existing) {
+                    return Ok(Some(conflict));
+                }
             }
         }
         Ok(None)

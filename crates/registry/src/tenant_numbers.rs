@@ -113,11 +113,15 @@ impl UsedOrRetiredTenantNumbers {
         let is_due =
             !self.cooling.0.is_empty() && now >= self.since.saturating_add(REUSE_DELAY_SECS);
         if is_due && all_hosts_follow()? {
-            self.spent.0 = &self.spent.0 - &std::mem::take(&mut self.cooling.0);
+            let freed = std::mem::take(&mut self.cooling.0);
+            self.spent.0.retain(|number| !freed.contains(number));
         }
 
-        if self.cooling.0.is_empty() && self.spent.0.len() > usize::from(MAX_TENANT_NUMBER / 2) {
-            (self.cooling.0, self.since) = (&self.spent.0 - used, now);
+        // Start the waiting period for the numbers that no tenant has now.
+        let is_running_out = self.spent.0.len() > usize::from(MAX_TENANT_NUMBER / 2);
+        if self.cooling.0.is_empty() && is_running_out {
+            self.cooling.0 = &self.spent.0 - used;
+            self.since = now;
         }
         Ok(())
     }
@@ -145,10 +149,14 @@ impl Registry<'_> {
 
             let mut after = before.clone();
             change(&mut after)?;
-            let unchanged =
-                Compare::mod_revision_equals(key.clone(), pair.map_or(0, |pair| pair.mod_revision));
+            if after == before {
+                return Ok(());
+            }
+
+            let revision = pair.map_or(0, |pair| pair.mod_revision);
+            let unchanged = Compare::mod_revision_equals(key.clone(), revision);
             let txn = Txn::when([unchanged]).then([Op::put(key.clone(), encode(&after)?)]);
-            if after == before || self.kv.txn(&txn)?.succeeded {
+            if self.kv.txn(&txn)?.succeeded {
                 return Ok(());
             }
         }

@@ -114,22 +114,27 @@ impl TunnelRecord {
         }
 
         first.peers.clear();
-        let peer_links = self.peers.iter().filter_map(|peer| {
-            let mut link = first.clone();
-            link.name = peer_link_name(self.name.as_str(), *peer).parse().ok()?;
-            link.encap.remote = Some(*peer);
-            link.mac = self.mac.map(|mac| {
-                let seed = format!("{mac} {peer}");
-                if mac.has_bridge_port_prefix() {
-                    Mac::from_seed_for_bridge_port(seed.as_bytes())
-                } else {
-                    Mac::from_seed(seed.as_bytes())
-                }
-            });
-            Some(link)
-        });
+        let peer_links = self
+            .peers
+            .iter()
+            .filter_map(|peer| first.copy_for_peer(*peer));
+        std::iter::once(first.clone()).chain(peer_links).collect()
+    }
 
-        [first.clone()].into_iter().chain(peer_links).collect()
+    /// Derives the record of a mesh's link to `peer` from the record of its first link.
+    fn copy_for_peer(&self, peer: IpAddr) -> Option<Self> {
+        let mut link = self.clone();
+        link.name = peer_link_name(self.name.as_str(), peer).parse().ok()?;
+        link.encap.remote = Some(peer);
+        link.mac = self.mac.map(|mac| {
+            let seed = format!("{mac} {peer}");
+            if mac.has_bridge_port_prefix() {
+                Mac::from_seed_for_bridge_port(seed.as_bytes())
+            } else {
+                Mac::from_seed(seed.as_bytes())
+            }
+        });
+        Some(link)
     }
 
     /// Returns this record and, during a change, the record that it replaces.

@@ -15,6 +15,7 @@ pub(super) fn peer_index_key(record: &AttachmentRecord) -> Option<Vec<u8>> {
     ))
 }
 
+/// Builds the operations that update the index when the record `before` becomes `after`.
 pub(super) fn build_update_ops(
     before: Option<&AttachmentRecord>,
     after: &AttachmentRecord,
@@ -27,11 +28,11 @@ pub(super) fn build_update_ops(
         let entry = AddressRecord::new_owned_by(&after.owner);
         ops.push(Op::put(new_key.clone(), encode(&entry)?));
     }
-    ops.extend(
-        old_key
-            .filter(|old_key| Some(old_key) != new_key.as_ref())
-            .map(Op::delete),
-    );
+    if old_key != new_key
+        && let Some(old_key) = old_key
+    {
+        ops.push(Op::delete(old_key));
+    }
     Ok(ops)
 }
 
@@ -43,7 +44,9 @@ impl Registry<'_> {
         for pair in self.kv.get_prefix(&prefix)? {
             let entry: AddressRecord = decode(&pair.key, &pair.value)?;
             let name = String::from_utf8_lossy(&pair.key[prefix.len()..]).parse()?;
-            peers.extend(entry.owner.map(|owner| (name, owner)));
+            if let Some(owner) = entry.owner {
+                peers.push((name, owner));
+            }
         }
         Ok(peers)
     }
@@ -53,7 +56,9 @@ impl Registry<'_> {
     pub fn attachments_with_peer_in(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let mut records = Vec::new();
         for (_, owner) in self.veth_peers_in_target(target)? {
-            records.extend(self.attachment(&owner).ok().flatten());
+            if let Ok(Some(record)) = self.attachment(&owner) {
+                records.push(record);
+            }
         }
         Ok(records)
     }

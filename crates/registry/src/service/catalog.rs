@@ -114,9 +114,9 @@ impl ServiceCatalog {
                     catalog.services.entry(name).or_default().record = Some(record);
                 }
             } else if let Some(host) = keys::parse_drained_host(key) {
-                catalog
-                    .drained
-                    .extend(decode(key, value).map(|drain| (host, drain)));
+                if let Ok(drain) = decode(key, value) {
+                    catalog.drained.insert(host, drain);
+                }
             } else if key == keys::fabric_ports_key() {
                 catalog.ports = decode::<FabricPortsRecord>(key, value)
                     .unwrap_or_default()

@@ -35,6 +35,23 @@ struct StoredService {
     revision: Revision,
 }
 
+impl StoredService {
+    /// Returns whether this is the service `id` with other `addresses`, or another service of the
+    /// same tenant that has one of the `addresses`.
+    fn conflicts_with(&self, id: &ServiceId, addresses: &[IpAddr]) -> bool {
+        if *id == self.id {
+            return self.record.addresses != addresses;
+        }
+
+        let (tenant, _) = id;
+        let (own_tenant, _) = &self.id;
+        tenant == own_tenant
+            && addresses
+                .iter()
+                .any(|ip| self.record.addresses.contains(ip))
+    }
+}
+
 /// The backends of all hosts at one revision of the store.
 pub struct BackendsByService {
     revision: Revision,
@@ -248,8 +265,8 @@ impl Registry<'_> {
             for ip in &service.record.addresses {
                 let entry =
                     self.read_versioned_address(&keys::address_key(&service.record.network, *ip))?;
-                if let Some(entry) =
-                    entry.filter(|entry| entry.record.service_name() == Some(name.as_str()))
+                if let Some(entry) = entry
+                    && entry.record.service_name() == Some(name.as_str())
                 {
                     txn.compares.push(entry.unchanged_guard());
                     txn.success.push(entry.into_end_reservation_op()?);
@@ -288,29 +305,39 @@ impl Registry<'_> {
                 };
                 record.as_ref().is_none_or(lists_address)
             };
-            if by_name
-                .get(name)
-                .into_iter()
-                .flatten()
-                .any(may_list_address)
-            {
+            let mut namesakes = by_name.get(name).into_iter().flatten();
+            if namesakes.any(may_list_address) {
                 continue;
             }
 
-            let entry = self.read_versioned_address(&keys::address_key(&network, ip))?;
-            if let Some(entry) = entry.filter(|entry| entry.record == reservation) {
-                let unchanged = prefix_unchanged_since_guard(
-                    keys::services_ports_and_drains_prefix(),
-                    response.revision,
-                );
-                let txn = Txn::when([unchanged, entry.unchanged_guard()])
-                    .then([entry.into_end_reservation_op()?]);
-                if self.commit_txn(&txn, DiskSyncMode::Now)? {
-                    freed.push((network, ip));
-                }
+            if self.free_service_reservation(&network, ip, &reservation, response.revision)? {
+                freed.push((network, ip));
             }
         }
         Ok(freed)
+    }
+
+    /// Frees an address if its record is still `reservation`, and no service was written after
+    /// `services_revision`. Returns whether the address was freed.
+    fn free_service_reservation(
+        &self,
+        network: &NetworkName,
+        ip: IpAddr,
+        reservation: &AddressRecord,
+        services_revision: Revision,
+    ) -> Result<bool> {
+        let entry = self.read_versioned_address(&keys::address_key(network, ip))?;
+        let Some(entry) = entry.filter(|entry| entry.record == *reservation) else {
+            return Ok(false);
+        };
+
+        let services_unchanged = prefix_unchanged_since_guard(
+            keys::services_ports_and_drains_prefix(),
+            services_revision,
+        );
+        let txn = Txn::when([services_unchanged, entry.unchanged_guard()])
+            .then([entry.into_end_reservation_op()?]);
+        self.commit_txn(&txn, DiskSyncMode::Now)
     }
 
     /// Republishes the services of this host's backends to a store that has lost changes, provided
@@ -323,31 +350,28 @@ impl Registry<'_> {
         let knows_lost_state = snapshot
             .restored
             .map_or(snapshot.is_complete, |backup| backup.is_outdated);
+        // Collect the services of this host's backends, and the other services in the snapshot.
         let mut own_services = BTreeMap::new();
         let mut other_services = BTreeMap::new();
         for (key, value) in snapshot.pairs {
             if knows_lost_state && let Some(id) = keys::parse_tenant_and_service_name(key) {
-                other_services
-                    .extend(decode(key, value).map(|record: ServiceRecord| (id, record.addresses)));
+                if let Ok(record) = decode::<ServiceRecord>(key, value) {
+                    other_services.insert(id, record.addresses);
+                }
             } else if let Some(record) = AttachmentRecord::decode_if_backend(key, value) {
                 let addresses = record.services().map(|service| service.addresses.clone());
                 own_services.extend(record.service_ids().zip(addresses));
             }
         }
 
+        // Remove the outdated services that this host's services contradict.
         let is_superseded = |old: &StoredService| {
-            let conflicts = |(id, addresses): (&ServiceId, &Vec<IpAddr>)| {
-                if *id == old.id {
-                    *addresses != old.record.addresses
-                } else {
-                    id.0 == old.id.0 && addresses.iter().any(|ip| old.record.addresses.contains(ip))
-                }
-            };
-            knows_lost_state
-                && old.revision <= snapshot.position
-                && own_services.iter().any(conflicts)
+            let is_outdated = knows_lost_state && old.revision <= snapshot.position;
+            is_outdated
+                && own_services
+                    .iter()
+                    .any(|(id, addresses)| old.conflicts_with(id, addresses))
         };
-
         let mut change_count = self.remove_displaced_services(is_superseded)?;
         if knows_lost_state {
             change_count += self.republish_drains(snapshot)?;
@@ -357,12 +381,17 @@ impl Registry<'_> {
             return Ok(change_count);
         }
 
+        // Add the services that the store lacks.
         let networks = self.readable_networks()?;
         let stored = self.services()?;
         let known_services = own_services.into_iter().chain(other_services);
         for (id, addresses) in known_services.filter(|(id, _)| !stored.contains_key(id)) {
-            if let Some(record) = ServiceRecord::from_addresses(&networks, &id.0, &addresses) {
-                change_count += usize::from(self.add_service(&id, &record)?);
+            let (tenant, _) = &id;
+            let Some(record) = ServiceRecord::from_addresses(&networks, tenant, &addresses) else {
+                continue;
+            };
+            if self.add_service(&id, &record)? {
+                change_count += 1;
             }
         }
         Ok(change_count)
@@ -374,25 +403,32 @@ impl Registry<'_> {
         let own_key = keys::drained_host_key(snapshot.host);
         let mut ops = Vec::new();
         for (key, value) in snapshot.pairs {
-            if let Some(host) = keys::parse_drained_host(key)
-                && (*key == own_key
-                    || self.kv.get(&keys::running_agent_key(&host))?.is_none()
-                        && self.kv.get(&keys::node_enrolment_key(&host))?.is_some())
-                && self.kv.get(key)?.is_none()
-            {
+            let Some(host) = keys::parse_drained_host(key) else {
+                continue;
+            };
+            let may_republish = *key == own_key || self.is_enrolled_without_agent(&host)?;
+            if may_republish && self.kv.get(key)?.is_none() {
                 ops.push(Op::put(key.clone(), value.clone()));
             }
         }
 
-        let ended_drain = self.kv.get(&own_key)?.filter(|pair| {
-            snapshot.is_newer_than_stored(pair) && !snapshot.pairs.contains_key(&own_key)
-        });
-        ops.extend(ended_drain.map(|pair| Op::delete(pair.key)));
+        // Delete this host's stored drain if the snapshot shows that the drain has ended.
+        if let Some(pair) = self.kv.get(&own_key)?
+            && snapshot.is_newer_than_stored(&pair)
+            && !snapshot.pairs.contains_key(&own_key)
+        {
+            ops.push(Op::delete(pair.key));
+        }
 
         for op in &ops {
             self.kv.txn(&Txn::unconditional([op.clone()]))?;
         }
         Ok(ops.len())
+    }
+
+    fn is_enrolled_without_agent(&self, host: &str) -> Result<bool> {
+        Ok(self.kv.get(&keys::running_agent_key(host))?.is_none()
+            && self.kv.get(&keys::node_enrolment_key(host))?.is_some())
     }
 
     /// Removes restored services whose address or network has since gone to another owner, because
