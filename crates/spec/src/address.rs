@@ -73,7 +73,7 @@ fn parse_gateway_or_host_ip(text: &str, role: &str) -> Result<IpAddr> {
 fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
     let Some((ip, length)) = text.split_once('/') else {
         let ip = parse_gateway_or_host_ip(text, "host address")?;
-        let typical_length = if ip.is_ipv4() { 24 } else { 64 };
+        let typical_length = typical_prefix_length(ip);
         return Err(
             Error::usage(format!("`{ip}` has no prefix length")).with_hint(format!(
                 "write `{ip}/{typical_length}` if its subnet is a /{typical_length}"
@@ -195,8 +195,12 @@ pub fn check_gateway_usable(address: IpNetwork, gateway: GatewayIp) -> Result<()
 
     // The gateway's subnet is unknown, so assume a /24 or /64. Few subnets have a longer prefix, so
     // the first and last address of that range hardly ever belong to a router.
-    let typical_length = if gateway.is_ipv4() { 24 } else { 64 };
-    check_gateway_is_assignable(gateway, typical_length)
+    check_gateway_is_assignable(gateway, typical_prefix_length(gateway))
+}
+
+/// Returns the most common prefix length in the family of `ip`.
+fn typical_prefix_length(ip: IpAddr) -> u8 {
+    if ip.is_ipv4() { 24 } else { 64 }
 }
 
 /// Checks that `gateway` is a valid host address in a subnet with the prefix length `length`.
@@ -233,17 +237,21 @@ impl FromStr for AddressSpec {
             "dhcp6" => Ok(Self::Dhcp6),
             "slaac" => Ok(Self::Slaac),
             "none" | "0/0" => Ok(Self::None),
-            _ => text.parse().map(Self::Static).map_err(|error: Error| {
-                let keywords = ["auto", "dhcp", "dhcp6", "slaac", "none"];
-                let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric());
-                match find_similar_name(text, keywords) {
-                    Some(keyword) if is_word => {
-                        error.replace_hints(format!("did you mean `{keyword}`?"))
-                    }
-                    _ => error,
-                }
-            }),
+            _ => text
+                .parse()
+                .map(Self::Static)
+                .map_err(|error| hint_at_similar_keyword(error, text)),
         }
+    }
+}
+
+/// Replaces the hints of `error` with a suggestion, if `text` looks like a misspelt keyword.
+fn hint_at_similar_keyword(error: Error, text: &str) -> Error {
+    let keywords = ["auto", "dhcp", "dhcp6", "slaac", "none"];
+    let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    match find_similar_name(text, keywords) {
+        Some(keyword) if is_word => error.replace_hints(format!("did you mean `{keyword}`?")),
+        _ => error,
     }
 }
 

@@ -8,8 +8,8 @@ use ipnetwork::IpNetwork;
 use crate::address::{check_gateway_usable, needs_onlink_gateway_route};
 use crate::{
     AddressRange, AddressSpec, AttachLinkOptions, BridgeOrPortFlag, IPV6_MIN_MTU, LinkKind,
-    LinkSpec, Mtu, PortMapping, RouteSpec, ServiceName, StaticAddress, Sysctl, Target,
-    TrafficShape, first_duplicate,
+    LinkSpec, Mtu, PortMapping, RouteSpec, ServiceName, StaticAddress, Target, TrafficShape,
+    first_duplicate,
 };
 use netpipe_base::{Error, Result};
 
@@ -269,11 +269,11 @@ impl AttachRequest {
         }
 
         self.check_peer_addresses()?;
-        self.check_mtu(
-            self.peer_addresses
-                .iter()
-                .any(|address| address.ip.is_ipv6()),
-        )?;
+        let peer_has_ipv6 = self
+            .peer_addresses
+            .iter()
+            .any(|address| address.ip.is_ipv6());
+        self.check_mtu(peer_has_ipv6)?;
 
         match (&self.mac, &self.peer_mac) {
             (Some(mac), Some(peer_mac)) if mac == peer_mac => {
@@ -347,16 +347,18 @@ impl AttachRequest {
             }
         }
 
-        let is_slaac_sysctl = |sysctl: &&Sysctl| {
-            sysctl.key.ends_with("/accept_ra") || sysctl.key.ends_with("/autoconf")
-        };
-        match self.sysctls.iter().find(is_slaac_sysctl) {
-            Some(sysctl) if self.count_addresses_of_kind(AddressSpec::Slaac) > 0 => Err(
+        let uses_slaac = self.addresses.contains(&AddressSpec::Slaac);
+        let slaac_sysctl = self
+            .sysctls
+            .iter()
+            .find(|sysctl| sysctl.key.ends_with("/accept_ra") || sysctl.key.ends_with("/autoconf"));
+        if uses_slaac && let Some(sysctl) = slaac_sysctl {
+            return Err(
                 Error::usage(format!("`slaac` sets `{}` itself", sysctl.key))
                     .with_hint("use only one of them"),
-            ),
-            _ => Ok(()),
+            );
         }
+        Ok(())
     }
 
     fn check_addresses(&self) -> Result<()> {
@@ -444,11 +446,9 @@ impl AttachRequest {
             self.check_gateway_reachable(*gateway)?;
         }
 
-        if self.metric.is_some()
-            && gateways.is_empty()
-            && !self.default_route
-            && !self.wants_lease()
-        {
+        let may_get_default_route =
+            !gateways.is_empty() || self.default_route || self.wants_lease();
+        if self.metric.is_some() && !may_get_default_route {
             return Err(Error::usage("--metric requires a default route")
                 .with_hint("pass --gateway or --default-route, or `--route DST,metric=N`"));
         }
@@ -500,11 +500,14 @@ impl AttachRequest {
     }
 
     fn check_routes(&self) -> Result<()> {
+        let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
+
         for (index, route) in self.routes.iter().enumerate() {
             let destination = route.destination;
-            let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
-            let mut earlier_routes = self.routes[..index].iter();
-            if earlier_routes.any(|other| route_key(other) == route_key(route)) {
+            let is_duplicate = self.routes[..index]
+                .iter()
+                .any(|earlier| route_key(earlier) == route_key(route));
+            if is_duplicate {
                 return Err(Error::usage(format!(
                     "route `{destination}` is given twice"
                 )));

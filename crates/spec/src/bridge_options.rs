@@ -54,7 +54,7 @@ impl BridgeOptions {
     /// Checks that the options agree with each other and with the bridge's name.
     pub fn validate_for_bridge(&self, link: &LinkSpec) -> Result<()> {
         let usage_error = |message: &str, hint: &str| Err(Error::usage(message).with_hint(hint));
-        let ovs = self.selects_ovs(link);
+        let is_ovs = self.selects_ovs(link);
 
         if let Some(kind) = link.kind
             && !matches!(kind, LinkKind::Bridge | LinkKind::Ovs)
@@ -65,16 +65,16 @@ impl BridgeOptions {
                 "specify a plain name, `bridge:NAME` or `ovs:NAME`",
             );
         }
-        if self.ovs && !ovs {
+        if self.ovs && !is_ovs {
             let message = "`bridge:` specifies a Linux bridge, but `ovs` an Open vSwitch bridge";
             return usage_error(message, "use only one of the two");
         }
 
-        if self.datapath.is_some() && !ovs {
+        if self.datapath.is_some() && !is_ovs {
             let message = "`datapath` applies only to an Open vSwitch bridge";
             return usage_error(message, "write the bridge's name as `ovs:NAME`");
         }
-        if ovs && self.vlan_protocol != VlanProtocol::Dot1q {
+        if is_ovs && self.vlan_protocol != VlanProtocol::Dot1q {
             return usage_error(
                 "`vlan-protocol` applies only to a Linux bridge",
                 "on Open vSwitch, set the protocol for each port: `ovs-vsctl set Port … \
@@ -82,11 +82,11 @@ impl BridgeOptions {
             );
         }
 
-        if let Some(address) = self
+        let address_with_gateway = self
             .addresses
             .iter()
-            .find(|address| address.gateway.is_some())
-        {
+            .find(|address| address.gateway.is_some());
+        if let Some(address) = address_with_gateway {
             let message = format!("`{address}` names a gateway");
             return usage_error(&message, "the address of a bridge has no gateway");
         }

@@ -46,11 +46,9 @@ impl FromStr for IpReservationSpec {
             None => (None, text),
         };
 
-        let is_label = |label: &&str| {
-            is_valid_name(label, 32, "", "_-")
-                && label.starts_with(|c: char| c.is_ascii_alphabetic())
-        };
-        if let Some(label) = label.filter(|label| !is_label(label)) {
+        if let Some(label) = label
+            && !is_valid_reservation_label(label)
+        {
             return Err(Error::usage(format!(
                 "`{}` cannot label an address",
                 escape_and_truncate(label)
@@ -71,6 +69,11 @@ impl FromStr for IpReservationSpec {
             ip,
         })
     }
+}
+
+/// Returns whether `label` is a letter followed by up to 31 letters, digits, `_` or `-`.
+fn is_valid_reservation_label(label: &str) -> bool {
+    is_valid_name(label, 32, "", "_-") && label.starts_with(|c: char| c.is_ascii_alphabetic())
 }
 
 impl fmt::Display for IpReservationSpec {
@@ -179,33 +182,28 @@ impl DeclaredNetworkResources {
         };
 
         // The network must contain each address, and no address or label may appear twice.
-        let mut ips = BTreeSet::new();
-        let mut labels = BTreeSet::new();
+        let mut seen_ips = BTreeSet::new();
+        let mut seen_labels = BTreeSet::new();
         for reservation in &self.addresses {
-            let is_in_network =
-                |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
-            match reservation.ip {
-                Some(ip) if !is_in_network(&ip) => {
+            if let Some(ip) = reservation.ip {
+                if !spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
                     return Err(Error::usage(format!(
                         "{ip} is outside the subnets of network `{name}`"
                     ))
                     .with_hint("add its subnet, or specify another address"));
                 }
-                Some(ip) if !ips.insert(ip) => {
+                if !seen_ips.insert(ip) {
                     return Err(Error::usage(format!("address {ip} is given twice")));
                 }
-                _ => {}
             }
 
-            // Compare labels in the form that they take in environment variable names.
-            if let Some(label) = reservation
-                .label
-                .as_deref()
-                .map(reservation_label_to_env_name)
-                && !labels.insert(label.clone())
-            {
-                return Err(Error::usage(format!("label `{label}` is given twice"))
-                    .with_hint("labels differ in more than case, '-' and '_'"));
+            if let Some(label) = &reservation.label {
+                // Compare labels in the form that they take in environment variable names.
+                let label = reservation_label_to_env_name(label);
+                if !seen_labels.insert(label.clone()) {
+                    return Err(Error::usage(format!("label `{label}` is given twice"))
+                        .with_hint("labels differ in more than case, '-' and '_'"));
+                }
             }
         }
         Ok(())

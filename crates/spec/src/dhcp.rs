@@ -41,15 +41,18 @@ impl DhcpClientId {
     /// messages should stay readable.
     pub const MAX_BYTES: usize = 128;
 
+    /// The type of a client ID that is not a hardware address (RFC 2132 section 9.14).
+    const OPAQUE_TYPE: u8 = 0;
+
     /// Creates a client ID of type 0 (not a hardware address). Truncates `value` if it is too long.
     pub fn from_opaque_bytes(value: &[u8]) -> Self {
         let value = &value[..value.len().min(Self::MAX_BYTES - 1)];
-        Self([&[0], value].concat())
+        Self([&[Self::OPAQUE_TYPE], value].concat())
     }
 
     /// Returns the client ID's type, which is its first octet.
     pub fn type_byte(&self) -> u8 {
-        self.0.first().copied().unwrap_or(0)
+        self.0.first().copied().unwrap_or(Self::OPAQUE_TYPE)
     }
 
     /// Returns the octets after the type octet.
@@ -71,10 +74,6 @@ impl FromStr for DhcpClientId {
                 hint,
             ))
         };
-        let parse_octet = |octet: &str| match octet.len() {
-            2 if octet.bytes().all(|b| b.is_ascii_hexdigit()) => u8::from_str_radix(octet, 16).ok(),
-            _ => None,
-        };
 
         if text.contains(':') {
             let octets: Option<Vec<u8>> = text.split(':').map(parse_octet).collect();
@@ -86,22 +85,36 @@ impl FromStr for DhcpClientId {
             };
         }
 
-        match text.len() {
-            0 => invalid("it is empty"),
-            length if length >= Self::MAX_BYTES => invalid("it is longer than 127 characters"),
-            _ if !text.bytes().all(|b| b.is_ascii_graphic()) => {
-                invalid("a text ID may have only ASCII letters, digits and punctuation")
-            }
-            _ => Ok(Self::from_opaque_bytes(text.as_bytes())),
+        if text.is_empty() {
+            return invalid("it is empty");
         }
+        if text.len() >= Self::MAX_BYTES {
+            return invalid("it is longer than 127 characters");
+        }
+        if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return invalid("a text ID may have only ASCII letters, digits and punctuation");
+        }
+        Ok(Self::from_opaque_bytes(text.as_bytes()))
     }
+}
+
+/// Parses exactly two hexadecimal digits.
+fn parse_octet(text: &str) -> Option<u8> {
+    if text.len() != 2 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    u8::from_str_radix(text, 16).ok()
 }
 
 impl fmt::Display for DhcpClientId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_text = |b: &u8| b.is_ascii_graphic() && *b != b':';
-        if self.type_byte() == 0 && !self.value().is_empty() && self.value().iter().all(is_text) {
-            return f.write_str(&String::from_utf8_lossy(self.value()));
+        let value = self.value();
+        let is_plain_text = !value.is_empty()
+            && value
+                .iter()
+                .all(|byte| byte.is_ascii_graphic() && *byte != b':');
+        if self.type_byte() == Self::OPAQUE_TYPE && is_plain_text {
+            return f.write_str(&String::from_utf8_lossy(value));
         }
 
         for (index, octet) in self.0.iter().enumerate() {

@@ -71,22 +71,22 @@ impl TenantExitSelector {
 
         if let Ok(ip) = text.parse::<IpAddr>() {
             let ip = ip.to_canonical();
-            let is_special = match ip {
-                IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
-                IpAddr::V6(ip) => ip.is_unicast_link_local(),
-            };
-            if is_special || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified() {
+            if !is_usable_source_address(ip) {
                 return invalid("no packet can leave a host with this source address");
             }
             return Ok(Self::Addresses(vec![ip]));
         }
 
+        if text.contains('/') {
+            return invalid("an address has no prefix length here");
+        }
+
+        // Text such as `192.0.2.311` is a valid interface name, but was meant as an address.
         let is_numeric = text.contains('.')
             && text
                 .bytes()
                 .all(|byte| byte.is_ascii_digit() || byte == b'.');
         match text.parse::<IfName>() {
-            _ if text.contains('/') => invalid("an address has no prefix length here"),
             Ok(name) if name.as_str() == "lo" => {
                 invalid("the loopback interface does not lead to any network")
             }
@@ -111,12 +111,20 @@ impl TenantExitSelector {
 
     /// Returns the link's name, or the addresses, as a list of strings.
     pub fn to_strings(&self) -> Vec<String> {
-        self.addresses()
-            .iter()
-            .map(ToString::to_string)
-            .chain(self.link().map(ToString::to_string))
-            .collect()
+        match self {
+            Self::Link(name) => vec![name.to_string()],
+            Self::Addresses(addresses) => addresses.iter().map(ToString::to_string).collect(),
+        }
     }
+}
+
+/// Returns whether packets with the source address `ip` can be routed off the host's links.
+fn is_usable_source_address(ip: IpAddr) -> bool {
+    let is_link_scoped = match ip {
+        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    !(is_link_scoped || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified())
 }
 
 impl FromStr for TenantExitSelector {

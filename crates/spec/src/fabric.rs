@@ -1,4 +1,5 @@
-//! The transports of a fabric, and the keys and digests in its records.
+//! The transports of a fabric, and the keys and digests in its records. A fabric is a group of
+//! hosts whose tenant networks are joined by tunnels, and its transport is the kind of tunnel.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -6,8 +7,15 @@ use std::str::FromStr;
 
 use sha2::{Digest as _, Sha256};
 
+use crate::tunnel::{IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES};
 use crate::{TunnelKind, invalid_value_error, join_with_commas, keyword_enum, serde_as_text};
 use netpipe_base::{Error, Result};
+
+/// The UDP port that WireGuard uses by convention.
+const WIREGUARD_DEFAULT_PORT: u16 = 51820;
+
+/// WireGuard's header and authentication tag, of 16 bytes each.
+const WIREGUARD_FRAMING_BYTES: u32 = 32;
 
 keyword_enum! {
     /// How tenants' packets are carried between hosts.
@@ -27,10 +35,16 @@ keyword_enum! {
 pub fn is_public_ip(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
-            let is_shared = matches!(ip.octets(), [100, 64..128, ..] | [198, 18..20, ..]);
-            !(is_shared || ip.is_private() || ip.is_loopback() || ip.is_link_local())
+            let is_carrier_nat = matches!(ip.octets(), [100, 64..128, ..]);
+            let is_benchmarking = matches!(ip.octets(), [198, 18..20, ..]);
+            !(is_carrier_nat
+                || is_benchmarking
+                || ip.is_private()
+                || ip.is_loopback()
+                || ip.is_link_local())
         }
-        IpAddr::V6(ip) => ip.segments()[0] >> 13 == 1,
+        // The global unicast range is 2000::/3.
+        IpAddr::V6(ip) => matches!(ip.segments(), [0x2000..0x4000, ..]),
     }
 }
 
@@ -53,7 +67,7 @@ impl FabricTransport {
         match self {
             Self::Vxlan => TunnelKind::Vxlan.default_udp_port(),
             Self::Gre => None,
-            Self::Wireguard => Some(51820),
+            Self::Wireguard => Some(WIREGUARD_DEFAULT_PORT),
         }
     }
 
@@ -62,16 +76,18 @@ impl FabricTransport {
         match self {
             Self::Vxlan => 0,
             Self::Gre => TunnelKind::Gre.overhead(over_ipv6, true),
-            // The IP header, the UDP header, and WireGuard's header and authentication tag of 16
-            // bytes each.
-            Self::Wireguard => (if over_ipv6 { 40 } else { 20 }) + 8 + 32,
+            Self::Wireguard if over_ipv6 => {
+                IPV6_HEADER_BYTES + UDP_HEADER_BYTES + WIREGUARD_FRAMING_BYTES
+            }
+            Self::Wireguard => IPV4_HEADER_BYTES + UDP_HEADER_BYTES + WIREGUARD_FRAMING_BYTES,
         }
     }
 
     /// Returns the total bytes that encapsulation adds to a container's packet. Inside GRE or
     /// WireGuard, VXLAN always runs over IPv4.
     pub fn total_overhead(self, over_ipv6: bool) -> u32 {
-        let vxlan = TunnelKind::Vxlan.overhead(over_ipv6 && self == Self::Vxlan, false);
+        let vxlan_is_over_ipv6 = over_ipv6 && self == Self::Vxlan;
+        let vxlan = TunnelKind::Vxlan.overhead(vxlan_is_over_ipv6, false);
         vxlan + self.outer_tunnel_overhead(over_ipv6)
     }
 }

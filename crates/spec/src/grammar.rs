@@ -58,6 +58,7 @@ pub fn find_similar_name<'n>(
 ) -> Option<&'n str> {
     const NAME_SEPARATORS: [char; 3] = ['-', '_', '.'];
     const MAX_NAME_BYTES: usize = 64;
+    const MAX_SHORT_INPUT_BYTES: usize = 4;
 
     if input.len() > MAX_NAME_BYTES {
         return None;
@@ -66,13 +67,18 @@ pub fn find_similar_name<'n>(
     let input = input.to_lowercase();
     let distance_to = |name: &str| {
         let name = name.to_lowercase();
-        if name.split(NAME_SEPARATORS).any(|part| part == input) && name != input {
+        let is_component = name != input && name.split(NAME_SEPARATORS).any(|part| part == input);
+        if is_component {
             1
         } else {
             strsim::osa_distance(&input, &name)
         }
     };
-    let max_distance = 1 + usize::from(input.len() > 4);
+    let max_distance = if input.len() > MAX_SHORT_INPUT_BYTES {
+        2
+    } else {
+        1
+    };
 
     names
         .into_iter()
@@ -127,24 +133,24 @@ pub fn parse_duration_as_seconds(text: &str) -> Option<u32> {
 /// Defines a newtype for a number within bounds. The arguments are the bounds, the description and
 /// the hint for parse errors, and optionally a parser for input that is more than digits.
 macro_rules! bounded_number_type {
-    ($(#[$doc:meta])* $name:ident($of:ty), $bounds:expr, $what:expr, $hint:expr) => {
+    ($(#[$doc:meta])* $name:ident($inner:ty), $bounds:expr, $what:expr, $hint:expr) => {
         bounded_number_type! {
-            $(#[$doc])* $name($of), $bounds, $what, $hint, $crate::grammar::parse_digits_only_number
+            $(#[$doc])* $name($inner), $bounds, $what, $hint, $crate::grammar::parse_digits_only_number
         }
     };
     (
         $(#[$doc:meta])*
-        $name:ident($of:ty), $bounds:expr, $what:expr, $hint:expr, $read:path
+        $name:ident($inner:ty), $bounds:expr, $what:expr, $hint:expr, $parse:path
     ) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(pub $of);
+        pub struct $name(pub $inner);
 
         impl std::str::FromStr for $name {
             type Err = netpipe_base::Error;
 
             fn from_str(text: &str) -> netpipe_base::Result<Self> {
-                $read(text)
+                $parse(text)
                     .filter(|number| ($bounds).contains(number))
                     .map(Self)
                     .ok_or_else(|| $crate::grammar::invalid_value_error(text, $what, $hint))
@@ -205,11 +211,11 @@ macro_rules! validated_string_type {
 /// caller must implement `FromStr`. Otherwise the macro also takes the description and the hint for
 /// parse errors.
 macro_rules! keyword_enum {
-    ($(#[$doc:meta])* $name:ident { $($(#[$of:meta])* $variant:ident = $word:literal,)+ }) => {
+    ($(#[$doc:meta])* $name:ident { $($(#[$attr:meta])* $variant:ident = $word:literal,)+ }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum $name {
-            $($(#[$of])* $variant,)+
+            $($(#[$attr])* $variant,)+
         }
 
         impl $name {
@@ -238,8 +244,10 @@ macro_rules! keyword_enum {
             type Err = netpipe_base::Error;
 
             fn from_str(text: &str) -> netpipe_base::Result<Self> {
-                let keyword = Self::ALL.into_iter().find(|keyword| keyword.as_str().eq_ignore_ascii_case(text));
-                keyword.ok_or_else(|| $crate::grammar::invalid_value_error(text, $what, $hint))
+                Self::ALL
+                                    .into_iter()
+                                    .find(|keyword| keyword.as_str().eq_ignore_ascii_case(text))
+                                    .ok_or_else(|| $crate::grammar::invalid_value_error(text, $what, $hint))
             }
         }
     };

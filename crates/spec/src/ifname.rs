@@ -39,11 +39,12 @@ impl IfName {
     /// hexadecimal.
     pub fn with_hash_suffix(prefix: &str, hash_bytes: usize, seed: &str) -> Result<Self> {
         let digest = Md5::digest(seed.as_bytes());
-        let hex = digest
+        let hex: String = digest
             .iter()
             .take(hash_bytes)
-            .map(|byte| format!("{byte:02x}"));
-        format!("{prefix}{}", hex.collect::<String>()).parse()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        format!("{prefix}{hex}").parse()
     }
 
     /// Returns `eth<n>`, the default name of an interface inside a container.
@@ -88,10 +89,8 @@ impl FromStr for IfName {
         if text.starts_with('-') {
             return invalid("it starts with '-'");
         }
-        if let Some(forbidden_char) = text
-            .chars()
-            .find(|c| !c.is_ascii_graphic() || "/:%*'\"\\`$".contains(*c))
-        {
+        let is_forbidden = |c: &char| !c.is_ascii_graphic() || "/:%*'\"\\`$".contains(*c);
+        if let Some(forbidden_char) = text.chars().find(is_forbidden) {
             return invalid(&format!(
                 "'{}' is not allowed",
                 forbidden_char.escape_debug()

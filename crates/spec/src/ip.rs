@@ -19,7 +19,7 @@ pub fn parse_ip(text: &str) -> Result<IpAddr> {
             .split_once('/')
             .and_then(|(ip, _)| ip.parse::<IpAddr>().ok());
         let hint = match bare_ip {
-            Some(ip) if ip != guess_subnet_of_bare_ip(ip).network() => {
+            Some(ip) if !looks_like_subnet(ip) => {
                 format!("it takes no prefix length here: write {ip}")
             }
             _ => "write it as 10.0.0.1 or fd00::1".to_owned(),
@@ -58,7 +58,7 @@ pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
 /// A usage error that shows the expected syntax.
 pub fn parse_subnet_or_host_destination(text: &str) -> Result<IpNetwork> {
     match text.parse::<IpAddr>() {
-        Ok(ip) if ip != guess_subnet_of_bare_ip(ip).network() => Ok(ip.into()),
+        Ok(ip) if !looks_like_subnet(ip) => Ok(ip.into()),
         _ => parse_subnet(text),
     }
 }
@@ -91,6 +91,11 @@ pub(super) fn max_prefix_length(ip: IpAddr) -> u8 {
 /// address from any subnet on the link (RFC 4861 section 4.2).
 pub(super) fn is_ipv6_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())
+}
+
+/// Returns whether `ip` ends in zeros, as the address of a subnet such as `10.1.0.0` does.
+fn looks_like_subnet(ip: IpAddr) -> bool {
+    ip == guess_subnet_of_bare_ip(ip).network()
 }
 
 /// Guesses the subnet that a user means by an address without a prefix length, treating trailing

@@ -27,22 +27,27 @@ impl FromStr for Pkey {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let hex = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X"));
-        let number = match hex {
-            Some(hex) if hex.bytes().all(|b| b.is_ascii_hexdigit()) => {
-                u16::from_str_radix(hex, 16).ok()
+        let names_a_partition = |number: u16| number & !PKEY_FULL_MEMBER_BIT != 0;
+        match parse_hex_or_decimal(text) {
+            Some(number) if names_a_partition(number) => Ok(Self(number | PKEY_FULL_MEMBER_BIT)),
+            _ => {
+                let hint = "it is a number from 1 to 0x7fff, with or without the bit 0x8000 of full \
+                                    membership, such as 0x8001";
+                Err(invalid_value_error(text, "a partition key", hint))
             }
-            Some(_) => None,
-            None => parse_digits_only_number(text),
-        };
-
-        let number = number.filter(|number| number & !PKEY_FULL_MEMBER_BIT != 0);
-        number.map(|number| Self(number | PKEY_FULL_MEMBER_BIT)).ok_or_else(|| {
-            let hint = "it is a number from 1 to 0x7fff, with or without the bit 0x8000 of full \
-                        membership, such as 0x8001";
-            invalid_value_error(text, "a partition key", hint)
-        })
+        }
     }
+}
+
+/// Parses a number without a sign: hexadecimal after `0x` or `0X`, and decimal otherwise.
+fn parse_hex_or_decimal(text: &str) -> Option<u16> {
+    let Some(hex) = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) else {
+        return parse_digits_only_number(text);
+    };
+    if !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    u16::from_str_radix(hex, 16).ok()
 }
 
 impl fmt::Display for Pkey {

@@ -94,7 +94,8 @@ impl FromStr for LinkArg {
 
         // Detect a target in the place of LINK, such as a path or `netns:NAME`. A target's prefix
         // is never also a link kind.
-        if text.starts_with('/') || text.contains(':') && text.parse::<Target>().is_ok() {
+        let is_prefixed_target = text.contains(':') && text.parse::<Target>().is_ok();
+        if text.starts_with('/') || is_prefixed_target {
             let target = escape_and_truncate(text);
             return Err(
                 Error::usage(format!("`{target}` is a target, and not a link")).with_hint(format!(

@@ -216,32 +216,47 @@ impl AttachLinkOptions {
     /// Rejects port security where it cannot work: on a trunk, on a link kind whose frames pass no
     /// bridge port of the host, and with a link-local address that is not derived from the MAC.
     pub fn check_port_security(&self, kind: Option<LinkKind>) -> Result<()> {
+        if !self.port_security {
+            return Ok(());
+        }
+
+        let unsupported = |link: &str| {
+            let message = format!("port security cannot be enforced on {link}");
+            Err(Error::usage(message)
+                .with_hint("use a bridge with at most one VLAN, or --no-port-security"))
+        };
+        if let Some(kind) = kind
+            && !kind.has_host_end()
+        {
+            return unsupported(&format!("a {kind} link"));
+        }
+        if self.trunk.is_some() {
+            return unsupported("a trunk");
+        }
+
+        if self
+            .sysctls
+            .iter()
+            .any(|sysctl| self.randomises_link_local(sysctl))
+        {
+            let message = "port security would block a random or stable-privacy link-local address";
+            return Err(Error::usage(message).with_hint("omit addr_gen_mode and stable_secret"));
+        }
+        Ok(())
+    }
+
+    /// Returns whether `sysctl` gives the interface a link-local address not derived from its MAC.
+    fn randomises_link_local(&self, sysctl: &Sysctl) -> bool {
         let ifname = self.ifname.as_ref().map_or("all", IfName::as_str);
-        let randomises_link_local = |sysctl: &Sysctl| {
-            let has_key = |key| {
-                ["all", "default", ifname]
-                    .iter()
-                    .any(|dev| sysctl.key == format!("net/ipv6/conf/{dev}/{key}"))
-            };
-            has_key("stable_secret")
-                || has_key("addr_gen_mode") && !matches!(sysctl.value.trim(), "0" | "1")
+        let has_key = |key| {
+            ["all", "default", ifname]
+                .iter()
+                .any(|dev| sysctl.key == format!("net/ipv6/conf/{dev}/{key}"))
         };
 
-        let unsupported_link = match kind.filter(|kind| !kind.has_host_end()) {
-            _ if !self.port_security => return Ok(()),
-            Some(kind) => format!("a {kind} link"),
-            None if self.trunk.is_some() => "a trunk".into(),
-            None if self.sysctls.iter().any(randomises_link_local) => {
-                let message =
-                    "port security would block a random or stable-privacy link-local address";
-                return Err(Error::usage(message).with_hint("omit addr_gen_mode and stable_secret"));
-            }
-            None => return Ok(()),
-        };
-
-        let message = format!("port security cannot be enforced on {unsupported_link}");
-        Err(Error::usage(message)
-            .with_hint("use a bridge with at most one VLAN, or --no-port-security"))
+        // Mode 0 derives the address from the MAC, and mode 1 generates no address.
+        let is_predictable_mode = matches!(sysctl.value.trim(), "0" | "1");
+        has_key("stable_secret") || (has_key("addr_gen_mode") && !is_predictable_mode)
     }
 
     pub fn nic_mode(&self) -> Option<NicSubinterfaceMode> {
@@ -281,20 +296,23 @@ pub struct AttachmentDiff {
 impl AttachmentDiff {
     /// Compares a request with the `actual` options of an existing attachment, and adds the
     /// conflicts and extras.
-    #[rustfmt::skip] // One line for each comparison.
     pub fn add_option_differences(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
+        self.add_differing_values(request, actual);
+        self.add_missing_settings(request, actual);
+        self.add_unrequested_settings(request, actual);
+    }
+
+    /// Adds a conflict for each single-valued option whose actual value is not the requested value.
+    #[rustfmt::skip] // One line for each comparison.
+    fn add_differing_values(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         let vlan = request.port_vlan();
         let actual_vlan = actual.port_vlan();
-        let gateways = request.all_gateways();
-        // Compare the peer's settings only if both are veth pairs. Otherwise the differing link is
-        // the only conflict worth reporting.
-        let both_are_veth = request.peer.is_some() && actual.peer_ifname.is_some();
 
         self.add_conflict_if_different("MAC", &request.mac, &actual.mac, "none");
         self.add_conflict_if_different("MTU", &request.mtu, &actual.mtu, "none");
         self.add_conflict_if_different("partition", &request.pkey, &actual.pkey, "the parent's");
         self.add_conflict_if_different("mode", &request.ipoib_options().mode, &actual.ipoib_options().mode, "the parent's");
-        if both_are_veth {
+        if both_are_veth(request, actual) {
             self.add_conflict_if_different("other end", &request.peer_ifname, &actual.peer_ifname, "none");
             self.add_conflict_if_different("other end's MAC", &request.peer_mac, &actual.peer_mac, "none");
         }
@@ -311,39 +329,50 @@ impl AttachmentDiff {
         if let (Some(_), None, Some(outer)) = (&vlan, request.svlan, actual.svlan) {
             self.conflicts.push(format!("its provider's VLAN is {outer}, not none"));
         }
+    }
+
+    /// Adds a conflict for each requested flag or list item that the attachment lacks.
+    #[rustfmt::skip] // One line for each comparison.
+    fn add_missing_settings(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         self.add_conflict_if(request.no_register && !actual.no_register, "its addresses are registered");
         self.add_conflict_if(actual.no_register && !request.no_register, "its addresses are not registered");
-        if both_are_veth {
+        if both_are_veth(request, actual) {
             self.add_missing_as_conflicts(&request.peer_addresses, &actual.peer_addresses, "its other end has no address {}");
         }
-        self.add_missing_as_conflicts(&gateways, &actual.gateways, "it has no default route via {}");
+        self.add_missing_as_conflicts(&request.all_gateways(), &actual.gateways, "it has no default route via {}");
 
         let has_default = actual.default_route || !actual.gateways.is_empty();
         self.add_conflict_if(request.default_route && !has_default, "it has no default route");
         self.add_conflict_if(request.host_shim && !actual.host_shim, "it has no host shim");
         self.add_conflict_if(request.port_security && !actual.port_security, "it has no port security");
         self.add_conflict_if(request.no_port_security && actual.port_security, "it has port security");
+
         self.add_missing_as_conflicts(&request.source_macs, &actual.source_macs, "it does not accept frames from {}");
         self.add_missing_as_conflicts(&request.publish, &actual.publish, "it does not publish {}");
         self.add_missing_as_conflicts(&request.aliases, &actual.aliases, "it has no alias `{}`");
         self.add_missing_as_conflicts(&request.routes, &actual.routes, "it has no route {}");
         self.add_missing_as_conflicts(&request.sysctls, &actual.sysctls, "it lacks the sysctl {}");
+    }
 
+    /// Adds an extra for each setting that the attachment has but the request lacks.
+    #[rustfmt::skip] // One line for each comparison.
+    fn add_unrequested_settings(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
         self.add_unrequested_as_extras(&request.routes, &actual.routes, "it has the route {}");
         self.add_unrequested_as_extras(&request.publish, &actual.publish, "it publishes {}");
         self.add_unrequested_as_extras(&request.aliases, &actual.aliases, "it has the alias `{}`");
         self.add_unrequested_as_extras(&request.sysctls, &actual.sysctls, "it has the sysctl {}");
+
         // A lease may bring its own default route.
         if !request.wants_lease() {
             if !request.default_route {
-                self.add_unrequested_as_extras(&gateways, &actual.gateways, "it has a default route via {}");
+                self.add_unrequested_as_extras(&request.all_gateways(), &actual.gateways, "it has a default route via {}");
                 self.add_extra_if(actual.default_route, "it has a default route");
             }
             self.add_extra_if(actual.metric.is_some() && request.metric.is_none(), "its default route has a metric");
         }
 
-        if vlan.is_none() {
-            self.add_unrequested_as_extras(&[], actual_vlan.as_slice(), "it is in VLAN {}");
+        if request.port_vlan().is_none() {
+            self.add_unrequested_as_extras(&[], actual.port_vlan().as_slice(), "it is in VLAN {}");
         }
         self.add_extra_if(actual.host_shim && !request.host_shim, "it has a host shim");
         if request.wants_port_security().is_none() {
@@ -351,7 +380,7 @@ impl AttachmentDiff {
             self.add_extra_if(actual.no_port_security, "it is exempt from port security");
         }
         self.add_unrequested_as_extras(&request.source_macs, &actual.source_macs, "it accepts frames from {}");
-        if both_are_veth {
+        if both_are_veth(request, actual) {
             self.add_unrequested_as_extras(&request.peer_addresses, &actual.peer_addresses, "its other end has the address {}");
         }
     }
@@ -411,6 +440,12 @@ impl AttachmentDiff {
         self.extras
             .extend(describe_items_only_in_first(actual, requested, message));
     }
+}
+
+/// Returns whether the request and the attachment are both veth pairs between two targets. Only then
+/// are the peers compared: otherwise the differing link is the only conflict worth reporting.
+fn both_are_veth(request: &AttachRequest, actual: &AttachLinkOptions) -> bool {
+    request.peer.is_some() && actual.peer_ifname.is_some()
 }
 
 fn describe_items_only_in_first<T: PartialEq + Display>(
@@ -503,7 +538,9 @@ br0 none | --replace | |";
     fn every_option_has_a_sample() {
         let command = AttachLinkArgs::augment_args(Command::new("attach"));
         for long in command.get_arguments().filter_map(clap::Arg::get_long) {
-            let is_sample = |row: [&str; 4]| row[1][2..].split('=').next() == Some(long);
+            let is_sample = |[_, option, ..]: [&str; 4]| {
+                option.trim_start_matches('-').split('=').next() == Some(long)
+            };
             assert!(sample_rows().any(is_sample), "--{long} has no sample");
         }
     }

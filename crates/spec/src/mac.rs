@@ -8,6 +8,15 @@ use md5::{Digest, Md5};
 use crate::{invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
+/// The number of hexadecimal digits in a MAC address.
+const MAC_HEX_DIGITS: usize = 12;
+
+/// The bit of the first byte that marks a multicast address (IEEE 802).
+const GROUP_BIT: u8 = 0x01;
+
+/// The maximum length of the string after `U:`.
+const MAX_SEED_BYTES: usize = 4096;
+
 /// A unicast Ethernet address, six bytes (IEEE 802).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mac(pub [u8; 6]);
@@ -51,19 +60,23 @@ fn parse_octets(text: &str) -> std::result::Result<[u8; 6], &'static str> {
     let (groups, digits_per_group): (Vec<&str>, usize) = match separator {
         Some('.') => (text.split('.').collect(), 4),
         Some(separator) => (text.split(separator).collect(), 2),
-        None => (vec![text], 12),
+        None => (vec![text], MAC_HEX_DIGITS),
     };
+
+    let digit_count = groups.len() * digits_per_group;
+    if digit_count > MAC_HEX_DIGITS {
+        return Err("it has more than six bytes");
+    }
 
     let is_hex = |group: &&str| {
         group.len() == digits_per_group && group.bytes().all(|digit| digit.is_ascii_hexdigit())
     };
-    let number = u64::from_str_radix(&groups.concat(), 16).ok();
-    match (number, groups.len() * digits_per_group) {
-        (Some(number), 12) if groups.iter().all(is_hex) => {
+    let is_well_formed = digit_count == MAC_HEX_DIGITS && groups.iter().all(is_hex);
+    match u64::from_str_radix(&groups.concat(), 16) {
+        Ok(number) if is_well_formed => {
             let [_, _, bytes @ ..] = number.to_be_bytes();
             Ok(bytes)
         }
-        (_, 13..) => Err("it has more than six bytes"),
         _ => Err("it takes six bytes of two hex digits"),
     }
 }
@@ -78,7 +91,7 @@ impl FromStr for Mac {
         };
 
         let bytes = parse_octets(text).map_err(invalid)?;
-        if bytes[0] & 1 == 1 {
+        if bytes[0] & GROUP_BIT != 0 {
             return Err(invalid(
                 "the group bit is set, so it is a multicast address",
             ));
@@ -117,7 +130,7 @@ impl FromStr for LiteralOrHashedMac {
         match text.strip_prefix("U:") {
             Some("") => Err(Error::usage("`U:` needs a string after the colon")
                 .with_hint("as in `--mac U:web`, which gives the same address each time")),
-            Some(seed) if seed.len() > 4096 => Err(Error::usage(
+            Some(seed) if seed.len() > MAX_SEED_BYTES => Err(Error::usage(
                 "the string after `U:` is longer than 4096 bytes",
             )),
             Some(seed) => Ok(Self(Mac::from_unique_string(seed))),

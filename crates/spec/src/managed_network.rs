@@ -114,7 +114,17 @@ impl NetworkSpec {
         self.is_managed() || self.default_route
     }
 
+    /// Checks the options that make a network managed, and then a managed network's subnets.
     pub(super) fn check_managed_options(&self) -> Result<()> {
+        self.check_tenant_and_nat_options()?;
+        if self.is_managed() {
+            self.check_managed_subnets()?;
+        }
+        Ok(())
+    }
+
+    /// Checks that each option is combined with the tenant, bridge and VLAN that it requires.
+    fn check_tenant_and_nat_options(&self) -> Result<()> {
         let usage_error = |message: &str, hint: &str| Err(Error::usage(message).with_hint(hint));
         let has_tenant = self.tenant.is_some();
         let has_bridge = self.bridge.is_some();
@@ -156,10 +166,12 @@ impl NetworkSpec {
                 "pass --vlan N or --vlan auto, or omit --bridge",
             );
         }
+        Ok(())
+    }
 
-        if !self.is_managed() {
-            return Ok(());
-        }
+    /// Checks that there are not too many subnets, that each has room for a gateway and a
+    /// container, and that every gateway is in a subnet.
+    fn check_managed_subnets(&self) -> Result<()> {
         if self.subnets.len() > MAX_SUBNETS {
             return Err(Error::usage(format!(
                 "a network with --tenant or --nat has at most {MAX_SUBNETS} subnets"
@@ -176,14 +188,15 @@ impl NetworkSpec {
             }
         }
 
-        let is_outside = |ip: &&_| !self.subnets.iter().any(|subnet| subnet.contains(**ip));
-        match self.gateways.iter().find(is_outside) {
-            Some(gateway) => Err(Error::usage(format!(
-                "gateway `{gateway}` is outside the subnets of the network"
-            ))
-            .with_hint("omit --gateway: netpipe uses the subnet's first address")),
-            None => Ok(()),
+        for gateway in &self.gateways {
+            if !self.subnets.iter().any(|subnet| subnet.contains(*gateway)) {
+                return Err(Error::usage(format!(
+                    "gateway `{gateway}` is outside the subnets of the network"
+                ))
+                .with_hint("omit --gateway: netpipe uses the subnet's first address"));
+            }
         }
+        Ok(())
     }
 }
 

@@ -17,6 +17,11 @@ use crate::{
 };
 use netpipe_base::{Error, Result};
 
+const MAX_NAME_BYTES: usize = 63;
+
+/// The bytes that a shortened name keeps, which leaves room for `-` and eight hex digits.
+const SHORTENED_PREFIX_BYTES: usize = MAX_NAME_BYTES - 9;
+
 validated_string_type! {
     /// A network's name: 1 to 63 printable ASCII characters, with the same exclusions as interface
     /// names. Names that netpipe derives for per-host address spaces contain `@`.
@@ -24,7 +29,7 @@ validated_string_type! {
     |text| {
         // Every valid interface name must be accepted, because a link's default network is named
         // after the link.
-        (1..=63).contains(&text.len())
+        (1..=MAX_NAME_BYTES).contains(&text.len())
             && !text.starts_with('-')
             && !matches!(text, "." | "..")
             && text.chars().all(|c| c.is_ascii_graphic() && !"/:%*'\"\\`$".contains(c))
@@ -37,8 +42,8 @@ impl NetworkName {
     /// Converts a container engine's network name. A name over 63 bytes is truncated and given a
     /// hash suffix, so that all hosts derive the same name.
     pub fn parse_or_shorten(text: &str) -> Result<Self> {
-        let prefix = match text.split_at_checked(54) {
-            Some((prefix, _)) if text.len() > 63 => prefix,
+        let prefix = match text.split_at_checked(SHORTENED_PREFIX_BYTES) {
+            Some((prefix, _)) if text.len() > MAX_NAME_BYTES => prefix,
             _ => return text.parse(),
         };
 
@@ -199,29 +204,11 @@ impl NetworkSpec {
             return Err(Error::usage("a VLAN needs a bridge").with_hint("pass --bridge as well"));
         }
 
-        for (index, subnet) in self.subnets.iter().enumerate() {
-            check_subnet_is_valid_for_hosts(*subnet)?;
-            let mut earlier_subnets = self.subnets[..index].iter();
-            if let Some(other) = earlier_subnets.find(|other| subnets_overlap(**other, *subnet)) {
-                return Err(
-                    Error::usage(format!("subnets {other} and {subnet} overlap"))
-                        .with_hint("specify subnets that share no address"),
-                );
-            }
-        }
-
+        self.check_subnets()?;
         for (index, gateway) in self.gateways.iter().enumerate() {
             self.check_gateway(*gateway, &self.gateways[..index])?;
         }
-
-        for range in self.ranges.iter().chain(&self.exclude) {
-            let subnet = self.require_containing_subnet(range.first, "range")?;
-            if !subnet.contains(range.last) {
-                return Err(Error::usage(format!(
-                    "range `{range}` is not within subnet {subnet}"
-                )));
-            }
-        }
+        self.check_ranges()?;
 
         if self.default_route && self.gateways.is_empty() && !self.is_managed() {
             let error = Error::usage("--default-route requires the network's router");
@@ -238,6 +225,37 @@ impl NetworkSpec {
         self.default_access_lists()
             .check_enforceable(&"the network", &self)?;
         Ok(self)
+    }
+
+    /// Checks that each subnet can hold hosts, and that no two subnets overlap.
+    fn check_subnets(&self) -> Result<()> {
+        for (index, subnet) in self.subnets.iter().enumerate() {
+            check_subnet_is_valid_for_hosts(*subnet)?;
+
+            let overlapping = self.subnets[..index]
+                .iter()
+                .find(|earlier| subnets_overlap(**earlier, *subnet));
+            if let Some(other) = overlapping {
+                return Err(
+                    Error::usage(format!("subnets {other} and {subnet} overlap"))
+                        .with_hint("specify subnets that share no address"),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that each allocation range and each excluded range lies within one subnet.
+    fn check_ranges(&self) -> Result<()> {
+        for range in self.ranges.iter().chain(&self.exclude) {
+            let subnet = self.require_containing_subnet(range.first, "range")?;
+            if !subnet.contains(range.last) {
+                return Err(Error::usage(format!(
+                    "range `{range}` is not within subnet {subnet}"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that `gateway` belongs to one of the subnets, and that none of the `earlier_gateways`
@@ -271,11 +289,11 @@ impl NetworkSpec {
             .with_hint("add its subnet with --subnet, such as 2001:db8:5::/64"));
         };
 
-        let contains_gateway =
-            |subnet: &&IpNetwork| self.gateways.iter().any(|ip| subnet.contains(*ip));
-        if ipv6_subnets.iter().all(contains_gateway)
-            || earlier_gateways.iter().any(|ip| is_ipv6_link_local(*ip))
-        {
+        let every_subnet_has_gateway = ipv6_subnets
+            .iter()
+            .all(|subnet| self.gateways.iter().any(|ip| subnet.contains(*ip)));
+        let is_second_link_local = earlier_gateways.iter().any(|ip| is_ipv6_link_local(*ip));
+        if every_subnet_has_gateway || is_second_link_local {
             Err(two_gateways_in_subnet_error(**first))
         } else {
             Ok(())

@@ -137,22 +137,21 @@ impl NetworkSpec {
 
     /// Describes how this network differs from `desired`, with one phrase per differing option.
     pub fn describe_differences(&self, desired: &Self) -> Vec<String> {
-        let option_differences = self
-            .zip_options_with(desired)
-            .filter(|(old, new)| old != new)
-            .map(|(old, new)| {
-                format!(
+        let mut differences = Vec::new();
+        for (old, new) in self.zip_options_with(desired) {
+            if old != new {
+                differences.push(format!(
                     "its `{}` is {}, not {}",
                     old.key,
                     old.describe_values(),
                     new.describe_values()
-                )
-            });
-        let access_list_differences = self
-            .default_access_lists()
-            .describe_differences(&desired.default_access_lists());
+                ));
+            }
+        }
 
-        option_differences.chain(access_list_differences).collect()
+        let access_lists = self.default_access_lists();
+        differences.extend(access_lists.describe_differences(&desired.default_access_lists()));
+        differences
     }
 
     /// Pairs each option of this network with the matching option of `other`. The access list
@@ -174,19 +173,19 @@ impl NetworkRequest {
     /// Returns whether the registered network has every setting that the request specifies. Access
     /// lists and the exit are not compared.
     pub fn is_satisfied_by(&self, registered: &NetworkSpec) -> bool {
-        let has_values = self
-            .spec
-            .zip_options_with(registered)
-            .all(|(requested, actual)| {
-                requested.key == "exit"
-                    || requested
-                        .values
-                        .iter()
-                        .all(|value| actual.values.contains(value))
-            });
-        has_values
-            && (!self.auto_vlan || registered.vlan.is_some())
-            // An IPv6 subnet can be added later to any managed network.
-            && (!self.ipv6 || registered.is_managed())
+        for (requested, actual) in self.spec.zip_options_with(registered) {
+            let has_values = requested
+                .values
+                .iter()
+                .all(|value| actual.values.contains(value));
+            if !has_values && requested.key != "exit" {
+                return false;
+            }
+        }
+
+        let satisfies_auto_vlan = !self.auto_vlan || registered.vlan.is_some();
+        // An IPv6 subnet can be added later to any managed network.
+        let satisfies_ipv6 = !self.ipv6 || registered.is_managed();
+        satisfies_auto_vlan && satisfies_ipv6
     }
 }

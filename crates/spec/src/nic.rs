@@ -106,16 +106,32 @@ impl AttachLinkOptions {
                 .with_hint("specify both: --svlan 100 --vlan 10"));
         }
 
-        match (self.nic_mode(), self.source_macs.is_empty()) {
-            (Some(NicSubinterfaceMode::Source), true) => Err(Error::usage(
-                "mode `source` needs the MACs whose frames it accepts",
-            )
-            .with_hint("pass --source-mac MAC once for each MAC")),
-            (Some(NicSubinterfaceMode::Source), false) | (_, true) => Ok(()),
-            (_, false) => Err(Error::usage(
-                "--source-mac applies only to a macvlan in mode `source`",
-            )
-            .with_hint("pass --mode source as well")),
+        let is_source_mode = self.nic_mode() == Some(NicSubinterfaceMode::Source);
+        if is_source_mode && self.source_macs.is_empty() {
+            return Err(
+                Error::usage("mode `source` needs the MACs whose frames it accepts")
+                    .with_hint("pass --source-mac MAC once for each MAC"),
+            );
+        }
+        if !is_source_mode && !self.source_macs.is_empty() {
+            return Err(
+                Error::usage("--source-mac applies only to a macvlan in mode `source`")
+                    .with_hint("pass --mode source as well"),
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the first given option that applies only to a macvlan or ipvlan.
+    fn first_subinterface_option(&self) -> Option<&'static str> {
+        if self.nic_mode().is_some() {
+            Some("--mode")
+        } else if self.svlan.is_some() {
+            Some("--svlan")
+        } else if self.host_shim {
+            Some("--host-shim")
+        } else {
+            None
         }
     }
 
@@ -126,14 +142,9 @@ impl AttachLinkOptions {
     /// A usage error that names the option that does not apply to this link kind.
     pub fn validated_nic_mode(&self, kind: LinkKind) -> Result<Option<NicSubinterfaceMode>> {
         let Some(default_mode) = NicSubinterfaceMode::default_for_link_kind(kind) else {
-            let nic_options = [
-                (self.nic_mode().is_some(), "--mode"),
-                (self.svlan.is_some(), "--svlan"),
-                (self.host_shim, "--host-shim"),
-            ];
-            return match nic_options.into_iter().find(|(is_set, _)| *is_set) {
+            return match self.first_subinterface_option() {
                 None => Ok(None),
-                Some((_, option)) => Err(Error::usage(format!(
+                Some(option) => Err(Error::usage(format!(
                     "{option} applies only to a macvlan or ipvlan on a network interface, and \
                      this is a {kind}"
                 ))),

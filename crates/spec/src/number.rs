@@ -40,12 +40,22 @@ pub struct TunnelTtl(pub u8);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TunnelTos(pub u8);
 
+impl TunnelTtl {
+    /// The value with which the kernel copies the inner packet's TTL.
+    const INHERIT: u8 = 0;
+}
+
+impl TunnelTos {
+    /// The value with which the kernel copies the inner packet's TOS.
+    const INHERIT: u8 = 1;
+}
+
 impl FromStr for TunnelTtl {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "it is a number from 1 to 255, or `inherit`";
-        parse_byte_or_inherit(text, 0)
+        parse_byte_or_inherit(text, Self::INHERIT)
             .map(Self)
             .ok_or_else(|| invalid_value_error(text, "a TTL", hint))
     }
@@ -56,7 +66,7 @@ impl FromStr for TunnelTos {
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "it is a number from 0 to 255 (0x10 for low delay), or `inherit`";
-        parse_byte_or_inherit(text, 1)
+        parse_byte_or_inherit(text, Self::INHERIT)
             .map(Self)
             .ok_or_else(|| invalid_value_error(text, "a type of service", hint))
     }
@@ -65,7 +75,7 @@ impl FromStr for TunnelTos {
 impl Serialize for TunnelTtl {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         match self.0 {
-            0 => out.serialize_str("inherit"),
+            Self::INHERIT => out.serialize_str("inherit"),
             number => out.serialize_u8(number),
         }
     }
@@ -74,7 +84,7 @@ impl Serialize for TunnelTtl {
 impl Serialize for TunnelTos {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         match self.0 {
-            1 => out.serialize_str("inherit"),
+            Self::INHERIT => out.serialize_str("inherit"),
             number => out.serialize_u8(number),
         }
     }
@@ -83,8 +93,11 @@ impl Serialize for TunnelTos {
 /// Parses a byte in decimal, or in hexadecimal after `0x`. The keyword `inherit` yields
 /// `inherit_value`, which may not be written as a number.
 fn parse_byte_or_inherit(text: &str, inherit_value: u8) -> Option<u8> {
+    if text == "inherit" {
+        return Some(inherit_value);
+    }
+
     let (digits, radix) = match text.strip_prefix("0x") {
-        _ if text == "inherit" => return Some(inherit_value),
         Some(digits) => (digits, 16),
         None => (text, 10),
     };

@@ -49,23 +49,27 @@ fn json_to_strings(value: &Value) -> Vec<String> {
 
 /// Formats the options that are set as shell arguments, each preceded by a space.
 pub fn format_as_shell_options(options: &(impl Args + Serialize)) -> String {
-    let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
-
     let mut line = String::new();
     for option in collect_given_option_values(options) {
         let key = &option.key;
         for value in &option.values {
-            line += &if option.is_flag {
-                format!(" --{key}")
-            } else if value.chars().all(is_shell_safe) {
-                format!(" --{key} {value}")
-            } else {
-                // Single quotes are safe, because no option's value may contain a quote.
-                format!(" --{key} '{value}'")
-            };
+            line += &format_shell_option(key, value, option.is_flag);
         }
     }
     line
+}
+
+/// Formats one value of an option, with a leading space, and in quotes if a shell needs them.
+fn format_shell_option(key: &str, value: &str, is_flag: bool) -> String {
+    let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
+    if is_flag {
+        format!(" --{key}")
+    } else if value.chars().all(is_shell_safe) {
+        format!(" --{key} {value}")
+    } else {
+        // Single quotes are safe, because no option's value may contain a quote.
+        format!(" --{key} '{value}'")
+    }
 }
 
 impl OptionWithGivenValues {

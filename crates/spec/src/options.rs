@@ -226,8 +226,8 @@ impl DriverOptions {
                 values.insert(arg.to_owned(), true.into());
                 continue;
             };
-            if let Value::Array(list) = values.entry(key.into()).or_insert(Value::Array(Vec::new()))
-            {
+            let entry = values.entry(key.into()).or_insert(Value::Array(Vec::new()));
+            if let Value::Array(list) = entry {
                 list.push(text.into());
             }
         }
@@ -241,19 +241,19 @@ impl DriverOptions {
         let mut args = Vec::new();
 
         for (key, value) in &self.values {
-            let arg = command
+            let Some(arg) = command
                 .get_arguments()
-                .find(|arg| arg.get_long() == Some(key));
-            match arg.map(|arg| arg.get_action().takes_values()) {
-                Some(true) => {
-                    args.extend(
-                        json_to_strings(key, value)?
-                            .iter()
-                            .map(|text| format!("--{key}={text}")),
-                    );
+                .find(|arg| arg.get_long() == Some(key))
+            else {
+                continue;
+            };
+
+            if arg.get_action().takes_values() {
+                for text in json_to_strings(key, value)? {
+                    args.push(format!("--{key}={text}"));
                 }
-                Some(false) if json_to_bool(key, value)? => args.push(format!("--{key}")),
-                _ => {}
+            } else if json_to_bool(key, value)? {
+                args.push(format!("--{key}"));
             }
         }
         Ok(args)
@@ -278,41 +278,55 @@ impl DriverOptions {
     /// Removes the options that belong to `T`, and parses them. An absent option gets the value of
     /// its environment variable, or its default.
     pub fn take_options<T: SettableOptions>(&mut self) -> Result<T> {
-        let is_given = |arg: &Arg| arg.get_long().is_some_and(|key| self.has(key));
-        let command = T::augment_args(Command::new("netpipe"));
-        let command = command.mut_args(|arg| {
-            if is_given(&arg) {
+        // Ignore the environment variable of each option that the engine has given.
+        let command = T::augment_args(Command::new("netpipe")).mut_args(|arg| {
+            if self.has_arg(&arg) {
                 arg.env(None::<&str>)
             } else {
                 arg
             }
         });
+        self.check_conflicts(&command)?;
 
-        for arg in command.get_arguments().filter(|arg| is_given(arg)) {
-            let mut conflicting_args = command.get_arg_conflicts_with(arg).into_iter();
-            if let Some(other) = conflicting_args.find(|other| is_given(other)) {
-                let [key, other_key] = [arg, other].map(|arg| arg.get_long().unwrap_or_default());
-                let message = format!("the option `{key}` cannot be used with `{other_key}`");
-                return Err(Error::usage(message).with_hint("use only one of them"));
-            }
-        }
-
+        // Parsing an empty command line yields the defaults and the environment's values.
         let mut options = command
             .clone()
             .try_get_matches_from(["netpipe"])
             .and_then(|matches| T::from_arg_matches(&matches))
             .map_err(|error| Error::usage(format_clap_error(&error)))?;
 
+        // Overwrite these with the given values. An empty list counts as not given.
         for arg in command.get_arguments() {
             let key = arg.get_long().unwrap_or_default();
-            let value = self
-                .remove(key)
-                .filter(|value| *value != Value::Array(Vec::new()));
-            if let Some(value) = &value {
+            let Some(value) = &self.remove(key) else {
+                continue;
+            };
+            if *value != Value::Array(Vec::new()) {
                 options.set_option(arg, &mut JsonOptionValue { arg, key, value })?;
             }
         }
         Ok(options)
+    }
+
+    fn has_arg(&self, arg: &Arg) -> bool {
+        arg.get_long().is_some_and(|key| self.has(key))
+    }
+
+    /// Fails if two options are present that `command` declares as conflicting.
+    fn check_conflicts(&self, command: &Command) -> Result<()> {
+        for arg in command.get_arguments().filter(|arg| self.has_arg(arg)) {
+            let conflicting_args = command.get_arg_conflicts_with(arg);
+            if let Some(other) = conflicting_args
+                .into_iter()
+                .find(|other| self.has_arg(other))
+            {
+                let key = arg.get_long().unwrap_or_default();
+                let other_key = other.get_long().unwrap_or_default();
+                let message = format!("the option `{key}` cannot be used with `{other_key}`");
+                return Err(Error::usage(message).with_hint("use only one of them"));
+            }
+        }
+        Ok(())
     }
 
     pub fn take_text(&mut self, key: &str) -> Result<Option<String>> {
@@ -338,14 +352,12 @@ impl DriverOptions {
         };
 
         let error = Error::usage(format!("unknown option `{}`", escape_and_truncate(key)));
-        Err(
-            match find_similar_name(key, self.known_keys.iter().map(String::as_str)) {
-                Some(similar_key) => error.with_hint(format!("did you mean `{similar_key}`?")),
-                None => {
-                    error.with_hint("the options are those of `netpipe attach`, without the dashes")
-                }
-            },
-        )
+        let known_keys = self.known_keys.iter().map(String::as_str);
+        let hint = match find_similar_name(key, known_keys) {
+            Some(similar_key) => format!("did you mean `{similar_key}`?"),
+            None => "the options are those of `netpipe attach`, without the dashes".to_owned(),
+        };
+        Err(error.with_hint(hint))
     }
 }
 

@@ -54,18 +54,19 @@ impl FromStr for OvsdbRemote {
             _ => text,
         };
 
-        match path {
-            _ if !path.starts_with('/') => Err(invalid("the path is not absolute")),
-            _ if path.contains(char::is_control) => {
-                Err(invalid("the path has a control character"))
-            }
-            _ if path.len() > MAX_SOCKET_PATH_BYTES => {
-                Err(invalid("the path is longer than 107 bytes"))
-            }
-            // Normalise the path: with two leading slashes, it would be printed like the host part
-            // of a URL.
-            _ => Ok(Self::Unix(Path::new(path).components().collect())),
+        if !path.starts_with('/') {
+            return Err(invalid("the path is not absolute"));
         }
+        if path.contains(char::is_control) {
+            return Err(invalid("the path has a control character"));
+        }
+        if path.len() > MAX_SOCKET_PATH_BYTES {
+            return Err(invalid("the path is longer than 107 bytes"));
+        }
+
+        // Normalise the path: with two leading slashes, it would be printed like the host part of a
+        // URL.
+        Ok(Self::Unix(Path::new(path).components().collect()))
     }
 }
 

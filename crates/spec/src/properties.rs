@@ -33,6 +33,27 @@ const SAMPLES: &str = "
     8080:80 127.0.0.1:5353:53/udp [fd00::1]:1-3:65533-65535/tcp :::80:80 udp _ldap._tcp.acme
     hairpin l3s passthru connected netdev vxlan ip6gretap";
 
+/// The length in bytes that an error's message and hints together must stay below.
+const ERROR_BYTES_LIMIT: usize = 2048;
+
+// The bounds are restated here, so that the tests do not depend on the parsers' constants.
+const MAX_IFNAME_BYTES: usize = 15;
+const MAX_DNS_LABEL_BYTES: usize = 63;
+const MAX_DNS_NAME_BYTES: usize = 253;
+const MAX_OBJECT_NAME_BYTES: usize = 63;
+const MAX_COMPOSE_NAME_BYTES: usize = 64;
+const MAX_CLIENT_ID_VALUE_BYTES: usize = 127;
+const MAX_FILE_NAME_BYTES: usize = 255;
+const MAX_PATH_BYTES: usize = 4095;
+const MAX_SOCKET_PATH_BYTES: usize = 107;
+const MAX_PID: u32 = 1 << 22;
+const MAX_VNI: u32 = (1 << 24) - 1;
+const PKEY_FULL_MEMBER_BIT: u16 = 0x8000;
+const ONE_KBIT_IN_BYTES: u64 = 125;
+const ONE_TBIT_IN_BYTES: u64 = 125_000_000_000;
+const ONE_HOUR_IN_NANOS: u64 = 3_600_000_000_000;
+const HUNDRED_PERCENT_IN_MILLIONTHS: u32 = 100_000_000;
+
 /// Parses `text`. If parsing fails, asserts that the error is a printable usage error that does not
 /// quote long input in full.
 fn parse_or_assert_usage_error<T>(text: &str, parse: fn(&str) -> Result<T>) -> Option<T> {
@@ -40,7 +61,7 @@ fn parse_or_assert_usage_error<T>(text: &str, parse: fn(&str) -> Result<T>) -> O
         assert_eq!(error.kind(), ErrorKind::Usage, "{error}");
         assert_error_printable(error);
         let length = error.to_string().len() + error.hints().concat().len();
-        assert!(length < 2048, "{error}");
+        assert!(length < ERROR_BYTES_LIMIT, "{error}");
     };
     parse(text).inspect_err(assert_usage_error).ok()
 }
@@ -94,38 +115,48 @@ fn is_safe_path_component(name: &str, max_length: usize) -> bool {
 #[test]
 fn names_are_bounded_and_round_trip() {
     fuzz_with_samples(&|text| {
-        assert_json_round_trip::<IfName>(text, |name| is_safe_path_component(name.as_str(), 15));
+        // Names become parts of paths and store keys.
+        assert_json_round_trip::<IfName>(text, |name| {
+            is_safe_path_component(name.as_str(), MAX_IFNAME_BYTES)
+        });
         assert_json_round_trip::<NetworkName>(text, |name| {
-            is_safe_path_component(name.as_str(), 63)
+            is_safe_path_component(name.as_str(), MAX_OBJECT_NAME_BYTES)
         });
         assert_json_round_trip::<TopologyName>(text, |name| {
-            is_safe_path_component(name.as_str(), 63)
+            is_safe_path_component(name.as_str(), MAX_OBJECT_NAME_BYTES)
         });
         assert_json_round_trip::<TenantName>(text, |name| {
-            is_safe_path_component(name.as_str(), 63)
+            is_safe_path_component(name.as_str(), MAX_OBJECT_NAME_BYTES)
         });
         assert_json_round_trip::<DnsAlias>(text, |name| {
-            let fits = |label: &str| (1..=63).contains(&label.len());
-            is_safe_path_component(name.as_str(), 253) && name.as_str().split('.').all(fits)
+            let fits = |label: &str| (1..=MAX_DNS_LABEL_BYTES).contains(&label.len());
+            is_safe_path_component(name.as_str(), MAX_DNS_NAME_BYTES)
+                && name.as_str().split('.').all(fits)
         });
         assert_json_round_trip::<ComposeName>(text, |name| {
-            is_safe_path_component(name.as_str(), 64)
+            is_safe_path_component(name.as_str(), MAX_COMPOSE_NAME_BYTES)
         });
         assert_json_round_trip::<DhcpHostname>(text, |name| {
-            is_safe_path_component(name.as_str(), 253)
-        });
-        assert_json_round_trip::<DhcpClientId>(text, |id| (1..128).contains(&id.value().len()));
-        assert_json_round_trip::<StoreId>(text, |id| id.to_string().len() == 8);
-        assert_json_round_trip::<LinkSpec>(text, |link| {
-            is_safe_path_component(link.name.as_str(), 15)
+            is_safe_path_component(name.as_str(), MAX_DNS_NAME_BYTES)
         });
 
+        assert_json_round_trip::<DhcpClientId>(text, |id| {
+            (1..=MAX_CLIENT_ID_VALUE_BYTES).contains(&id.value().len())
+        });
+        assert_json_round_trip::<StoreId>(text, |id| id.to_string().len() == 8);
+        assert_json_round_trip::<LinkSpec>(text, |link| {
+            is_safe_path_component(link.name.as_str(), MAX_IFNAME_BYTES)
+        });
+
+        // Targets and sysctls become paths, which must not leave their directory.
         assert_json_round_trip::<Target>(text, |target| match target {
-            Target::Container(name) | Target::Netns(name) => is_safe_path_component(name, 255),
+            Target::Container(name) | Target::Netns(name) => {
+                is_safe_path_component(name, MAX_FILE_NAME_BYTES)
+            }
             Target::Host => false,
-            Target::Pid(pid) => (1..=1 << 22).contains(pid),
+            Target::Pid(pid) => (1..=MAX_PID).contains(pid),
             Target::Cgroup(path) => path.split('/').all(|part| !matches!(part, "" | "..")),
-            Target::Path(path) => path.is_absolute() && path.as_os_str().len() < 4096,
+            Target::Path(path) => path.is_absolute() && path.as_os_str().len() <= MAX_PATH_BYTES,
         });
         assert_json_round_trip::<Sysctl>(text, |setting| {
             setting.key.starts_with("net/") && setting.key.split('/').all(|part| part != "..")
@@ -162,11 +193,12 @@ fn addresses_are_valid_and_round_trip() {
         assert_json_round_trip::<AddressRange>(text, |range| range.contains(range.last));
         assert_json_round_trip::<RouteSpec>(text, |route| {
             let destination = route.destination;
-            destination.ip() == destination.network()
-                && route
-                    .via
-                    .is_none_or(|via| via.is_ipv4() == destination.is_ipv4())
-                && !matches!(route.table, Some(0 | 253..=255))
+            let has_host_bits = destination.ip() != destination.network();
+            let has_one_family = route
+                .via
+                .is_none_or(|via| via.is_ipv4() == destination.is_ipv4());
+            let has_reserved_table = matches!(route.table, Some(0 | 253..=255));
+            !has_host_bits && has_one_family && !has_reserved_table
         });
 
         assert_json_round_trip::<PortMapping>(text, |ports| {
@@ -175,19 +207,27 @@ fn addresses_are_valid_and_round_trip() {
                 && fits(ports.container_port)
                 && ports.conflicting_host_port(ports) == Some(ports.host_port)
         });
-        assert_json_round_trip::<Mac>(text, |mac| mac.0[0] & 1 == 0 && mac.0 != [0; 6]);
+
+        assert_json_round_trip::<Mac>(text, |Mac(bytes)| {
+            let is_multicast = bytes[0] & 1 == 1;
+            !is_multicast && *bytes != [0; 6]
+        });
         if let Some(LiteralOrHashedMac(mac)) =
             parse_or_assert_usage_error(text, LiteralOrHashedMac::from_str)
         {
             assert_display_parses_back(&mac);
         }
 
+        // The addresses of servers.
         assert_json_round_trip::<OvsdbRemote>(text, |remote| match remote {
-            OvsdbRemote::Unix(path) => path.is_absolute() && path.as_os_str().len() < 108,
+            OvsdbRemote::Unix(path) => {
+                path.is_absolute() && path.as_os_str().len() <= MAX_SOCKET_PATH_BYTES
+            }
             OvsdbRemote::Tcp(address) => address.ip().is_loopback(),
         });
         assert_text_round_trip::<MemberEndpointUrl>(text, |url| url.to_string().len() < 600);
 
+        // Plain addresses and subnets.
         assert_eq!(
             parse_or_assert_usage_error(text, parse_ip),
             text.parse().ok()
@@ -203,13 +243,17 @@ fn addresses_are_valid_and_round_trip() {
 #[test]
 fn numbers_and_keywords_round_trip() {
     fuzz_with_samples(&|text| {
-        assert_json_round_trip::<Vni>(text, |vni| (1..1 << 24).contains(&vni.0));
+        // Parameters of links and tunnels.
+        assert_json_round_trip::<Vni>(text, |Vni(vni)| (1..=MAX_VNI).contains(vni));
         assert_json_round_trip::<TunnelKey>(text, |_| true);
-        assert_json_round_trip::<UdpPort>(text, |port| port.0 != 0);
-        assert_json_round_trip::<Mtu>(text, |mtu| (68..=65_535).contains(&mtu.0));
-        assert_json_round_trip::<DhcpTimeout>(text, |timeout| (1..=3600).contains(&timeout.0));
-        assert_json_round_trip::<Pkey>(text, |key| key.number() > 0x8000);
+        assert_json_round_trip::<UdpPort>(text, |UdpPort(port)| *port != 0);
+        assert_json_round_trip::<Mtu>(text, |Mtu(bytes)| (68..=65_535).contains(bytes));
+        assert_json_round_trip::<DhcpTimeout>(text, |DhcpTimeout(seconds)| {
+            (1..=3600).contains(seconds)
+        });
+        assert_json_round_trip::<Pkey>(text, |key| key.number() > PKEY_FULL_MEMBER_BIT);
 
+        // VLANs.
         assert_json_round_trip::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
         match parse_or_assert_usage_error(text, VlanIdOrAuto::from_str) {
             Some(VlanIdOrAuto::Auto) => assert_eq!(text, "auto"),
@@ -222,29 +266,29 @@ fn numbers_and_keywords_round_trip() {
         });
         assert_json_round_trip::<PortVlanMode>(text, |port| !PortVlans::from(port).is_empty());
 
-        assert_json_round_trip::<BytesPerSecond>(text, |rate| {
-            (125..=125_000_000_000).contains(&rate.0)
+        // The values of traffic shaping.
+        assert_json_round_trip::<BytesPerSecond>(text, |BytesPerSecond(rate)| {
+            (ONE_KBIT_IN_BYTES..=ONE_TBIT_IN_BYTES).contains(rate)
         });
-        assert_json_round_trip::<ByteSize>(text, |size| size.0 > 0);
-        assert_json_round_trip::<Nanoseconds>(text, |time| {
-            (1..=3_600_000_000_000).contains(&time.0)
+        assert_json_round_trip::<ByteSize>(text, |ByteSize(bytes)| *bytes > 0);
+        assert_json_round_trip::<Nanoseconds>(text, |Nanoseconds(nanos)| {
+            (1..=ONE_HOUR_IN_NANOS).contains(nanos)
         });
-        assert_json_round_trip::<Percent>(text, |share| {
-            (1..=100_000_000).contains(&share.0)
+        assert_json_round_trip::<Percent>(text, |share @ Percent(millionths)| {
+            (1..=HUNDRED_PERCENT_IN_MILLIONTHS).contains(millionths)
                 && Percent::from_netem_probability(share.to_netem_probability()) == *share
         });
 
         // The number that means `inherit` to the kernel must be accepted only as the keyword.
-        let inherits = text == "inherit";
-        assert!(
-            parse_or_assert_usage_error(text, TunnelTtl::from_str)
-                .is_none_or(|ttl| (ttl.0 == 0) == inherits)
-        );
-        assert!(
-            parse_or_assert_usage_error(text, TunnelTos::from_str)
-                .is_none_or(|tos| (tos.0 == 1) == inherits)
-        );
+        let is_inherit = text == "inherit";
+        if let Some(TunnelTtl(ttl)) = parse_or_assert_usage_error(text, TunnelTtl::from_str) {
+            assert_eq!(ttl == 0, is_inherit);
+        }
+        if let Some(TunnelTos(tos)) = parse_or_assert_usage_error(text, TunnelTos::from_str) {
+            assert_eq!(tos == 1, is_inherit);
+        }
 
+        // Keywords have no bounds.
         assert_json_round_trip::<VlanProtocol>(text, |_| true);
         assert_json_round_trip::<PortProtocol>(text, |_| true);
         assert_json_round_trip::<LinkKind>(text, |_| true);
@@ -297,23 +341,28 @@ fn pipework_lines_give_valid_requests() {
                 .clone()
                 .into_attach_request(&name, |_| Ok(existing_kind));
             if let Ok(translation) = translation.inspect_err(assert_error_printable) {
-                let request = translation.request;
-                assert_display_parses_back(&request.target);
-                assert_display_parses_back(&request.link);
-                for address in &request.addresses {
-                    assert_display_parses_back(address);
-                }
-                for route in &request.routes {
-                    assert_display_parses_back(route);
-                }
-                if let Some(timeout) = &request.dhcp_timeout {
-                    assert_display_parses_back(timeout);
-                }
-                if let Some(client_id) = &request.dhcp_client_id {
-                    assert_display_parses_back(client_id);
-                }
-                request.validated().unwrap();
+                assert_request_is_valid_and_round_trips(translation.request);
             }
         }
     });
+}
+
+/// Asserts that the request is valid, and that its values parse back from their printed form.
+fn assert_request_is_valid_and_round_trips(request: crate::AttachRequest) {
+    assert_display_parses_back(&request.target);
+    assert_display_parses_back(&request.link);
+    for address in &request.addresses {
+        assert_display_parses_back(address);
+    }
+    for route in &request.routes {
+        assert_display_parses_back(route);
+    }
+    if let Some(timeout) = &request.dhcp_timeout {
+        assert_display_parses_back(timeout);
+    }
+    if let Some(client_id) = &request.dhcp_client_id {
+        assert_display_parses_back(client_id);
+    }
+
+    request.validated().unwrap();
 }

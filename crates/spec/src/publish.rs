@@ -70,17 +70,37 @@ impl PortMapping {
         });
         mappings.dedup();
 
-        mappings.dedup_by(|next, range| {
-            let extends_range = (next.protocol, next.address, next.fabric)
-                == (range.protocol, range.address, range.fabric)
-                && range.host_port.checked_add(range.count) == Some(next.host_port)
-                && range.container_port.checked_add(range.count) == Some(next.container_port);
-            if extends_range {
-                range.count = range.count.saturating_add(next.count);
+        let mut ranges: Vec<Self> = Vec::new();
+        for mapping in mappings {
+            match ranges.last_mut() {
+                Some(range) if range.is_continued_by(&mapping) => {
+                    range.count = range.count.saturating_add(mapping.count);
+                }
+                _ => ranges.push(mapping),
             }
-            extends_range
-        });
-        mappings
+        }
+        ranges
+    }
+
+    /// Returns whether `next` starts right after this range, both on the host and in the container.
+    fn is_continued_by(&self, next: &Self) -> bool {
+        next.protocol == self.protocol
+            && next.address == self.address
+            && next.fabric == self.fabric
+            && self.host_port.checked_add(self.count) == Some(next.host_port)
+            && self.container_port.checked_add(self.count) == Some(next.container_port)
+    }
+
+    /// Splits the range into one mapping per port.
+    fn into_single_ports(self) -> impl Iterator<Item = Self> {
+        self.host_ports().zip(self.container_port..=u16::MAX).map(
+            move |(host_port, container_port)| Self {
+                host_port,
+                container_port,
+                count: 1,
+                ..self
+            },
+        )
     }
 
     /// Restricts each port without an address to IPv4 if another mapping publishes the same port on
@@ -100,22 +120,15 @@ impl PortMapping {
             return mappings;
         }
 
-        let single_ports = mappings.into_iter().flat_map(|range| {
-            let ports = range.host_ports().zip(range.container_port..=u16::MAX);
-            ports.map(move |(host, port)| Self {
-                host_port: host,
-                container_port: port,
-                count: 1,
-                ..range
-            })
-        });
-        let restricted = single_ports.map(|mut mapping| {
-            if overlaps_ipv6_wildcard(&mapping) {
+        // Only part of a range may overlap, so restrict single ports and merge them again.
+        let mut single_ports =
+            Vec::from_iter(mappings.into_iter().flat_map(Self::into_single_ports));
+        for mapping in &mut single_ports {
+            if overlaps_ipv6_wildcard(mapping) {
                 mapping.address = Some(Ipv4Addr::UNSPECIFIED.into());
             }
-            mapping
-        });
-        Self::merge_into_ranges(restricted.collect())
+        }
+        Self::merge_into_ranges(single_ports)
     }
 
     /// Returns whether the mapping applies to IPv6 packets (if `ipv6`) or to IPv4 packets.
@@ -154,10 +167,10 @@ impl PortMapping {
 
         for (index, mapping) in mappings.iter().enumerate() {
             mapping.validate()?;
-            if let Some(port) = mappings[..index]
+            let conflicting_port = mappings[..index]
                 .iter()
-                .find_map(|other| other.conflicting_host_port(mapping))
-            {
+                .find_map(|earlier| earlier.conflicting_host_port(mapping));
+            if let Some(port) = conflicting_port {
                 let protocol = mapping.protocol;
                 return Err(Error::usage(format!(
                     "port {port}/{protocol} of the host is published twice"
@@ -169,11 +182,8 @@ impl PortMapping {
 
     fn validate(&self) -> Result<()> {
         let is_valid_range =
-            |first: u16| first > 0 && u32::from(first) + u32::from(self.count) <= 1 << 16;
-        if self.count == 0
-            || !is_valid_range(self.host_port)
-            || !is_valid_range(self.container_port)
-        {
+            |first: u16| first > 0 && self.count > 0 && first.checked_add(self.count - 1).is_some();
+        if !is_valid_range(self.host_port) || !is_valid_range(self.container_port) {
             return Err(Error::usage("ports are numbers from 1 to 65535"));
         }
 
@@ -203,11 +213,20 @@ impl PortMapping {
 /// Parses `PORT` or `FIRST-LAST` into the first port and the number of ports.
 fn parse_port_range(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last): (u16, u16) = (
-        parse_digits_only_number(first)?,
-        parse_digits_only_number(last)?,
-    );
-    (0 < first && first <= last).then(|| (first, last - first + 1))
+    let first: u16 = parse_digits_only_number(first)?;
+    let last: u16 = parse_digits_only_number(last)?;
+    if first == 0 || first > last {
+        return None;
+    }
+    Some((first, last - first + 1))
+}
+
+/// Parses an IP address that may be in square brackets.
+fn parse_optionally_bracketed_ip(text: &str) -> Option<IpAddr> {
+    let unbracketed = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    unbracketed.unwrap_or(text).parse().ok()
 }
 
 impl FromStr for PortMapping {
@@ -220,28 +239,29 @@ impl FromStr for PortMapping {
             invalid_value_error(text, format_args!("a published port: {reason}"), hint)
         };
 
-        let (rest, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let rest = rest.to_ascii_lowercase();
-        let fabric = rest.starts_with(FABRIC_PREFIX);
-        let rest = rest.strip_prefix(FABRIC_PREFIX).unwrap_or(&rest);
-        let (rest, port) = rest
+        // Split off the protocol and the `fabric:` prefix.
+        let (endpoints, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let endpoints = endpoints.to_ascii_lowercase();
+        let fabric = endpoints.starts_with(FABRIC_PREFIX);
+        let endpoints = endpoints.strip_prefix(FABRIC_PREFIX).unwrap_or(&endpoints);
+
+        // Split the rest from the right, because an IPv6 address contains colons too.
+        let (host_side, container_range) = endpoints
             .rsplit_once(':')
             .ok_or_else(|| invalid("it needs the host's port and the container's"))?;
-
-        let (address, host_text) = match rest.rsplit_once(':') {
-            Some((address, host_text)) => {
-                let unbracketed = address
-                    .strip_prefix('[')
-                    .and_then(|address| address.strip_suffix(']'));
-                let parsed = unbracketed.unwrap_or(address).parse();
-                (Some(parsed.map_err(|_| invalid("bad address"))?), host_text)
+        let (address, host_range) = match host_side.rsplit_once(':') {
+            Some((address, host_range)) => {
+                let ip =
+                    parse_optionally_bracketed_ip(address).ok_or_else(|| invalid("bad address"))?;
+                (Some(ip), host_range)
             }
-            None => (None, rest),
+            None => (None, host_side),
         };
 
-        let ports = parse_port_range(host_text).zip(parse_port_range(port));
-        let ((host_port, count), (container_port, container_count)) =
-            ports.ok_or_else(|| invalid("ports are numbers from 1 to 65535"))?;
+        let invalid_port = || invalid("ports are numbers from 1 to 65535");
+        let (host_port, count) = parse_port_range(host_range).ok_or_else(invalid_port)?;
+        let (container_port, container_count) =
+            parse_port_range(container_range).ok_or_else(invalid_port)?;
         if count != container_count {
             return Err(invalid("its ranges differ in length"));
         }
@@ -254,7 +274,8 @@ impl FromStr for PortMapping {
             protocol: protocol.parse()?,
             fabric,
         };
-        mapping.validate().map(|()| mapping)
+        mapping.validate()?;
+        Ok(mapping)
     }
 }
 

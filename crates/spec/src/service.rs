@@ -31,9 +31,15 @@ impl ServiceName {
     /// Describes how an attachment's `actual` services differ from the `desired` services. Returns
     /// `None` if the lists are equal.
     pub fn describe_list_difference(actual: &[Self], desired: &[Self]) -> Option<String> {
-        let [actual_names, desired_names] = [actual, desired]
-            .map(|services| join_with_commas(services.iter().map(|name| format!("`{name}`"))));
-        (actual != desired).then(|| match (actual, desired) {
+        if actual == desired {
+            return None;
+        }
+
+        let quote_names =
+            |services: &[Self]| join_with_commas(services.iter().map(|name| format!("`{name}`")));
+        let actual_names = quote_names(actual);
+        let desired_names = quote_names(desired);
+        Some(match (actual, desired) {
             ([], _) => format!("it is not a backend of {desired_names}"),
             (_, []) => format!("it is a backend of {actual_names}"),
             _ => format!("it is a backend of {actual_names}, not of {desired_names}"),
@@ -102,22 +108,24 @@ impl FromStr for AnnouncedPort {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let parsed = text.split_once(':').and_then(|(name, port)| {
-            let port = port.parse().ok().filter(|port| *port != 0)?;
-            let name = name.to_owned();
-            Self::is_valid_name(&name).then_some(Self { name, port })
-        });
+        if let Some((name, port)) = text.split_once(':')
+            && Self::is_valid_name(name)
+            && let Ok(port @ 1..) = port.parse::<u16>()
+        {
+            return Ok(Self {
+                name: name.to_owned(),
+                port,
+            });
+        }
 
-        parsed.ok_or_else(|| {
-            Error::usage(format!(
-                "`{}` is not a valid service and port",
-                escape_and_truncate(text)
-            ))
-            .with_hint(
-                "write NAME for a service address, or NAME:PORT to announce a port, such as \
+        let message = format!(
+            "`{}` is not a valid service and port",
+            escape_and_truncate(text)
+        );
+        Err(Error::usage(message).with_hint(
+            "write NAME for a service address, or NAME:PORT to announce a port, such as \
                      shop:8080",
-            )
-        })
+        ))
     }
 }
 

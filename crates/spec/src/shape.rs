@@ -111,29 +111,7 @@ impl TrafficShape {
             );
         }
 
-        let check_dependency = |(option, is_set),
-                                (required_option, is_required_set): (&str, bool),
-                                hint: &str| {
-            if is_set && !is_required_set {
-                Err(Error::usage(format!("--{option} needs --{required_option}")).with_hint(hint))
-            } else {
-                Ok(())
-            }
-        };
-
-        let rate = ("rate", self.rate.is_some());
-        let hint = "a burst is sent at full speed after a pause, before the rate applies: pass \
-                    --rate as well";
-        check_dependency(("burst", self.burst.is_some()), rate, hint)?;
-        let hint = "the latency is the longest time in the queue of --rate; to delay all packets, \
-                    pass --delay";
-        check_dependency(("latency", self.latency.is_some()), rate, hint)?;
-
-        let delay = ("delay", self.delay.is_some());
-        let hint = "jitter varies the delay: pass --delay as well";
-        check_dependency(("jitter", self.jitter.is_some()), delay, hint)?;
-        let hint = "reordered packets overtake delayed ones: pass --delay as well";
-        check_dependency(("reorder", self.reorder.is_some()), delay, hint)?;
+        self.check_dependencies()?;
 
         match self.jitter {
             Some(jitter) if jitter > MAX_JITTER => {
@@ -142,6 +120,34 @@ impl TrafficShape {
             }
             _ => Ok(self),
         }
+    }
+
+    /// Checks that each option that refines `--rate` or `--delay` comes with that option.
+    fn check_dependencies(&self) -> Result<()> {
+        let missing = |option: &str, required_option: &str, hint: &str| {
+            Err(Error::usage(format!("--{option} needs --{required_option}")).with_hint(hint))
+        };
+
+        if self.burst.is_some() && self.rate.is_none() {
+            let hint = "a burst is sent at full speed after a pause, before the rate applies: pass \
+                            --rate as well";
+            return missing("burst", "rate", hint);
+        }
+        if self.latency.is_some() && self.rate.is_none() {
+            let hint = "the latency is the longest time in the queue of --rate; to delay all packets, \
+                            pass --delay";
+            return missing("latency", "rate", hint);
+        }
+
+        if self.jitter.is_some() && self.delay.is_none() {
+            let hint = "jitter varies the delay: pass --delay as well";
+            return missing("jitter", "delay", hint);
+        }
+        if self.reorder.is_some() && self.delay.is_none() {
+            let hint = "reordered packets overtake delayed ones: pass --delay as well";
+            return missing("reorder", "delay", hint);
+        }
+        Ok(())
     }
 }
 

@@ -41,6 +41,7 @@ const RATE_UNITS: [(&str, u64); 9] = [
     ("tibit|tibits", 1 << 40),
 ];
 
+/// The size units, each with its value in bytes. A number without a unit is in bytes.
 const SIZE_UNITS: [(&str, u64); 7] = [
     ("|b|byte|bytes", 1),
     ("kb|k|kib|kbyte", 1 << 10),
@@ -51,6 +52,7 @@ const SIZE_UNITS: [(&str, u64); 7] = [
     ("gbit", 1 << 27),
 ];
 
+/// The time units, each with its value in nanoseconds.
 const TIME_UNITS: [(&str, u64); 4] = [
     ("s|sec|secs|second|seconds", 1_000_000_000),
     ("ms|msec|msecs", 1_000_000),
@@ -62,13 +64,21 @@ const TIME_UNITS: [(&str, u64); 4] = [
 /// than the kernel can wait.
 const MIN_RATE_BYTES_PER_SEC: u64 = 125;
 const MAX_RATE_BYTES_PER_SEC: u64 = 125_000_000_000;
+/// The maximum time, one hour.
+const MAX_NANOSECONDS: u64 = 3_600_000_000_000;
+
+/// One percent, in the millionths that `Percent` stores.
+const ONE_PERCENT: u32 = 1_000_000;
 const HUNDRED_PERCENT: u64 = 100_000_000;
+
+const BITS_PER_BYTE: u64 = 8;
+const MAX_FRACTION_DIGITS: usize = 9;
 
 /// Parses a decimal number with a unit, and returns the value in the base unit (factor 1), rounded
 /// down.
 fn parse_decimal_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
-    let (number, unit) = text.split_at(end.unwrap_or(text.len()));
+    let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.');
+    let (number, unit) = text.split_at(unit_start.unwrap_or(text.len()));
     let is_unit = |spellings: &str| {
         spellings
             .split('|')
@@ -77,16 +87,20 @@ fn parse_decimal_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let (_, factor) = units.iter().find(|(spellings, _)| is_unit(spellings))?;
 
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    let is_well_formed =
-        !whole.is_empty() && !fraction.is_empty() && fraction.len() <= 9 && !fraction.contains('.');
+    let is_well_formed = !whole.is_empty()
+        && !fraction.is_empty()
+        && fraction.len() <= MAX_FRACTION_DIGITS
+        && !fraction.contains('.');
     if !is_well_formed {
         return None;
     }
 
-    let whole = whole.parse::<u64>().ok()?.checked_mul(*factor)?;
-    let scale = 10u128.pow(u32::try_from(fraction.len()).ok()?);
-    let fraction = u128::from(fraction.parse::<u64>().ok()?) * u128::from(*factor) / scale;
-    whole.checked_add(u64::try_from(fraction).ok()?)
+    // Convert the two parts separately, so that no floating-point rounding occurs.
+    let whole_value = whole.parse::<u64>().ok()?.checked_mul(*factor)?;
+    let numerator = u128::from(fraction.parse::<u64>().ok()?);
+    let denominator = 10u128.pow(u32::try_from(fraction.len()).ok()?);
+    let fraction_value = numerator * u128::from(*factor) / denominator;
+    whole_value.checked_add(u64::try_from(fraction_value).ok()?)
 }
 
 /// Writes `number` in the first of `units` that divides it evenly, using that unit's first
@@ -122,7 +136,7 @@ fn parse_rate_as_bits_and_bytes(text: &str) -> Option<(BytesPerSecond, BytesPerS
     let mut suffixes = ["bps", "b/s", "b"].into_iter();
     let number = suffixes.find_map(|suffix| text.strip_suffix(suffix))?;
     let bits = parse_decimal_with_unit(&format!("{number}bit"), &RATE_UNITS)?;
-    Some((BytesPerSecond(bits / 8), BytesPerSecond(bits)))
+    Some((BytesPerSecond(bits / BITS_PER_BYTE), BytesPerSecond(bits)))
 }
 
 impl FromStr for BytesPerSecond {
@@ -143,12 +157,11 @@ impl FromStr for BytesPerSecond {
             rate.ends_with("bit") || rate.ends_with("bits")
         });
 
-        let bits = parse_decimal_with_unit(without_suffix.unwrap_or(text), &RATE_UNITS)
-            .filter(|bits| {
-                (8 * MIN_RATE_BYTES_PER_SEC..8 * (MAX_RATE_BYTES_PER_SEC + 1)).contains(bits)
-            })
-            .ok_or_else(|| invalid_value_error(text, "a rate", hint))?;
-        Ok(Self(bits / 8))
+        parse_decimal_with_unit(without_suffix.unwrap_or(text), &RATE_UNITS)
+            .map(|bits| bits / BITS_PER_BYTE)
+            .filter(|bytes| (MIN_RATE_BYTES_PER_SEC..=MAX_RATE_BYTES_PER_SEC).contains(bytes))
+            .map(Self)
+            .ok_or_else(|| invalid_value_error(text, "a rate", hint))
     }
 }
 
@@ -160,7 +173,7 @@ impl fmt::Display for BytesPerSecond {
             ("kbit", 1_000),
             ("bit", 1),
         ];
-        format_with_unit(self.0.saturating_mul(8), &units, f)
+        format_with_unit(self.0.saturating_mul(BITS_PER_BYTE), &units, f)
     }
 }
 
@@ -185,7 +198,7 @@ impl FromStr for Nanoseconds {
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "write 1.5s, 100ms or 200us; up to 3600s";
-        parse_bounded_quantity(text, &TIME_UNITS, 1..=3_600_000_000_000, "a time", hint).map(Self)
+        parse_bounded_quantity(text, &TIME_UNITS, 1..=MAX_NANOSECONDS, "a time", hint).map(Self)
     }
 }
 
@@ -217,7 +230,7 @@ impl FromStr for Percent {
         let hint = "write 1% or 0.1%; from 0.000001% to 100%; leave the option out for 0%";
         parse_bounded_quantity(
             text,
-            &[("%", 1_000_000)],
+            &[("%", u64::from(ONE_PERCENT))],
             1..=HUNDRED_PERCENT,
             "a percentage",
             hint,
@@ -228,8 +241,8 @@ impl FromStr for Percent {
 
 impl fmt::Display for Percent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let whole = self.0 / 1_000_000;
-        let fraction = self.0 % 1_000_000;
+        let whole = self.0 / ONE_PERCENT;
+        let fraction = self.0 % ONE_PERCENT;
         if fraction == 0 {
             return write!(f, "{whole}%");
         }
@@ -257,21 +270,22 @@ mod tests {
         assert_eq!(rate("8Kibit"), 1024);
 
         let size = |text: &str| text.parse::<ByteSize>().unwrap().0;
-        assert_eq!(
-            (size("32kb"), size("1600"), size("32kbit")),
-            (32768, 1600, 4096)
-        );
+        assert_eq!(size("32kb"), 32768);
+        assert_eq!(size("1600"), 1600);
+        assert_eq!(size("32kbit"), 4096);
+        assert_eq!(size("32K"), 32768);
+        assert_eq!(size("1MiB"), 1 << 20);
 
         let time = |text: &str| text.parse::<Nanoseconds>().unwrap().0;
-        assert_eq!((size("32K"), size("1MiB")), (32768, 1 << 20));
-        assert_eq!((time("100ms"), time("1.5s")), (100_000_000, 1_500_000_000));
-        assert_eq!((time("200us"), time("0.5us")), (200_000, 500));
+        assert_eq!(time("100ms"), 100_000_000);
+        assert_eq!(time("1.5s"), 1_500_000_000);
+        assert_eq!(time("200us"), 200_000);
+        assert_eq!(time("0.5us"), 500);
 
         let percent = |text: &str| text.parse::<Percent>().unwrap().0;
-        assert_eq!(
-            (percent("1%"), percent("0.1%"), percent("100%")),
-            (1_000_000, 100_000, 100_000_000)
-        );
+        assert_eq!(percent("1%"), 1_000_000);
+        assert_eq!(percent("0.1%"), 100_000);
+        assert_eq!(percent("100%"), 100_000_000);
     }
 
     #[test]

@@ -1,4 +1,6 @@
-//! The ID of a store, and the owner marks by which kernel objects refer to their store.
+//! The ID of a store, and the owner marks by which kernel objects refer to their store. The store
+//! is netpipe's database of records. An owner mark is a text, such as a link's alias, that
+//! identifies a kernel object as netpipe's.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -35,10 +37,9 @@ impl StoreId {
 
 /// Returns the interface group in which to create a link that will get the owner mark `mark`.
 ///
-/// The group identifies the owner of a not yet marked link whose MAC cannot. The kernel accepts a
-/// group in the message that creates a link, but an alias only in a later message
-/// (`rtnl_create_link` in net/core/rtnetlink.c). Marking the link resets its group to the default,
-/// 0.
+/// The kernel accepts a group in the message that creates a link, but an alias only in a later
+/// message (`rtnl_create_link` in net/core/rtnetlink.c). In between, the group identifies the
+/// link's owner if the link's MAC cannot. Marking the link resets its group to the default, 0.
 pub fn link_creation_group_for_owner_mark(mark: &str) -> u32 {
     let digest = Md5::digest(mark.as_bytes());
     // Set the top bit to stay above the group numbers that people define in /etc/iproute2/group.

@@ -6,6 +6,9 @@ use std::str::FromStr;
 use crate::{IfName, invalid_value_error, is_valid_name, serde_as_text};
 use netpipe_base::{Error, Result};
 
+const MAX_KEY_BYTES: usize = 128;
+const MAX_VALUE_BYTES: usize = 256;
+
 /// One sysctl under `net`, written as `key=value`. The key is stored with slashes, because the
 /// dotted form cannot express an interface name such as `eth0.10` (sysctl.d(5)).
 #[derive(Debug, Clone, Eq)]
@@ -75,9 +78,11 @@ fn split_and_check_assignment(text: &str) -> Result<(String, &str)> {
     };
 
     let parts: Vec<_> = key.split('/').collect();
-    let is_valid_part =
-        |part: &&str| is_valid_name(part, 128, "_-.@", "_-.@") && !matches!(*part, "." | "..");
-    if parts.len() < 3 || parts[0] != "net" || key.len() > 128 || !parts.iter().all(is_valid_part) {
+    let is_valid_part = |part: &&str| {
+        is_valid_name(part, MAX_KEY_BYTES, "_-.@", "_-.@") && !matches!(*part, "." | "..")
+    };
+    let is_below_net = matches!(parts[..], ["net", _, _, ..]);
+    if !is_below_net || key.len() > MAX_KEY_BYTES || !parts.iter().all(is_valid_part) {
         return Err(invalid_sysctl_error(text, "the key is not below `net`"));
     }
     Ok((key, value))
@@ -88,10 +93,8 @@ impl FromStr for Sysctl {
 
     fn from_str(text: &str) -> Result<Self> {
         let (key, value) = split_and_check_assignment(text)?;
-        if value.is_empty()
-            || value.len() > 256
-            || value.chars().any(|c| c.is_control() && c != '\t')
-        {
+        let has_control_char = value.chars().any(|c| c.is_control() && c != '\t');
+        if value.is_empty() || value.len() > MAX_VALUE_BYTES || has_control_char {
             return Err(invalid_sysctl_error(
                 text,
                 "the value is empty, too long, or has control characters",

@@ -18,6 +18,18 @@ pub const HOST_KEYWORD: &str = "host";
 /// host in this form too, because version 0.2.0 can read it.
 pub const HOST_NETNS_PATH: &str = "/proc/self/ns/net";
 
+/// The highest process ID that the kernel can be configured for (`PID_MAX_LIMIT`).
+const MAX_PID: u32 = 4_194_304;
+
+/// The maximum length of a file name (`NAME_MAX`).
+const MAX_FILE_NAME_BYTES: usize = 255;
+
+/// The maximum length of a path: `PATH_MAX` minus the terminating NUL.
+const MAX_PATH_BYTES: usize = 4095;
+
+const MAX_CGROUP_PATH_BYTES: usize = 1024;
+const MAX_HOST_NAME_BYTES: usize = 253;
+
 /// A network namespace as the user names it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Target {
@@ -59,15 +71,19 @@ impl FromStr for TargetArg {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        match text {
-            HOST_KEYWORD => Ok(Self::HostWord),
-            // The `denied` command prints a member host as `host@NAME`, so accept that form. No
-            // real container can have such a name.
-            _ if text.starts_with("host@") && is_valid_name(&text[5..], 253, "._-", "._-") => {
-                Ok(Self::Exact(Target::Container(text.into())))
-            }
-            _ => Target::from_stored_text(text).map(Self::Exact),
+        if text == HOST_KEYWORD {
+            return Ok(Self::HostWord);
         }
+
+        // The `denied` command prints a member host as `host@NAME`, so accept that form. No real
+        // container can have such a name.
+        if let Some(host_name) = text.strip_prefix("host@")
+            && is_valid_name(host_name, MAX_HOST_NAME_BYTES, "._-", "._-")
+        {
+            return Ok(Self::Exact(Target::Container(text.into())));
+        }
+
+        Target::from_stored_text(text).map(Self::Exact)
     }
 }
 
@@ -129,7 +145,7 @@ fn parse_container_target(text: &str) -> Result<Target> {
 }
 
 fn parse_pid_target(text: &str) -> Result<Target> {
-    let pid = parse_digits_only_number(text).filter(|pid| (1..=4_194_304).contains(pid));
+    let pid = parse_digits_only_number(text).filter(|pid| (1..=MAX_PID).contains(pid));
     let hint = "write it as in `pid:4242`, from 1 to 4194304";
     pid.map(Target::Pid)
         .ok_or_else(|| invalid_value_error(text, "a process id", hint))
@@ -137,7 +153,7 @@ fn parse_pid_target(text: &str) -> Result<Target> {
 
 /// Returns whether `name` is safe to use as a single path component below a trusted directory.
 fn is_valid_file_name(name: &str) -> bool {
-    (1..=255).contains(&name.len())
+    (1..=MAX_FILE_NAME_BYTES).contains(&name.len())
         && !matches!(name, "." | "..")
         && name.chars().all(|c| c.is_ascii_graphic() && c != '/')
 }
@@ -156,7 +172,7 @@ fn parse_named_netns_target(text: &str) -> Result<Target> {
 
 fn parse_cgroup_target(text: &str) -> Result<Target> {
     let hint = "write it as in `cgroup:web`, or with groups above it: `cgroup:lxc/web`";
-    if text.len() <= 1024 && text.split('/').all(is_valid_file_name) {
+    if text.len() <= MAX_CGROUP_PATH_BYTES && text.split('/').all(is_valid_file_name) {
         Ok(Target::Cgroup(text.to_owned()))
     } else {
         Err(invalid_value_error(
@@ -168,11 +184,12 @@ fn parse_cgroup_target(text: &str) -> Result<Target> {
 }
 
 fn parse_path_target(text: &str) -> Result<Target> {
-    if text.contains(char::is_control) || text.len() > 4095 {
+    if text.contains(char::is_control) || text.len() > MAX_PATH_BYTES {
         let hint = "specify the path of a namespace file, such as /proc/4242/ns/net";
         return Err(invalid_value_error(text, "a usable path", hint));
     }
 
+    // Treat /run/netns/NAME as `netns:NAME`, so that both spellings are the same target.
     let under_netns_dir = Path::new(text).strip_prefix(NETNS_DIR).ok();
     match under_netns_dir.and_then(Path::to_str) {
         Some(name) if !name.is_empty() && !name.contains('/') => parse_named_netns_target(name),

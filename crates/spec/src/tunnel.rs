@@ -7,6 +7,16 @@ use serde::{Deserialize, Serialize};
 use crate::{join_with_commas, keyword_enum};
 use netpipe_base::{Error, Result};
 
+// The sizes of the headers that a tunnel adds to a packet.
+pub(crate) const IPV4_HEADER_BYTES: u32 = 20;
+pub(crate) const IPV6_HEADER_BYTES: u32 = 40;
+pub(crate) const UDP_HEADER_BYTES: u32 = 8;
+const VXLAN_OR_GENEVE_HEADER_BYTES: u32 = 8;
+const GRE_HEADER_BYTES: u32 = 4;
+/// The optional key field of the GRE header (RFC 2890).
+const GRE_KEY_BYTES: u32 = 4;
+const ETHERNET_HEADER_BYTES: u32 = 14;
+
 keyword_enum! {
     /// The encapsulation with which a tunnel carries packets between hosts.
     TunnelKind, "a kind of tunnel", format!("the kinds are: {}", join_with_commas(Self::ALL)),
@@ -76,17 +86,26 @@ impl TunnelKind {
         }
     }
 
-    /// Returns the encapsulation overhead per packet, in bytes. It consists of the outer IP header
-    /// (20 or 40); the GRE header (4, plus 4 with a key, RFC 2890) or the UDP and VXLAN or Geneve
-    /// headers (8 each); and any inner Ethernet header (14), which a link's MTU does not count.
+    /// Returns the bytes that the tunnel adds to each packet. This includes any inner Ethernet
+    /// header, because a link's MTU does not count that header.
     pub fn overhead(self, over_ipv6: bool, keyed: bool) -> u32 {
-        let ip_header = if over_ipv6 { 40 } else { 20 };
-        let tunnel_header = match self {
-            Self::Vxlan | Self::Geneve => 8 + 8,
-            _ if keyed => 4 + 4,
-            _ => 4,
+        let ip_header = if over_ipv6 {
+            IPV6_HEADER_BYTES
+        } else {
+            IPV4_HEADER_BYTES
         };
-        ip_header + tunnel_header + if self.carries_ethernet() { 14 } else { 0 }
+        let tunnel_header = match self {
+            Self::Vxlan | Self::Geneve => UDP_HEADER_BYTES + VXLAN_OR_GENEVE_HEADER_BYTES,
+            _ if keyed => GRE_HEADER_BYTES + GRE_KEY_BYTES,
+            _ => GRE_HEADER_BYTES,
+        };
+        let inner_header = if self.carries_ethernet() {
+            ETHERNET_HEADER_BYTES
+        } else {
+            0
+        };
+
+        ip_header + tunnel_header + inner_header
     }
 }
 
@@ -154,12 +173,12 @@ impl TunnelEncapParams {
         let same_id = this.kind == other.kind
             && this.id == other.id
             && this.is_over_ipv6() == other.is_over_ipv6();
-        same_id
-            && match this.kind {
-                TunnelKind::Vxlan => this.port == other.port,
-                TunnelKind::Geneve => this.port == other.port && this.remote == other.remote,
-                _ => this.local == other.local && this.remote == other.remote,
-            }
+        let same_endpoints = match this.kind {
+            TunnelKind::Vxlan => this.port == other.port,
+            TunnelKind::Geneve => this.port == other.port && this.remote == other.remote,
+            _ => this.local == other.local && this.remote == other.remote,
+        };
+        same_id && same_endpoints
     }
 
     /// Describes what distinguishes this tunnel from others, for messages:

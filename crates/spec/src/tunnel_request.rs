@@ -176,16 +176,16 @@ impl TunnelSpec {
 
     fn check_families(&self) -> Result<()> {
         let endpoints = Vec::from_iter(self.remotes().chain(self.local).chain(self.group));
-        let mut families = endpoints.iter().map(IpAddr::is_ipv6);
-        let ipv6 = families.next().unwrap_or_default();
-        if families.any(|is_ipv6| is_ipv6 != ipv6) {
+        let has_ipv4 = endpoints.iter().any(IpAddr::is_ipv4);
+        let has_ipv6 = endpoints.iter().any(IpAddr::is_ipv6);
+        if has_ipv4 && has_ipv6 {
             return Err(usage_error(
                 "the tunnel's endpoints have different address families",
                 "specify both as IPv4 or both as IPv6 addresses",
             ));
         }
 
-        if self.kind == TunnelKind::Ip6gretap && !ipv6 {
+        if self.kind == TunnelKind::Ip6gretap && !has_ipv6 {
             return Err(usage_error(
                 "an ip6gretap tunnel requires IPv6 endpoints, and these are IPv4 addresses",
                 "write gretap, or specify IPv6 addresses",
@@ -286,22 +286,22 @@ impl TunnelSpec {
                  HOST`",
             ));
         }
-        if let Some(address) = self
+        let address_with_gateway = self
             .addresses
             .iter()
-            .find(|address| address.gateway.is_some())
-        {
+            .find(|address| address.gateway.is_some());
+        if let Some(address) = address_with_gateway {
             return Err(usage_error(
                 format!("`{address}` names a gateway"),
                 "the address of a tunnel has no gateway; pass --route SUBNET",
             ));
         }
 
-        if let Some(route) = self
+        let route_with_host_bits = self
             .routes
             .iter()
-            .find(|route| route.ip() != route.network())
-        {
+            .find(|route| route.ip() != route.network());
+        if let Some(route) = route_with_host_bits {
             return Err(usage_error(
                 format!("`{route}` has host bits set"),
                 format!("did you mean {}/{}?", route.network(), route.prefix()),
@@ -311,7 +311,7 @@ impl TunnelSpec {
         let has_ipv6 = self.addresses.iter().any(|address| address.ip.is_ipv6())
             || self.routes.iter().any(IpNetwork::is_ipv6);
         match self.mtu {
-            Some(mtu) if has_ipv6 && mtu.0 < IPV6_MIN_MTU => Err(usage_error(
+            Some(Mtu(mtu)) if has_ipv6 && mtu < IPV6_MIN_MTU => Err(usage_error(
                 format!("IPv6 needs an MTU of at least {IPV6_MIN_MTU}"),
                 "pass a larger --mtu",
             )),

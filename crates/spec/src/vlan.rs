@@ -311,12 +311,15 @@ impl PortVlans {
 /// Formats the membership like `10,20-29 tagged, 5 untagged, PVID 5`, or as `none`.
 impl fmt::Display for PortVlans {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut parts: Vec<_> = [(&self.tagged, "tagged"), (&self.untagged, "untagged")]
-            .into_iter()
-            .filter(|(ids, _)| !ids.is_empty())
-            .map(|(ids, tagging)| format!("{ids} {tagging}"))
-            .collect();
-        parts.extend(self.pvid.map(|pvid| format!("PVID {pvid}")));
+        let mut parts = Vec::new();
+        for (ids, tagging) in [(&self.tagged, "tagged"), (&self.untagged, "untagged")] {
+            if !ids.is_empty() {
+                parts.push(format!("{ids} {tagging}"));
+            }
+        }
+        if let Some(pvid) = self.pvid {
+            parts.push(format!("PVID {pvid}"));
+        }
 
         if parts.is_empty() {
             f.write_str("none")
@@ -350,6 +353,7 @@ impl Default for VlanSet {
 }
 
 impl VlanSet {
+    /// Returns the index of the bitmap's word that holds `id`, and the mask of its bit.
     fn bit_position(id: VlanId) -> (usize, u64) {
         let number = id.get();
         (usize::from(number / 64), 1 << (number % 64))

@@ -39,6 +39,7 @@ impl VlanEdits {
         self.added.is_empty() && !self.no_default
     }
 
+    /// Returns the membership of `port` after these edits.
     pub fn applied_to(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
         if self.no_default {
             port.remove(&default_pvid.into_iter().collect());
@@ -49,9 +50,12 @@ impl VlanEdits {
         port
     }
 
+    /// Returns the membership of `port` with these edits undone.
     pub fn reverted_from(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
         port.remove(&self.added.all_vlans());
-        if self.no_default || default_pvid.is_some_and(|id| self.added.contains(id)) {
+        let changed_default_vlan =
+            self.no_default || default_pvid.is_some_and(|id| self.added.contains(id));
+        if changed_default_vlan {
             port.add_untagged(&default_pvid.into_iter().collect());
             port.pvid = port.pvid.or(default_pvid);
         }
@@ -76,10 +80,12 @@ impl VlanEdits {
         current: &PortVlans,
         default_pvid: Option<VlanId>,
     ) -> Self {
+        // The port keeps the default VLAN if that is still its untagged PVID, unless earlier edits
+        // removed the VLAN and added it again.
         let is_untagged_pvid = |id| current.pvid == Some(id) && current.untagged.contains(id);
-        let keeps_default =
-            |id| is_untagged_pvid(id) && !(self.no_default && self.added.contains(id));
-        let no_default = default_pvid.is_some_and(|id| !keeps_default(id));
+        let was_added_again = |id| self.no_default && self.added.contains(id);
+        let no_default =
+            default_pvid.is_some_and(|id| !is_untagged_pvid(id) || was_added_again(id));
 
         let mut edited_vlans = self.added.all_vlans().union(named_vlans);
         // If the port left the default VLAN, also record the default VLAN's new state and the PVID
@@ -88,8 +94,10 @@ impl VlanEdits {
             edited_vlans.insert_all(&default_pvid.into_iter().chain(current.pvid).collect());
         }
 
+        // Record the current membership, but only in the VLANs that netpipe has edited.
+        let foreign_vlans = current.all_vlans().without(&edited_vlans);
         let mut added = current.clone();
-        added.remove(&current.all_vlans().without(&edited_vlans));
+        added.remove(&foreign_vlans);
         Self { added, no_default }
     }
 }
@@ -113,10 +121,12 @@ mod tests {
                 let command = digits / 3 % 4;
                 match command {
                     0 => port.remove(&named_vlans),
-                    _ => port.add(&named_vlans, command > 1),
-                }
-                if command == 3 {
-                    port.pvid = id.or(port.pvid);
+                    1 => port.add(&named_vlans, false),
+                    2 => port.add(&named_vlans, true),
+                    _ => {
+                        port.add(&named_vlans, true);
+                        port.pvid = id.or(port.pvid);
+                    }
                 }
 
                 edits = edits.updated_for_vlan_command(&named_vlans, &port, DEFAULT_PVID);

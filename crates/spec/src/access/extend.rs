@@ -18,19 +18,35 @@ pub const PING_PLACEHOLDER_PORT: u16 = 7;
 /// of to each address.
 const MAX_LISTED_PUBLIC_CLIENTS: usize = 3;
 
-/// The widening levels, in the order they are tried. Each level has an index into a peer's names (0
-/// is the narrowest, 3 the widest), and a flag that merges the peer's ports into one range per
-/// protocol.
-const WIDENING_LEVELS: [(usize, bool); 8] = [
-    (0, false),
-    (1, false),
-    (2, false),
-    (0, true),
-    (1, true),
-    (2, true),
-    (3, false),
-    (3, true),
+/// The widening levels, in the order they are tried.
+const WIDENING_LEVELS: [(NameWidth, PortMerging); 8] = [
+    (NameWidth::Narrowest, PortMerging::Adjacent),
+    (NameWidth::Wider, PortMerging::Adjacent),
+    (NameWidth::Widest, PortMerging::Adjacent),
+    (NameWidth::Narrowest, PortMerging::PerProtocol),
+    (NameWidth::Wider, PortMerging::PerProtocol),
+    (NameWidth::Widest, PortMerging::PerProtocol),
+    (NameWidth::CatchAll, PortMerging::Adjacent),
+    (NameWidth::CatchAll, PortMerging::PerProtocol),
 ];
+
+/// Which of a peer's names an entry uses. A wider name covers more peers with one entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NameWidth {
+    Narrowest,
+    Wider,
+    Widest,
+    CatchAll,
+}
+
+/// Which of a peer's ports are merged into a range.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PortMerging {
+    /// Only consecutive ports.
+    Adjacent,
+    /// All ports of one protocol, including the gaps between them.
+    PerProtocol,
+}
 
 /// How closely an extended access list matches the observed traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,9 +58,16 @@ pub enum ListExtensionPrecision {
     Full,
 }
 
-/// One observed connection: four names for the peer, from the narrowest to the widest, and the
-/// protocol and port.
-type ObservedTraffic<W> = ([W; 4], TrafficProtocolPort);
+/// One observed connection.
+struct ObservedTraffic<Name> {
+    /// The names that an entry could use for the peer, in the order of `NameWidth`.
+    peer_names: [Name; 4],
+    traffic: TrafficProtocolPort,
+}
+
+/// The ports that each peer name needs. An empty list means all ports. `None` means that the peer
+/// had only incidental traffic, which any entry allows.
+type RequiredPorts<Name> = Vec<(Name, Option<Vec<PortRange>>)>;
 
 impl InboundList {
     /// Returns this list plus the entries needed to allow the `observed` traffic, with `watch`
@@ -53,59 +76,30 @@ impl InboundList {
         &self,
         observed: &[(&InboundClient, TrafficProtocolPort)],
     ) -> (Self, ListExtensionPrecision) {
-        let is_public =
-            |client: &InboundClient| client.matching_sources.contains(&InboundSource::Internet);
         let mut public_clients: BTreeMap<TrafficProtocolPort, BTreeSet<InboundSource>> =
             BTreeMap::new();
-        for (client, traffic) in observed.iter().filter(|(client, _)| is_public(client)) {
-            public_clients
-                .entry(*traffic)
-                .or_default()
-                .insert(client.preferred_source());
+        for &(client, traffic) in observed {
+            if is_public(client) {
+                public_clients
+                    .entry(traffic)
+                    .or_default()
+                    .insert(client.preferred_source());
+            }
         }
 
-        let with_peer_names = |&(client, traffic): &(&InboundClient, TrafficProtocolPort)| {
-            let preferred = client.preferred_source();
-            let widest = client.matching_sources.last().unwrap_or(&preferred).clone();
-            let wider = if is_public(client) {
-                &widest
-            } else {
-                &preferred
-            };
-
-            let should_widen = |clients: &BTreeSet<InboundSource>| {
-                clients.len() > MAX_LISTED_PUBLIC_CLIENTS || clients.contains(wider)
-            };
-            let has_many_public_clients = public_clients.get(&traffic).is_some_and(should_widen);
-            let narrowest = if has_many_public_clients {
-                wider
-            } else {
-                &preferred
-            };
-            (
-                [narrowest.clone(), wider.clone(), widest, InboundSource::Any],
+        let mut named_traffic = Vec::new();
+        for &(client, traffic) in observed {
+            let peer_names = client_names(client, public_clients.get(&traffic));
+            named_traffic.push(ObservedTraffic {
+                peer_names,
                 traffic,
-            )
-        };
-
-        let observed = Vec::from_iter(observed.iter().map(with_peer_names));
+            });
+        }
         let (mut list, precision) = build_narrowest_extended_list(
             self,
-            &observed,
+            &named_traffic,
             TrafficProtocolPort::Ping,
-            |required_ports| {
-                let mut by_ports: BTreeMap<Vec<PortRange>, Vec<InboundSource>> = BTreeMap::new();
-                for (source, ports) in required_ports {
-                    let ping_ports =
-                        || vec![PortRange::single(PortProtocol::Tcp, PING_PLACEHOLDER_PORT)];
-                    let ports = ports.unwrap_or_else(ping_ports);
-                    by_ports.entry(ports).or_default().push(source);
-                }
-                by_ports
-                    .into_iter()
-                    .map(|(ports, from)| InboundEntry { ports, from })
-                    .collect()
-            },
+            build_inbound_entries,
         );
 
         // Put entries without ports first: after an entry with ports, a reader would assume that
@@ -113,6 +107,51 @@ impl InboundList {
         list.entries.sort_by_key(|entry| !entry.ports.is_empty());
         (list, precision)
     }
+}
+
+fn is_public(client: &InboundClient) -> bool {
+    client.matching_sources.contains(&InboundSource::Internet)
+}
+
+/// Returns the names for `client`, from the narrowest to the widest. `public_clients` are the
+/// public clients that connected to the same port.
+fn client_names(
+    client: &InboundClient,
+    public_clients: Option<&BTreeSet<InboundSource>>,
+) -> [InboundSource; 4] {
+    let preferred = client.preferred_source();
+    let widest = client.matching_sources.last().unwrap_or(&preferred).clone();
+    let wider = if is_public(client) {
+        widest.clone()
+    } else {
+        preferred.clone()
+    };
+
+    let is_widely_used = public_clients.is_some_and(|clients| {
+        clients.len() > MAX_LISTED_PUBLIC_CLIENTS || clients.contains(&wider)
+    });
+    let narrowest = if is_widely_used {
+        wider.clone()
+    } else {
+        preferred
+    };
+
+    [narrowest, wider, widest, InboundSource::Any]
+}
+
+/// Builds one entry for each group of clients that need the same ports.
+fn build_inbound_entries(required_ports: RequiredPorts<InboundSource>) -> Vec<InboundEntry> {
+    let ping_ports = || vec![PortRange::single(PortProtocol::Tcp, PING_PLACEHOLDER_PORT)];
+    let mut sources_by_ports: BTreeMap<Vec<PortRange>, Vec<InboundSource>> = BTreeMap::new();
+    for (source, ports) in required_ports {
+        let ports = ports.unwrap_or_else(ping_ports);
+        sources_by_ports.entry(ports).or_default().push(source);
+    }
+
+    sources_by_ports
+        .into_iter()
+        .map(|(ports, from)| InboundEntry { ports, from })
+        .collect()
 }
 
 impl OutboundList {
@@ -123,23 +162,13 @@ impl OutboundList {
         observed: &[(&OutboundPeer, TrafficProtocolPort)],
     ) -> (Self, ListExtensionPrecision) {
         let mut named_traffic = Vec::new();
-        for (peer, traffic) in observed {
+        for &(peer, traffic) in observed {
             for preferred in peer.preferred_destinations() {
-                let (wider, widest) = match &preferred {
-                    OutboundDestination::Domain(domain) => {
-                        let parent_wildcard = if peer.is_lan {
-                            None
-                        } else {
-                            parent_domain_wildcard(domain)
-                        };
-                        (
-                            preferred.clone(),
-                            parent_wildcard.unwrap_or_else(|| preferred.clone()),
-                        )
-                    }
-                    _ => (peer.lan_or_internet(), peer.lan_or_internet()),
-                };
-                named_traffic.push(([preferred, wider, widest, peer.lan_or_internet()], *traffic));
+                let peer_names = destination_names(peer, preferred);
+                named_traffic.push(ObservedTraffic {
+                    peer_names,
+                    traffic,
+                });
             }
         }
 
@@ -147,20 +176,47 @@ impl OutboundList {
             self,
             &named_traffic,
             TrafficProtocolPort::Lookup,
-            |required_ports| {
-                let mut entries = Vec::new();
-                for (to, ports) in required_ports {
-                    let ports = ports.unwrap_or_default();
-                    let all_ports = ports.is_empty().then_some(None);
-                    for ports in ports.into_iter().map(Some).chain(all_ports) {
-                        let to = to.clone();
-                        entries.push(OutboundEntry { to, ports });
-                    }
-                }
-                entries
-            },
+            build_outbound_entries,
         )
     }
+}
+
+/// Returns the names for `peer`, from the narrowest, which is `preferred`, to the widest.
+fn destination_names(
+    peer: &OutboundPeer,
+    preferred: OutboundDestination,
+) -> [OutboundDestination; 4] {
+    let catch_all = peer.lan_or_internet();
+    let OutboundDestination::Domain(domain) = &preferred else {
+        return [preferred, catch_all.clone(), catch_all.clone(), catch_all];
+    };
+
+    let widest = match parent_domain_wildcard(domain) {
+        Some(wildcard) if !peer.is_lan => wildcard,
+        _ => preferred.clone(),
+    };
+    [preferred.clone(), preferred, widest, catch_all]
+}
+
+/// Builds one entry per destination and port range, or one without ports if none are listed.
+fn build_outbound_entries(
+    required_ports: RequiredPorts<OutboundDestination>,
+) -> Vec<OutboundEntry> {
+    let mut entries = Vec::new();
+    for (to, ports) in required_ports {
+        let ranges = ports.unwrap_or_default();
+        if ranges.is_empty() {
+            entries.push(OutboundEntry { to, ports: None });
+            continue;
+        }
+        for range in ranges {
+            entries.push(OutboundEntry {
+                to: to.clone(),
+                ports: Some(range),
+            });
+        }
+    }
+    entries
 }
 
 /// Returns the wildcard of the parent domain, such as `*.example.com` for `api.example.com`.
@@ -177,72 +233,77 @@ fn parent_domain_wildcard(domain: &DomainPattern) -> Option<OutboundDestination>
     }))
 }
 
-/// Extends `list` at the first widening level that yields a valid list.
-///
-/// `build_entries` receives each peer name with the ports that it needs. An empty list means all
-/// ports, and `None` means that the peer had only the `incidental` traffic that any entry allows.
-fn build_narrowest_extended_list<W: Ord + Clone, E: AccessEntryGrammar>(
+/// Extends `list` at the first widening level that yields a valid list. `incidental` is the traffic
+/// that any entry allows, and that therefore needs no port.
+fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
     list: &AccessList<E>,
-    observed: &[ObservedTraffic<W>],
+    observed: &[ObservedTraffic<Name>],
     incidental: TrafficProtocolPort,
-    build_entries: impl Fn(Vec<(W, Option<Vec<PortRange>>)>) -> Vec<E>,
+    build_entries: impl Fn(RequiredPorts<Name>) -> Vec<E>,
 ) -> (AccessList<E>, ListExtensionPrecision) {
-    let with_entries = |new_entries: Vec<E>| {
-        AccessList::from_entries([list.entries.clone(), new_entries].concat())
-    };
+    for (width, merging) in WIDENING_LEVELS {
+        let new_entries =
+            build_entries(collect_required_ports(observed, incidental, width, merging));
+        let candidate = AccessList::from_entries([list.entries.clone(), new_entries].concat());
 
-    for (width, as_ranges) in WIDENING_LEVELS {
-        let mut traffic_by_peer: BTreeMap<&W, BTreeSet<TrafficProtocolPort>> = BTreeMap::new();
-        for (peer_names, traffic) in observed {
-            let peer_traffic = traffic_by_peer.entry(&peer_names[width]).or_default();
-            if *traffic != incidental {
-                peer_traffic.insert(*traffic);
-            }
-        }
+        // Parsing the list's text checks the size limits.
+        let Ok(extended) = AccessList::parse_lenient(&candidate.to_string()) else {
+            continue;
+        };
+        let precision = match (width, merging) {
+            (NameWidth::Narrowest, PortMerging::Adjacent) => ListExtensionPrecision::Exact,
+            _ => ListExtensionPrecision::Widened,
+        };
+        return (extended, precision);
+    }
 
-        let required_ports = traffic_by_peer
-            .into_iter()
-            .map(|(peer_name, peer_traffic)| {
-                let ports = (!peer_traffic.is_empty())
-                    .then(|| traffic_to_port_ranges(&peer_traffic, as_ranges));
-                (peer_name.clone(), ports)
-            });
+    let unextended = AccessList::from_entries(list.entries.clone());
+    (unextended, ListExtensionPrecision::Full)
+}
 
-        if let Ok(extended) = AccessList::parse_lenient(
-            &with_entries(build_entries(required_ports.collect())).to_string(),
-        ) {
-            let is_exact = width == 0 && !as_ranges;
-            return (
-                extended,
-                if is_exact {
-                    ListExtensionPrecision::Exact
-                } else {
-                    ListExtensionPrecision::Widened
-                },
-            );
+/// Groups the traffic by the peers' names of the given `width`, and returns each name's ports.
+fn collect_required_ports<Name: Ord + Clone>(
+    observed: &[ObservedTraffic<Name>],
+    incidental: TrafficProtocolPort,
+    width: NameWidth,
+    merging: PortMerging,
+) -> RequiredPorts<Name> {
+    let mut traffic_by_peer: BTreeMap<&Name, BTreeSet<TrafficProtocolPort>> = BTreeMap::new();
+    for connection in observed {
+        let peer_name = &connection.peer_names[width as usize];
+        let peer_traffic = traffic_by_peer.entry(peer_name).or_default();
+        if connection.traffic != incidental {
+            peer_traffic.insert(connection.traffic);
         }
     }
 
-    (with_entries(Vec::new()), ListExtensionPrecision::Full)
+    let mut required_ports = Vec::new();
+    for (peer_name, traffic) in traffic_by_peer {
+        let ports = (!traffic.is_empty()).then(|| traffic_to_port_ranges(&traffic, merging));
+        required_ports.push((peer_name.clone(), ports));
+    }
+    required_ports
 }
 
-/// Merges adjacent ports into ranges, or with `as_ranges` all ports of each protocol into one
-/// range. Returns an empty list, meaning all ports, if any of the traffic has no port.
+/// Merges the traffic's ports into ranges. Returns an empty list, meaning all ports, if any of the
+/// traffic has no port.
 fn traffic_to_port_ranges(
     traffic: &BTreeSet<TrafficProtocolPort>,
-    as_ranges: bool,
+    merging: PortMerging,
 ) -> Vec<PortRange> {
-    let ranges: Option<Vec<PortRange>> = traffic.iter().map(|item| item.ports()).collect();
-    let mut ranges = ranges.unwrap_or_default();
+    let can_merge = |range: &PortRange, next: &PortRange| {
+        next.protocol == range.protocol
+            && (merging == PortMerging::PerProtocol || next.first - 1 == range.last)
+    };
+    let single_ports: Option<Vec<PortRange>> = traffic.iter().map(|item| item.ports()).collect();
 
-    ranges.dedup_by(|next, range| {
-        let extends_range =
-            next.protocol == range.protocol && (as_ranges || next.first - 1 == range.last);
-        if extends_range {
-            range.last = next.last;
+    let mut ranges: Vec<PortRange> = Vec::new();
+    for next in single_ports.unwrap_or_default() {
+        match ranges.last_mut() {
+            Some(range) if can_merge(range, &next) => range.last = next.last,
+            _ => ranges.push(next),
         }
-        extends_range
-    });
+    }
     ranges
 }
 

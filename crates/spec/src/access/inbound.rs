@@ -43,6 +43,7 @@ pub enum InboundSource {
 }
 
 impl InboundSource {
+    /// Parses one client from the lower-case `word`. `written` is the word as the user wrote it.
     fn parse(word: &str, written: &str) -> Result<Self> {
         Ok(match word {
             "any" => Self::Any,
@@ -59,15 +60,18 @@ impl InboundSource {
                 let hint = "ports come before `from`, as in `80 443 from proxy`";
                 return Err(invalid_value_error(word, "a client", hint));
             }
-            _ => match word.parse() {
-                Ok(name)
-                    if word != "from" && suggest::keyword_for_synonym_or_typo(word).is_none() =>
-                {
-                    Self::Name(name)
-                }
-                _ => return Err(invalid_value_error(written, "a client", SOURCE_SYNTAX_HINT)),
-            },
+            _ => Self::parse_container_name(word, written)?,
         })
+    }
+
+    /// Parses a container's name, rejecting words that were probably meant as a keyword.
+    fn parse_container_name(word: &str, written: &str) -> Result<Self> {
+        let resembles_keyword =
+            word == "from" || suggest::keyword_for_synonym_or_typo(word).is_some();
+        match word.parse() {
+            Ok(name) if !resembles_keyword => Ok(Self::Name(name)),
+            _ => Err(invalid_value_error(written, "a client", SOURCE_SYNTAX_HINT)),
+        }
     }
 }
 

@@ -14,27 +14,20 @@ impl<E: AccessEntryGrammar> AccessList<E> {
     /// is normally `overriding`, but is the intersection of both lists if `overriding` may only
     /// narrow.
     pub fn effective_list(overriding: Option<&Self>, replaced: Option<&Self>) -> Option<Self> {
-        let Some((overriding, replaced)) =
-            overriding.filter(|list| list.only_narrows).zip(replaced)
-        else {
+        let (Some(overriding), Some(replaced)) = (overriding, replaced) else {
             return overriding.or(replaced).cloned();
         };
-        if overriding.watch || overriding.entries == replaced.entries && !replaced.watch {
+        if !overriding.only_narrows {
+            return Some(overriding.clone());
+        }
+
+        // A list in `watch` mode blocks nothing, so it cannot narrow another list.
+        let repeats_replaced = overriding.entries == replaced.entries && !replaced.watch;
+        if overriding.watch || repeats_replaced {
             return Some(replaced.clone());
         }
 
-        let mut entries = Vec::new();
-        for overriding_entry in &overriding.entries {
-            let common = replaced
-                .entries
-                .iter()
-                .flat_map(|replaced_entry| overriding_entry.intersection(replaced_entry));
-            for entry in common.chain(replaced.watch.then(|| overriding_entry.clone())) {
-                if !entries.contains(&entry) {
-                    entries.push(entry);
-                }
-            }
-        }
+        let entries = overriding.entries_also_allowed_by(replaced);
 
         // An intersection over the size limits could not be parsed back from a record, so fall back
         // to `none`.
@@ -44,6 +37,27 @@ impl<E: AccessEntryGrammar> AccessList<E> {
             only_narrows: replaced.only_narrows,
             ..intersection
         })
+    }
+
+    /// Returns entries, without duplicates, for the traffic that both lists allow.
+    fn entries_also_allowed_by(&self, other: &Self) -> Vec<E> {
+        let mut entries = Vec::new();
+        for entry in &self.entries {
+            let mut common = Vec::new();
+            for other_entry in &other.entries {
+                common.extend(entry.intersection(other_entry));
+            }
+            if other.watch {
+                common.push(entry.clone());
+            }
+
+            for common_entry in common {
+                if !entries.contains(&common_entry) {
+                    entries.push(common_entry);
+                }
+            }
+        }
+        entries
     }
 }
 
@@ -55,10 +69,22 @@ fn intersect_port_ranges(a: PortRange, b: PortRange) -> Option<PortRange> {
 
 /// Returns whichever of `a` and `b` is covered by the other, or `None` if neither covers the other.
 fn narrower_of<T: Clone + PartialEq>(a: &T, b: &T, covers: fn(&T, &T) -> bool) -> Option<T> {
-    [(a, b), (b, a)]
-        .into_iter()
-        .find(|(outer, inner)| outer == inner || covers(outer, inner))
-        .map(|(_, inner)| inner.clone())
+    if a == b || covers(a, b) {
+        Some(b.clone())
+    } else if covers(b, a) {
+        Some(a.clone())
+    } else {
+        None
+    }
+}
+
+/// Intersects each item of `a` with each item of `b`, and returns the non-empty results.
+fn intersect_pairwise<T>(a: &[T], b: &[T], intersect: impl Fn(&T, &T) -> Option<T>) -> Vec<T> {
+    let mut common = Vec::new();
+    for a_item in a {
+        common.extend(b.iter().filter_map(|b_item| intersect(a_item, b_item)));
+    }
+    common
 }
 
 fn contains_subnet(outer: IpNetwork, inner: IpNetwork) -> bool {
@@ -73,15 +99,7 @@ pub(super) fn intersect_inbound_entries(a: &InboundEntry, b: &InboundEntry) -> V
         _ => *outer == InboundSource::Any,
     };
 
-    let from: Vec<_> = a
-        .from
-        .iter()
-        .flat_map(|a_source| {
-            b.from
-                .iter()
-                .filter_map(move |b_source| narrower_of(a_source, b_source, covers))
-        })
-        .collect();
+    let from = intersect_pairwise(&a.from, &b.from, |a, b| narrower_of(a, b, covers));
     if from.is_empty() {
         return Vec::new();
     }
@@ -90,14 +108,8 @@ pub(super) fn intersect_inbound_entries(a: &InboundEntry, b: &InboundEntry) -> V
     let ports = match (&a.ports[..], &b.ports[..]) {
         ([], ports) | (ports, []) => ports.to_vec(),
         (a_ports, b_ports) => {
-            let common_ports: Vec<_> = a_ports
-                .iter()
-                .flat_map(|a_range| {
-                    b_ports
-                        .iter()
-                        .filter_map(move |b_range| intersect_port_ranges(*a_range, *b_range))
-                })
-                .collect();
+            let common_ports =
+                intersect_pairwise(a_ports, b_ports, |a, b| intersect_port_ranges(*a, *b));
             if common_ports.is_empty() {
                 return Vec::new();
             }

@@ -52,13 +52,19 @@ fn ineffective_negation_warning(word: &InboundSource) -> String {
 /// Rejects an entry that tries to exclude a client. An ambiguous word such as `block` is rejected
 /// only before a client outside the tenant, as in `block internet`.
 pub(super) fn reject_english_negation_words(entry: &InboundEntry) -> Result<()> {
-    let ambiguous_negation = entry.from.array_windows().find_map(|[word, next]| {
-        let is_inside_tenant = matches!(
-            next,
+    let is_inside_tenant = |source: &InboundSource| {
+        matches!(
+            source,
             InboundSource::Name(_) | InboundSource::Network(_) | InboundSource::Host
-        );
-        (is_source_name_one_of(AMBIGUOUS_NEGATION_WORDS, word) && !is_inside_tenant).then_some(word)
-    });
+        )
+    };
+    let ambiguous_negation = entry
+        .from
+        .array_windows()
+        .find(|[word, next]| {
+            is_source_name_one_of(AMBIGUOUS_NEGATION_WORDS, word) && !is_inside_tenant(next)
+        })
+        .map(|[word, _]| word);
     let negation = entry
         .from
         .iter()
@@ -73,8 +79,11 @@ pub(super) fn reject_english_negation_words(entry: &InboundEntry) -> Result<()> 
     }
 }
 
+/// Returns warnings about entries that parse, but probably allow other clients or ports than
+/// intended.
 pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec<String> {
-    // The last client of an entry is skipped, because a negation there would negate nothing.
+    // Warn about words that look like a negation. The last client of an entry is skipped, because a
+    // negation there would negate nothing.
     let mut warnings: Vec<_> = entries
         .iter()
         .flat_map(|entry| entry.from.iter().rev().skip(1))
@@ -82,6 +91,7 @@ pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec
         .map(|source| ineffective_negation_warning(source) + "; put such a name last")
         .collect();
 
+    // Warn about other words that count as a container's name, but were hardly meant as one.
     for source in entries.iter().flat_map(|entry| &entry.from) {
         if is_source_name_one_of(UNSUPPORTED_KEYWORDS, source) {
             warnings.push(format!(
@@ -95,6 +105,7 @@ pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec
         }
     }
 
+    // Warn about `80 from a, b`, in which the port does not apply to `b`.
     for [previous, entry] in entries.array_windows() {
         if !previous.ports.is_empty() && entry.ports.is_empty() {
             warnings.push(format!(

@@ -49,68 +49,26 @@ impl AccessLists {
     /// whatever any candidate allows. netpipe does not answer DNS for the link yet, so a domain
     /// name is widened to any address, and DNS queries are allowed.
     pub fn provisional_for_starting(candidates: &[Self]) -> Self {
-        let inbound = candidates
-            .iter()
-            .filter_map(|lists| lists.inbound.clone())
-            .map(|list| AccessList {
-                only_narrows: true,
-                ..list
-            })
-            .fold(None, |intersection, list| {
-                AccessList::effective_list(Some(&list), intersection.as_ref())
-            });
-
-        let outbound_lists: Option<Vec<_>> = candidates
-            .iter()
-            .map(|lists| lists.outbound.as_ref().filter(|list| !list.watch))
-            .collect();
-        let outbound = outbound_lists
-            .filter(|lists| !lists.is_empty())
-            .and_then(|lists| {
-                let mut entries = Vec::new();
-                for OutboundEntry { to, ports } in
-                    lists.iter().flat_map(|list| list.entries.clone())
-                {
-                    let dns_queries = (
-                        OutboundDestination::Any,
-                        Some(PortRange::single(PortProtocol::Udp, 53)),
-                    );
-                    let widened = match to {
-                        OutboundDestination::Subnet(_) => vec![(to, ports)],
-                        OutboundDestination::Domain(_) => {
-                            vec![(OutboundDestination::Any, ports), dns_queries]
-                        }
-                        _ => vec![(to, ports), dns_queries],
-                    };
-                    for entry in widened
-                        .into_iter()
-                        .map(|(to, ports)| OutboundEntry { to, ports })
-                    {
-                        if !entries.contains(&entry) {
-                            entries.push(entry);
-                        }
-                    }
-                }
-
-                (entries.len() <= MAX_ENTRIES).then(|| AccessList {
-                    only_narrows: true,
-                    ..AccessList::from_entries(entries)
-                })
-            });
-
-        Self { inbound, outbound }
+        Self {
+            inbound: provisional_inbound_list(candidates),
+            outbound: provisional_outbound_list(candidates),
+        }
     }
 
     /// Returns the direction (`in` or `out`) and the effective text of each list that the network's
     /// `defaults` have narrowed.
     pub fn narrowed_by_defaults(&self, defaults: Self) -> Vec<(&'static str, String)> {
         let effective = self.clone().with_defaults(defaults).text_by_direction();
-        self.text_by_direction()
-            .into_iter()
-            .zip(effective)
-            .filter(|(declared, effective)| declared.1.is_some() && declared != effective)
-            .filter_map(|(_, (key, text))| Some((key, text?)))
-            .collect()
+        let mut narrowed = Vec::new();
+        for ((key, declared), (_, effective)) in self.text_by_direction().into_iter().zip(effective)
+        {
+            if let (Some(declared), Some(effective)) = (declared, effective)
+                && declared != effective
+            {
+                narrowed.push((key, effective));
+            }
+        }
+        narrowed
     }
 
     /// Returns these lists, dropping any list that may have come from the container's image.
@@ -224,10 +182,8 @@ impl AccessLists {
     }
 
     pub fn check_enforceable(&self, subject: &dyn Display, spec: &NetworkSpec) -> Result<()> {
-        let lists = match (
-            self.without_image_lists().inbound,
-            self.without_image_lists().outbound,
-        ) {
+        let Self { inbound, outbound } = self.without_image_lists();
+        let lists = match (inbound, outbound) {
             (None, None) => return Ok(()),
             (Some(_), None) => "the list `in`",
             (None, Some(_)) => "the list `out`",
@@ -243,6 +199,58 @@ impl AccessLists {
                  netpipe network add NAME --tenant TENANT",
             ),
         )
+    }
+}
+
+/// Returns the intersection of the inbound lists that the candidates have.
+fn provisional_inbound_list(candidates: &[AccessLists]) -> Option<InboundList> {
+    let mut intersection: Option<InboundList> = None;
+    for mut list in candidates.iter().filter_map(|lists| lists.inbound.clone()) {
+        list.only_narrows = true;
+        intersection = AccessList::effective_list(Some(&list), intersection.as_ref());
+    }
+    intersection
+}
+
+/// Returns the union of the candidates' outbound lists. Returns `None` if there is no candidate, a
+/// candidate may connect anywhere, or the union has too many entries.
+fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList> {
+    if candidates.is_empty() {
+        return None;
+    }
+
+    let mut entries = Vec::new();
+    for candidate in candidates {
+        let list = candidate.outbound.as_ref().filter(|list| !list.watch)?;
+        for entry in list.entries.iter().flat_map(widen_for_foreign_dns) {
+            if !entries.contains(&entry) {
+                entries.push(entry);
+            }
+        }
+    }
+    if entries.len() > MAX_ENTRIES {
+        return None;
+    }
+
+    Some(AccessList {
+        only_narrows: true,
+        ..AccessList::from_entries(entries)
+    })
+}
+
+/// Returns the entries that allow the traffic of `entry` while netpipe does not answer DNS queries.
+fn widen_for_foreign_dns(entry: &OutboundEntry) -> Vec<OutboundEntry> {
+    const DNS_PORT: u16 = 53;
+    let anywhere = |ports| OutboundEntry {
+        to: OutboundDestination::Any,
+        ports,
+    };
+    let dns_queries = anywhere(Some(PortRange::single(PortProtocol::Udp, DNS_PORT)));
+
+    match entry.to {
+        OutboundDestination::Subnet(_) => vec![entry.clone()],
+        OutboundDestination::Domain(_) => vec![anywhere(entry.ports), dns_queries],
+        _ => vec![entry.clone(), dns_queries],
     }
 }
 
@@ -294,11 +302,9 @@ impl NetworkSpec {
     /// Returns whether two networks are equal apart from their default access lists and exit, which
     /// may change while containers run.
     pub fn eq_ignoring_access_and_exit(&self, other: &Self) -> bool {
-        let exit = other.exit.clone();
-        Self {
-            exit,
-            ..self.with_access_lists(other.default_access_lists())
-        } == *other
+        let mut adjusted = self.with_access_lists(other.default_access_lists());
+        adjusted.exit.clone_from(&other.exit);
+        adjusted == *other
     }
 }
 

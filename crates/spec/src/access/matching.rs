@@ -14,6 +14,12 @@ use super::{
 };
 use crate::{DnsAlias, PortProtocol};
 
+// IP protocol numbers, as assigned by IANA.
+const IPPROTO_ICMP: u8 = 1;
+const IPPROTO_TCP: u8 = 6;
+const IPPROTO_UDP: u8 = 17;
+const IPPROTO_ICMPV6: u8 = 58;
+
 /// The protocol and destination port of a connection, as matched against the ports of an access
 /// list entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -33,9 +39,9 @@ impl TrafficProtocolPort {
     /// because no entry can name port 0.
     pub fn from_protocol_and_port(protocol: u8, port: u16) -> Self {
         match (protocol, port) {
-            (1 | 58, _) => Self::Ping,
-            (6, 1..) => Self::Port(PortProtocol::Tcp, port),
-            (17, 1..) => Self::Port(PortProtocol::Udp, port),
+            (IPPROTO_ICMP | IPPROTO_ICMPV6, _) => Self::Ping,
+            (IPPROTO_TCP, 1..) => Self::Port(PortProtocol::Tcp, port),
+            (IPPROTO_UDP, 1..) => Self::Port(PortProtocol::Udp, port),
             _ => Self::Other(protocol),
         }
     }
@@ -197,12 +203,11 @@ impl InboundList {
         traffic: TrafficProtocolPort,
     ) -> Option<&'l InboundEntry> {
         self.entries_for_client(client).find(|entry| {
-            entry.ports.is_empty()
-                || traffic == TrafficProtocolPort::Ping
-                || entry
-                    .ports
-                    .iter()
-                    .any(|ports| traffic.matches_ports(*ports))
+            let has_port = entry
+                .ports
+                .iter()
+                .any(|ports| traffic.matches_ports(*ports));
+            has_port || entry.ports.is_empty() || traffic == TrafficProtocolPort::Ping
         })
     }
 }
@@ -269,6 +274,10 @@ pub(super) mod tests {
         TrafficProtocolPort::from_protocol_and_port(6, port)
     }
 
+    fn udp_traffic(port: u16) -> TrafficProtocolPort {
+        TrafficProtocolPort::from_protocol_and_port(17, port)
+    }
+
     #[test]
     fn the_entry_that_allows_a_client_is_found() {
         let list = "80 53/udp from api, 9000-9010 from net:back lan, 10.9.0.0/16, 443 from any";
@@ -276,29 +285,15 @@ pub(super) mod tests {
         let api = sample_client("10.1.0.5", "api shop-api-1 net:shop");
         let job = sample_client("10.2.0.5", "job net:back");
         let neighbour = sample_client("192.168.1.9", "lan");
+        let icmpv6 = TrafficProtocolPort::from_protocol_and_port(58, 0);
+        let gre = TrafficProtocolPort::from_protocol_and_port(47, 0);
 
         for (client, traffic, expected) in [
             (&api, tcp_traffic(80), Some("80 53/udp from api")),
-            (
-                &api,
-                TrafficProtocolPort::from_protocol_and_port(17, 53),
-                Some("80 53/udp from api"),
-            ),
-            (
-                &api,
-                TrafficProtocolPort::from_protocol_and_port(17, 80),
-                None,
-            ),
-            (
-                &api,
-                TrafficProtocolPort::from_protocol_and_port(58, 0),
-                Some("80 53/udp from api"),
-            ),
-            (
-                &api,
-                TrafficProtocolPort::from_protocol_and_port(47, 0),
-                None,
-            ),
+            (&api, udp_traffic(53), Some("80 53/udp from api")),
+            (&api, udp_traffic(80), None),
+            (&api, icmpv6, Some("80 53/udp from api")),
+            (&api, gre, None),
             (&api, tcp_traffic(9000), None),
             (&job, tcp_traffic(9010), Some("9000-9010 from net:back lan")),
             (&job, tcp_traffic(443), Some("443 from any")),
@@ -372,7 +367,7 @@ pub(super) mod tests {
     fn the_missing_entry_can_be_read_and_allows_the_traffic() {
         let traffic_samples = [
             tcp_traffic(80),
-            TrafficProtocolPort::from_protocol_and_port(17, 53),
+            udp_traffic(53),
             TrafficProtocolPort::Ping,
             tcp_traffic(0),
         ];

@@ -74,7 +74,10 @@ impl<E> AccessList<E> {
 impl<E: Display> Display for AccessList<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = Vec::from_iter(self.entries.iter().map(E::to_string));
-        parts.extend(self.watch.then(|| "watch".to_owned()));
+        if self.watch {
+            parts.push("watch".to_owned());
+        }
+
         if parts.is_empty() {
             f.write_str("none")
         } else {
@@ -120,7 +123,8 @@ impl<E: AccessEntryGrammar> FromStr for AccessList<E> {
     /// Parses new user input. Unlike `parse_lenient`, this also rejects misleading entries.
     fn from_str(text: &str) -> Result<Self> {
         let list = Self::parse_lenient(text)?;
-        list.reject_misleading().map(|()| list)
+        list.reject_misleading()?;
+        Ok(list)
     }
 }
 
@@ -132,17 +136,21 @@ impl<E: AccessEntryGrammar> AccessList<E> {
             return Err(list_exceeds_byte_limit_error());
         }
 
-        parse_list(text).map_err(|error| {
-            let suggestion = E::suggest_correction(text)
-                .and_then(|corrected| parse_list::<E>(&corrected).ok())
-                .filter(|list| list.lint_warnings().is_empty())
-                .map(|list| list.to_string())
-                .filter(|list| list.len() <= MAX_SUGGESTION_BYTES);
-            match suggestion {
-                Some(list) => error.with_hint(format!("did you mean `{list}`?")),
-                None => error,
-            }
+        parse_list(text).map_err(|error| match Self::suggest_valid_list(text) {
+            Some(list) => error.with_hint(format!("did you mean `{list}`?")),
+            None => error,
         })
+    }
+
+    /// Returns a correction of `text` that parses without warnings and is short enough to quote.
+    fn suggest_valid_list(text: &str) -> Option<String> {
+        let list = parse_list::<E>(&E::suggest_correction(text)?).ok()?;
+        if !list.lint_warnings().is_empty() {
+            return None;
+        }
+
+        let suggestion = list.to_string();
+        (suggestion.len() <= MAX_SUGGESTION_BYTES).then_some(suggestion)
     }
 
     fn reject_misleading(&self) -> Result<()> {
@@ -154,14 +162,12 @@ impl<E: AccessEntryGrammar> AccessList<E> {
 
     /// Returns a warning for each way in which the list may not do what its author intended.
     pub fn lint_warnings(&self) -> Vec<String> {
-        let misleading_warning = self
-            .reject_misleading()
-            .err()
-            .map(|error| error.to_string());
-        misleading_warning
-            .into_iter()
-            .chain(E::lint_warnings(&self.entries))
-            .collect()
+        let mut warnings = Vec::new();
+        if let Err(error) = self.reject_misleading() {
+            warnings.push(error.to_string());
+        }
+        warnings.extend(E::lint_warnings(&self.entries));
+        warnings
     }
 }
 

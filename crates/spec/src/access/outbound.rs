@@ -66,33 +66,35 @@ impl OutboundDestination {
             "any" => return Ok(Self::Any),
             "lan" => return Ok(Self::Lan),
             "internet" => return Ok(Self::Internet),
-            _ if looks_like_address(word) => return parse_subnet(word).map(Self::Subnet),
-            _ if PortRange::looks_like_ports(word)
-                || suggest::keyword_for_synonym_or_typo(word).is_some() =>
-            {
-                return invalid(DESTINATION_SYNTAX_HINT);
-            }
-            _ if lint::is_english_negation_word(word) => {
-                return invalid(
-                    "list only the destinations to allow, or write `none`; all others are denied",
-                );
-            }
             _ => {}
         }
-
-        let name = word.strip_suffix('.').unwrap_or(word);
-        let wildcard_domain = name.strip_prefix("*.");
-        match wildcard_domain.unwrap_or(name).parse::<DnsAlias>() {
-            Ok(name) if wildcard_domain.is_none() && !name.as_str().contains('.') => {
-                invalid(INSIDE_TENANT_HINT)
-            }
-            Ok(name) if is_internal_dns_name(name.as_str()) => invalid(INSIDE_TENANT_HINT),
-            Ok(name) => Ok(Self::Domain(DomainPattern {
-                name,
-                is_wildcard: wildcard_domain.is_some(),
-            })),
-            Err(_) => invalid(DESTINATION_SYNTAX_HINT),
+        if looks_like_address(word) {
+            return parse_subnet(word).map(Self::Subnet);
         }
+
+        // Reject words that would parse as a name, but were meant as something else.
+        if PortRange::looks_like_ports(word) || suggest::keyword_for_synonym_or_typo(word).is_some()
+        {
+            return invalid(DESTINATION_SYNTAX_HINT);
+        }
+        if lint::is_english_negation_word(word) {
+            return invalid(
+                "list only the destinations to allow, or write `none`; all others are denied",
+            );
+        }
+
+        let pattern = word.strip_suffix('.').unwrap_or(word);
+        let is_wildcard = pattern.starts_with("*.");
+        let domain = pattern.strip_prefix("*.").unwrap_or(pattern);
+        let Ok(name) = domain.parse::<DnsAlias>() else {
+            return invalid(DESTINATION_SYNTAX_HINT);
+        };
+
+        let is_container_name = !is_wildcard && !name.as_str().contains('.');
+        if is_container_name || is_internal_dns_name(name.as_str()) {
+            return invalid(INSIDE_TENANT_HINT);
+        }
+        Ok(Self::Domain(DomainPattern { name, is_wildcard }))
     }
 }
 
@@ -106,12 +108,20 @@ fn is_internal_dns_name(name: &str) -> bool {
 /// brackets.
 pub(super) fn split_host_and_ports(text: &str) -> (&str, Option<&str>) {
     let bracketed = text.strip_prefix('[').and_then(|rest| rest.split_once(']'));
-    match (bracketed, text.split_once(':')) {
-        (Some((address, "")), _) if address.contains(':') => (address, None),
-        (Some((address, rest)), _) if address.contains(':') && rest.starts_with(':') => {
-            (address, Some(&rest[1..]))
+    if let Some((address, rest)) = bracketed
+        && address.contains(':')
+    {
+        if rest.is_empty() {
+            return (address, None);
         }
-        (_, Some((host, ports))) if !ports.contains(':') => (host, Some(ports)),
+        if let Some(ports) = rest.strip_prefix(':') {
+            return (address, Some(ports));
+        }
+    }
+
+    // Text with several colons is an IPv6 address without ports.
+    match text.split_once(':') {
+        Some((host, ports)) if !ports.contains(':') => (host, Some(ports)),
         _ => (text, None),
     }
 }

@@ -38,6 +38,94 @@ fn correct_keyword_subnet_or_port(written: &str) -> String {
     }
 }
 
+/// The words of an inbound entry that have been read so far.
+#[derive(Default)]
+struct PartialInboundEntry {
+    ports: Vec<String>,
+    clients: Vec<String>,
+    /// Whether the keyword `from` has been read.
+    has_from: bool,
+}
+
+impl PartialInboundEntry {
+    /// Reads `word`, which is one of the `words` between two commas. Appends any entry that the
+    /// word completes to `entries`. Returns `None` if the word's role is uncertain.
+    fn read_word(&mut self, word: &str, words: &[String], entries: &mut Vec<String>) -> Option<()> {
+        if self.is_from_keyword(word) {
+            // Give up on a second `from`, or if a word before `from` is not a port: a word such as
+            // `icmp` was meant to narrow the entry.
+            if self.has_from || !self.clients.is_empty() {
+                return None;
+            }
+            self.has_from = true;
+        } else if let Some((prefix, port)) = split_port_suffix(word) {
+            self.read_word_with_port(prefix, port, words, entries)?;
+        } else if PortRange::looks_like_ports(word) {
+            self.read_port(word, words, entries)?;
+        } else {
+            self.clients.push(word.to_owned());
+        }
+        Some(())
+    }
+
+    /// Returns whether `word` is `from`, or a misspelling of it right after the ports.
+    fn is_from_keyword(&self, word: &str) -> bool {
+        let resembles_from = word.len() < 6 && strsim::osa_distance(word, "from") <= 1;
+        let follows_ports = !self.ports.is_empty() && self.clients.is_empty();
+        word == "from" || (resembles_from && follows_ports)
+    }
+
+    /// Reads a word of the form `HOST-PORT:PORT` or `CLIENT:PORT`.
+    fn read_word_with_port(
+        &mut self,
+        prefix: &str,
+        port: &str,
+        words: &[String],
+        entries: &mut Vec<String>,
+    ) -> Option<()> {
+        if PortRange::looks_like_ports(prefix) && self.clients.is_empty() {
+            // In `8080:80`, the first port is the published host port, and the list needs the
+            // container's port.
+            self.ports.push(port.to_owned());
+        } else if self.ports.is_empty() && words.iter().all(|word| word.contains(':')) {
+            // In `api:80 db:81`, each word is a whole entry.
+            entries.push(format!("{port} from {prefix}"));
+        } else {
+            return None;
+        }
+        Some(())
+    }
+
+    /// Reads a port, which may also start the next entry.
+    fn read_port(&mut self, port: &str, words: &[String], entries: &mut Vec<String>) -> Option<()> {
+        let is_before_clients = !self.has_from && self.clients.is_empty();
+        // As in `api 5432`.
+        let follows_only_client = !self.has_from && self.ports.is_empty() && words.len() == 2;
+        let is_entry_complete = self.has_from && !self.ports.is_empty() && !self.clients.is_empty();
+
+        if is_entry_complete {
+            // A comma is missing, as in `22 from lan 443 from any`.
+            entries.push(std::mem::take(self).to_text());
+        } else if !is_before_clients && !follows_only_client {
+            return None;
+        }
+        self.ports.push(port.to_owned());
+        Some(())
+    }
+
+    fn to_text(&self) -> String {
+        let ports = self.ports.join(" ");
+        let clients = self.clients.join(" ");
+        format!("{ports} from {clients}")
+    }
+}
+
+/// Splits `PREFIX:PORT`. In `net:80`, the number is a network's name and not a port.
+fn split_port_suffix(word: &str) -> Option<(&str, &str)> {
+    word.split_once(':')
+        .filter(|(prefix, port)| *prefix != "net" && PortRange::looks_like_ports(port))
+}
+
 /// Appends to `entries` the corrected entries for the `text` between two commas. `carried_ports`
 /// holds the ports of earlier parts that named no client. Returns `None` if the role of any word is
 /// uncertain.
@@ -46,70 +134,38 @@ fn push_corrected_inbound_entries(
     carried_ports: &mut Vec<String>,
     entries: &mut Vec<String>,
 ) -> Option<()> {
-    let mut ports = std::mem::take(carried_ports);
-    let mut clients = Vec::new();
-    let mut has_from = false;
-    let words = Vec::from_iter(
-        text.split_ascii_whitespace()
-            .map(correct_keyword_subnet_or_port),
-    );
+    let words: Vec<String> = text
+        .split_ascii_whitespace()
+        .map(correct_keyword_subnet_or_port)
+        .collect();
 
-    let mut finish_entry = |ports: &mut Vec<String>, clients: &mut Vec<String>| {
-        let [ports, clients] = [ports, clients].map(|list| std::mem::take(list).join(" "));
-        entries.push(format!("{ports} from {clients}"));
+    let mut entry = PartialInboundEntry {
+        ports: std::mem::take(carried_ports),
+        ..PartialInboundEntry::default()
     };
-
-    for word in &words {
-        let resembles_from = word.len() < 6 && strsim::osa_distance(word, "from") <= 1;
-        let pair = word.split_once(':');
-        match pair.filter(|(first, port)| *first != "net" && PortRange::looks_like_ports(port)) {
-            _ if word == "from" || resembles_from && !ports.is_empty() && clients.is_empty() => {
-                // Give up on a second `from`, or if a word before `from` is not a port: a word such
-                // as `icmp` was meant to narrow the entry.
-                if !clients.is_empty() || has_from {
-                    return None;
-                }
-                has_from = true;
-            }
-            _ if word == "watch" => {}
-            // In `8080:80`, the first port is the published host port, and the list needs the
-            // container's port.
-            Some((first, port)) if PortRange::looks_like_ports(first) && clients.is_empty() => {
-                ports.push(port.to_owned());
-            }
-            Some((client, port))
-                if words.iter().all(|word| word.contains(':')) && ports.is_empty() =>
-            {
-                finish_entry(&mut vec![port.to_owned()], &mut vec![client.to_owned()]);
-            }
-            Some(_) => return None,
-            None if !PortRange::looks_like_ports(word) => clients.push(word.clone()),
-            None if clients.is_empty() && !has_from => ports.push(word.clone()),
-            // A comma is missing, as in `22 from lan 443 from any`.
-            None if has_from && !ports.is_empty() && !clients.is_empty() => {
-                finish_entry(&mut ports, &mut clients);
-                (ports, has_from) = (vec![word.clone()], false);
-            }
-            None if words.len() == 2 && ports.is_empty() && !has_from => ports.push(word.clone()),
-            None => return None,
-        }
+    for word in words.iter().filter(|word| *word != "watch") {
+        entry.read_word(word, &words, entries)?;
     }
 
-    match (&ports[..], &clients[..]) {
-        (_, []) if has_from => return None,
+    match (&entry.ports[..], &entry.clients[..]) {
+        (_, []) if entry.has_from => return None,
         // In `80, 443 from any`, the first port belongs to the next entry.
-        (_, []) => *carried_ports = ports,
+        (_, []) => *carried_ports = entry.ports,
         ([], [only]) if only == "none" => entries.push(only.clone()),
         // In `ping anywhere` or `http all`, the first word is a kind of traffic and not a client,
         // so make no guess.
-        ([], [_, _, ..]) if !has_from => return None,
-        _ => finish_entry(&mut ports, &mut clients),
+        ([], [_, _, ..]) if !entry.has_from => return None,
+        _ => entries.push(entry.to_text()),
     }
 
-    entries.extend(words.into_iter().find(|word| word == "watch"));
+    if words.iter().any(|word| word == "watch") {
+        entries.push("watch".to_owned());
+    }
     Some(())
 }
 
+/// Guesses the inbound list that `entries` were meant to be, or returns `None` if that is
+/// uncertain.
 pub(super) fn corrected_inbound_list(entries: &[&str]) -> Option<String> {
     let mut corrected = Vec::new();
     let mut carried_ports = Vec::new();
@@ -119,9 +175,45 @@ pub(super) fn corrected_inbound_list(entries: &[&str]) -> Option<String> {
     carried_ports.is_empty().then(|| corrected.join(", "))
 }
 
+/// A destination with its ports, as text.
+struct OutboundGuess {
+    destination: String,
+    ports: Option<String>,
+}
+
+impl OutboundGuess {
+    /// Splits a word or a URL into its destination and its ports. A word that has only ports, such
+    /// as `:443`, is treated like the bare port `443`, and so becomes the destination.
+    fn from_word(written: &str) -> Self {
+        let word = written.trim_matches(['"', '\'']).to_ascii_lowercase();
+        let (authority, scheme_port) = match word.split_once("://") {
+            Some(("https" | "wss", rest)) => (rest.split('/').next(), Some("443")),
+            Some(("http" | "ws", rest)) => (rest.split('/').next(), Some("80")),
+            _ => (None, None),
+        };
+
+        let (host, ports) = split_host_and_ports(authority.unwrap_or(&word));
+        let ports = ports.or(scheme_port).map(correct_keyword_subnet_or_port);
+        let destination = match &ports {
+            Some(ports) if host.is_empty() => ports.clone(),
+            _ => host.to_owned(),
+        };
+        Self { destination, ports }
+    }
+
+    fn into_text(self) -> String {
+        let Self { destination, ports } = self;
+        match ports {
+            Some(ports) if destination.contains(':') => format!("[{destination}]:{ports}"),
+            Some(ports) => format!("{destination}:{ports}"),
+            None => destination,
+        }
+    }
+}
+
+/// Guesses the outbound list that `entries` were meant to be, or returns `None` if that is
+/// uncertain.
 pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
-    // The corrected entries, each as a destination with its ports.
-    let mut corrected: Vec<(String, Option<String>)> = Vec::new();
     let mut words = Vec::from_iter(entries.iter().flat_map(|entry| entry.split(';')));
 
     // In `443 to api.example.com`, the port belongs to the destination after it.
@@ -131,63 +223,51 @@ pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
         }
     }
 
-    let mut has_loose_port = false;
-    for entry in words {
-        let entry = entry.trim_matches(['"', '\'']).to_ascii_lowercase();
-        let (authority, scheme_port) = match entry.split_once("://") {
-            Some(("https" | "wss", authority)) => (authority.split('/').next(), Some("443")),
-            Some(("http" | "ws", authority)) => (authority.split('/').next(), Some("80")),
-            _ => (None, None),
-        };
-        let (destination, ports) = split_host_and_ports(authority.unwrap_or(&entry));
-        let ports = ports.or(scheme_port).map(correct_keyword_subnet_or_port);
-
-        // In `api.example.com :443`, treat the word `:443` like the bare port `443`.
-        let destination = match &ports {
-            Some(ports) if destination.is_empty() => ports.clone(),
-            _ => destination.to_owned(),
-        };
-        let destination = destination.as_str();
-
-        has_loose_port |= PortRange::looks_like_ports(destination);
-        match corrected.last_mut() {
-            _ if matches!(destination, "" | "to") => {}
-            Some((_, last_ports @ None)) if PortRange::looks_like_ports(destination) => {
-                *last_ports = Some(destination.to_owned());
-            }
-            Some((previous_destination, _)) if PortRange::looks_like_ports(destination) => {
-                let extra_entry = (previous_destination.clone(), Some(destination.to_owned()));
-                corrected.push(extra_entry);
-            }
-            // Make no guess for a port without a destination, which would open that port to every
-            // destination.
-            None if PortRange::looks_like_ports(destination) => return None,
-            _ if destination.len() > 1 && destination.starts_with(['.', '*']) => {
-                corrected.push((
-                    format!("*.{}", destination.trim_start_matches(['.', '*'])),
-                    ports,
-                ));
-            }
-            _ => corrected.push((correct_keyword_subnet_or_port(destination), ports)),
+    let mut guesses = Vec::new();
+    let mut has_bare_port = false;
+    for word in words {
+        let OutboundGuess { destination, ports } = OutboundGuess::from_word(word);
+        if PortRange::looks_like_ports(&destination) {
+            has_bare_port = true;
+            add_port_to_last_destination(&mut guesses, destination)?;
+        } else if !matches!(destination.as_str(), "" | "to") {
+            let destination = correct_destination(&destination);
+            guesses.push(OutboundGuess { destination, ports });
         }
     }
 
     // In `443 to a.example b.example`, the port may be meant for both destinations, so make no
     // guess.
-    if has_loose_port
-        && corrected
-            .iter()
-            .any(|(destination, ports)| ports.is_none() && destination != "watch")
-    {
+    let lacks_ports = |guess: &OutboundGuess| guess.ports.is_none() && guess.destination != "watch";
+    if has_bare_port && guesses.iter().any(lacks_ports) {
         return None;
     }
 
-    let format_entry = |(destination, ports): (String, Option<String>)| match ports {
-        Some(ports) if destination.contains(':') => format!("[{destination}]:{ports}"),
-        Some(ports) => format!("{destination}:{ports}"),
-        None => destination,
-    };
-    Some(crate::join_with_commas(
-        corrected.into_iter().map(format_entry),
-    ))
+    let texts = guesses.into_iter().map(OutboundGuess::into_text);
+    Some(crate::join_with_commas(texts))
+}
+
+/// Gives `port` to the last destination, in a further entry if that already has a port. Returns
+/// `None` if there is no destination, because a guess would open the port to every destination.
+fn add_port_to_last_destination(guesses: &mut Vec<OutboundGuess>, port: String) -> Option<()> {
+    let last = guesses.last_mut()?;
+    if last.ports.is_none() {
+        last.ports = Some(port);
+    } else {
+        let destination = last.destination.clone();
+        guesses.push(OutboundGuess {
+            destination,
+            ports: Some(port),
+        });
+    }
+    Some(())
+}
+
+/// Turns `.example.com` and `*example.com` into a wildcard, and corrects keywords and subnets.
+fn correct_destination(destination: &str) -> String {
+    if destination.len() > 1 && destination.starts_with(['.', '*']) {
+        format!("*.{}", destination.trim_start_matches(['.', '*']))
+    } else {
+        correct_keyword_subnet_or_port(destination)
+    }
 }

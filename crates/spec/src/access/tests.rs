@@ -88,6 +88,7 @@ fn a_mistake_is_answered_with_the_corrected_list() {
         assert!(hints.contains(&format!("mean `{intended}`?")), "{hints}");
     }
 
+    // Where no correction is possible, the hint names the right tool.
     for tenant_destination in ["db", "db:5432", "net:shop", "host.docker.internal:11434"] {
         assert!(
             parse_error_hints::<OutboundList>(tenant_destination).contains("`in`"),
@@ -110,6 +111,7 @@ fn a_mistake_is_answered_with_the_corrected_list() {
     }
     assert!("192.0.2.4-web.example".parse::<OutboundList>().is_ok());
 
+    // Malformed lists are rejected.
     for bad in [
         "",
         " , ",
@@ -241,60 +243,55 @@ fn arbitrary_subnet(generator: &mut ValueGenerator<'_>) -> IpNetwork {
     generator.gen_subnet_around(ip)
 }
 
+fn arbitrary_name(generator: &mut ValueGenerator<'_>) -> String {
+    format!("x{}", generator.gen_string(20, "abc019_-"))
+}
+
+fn arbitrary_source(generator: &mut ValueGenerator<'_>) -> InboundSource {
+    match generator.gen_below(7) {
+        0 => InboundSource::Subnet(arbitrary_subnet(generator)),
+        1 => InboundSource::Network(arbitrary_name(generator).parse().unwrap()),
+        2 => InboundSource::Name(arbitrary_name(generator).parse().unwrap()),
+        3 => InboundSource::Any,
+        4 => InboundSource::Lan,
+        5 => InboundSource::Internet,
+        _ => InboundSource::Host,
+    }
+}
+
+fn arbitrary_destination(generator: &mut ValueGenerator<'_>) -> OutboundDestination {
+    match generator.gen_below(5) {
+        0 => OutboundDestination::Subnet(arbitrary_subnet(generator)),
+        1 => OutboundDestination::Domain(DomainPattern {
+            name: format!("{}.com", arbitrary_name(generator))
+                .parse()
+                .unwrap(),
+            is_wildcard: generator.gen_bool(),
+        }),
+        2 => OutboundDestination::Any,
+        3 => OutboundDestination::Lan,
+        _ => OutboundDestination::Internet,
+    }
+}
+
 #[test]
 fn each_entry_is_read_back_from_its_print() {
     netpipe_fuzz::fuzz_generated(1000, &|generator| {
-        let arbitrary_name = |generator: &mut ValueGenerator<'_>| {
-            format!("x{}", generator.gen_string(20, "abc019_-"))
-        };
-        let arbitrary_source = |generator: &mut ValueGenerator<'_>| match generator.gen_below(7) {
-            0 => InboundSource::Subnet(arbitrary_subnet(generator)),
-            1 => InboundSource::Network(arbitrary_name(generator).parse().unwrap()),
-            2 => InboundSource::Name(arbitrary_name(generator).parse().unwrap()),
-            index => [
-                InboundSource::Any,
-                InboundSource::Lan,
-                InboundSource::Internet,
-                InboundSource::Host,
-            ][index - 3]
-                .clone(),
-        };
-
-        let entries = vec![InboundEntry {
-            ports: generator.gen_vec(4, arbitrary_port_range),
-            from: [
-                vec![arbitrary_source(generator)],
-                generator.gen_vec(4, arbitrary_source),
-            ]
-            .concat(),
-        }];
+        let ports = generator.gen_vec(4, arbitrary_port_range);
+        let mut from = vec![arbitrary_source(generator)];
+        from.extend(generator.gen_vec(4, arbitrary_source));
         let watch = generator.gen_bool();
         let list = InboundList {
             watch,
-            ..InboundList::from_entries(entries)
+            ..InboundList::from_entries(vec![InboundEntry { ports, from }])
         };
         assert_eq!(list.to_string().parse::<InboundList>().unwrap(), list);
 
-        let to = match generator.gen_below(5) {
-            0 => OutboundDestination::Subnet(arbitrary_subnet(generator)),
-            1 => OutboundDestination::Domain(DomainPattern {
-                name: format!("{}.com", arbitrary_name(generator))
-                    .parse()
-                    .unwrap(),
-                is_wildcard: generator.gen_bool(),
-            }),
-            index => [
-                OutboundDestination::Any,
-                OutboundDestination::Lan,
-                OutboundDestination::Internet,
-            ][index - 2]
-                .clone(),
-        };
+        let to = arbitrary_destination(generator);
         let ports = generator.gen_option(arbitrary_port_range);
-        let entries = vec![OutboundEntry { to, ports }];
         let list = OutboundList {
             watch,
-            ..OutboundList::from_entries(entries)
+            ..OutboundList::from_entries(vec![OutboundEntry { to, ports }])
         };
         assert_eq!(list.to_string().parse::<OutboundList>().unwrap(), list);
     });
@@ -397,6 +394,7 @@ fn no_suggestion_for_in_allows_more_than_was_meant() {
                 ("any", "any"),
                 ("all", "any"),
             ]);
+
             // Without a separator, only two complete `PORT from CLIENT` entries can be told apart.
             let may_omit_separator = template == ENTRY_TEMPLATES[0].0
                 && text
@@ -409,12 +407,14 @@ fn no_suggestion_for_in_allows_more_than_was_meant() {
                 "{separator}{}",
                 template.replace('P', port).replace('C', typed)
             );
+
             let entry: InboundList = format!("{port} from {client}").parse().unwrap();
             if allows {
                 intended.extend(entry.entries);
             }
         }
 
+        // Compare client by client, because an intended entry has only one client.
         if let Some(list) = suggested_correction::<InboundEntry>(&text) {
             suggestion_count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             let single_client_entries = list.entries.iter().flat_map(|entry| {
@@ -449,6 +449,7 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
         ("not D:P", false),
         ("!D", false),
     ];
+
     netpipe_fuzz::fuzz_generated(20_000, &|generator| {
         let mut text = Vec::new();
         let mut intended = Vec::new();
@@ -467,6 +468,7 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
                     .replace('D', typed)
                     .replace('E', "e.example"),
             );
+
             let entries: OutboundList = format!("{to}:{port}, e.example:{port}").parse().unwrap();
             if allows {
                 intended.extend(entries.entries);

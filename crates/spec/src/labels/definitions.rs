@@ -107,9 +107,13 @@ impl LabelDefinition {
 
     /// Returns a warning if the label takes effect at none of the container's `used` entry points.
     pub fn no_effect_warning(&self, used: &[AttachEntryPointKind]) -> Option<String> {
-        let is_ignored = !used
+        if used
             .iter()
-            .any(|entry_point| self.entry_points.contains(entry_point));
+            .any(|entry_point| self.entry_points.contains(entry_point))
+        {
+            return None;
+        }
+
         let supported = self
             .entry_points
             .iter()
@@ -122,12 +126,10 @@ impl LabelDefinition {
             });
 
         let name = self.name;
-        is_ignored.then(|| {
-            format!(
-                "its label {name} has no effect; it works only with {}",
-                crate::join_with_commas(supported)
-            )
-        })
+        Some(format!(
+            "its label {name} has no effect; it works only with {}",
+            crate::join_with_commas(supported)
+        ))
     }
 }
 

@@ -80,18 +80,25 @@ pub fn guess_access_label_from_typo(name: &str) -> Option<&'static str> {
     // Allow one extra word before `netpipe` and one before the direction, as in `io.netpipe.in` and
     // `netpipe.access.in`.
     let mut leading_words = words.by_ref().take(2);
-    leading_words.find(|word| osa_distance(word, LABEL_NAMESPACE) < 2)?;
+    if !leading_words.any(|word| osa_distance(word, LABEL_NAMESPACE) <= 1) {
+        return None;
+    }
+    words.take(2).find_map(access_label_for_direction_word)
+}
 
-    words.take(2).find_map(|word| {
-        let resembles =
-            |spelling: &str| osa_distance(word, spelling) <= usize::from(spelling.len() > 2);
-        let is_doubled = matches!(word, "inn" | "iin" | "ins");
-        ACCESS_LABEL_MISSPELLINGS
-            .into_iter()
-            .find(|(_, spellings)| spellings.split(' ').any(resembles))
-            .map(|(label, _)| label)
-            .or(is_doubled.then_some(IN_LABEL))
-    })
+/// Returns the label whose direction, `in` or `out`, the user probably meant by `word`.
+fn access_label_for_direction_word(word: &str) -> Option<&'static str> {
+    let resembles = |spelling: &str| {
+        let allowed_typos = if spelling.len() > 2 { 1 } else { 0 };
+        osa_distance(word, spelling) <= allowed_typos
+    };
+    for (label, spellings) in ACCESS_LABEL_MISSPELLINGS {
+        if spellings.split(' ').any(resembles) {
+            return Some(label);
+        }
+    }
+
+    matches!(word, "inn" | "iin" | "ins").then_some(IN_LABEL)
 }
 
 /// Returns an error if `name` starts with `netpipe.` but is not one of netpipe's labels.
@@ -157,22 +164,30 @@ pub fn remove_unsupported_and_warn(
     let is_one_off_job = is_one_off(labels);
 
     labels.retain(|name, value| {
+        if is_access_list_label(name) {
+            return true;
+        }
+
         let definition = LabelDefinition::find(name);
-        let error = match definition.map(|definition| definition.value_kind) {
-            _ if is_access_list_label(name) => return true,
+        let validation = match definition.map(|definition| definition.value_kind) {
             Some(LabelValueKind::Services) => return is_backend,
             Some(LabelValueKind::Ports) if is_one_off_job => return false,
-            Some(LabelValueKind::Ports) if !is_backend => parse_publish_label(value).err(),
-            _ => check_known_name_and_bool_value(name, value).err(),
+            Some(LabelValueKind::Ports) if !is_backend => parse_publish_label(value).map(drop),
+            _ => check_known_name_and_bool_value(name, value),
         };
-
-        let warning = error
-            .map(|error| error.to_string())
-            .or_else(|| definition?.no_effect_warning(&[entry_point]));
-        if let Some(warning) = &warning {
-            warn(warning);
+        if let Err(error) = validation {
+            warn(&error.to_string());
+            return false;
         }
-        warning.is_none() && definition.is_some()
+
+        let Some(definition) = definition else {
+            return false;
+        };
+        if let Some(warning) = definition.no_effect_warning(&[entry_point]) {
+            warn(&warning);
+            return false;
+        }
+        true
     });
 }
 
@@ -213,10 +228,13 @@ pub fn strip_image_labels(
     for (name, value) in Vec::from_iter(image_labels) {
         let narrows = LabelDefinition::find(&name)
             .is_some_and(|definition| definition.image_policy == ImageLabelPolicy::Narrows);
-        if narrows
-            && parse_access_lists(&[(name.clone(), value.clone())].into())
-                .is_ok_and(|lists| !lists.is_empty())
-        {
+        if !narrows {
+            continue;
+        }
+
+        let single_label = BTreeMap::from([(name.clone(), value.clone())]);
+        let is_valid_list = parse_access_lists(&single_label).is_ok_and(|lists| !lists.is_empty());
+        if is_valid_list {
             labels.insert(format!("{IMAGE_LABEL_PREFIX}{name}"), value);
         }
     }
@@ -248,7 +266,8 @@ pub fn merge_published_ports(published: &mut Vec<PortMapping>, label_ports: &[Po
         let is_free = published
             .iter()
             .all(|other| other.conflicting_host_port(port).is_none());
-        if is_free || port.fabric && !published.contains(port) {
+        let is_new_fabric_port = port.fabric && !published.contains(port);
+        if is_free || is_new_fabric_port {
             published.push(*port);
         }
     }
@@ -262,11 +281,11 @@ pub fn prefix_error_with_label(label: &str, error: Error) -> Error {
 /// Parses the `netpipe.in` and `netpipe.out` labels. A mistyped label name is an error, because
 /// ignoring the label would leave the container open.
 fn parse_access_lists(labels: &BTreeMap<String, String>) -> Result<AccessLists> {
-    for (name, value) in labels
-        .iter()
-        .filter(|(name, _)| !is_marked_as_image_label(name))
-    {
-        if let Some(label) = guess_access_label_from_typo(name).filter(|label| *label != name) {
+    for (name, value) in labels {
+        if !is_marked_as_image_label(name)
+            && let Some(label) = guess_access_label_from_typo(name)
+            && label != name
+        {
             return Err(mistyped_access_label_error(name, value, label));
         }
     }
@@ -277,34 +296,34 @@ fn parse_access_lists(labels: &BTreeMap<String, String>) -> Result<AccessLists> 
     })
 }
 
+/// Parses the list in `label`. Without that label, parses the image's label of the same name, as a
+/// list that may only narrow.
 fn parse_access_list<E: AccessEntryGrammar>(
     labels: &BTreeMap<String, String>,
     label: &str,
 ) -> Result<Option<AccessList<E>>> {
-    let container_label = labels.get(label).map(|text| (text, false));
-    let effective_label = container_label
-        .or_else(|| Some((labels.get(&format!("{IMAGE_LABEL_PREFIX}{label}"))?, true)));
-
-    let parse_label = |(text, only_narrows): (&String, _)| {
-        let list = AccessList::parse_lenient(text)
-            .map_err(|error| prefix_error_with_label(label, error))?;
-        Ok(AccessList {
-            only_narrows,
-            ..list
-        })
+    let image_label = format!("{IMAGE_LABEL_PREFIX}{label}");
+    let Some(text) = labels.get(label).or_else(|| labels.get(&image_label)) else {
+        return Ok(None);
     };
-    effective_label.map(parse_label).transpose()
+
+    let list =
+        AccessList::parse_lenient(text).map_err(|error| prefix_error_with_label(label, error))?;
+    Ok(Some(AccessList {
+        only_narrows: !labels.contains_key(label),
+        ..list
+    }))
 }
 
 /// Parses the service and publish labels. If a one-off container (`docker compose run`) names
 /// services, it neither becomes a backend nor gets its service's published ports.
 fn parse_services_and_ports(labels: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
-    let label = labels
-        .get(SERVICE_LABEL)
-        .map(|text| text.parse())
-        .transpose();
-    let label = label.map_err(|error| prefix_error_with_label(SERVICE_LABEL, error))?;
-    let ParsedServiceLabel { services, .. } = label.unwrap_or_default();
+    let ParsedServiceLabel { services, .. } = match labels.get(SERVICE_LABEL) {
+        Some(text) => text
+            .parse()
+            .map_err(|error| prefix_error_with_label(SERVICE_LABEL, error))?,
+        None => ParsedServiceLabel::default(),
+    };
     if !services.is_empty() && is_one_off(labels) {
         return Ok(ServicesAndPorts::default());
     }

@@ -52,21 +52,28 @@ impl PipeworkAddress {
             .map(|text| parse_gateway(text, ip))
             .transpose()?;
 
-        let is_v4 = ip.map(|ip| ip.is_ipv4()).or(gateway.map(|ip| ip.is_ipv4()));
-        if let (Some(family), Some(is_v4)) = (family, is_v4)
-            && (family == PipeworkIpFamily::V4) != is_v4
+        if let Some(family) = family
+            && let Some(address) = ip.map(|ip| ip.ip()).or(gateway)
         {
-            let (actual_family, requested_family) =
-                if is_v4 { ("IPv4", "6") } else { ("IPv6", "4") };
-            return Err(Error::usage(format!(
-                "`{}` is {actual_family}, and -a {requested_family} is given",
-                escape_and_truncate(arg)
-            ))
-            .with_hint("omit -a: the address determines the family"));
+            check_family(arg, address, family)?;
         }
 
         Ok((Self::Static { ip, gateway }, Vec::new()))
     }
+}
+
+/// Checks that `address`, which was parsed from `arg`, is of the `family` given with `-a`.
+fn check_family(arg: &str, address: IpAddr, family: PipeworkIpFamily) -> Result<()> {
+    let (actual_family, requested_family) = match (address, family) {
+        (IpAddr::V4(_), PipeworkIpFamily::V6) => ("IPv4", "6"),
+        (IpAddr::V6(_), PipeworkIpFamily::V4) => ("IPv6", "4"),
+        _ => return Ok(()),
+    };
+    Err(Error::usage(format!(
+        "`{}` is {actual_family}, and -a {requested_family} is given",
+        escape_and_truncate(arg)
+    ))
+    .with_hint("omit -a: the address determines the family"))
 }
 
 /// Parses the address before `@`. Returns `None` for `0/0`, which `ip address` accepts without the

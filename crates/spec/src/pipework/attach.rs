@@ -131,14 +131,15 @@ impl PipeworkAttachArgs {
         let existing_kind = lookup_link(name)?;
         let kind = self.infer_link_kind(name, existing_kind)?;
         let warnings = self.ignored_arg_warnings(name, kind);
-        let existing_vlan_link = match self.direct_phys_vlan_ifname(name) {
-            Some(link)
-                if kind == LinkKind::Phys && lookup_link(&link)? == ExistingLinkKind::Nic =>
-            {
-                Some(link)
+        let mut existing_vlan_link = None;
+        if kind == LinkKind::Phys
+            && let Some(vlan_link) = self.direct_phys_vlan_ifname(name)
+        {
+            let vlan_link_kind = lookup_link(&vlan_link)?;
+            if vlan_link_kind == ExistingLinkKind::Nic {
+                existing_vlan_link = Some(vlan_link);
             }
-            _ => None,
-        };
+        }
 
         let link = build_link_spec(kind, name);
         let mut request = AttachRequest::new(self.guest.clone(), link, Vec::new());
@@ -251,12 +252,12 @@ impl PipeworkAttachArgs {
                     .with_hint("on an InfiniBand interface it is a key in hex, as in @8001")
                 })?);
             }
-            (LinkKind::Phys, Some(vlan)) => request.link = self::build_link_spec(kind, &vlan),
+            (LinkKind::Phys, Some(vlan)) => request.link = build_link_spec(kind, &vlan),
             (LinkKind::Phys, _) => {
                 // The script would create the VLAN link and move it. A passthru macvlan on the VLAN
                 // link is equivalent: it has exclusive use of the link and shares its MAC, and the
                 // VLAN link is deleted with the macvlan.
-                request.link = self::build_link_spec(LinkKind::Macvlan, &request.link.name);
+                request.link = build_link_spec(LinkKind::Macvlan, &request.link.name);
                 request.mode = Some(LinkMode::Nic(NicSubinterfaceMode::Passthru));
                 request.vlan = Some(text.parse()?);
             }
@@ -274,11 +275,10 @@ impl PipeworkAttachArgs {
                     Some(ip) => AddressSpec::Static(StaticAddress { ip, gateway: None }),
                     None => AddressSpec::None,
                 }];
-                request.gateways.extend(gateway);
-                request.routes = gateway
-                    .and_then(|gateway| onlink_route_for_gateway(*ip, gateway))
-                    .into_iter()
-                    .collect();
+                if let Some(gateway) = *gateway {
+                    request.gateways.push(gateway);
+                    request.routes = Vec::from_iter(onlink_route_for_gateway(*ip, gateway));
+                }
                 false
             }
             PipeworkAddress::Dhcp(dhcp) => {
@@ -300,7 +300,7 @@ impl PipeworkAttachArgs {
 /// `dummy`, which the name does not imply.
 fn build_link_spec(kind: LinkKind, name: &IfName) -> LinkSpec {
     LinkSpec {
-        kind: Some(kind).filter(|kind| matches!(kind, LinkKind::Phys | LinkKind::Dummy)),
+        kind: matches!(kind, LinkKind::Phys | LinkKind::Dummy).then_some(kind),
         name: name.clone(),
     }
 }

@@ -82,64 +82,76 @@ impl DhcpClientProgram {
         })
     }
 
-    /// Returns the effect of one of this client's options. Sources: busybox's
-    /// networking/udhcp/dhcpc.c, dhclient(8) and dhcpcd(8).
+    /// Returns the effect of one of this client's options.
     fn option_effect(self, option: &str) -> DhcpOptionEffect {
-        match (self, option) {
-            (Self::Udhcpc, "-f" | "--foreground") => DhcpOptionEffect::KeepRenewing,
-            (Self::Udhcpc, "-q" | "-n" | "-b" | "-R" | "-S" | "-v" | "-o") => {
-                DhcpOptionEffect::NoEffect
-            }
-            (Self::Udhcpc, "--quit" | "--now" | "--background" | "--release") => {
-                DhcpOptionEffect::NoEffect
-            }
-            (Self::Udhcpc, "--syslog" | "--no-default-options") => DhcpOptionEffect::NoEffect,
-            (Self::Udhcpc, "-i" | "--interface" | "-p" | "--pidfile") => {
-                DhcpOptionEffect::NoEffectWithValue
-            }
-            (Self::Udhcpc, "-H" | "-h" | "--hostname") => DhcpOptionEffect::Hostname,
-            (Self::Udhcpc, "-c" | "--clientid") => DhcpOptionEffect::ClientId,
-            (Self::Udhcpc, "-x") => DhcpOptionEffect::RawOption,
-            (Self::Udhcpc, "-t" | "--retries") => DhcpOptionEffect::Tries,
-            (Self::Udhcpc, "-T" | "--timeout") => DhcpOptionEffect::Pause,
-            (Self::Udhcpc, "-s" | "-A" | "-r" | "-F" | "-V" | "-O" | "-P") => {
+        match self {
+            Self::Udhcpc => Self::udhcpc_option_effect(option),
+            Self::Dhclient => Self::dhclient_option_effect(option),
+            Self::Dhcpcd => Self::dhcpcd_option_effect(option),
+        }
+    }
+
+    /// Classifies the options in busybox's networking/udhcp/dhcpc.c.
+    fn udhcpc_option_effect(option: &str) -> DhcpOptionEffect {
+        match option {
+            "-f" | "--foreground" => DhcpOptionEffect::KeepRenewing,
+            "-q"
+            | "-n"
+            | "-b"
+            | "-R"
+            | "-S"
+            | "-v"
+            | "-o"
+            | "--quit"
+            | "--now"
+            | "--background"
+            | "--release"
+            | "--syslog"
+            | "--no-default-options" => DhcpOptionEffect::NoEffect,
+            "-i" | "--interface" | "-p" | "--pidfile" => DhcpOptionEffect::NoEffectWithValue,
+            "-H" | "-h" | "--hostname" => DhcpOptionEffect::Hostname,
+            "-c" | "--clientid" => DhcpOptionEffect::ClientId,
+            "-x" => DhcpOptionEffect::RawOption,
+            "-t" | "--retries" => DhcpOptionEffect::Tries,
+            "-T" | "--timeout" => DhcpOptionEffect::Pause,
+            "-s" | "-A" | "-r" | "-F" | "-V" | "-O" | "-P" | "--script" | "--tryagain"
+            | "--request" | "--fqdn" | "--vendorclass" | "--request-option" | "--client-port" => {
                 DhcpOptionEffect::UnsupportedWithValue
             }
-            (Self::Udhcpc, "--script" | "--tryagain" | "--request" | "--fqdn") => {
+            _ => DhcpOptionEffect::Unsupported,
+        }
+    }
+
+    /// Classifies the options in dhclient(8).
+    fn dhclient_option_effect(option: &str) -> DhcpOptionEffect {
+        match option {
+            "-d" => DhcpOptionEffect::KeepRenewing,
+            "-1" | "-q" | "-v" | "-w" | "-4" => DhcpOptionEffect::NoEffect,
+            "-pf" | "-lf" => DhcpOptionEffect::NoEffectWithValue,
+            "-6" => DhcpOptionEffect::V6,
+            "-H" => DhcpOptionEffect::Hostname,
+            "-C" => DhcpOptionEffect::ClientId,
+            "-timeout" | "--timeout" => DhcpOptionEffect::Timeout,
+            "-p" | "-s" | "-g" | "-cf" | "-df" | "-sf" | "-e" | "-D" | "-F" | "-V" | "-R"
+            | "--request-options" => DhcpOptionEffect::UnsupportedWithValue,
+            _ => DhcpOptionEffect::Unsupported,
+        }
+    }
+
+    /// Classifies the options in dhcpcd(8).
+    fn dhcpcd_option_effect(option: &str) -> DhcpOptionEffect {
+        match option {
+            "-B" | "--nobackground" => DhcpOptionEffect::KeepRenewing,
+            "-1" | "-q" | "-w" | "-d" | "-L" | "-4" | "-p" | "--oneshot" | "--quiet"
+            | "--waitip" | "--noipv4ll" | "--ipv4only" => DhcpOptionEffect::NoEffect,
+            "-6" | "--ipv6only" => DhcpOptionEffect::V6,
+            "-h" | "--hostname" => DhcpOptionEffect::Hostname,
+            "-I" | "--clientid" => DhcpOptionEffect::ClientId,
+            "-t" | "--timeout" => DhcpOptionEffect::Timeout,
+            "-c" | "-C" | "-e" | "-f" | "-F" | "-i" | "-l" | "-m" | "-o" | "-O" | "-Q" | "-r"
+            | "-s" | "-S" | "-u" | "-W" | "-X" | "-y" | "-z" | "-Z" => {
                 DhcpOptionEffect::UnsupportedWithValue
             }
-            (Self::Udhcpc, "--vendorclass" | "--request-option" | "--client-port") => {
-                DhcpOptionEffect::UnsupportedWithValue
-            }
-            (Self::Dhclient, "-d") => DhcpOptionEffect::KeepRenewing,
-            (Self::Dhclient, "-1" | "-q" | "-v" | "-w" | "-4") => DhcpOptionEffect::NoEffect,
-            (Self::Dhclient, "-pf" | "-lf") => DhcpOptionEffect::NoEffectWithValue,
-            (Self::Dhclient, "-6") => DhcpOptionEffect::V6,
-            (Self::Dhclient, "-H") => DhcpOptionEffect::Hostname,
-            (Self::Dhclient, "-C") => DhcpOptionEffect::ClientId,
-            (Self::Dhclient, "-timeout" | "--timeout") => DhcpOptionEffect::Timeout,
-            (Self::Dhclient, "-p" | "-s" | "-g" | "-cf" | "-df" | "-sf" | "-e" | "-D") => {
-                DhcpOptionEffect::UnsupportedWithValue
-            }
-            (Self::Dhclient, "-F" | "-V" | "-R" | "--request-options") => {
-                DhcpOptionEffect::UnsupportedWithValue
-            }
-            (Self::Dhcpcd, "-B" | "--nobackground") => DhcpOptionEffect::KeepRenewing,
-            (Self::Dhcpcd, "-1" | "-q" | "-w" | "-d" | "-L" | "-4" | "-p") => {
-                DhcpOptionEffect::NoEffect
-            }
-            (Self::Dhcpcd, "--oneshot" | "--quiet" | "--waitip" | "--noipv4ll" | "--ipv4only") => {
-                DhcpOptionEffect::NoEffect
-            }
-            (Self::Dhcpcd, "-6" | "--ipv6only") => DhcpOptionEffect::V6,
-            (Self::Dhcpcd, "-h" | "--hostname") => DhcpOptionEffect::Hostname,
-            (Self::Dhcpcd, "-I" | "--clientid") => DhcpOptionEffect::ClientId,
-            (Self::Dhcpcd, "-t" | "--timeout") => DhcpOptionEffect::Timeout,
-            (
-                Self::Dhcpcd,
-                "-c" | "-C" | "-e" | "-f" | "-F" | "-i" | "-l" | "-m" | "-o" | "-O" | "-Q" | "-r"
-                | "-s" | "-S" | "-u" | "-W" | "-X" | "-y" | "-z" | "-Z",
-            ) => DhcpOptionEffect::UnsupportedWithValue,
             _ => DhcpOptionEffect::Unsupported,
         }
     }
@@ -153,6 +165,9 @@ impl DhcpClientProgram {
 
 /// udhcpc's default for both the number of tries and the seconds between tries.
 const UDHCPC_DEFAULT_TRIES_AND_PAUSE: u32 = 3;
+
+/// The longest timeout that `DhcpTimeout` allows.
+const MAX_TIMEOUT_SECS: u32 = 3600;
 
 impl DhcpClientArgs {
     /// Parses an ADDRESS argument as `CLIENT[:OPTIONS]`. Returns the settings and warnings about
@@ -173,7 +188,8 @@ impl DhcpClientArgs {
                 keeps_renewing,
                 ..Self::default()
             },
-            tries_and_pause: (None, None),
+            tries: None,
+            pause_secs: None,
             warnings: Vec::new(),
         };
         parser.parse_options(options)?;
@@ -185,8 +201,10 @@ struct DhcpArgParser<'a> {
     client: DhcpClientProgram,
     name: &'a str,
     args: DhcpClientArgs,
-    /// udhcpc's number of tries (`-t`) and seconds between tries (`-T`), where given.
-    tries_and_pause: (Option<u32>, Option<u32>),
+    /// udhcpc's number of tries (`-t`), if given.
+    tries: Option<u32>,
+    /// udhcpc's seconds between tries (`-T`), if given.
+    pause_secs: Option<u32>,
     warnings: Vec<String>,
 }
 
@@ -194,30 +212,39 @@ impl DhcpArgParser<'_> {
     fn parse_options(&mut self, options: &str) -> Result<()> {
         let mut remaining = options.split_ascii_whitespace();
         while let Some(arg) = remaining.next() {
-            match arg.strip_prefix('-') {
-                Some(letters)
-                    if self.client.allows_combined_short_flags() && !letters.starts_with('-') =>
-                {
-                    self.parse_combined_short_flags(letters, &mut remaining)?;
-                }
-                Some(_) => {
-                    let (option, value) = match arg.split_once('=') {
-                        Some((option, value)) => (option, Some(value)),
-                        None => (arg, None),
-                    };
-                    let effect = self.client.option_effect(option);
-                    let value = match value {
-                        None if effect.takes_value() => remaining.next(),
-                        value => value,
-                    };
-                    self.apply_option(option, effect, value)?;
-                }
-                None => self.add_unsupported_warning(arg),
+            let Some(letters) = arg.strip_prefix('-') else {
+                self.add_unsupported_warning(arg);
+                continue;
+            };
+
+            if self.client.allows_combined_short_flags() && !letters.starts_with('-') {
+                self.parse_combined_short_flags(letters, &mut remaining)?;
+            } else {
+                self.parse_single_option(arg, &mut remaining)?;
             }
         }
 
         self.set_timeout_from_retries();
         Ok(())
+    }
+
+    /// Parses an argument that is one option. Its value follows `=`, or is the next argument.
+    fn parse_single_option<'t>(
+        &mut self,
+        arg: &str,
+        remaining: &mut impl Iterator<Item = &'t str>,
+    ) -> Result<()> {
+        if let Some((option, value)) = arg.split_once('=') {
+            return self.apply_option(option, self.client.option_effect(option), Some(value));
+        }
+
+        let effect = self.client.option_effect(arg);
+        let value = if effect.takes_value() {
+            remaining.next()
+        } else {
+            None
+        };
+        self.apply_option(arg, effect, value)
     }
 
     /// Parses combined short flags such as `-fqH`. The first flag that takes a value uses the rest
@@ -234,8 +261,12 @@ impl DhcpArgParser<'_> {
                 let rest = letters
                     .get(offset + letter.len_utf8()..)
                     .unwrap_or_default();
-                let value = Some(rest).filter(|text| !text.is_empty());
-                return self.apply_option(&option, effect, value.or_else(|| remaining.next()));
+                let value = if rest.is_empty() {
+                    remaining.next()
+                } else {
+                    Some(rest)
+                };
+                return self.apply_option(&option, effect, value);
             }
             self.apply_option(&option, effect, None)?;
         }
@@ -257,18 +288,7 @@ impl DhcpArgParser<'_> {
         value: Option<&str>,
     ) -> Result<()> {
         let name = self.name;
-        let require_value = || {
-            value.ok_or_else(|| {
-                Error::usage(format!(
-                    "{} of {name} needs a value",
-                    escape_and_truncate(option)
-                ))
-                .with_hint(format!(
-                    "as in {name}:{} VALUE",
-                    escape_and_truncate(option)
-                ))
-            })
-        };
+        let require_value = || value.ok_or_else(|| missing_value_error(name, option));
 
         match effect {
             DhcpOptionEffect::NoEffect => {}
@@ -287,12 +307,10 @@ impl DhcpArgParser<'_> {
                 self.args.options.timeout = Some(require_value()?.parse()?);
             }
             DhcpOptionEffect::Tries => {
-                self.tries_and_pause.0 =
-                    Some(parse_flag_value_as_number(option, require_value()?)?);
+                self.tries = Some(parse_flag_value_as_number(option, require_value()?)?);
             }
             DhcpOptionEffect::Pause => {
-                self.tries_and_pause.1 =
-                    Some(parse_flag_value_as_number(option, require_value()?)?);
+                self.pause_secs = Some(parse_flag_value_as_number(option, require_value()?)?);
             }
             DhcpOptionEffect::RawOption => self.apply_udhcpc_x_option(require_value()?)?,
             DhcpOptionEffect::Unsupported => self.add_unsupported_warning(option),
@@ -319,16 +337,21 @@ impl DhcpArgParser<'_> {
 
     /// Converts udhcpc's number of tries and pause between tries into a single timeout.
     fn set_timeout_from_retries(&mut self) {
-        if self.tries_and_pause == (None, None) {
+        if self.tries.is_none() && self.pause_secs.is_none() {
             return;
         }
 
         let or_default =
             |value: Option<u32>| value.unwrap_or(UDHCPC_DEFAULT_TRIES_AND_PAUSE).max(1);
-        let seconds =
-            or_default(self.tries_and_pause.0).saturating_mul(or_default(self.tries_and_pause.1));
-        self.args.options.timeout = Some(DhcpTimeout(seconds.min(3600)));
+        let seconds = or_default(self.tries).saturating_mul(or_default(self.pause_secs));
+        self.args.options.timeout = Some(DhcpTimeout(seconds.min(MAX_TIMEOUT_SECS)));
     }
+}
+
+fn missing_value_error(name: &str, option: &str) -> Error {
+    let option = escape_and_truncate(option);
+    Error::usage(format!("{option} of {name} needs a value"))
+        .with_hint(format!("as in {name}:{option} VALUE"))
 }
 
 fn parse_flag_value_as_number(option: &str, text: &str) -> Result<u32> {

@@ -20,7 +20,8 @@ pipework [--direct-phys] HOSTIF [-i NAME] [-l NAME] GUEST dhcp|udhcpc|dhclient|d
 pipework route|rule|tc GUEST ARGUMENTS
 pipework --wait [-i NAME]";
 
-/// The name of the interface inside the container, unless `-i` gives another name.
+/// The default name of the interface inside the container, which `-i` overrides. An IPoIB link
+/// defaults to `ib0` instead.
 const DEFAULT_IFNAME: &str = "eth1";
 
 /// The action that a pipework command line requests.
@@ -115,9 +116,11 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
     if first == "--wait" {
         let options = reader.parse_options()?;
         reader.skip_rest_with_warnings("behind --wait");
-        return Ok(PipeworkAction::Wait(
-            options.ifname.map_or_else(|| DEFAULT_IFNAME.parse(), Ok)?,
-        ));
+        let ifname = match options.ifname {
+            Some(ifname) => ifname,
+            None => DEFAULT_IFNAME.parse()?,
+        };
+        return Ok(PipeworkAction::Wait(ifname));
     }
 
     let direct_phys = first == "--direct-phys";
@@ -147,14 +150,8 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
     let address = reader.parse_address(options.family)?;
     let mac = reader.next_arg()?.unwrap_or_default();
     reader.skip_rest_with_warnings("after the MAC and VLAN");
-    Ok(PipeworkAction::Attach(Box::new(PipeworkAttachArgs::parse(
-        direct_phys,
-        &first,
-        options,
-        guest,
-        address,
-        &mac,
-    )?)))
+    let args = PipeworkAttachArgs::parse(direct_phys, &first, options, guest, address, &mac)?;
+    Ok(PipeworkAction::Attach(Box::new(args)))
 }
 
 impl ArgReader {
@@ -189,8 +186,11 @@ impl ArgReader {
             let value = self
                 .next_arg()?
                 .ok_or_else(|| usage_error_with_synopsis(format!("{option} needs a value")))?;
+            if value.is_empty() {
+                continue;
+            }
+
             let is_repeated = match option.as_str() {
-                _ if value.is_empty() => continue,
                 "-i" => options.ifname.replace(value.parse()?).is_some(),
                 "-l" => options.host_ifname.replace(value.parse()?).is_some(),
                 _ => options

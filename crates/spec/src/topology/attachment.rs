@@ -91,12 +91,12 @@ pub(super) fn parse_attachments(
     };
 
     let mut items = Vec::new();
-    for YamlMapEntry {
-        position,
-        key,
-        node,
-    } in entries
-    {
+    for entry in entries {
+        let YamlMapEntry {
+            position,
+            key,
+            node,
+        } = entry;
         let path = join_key_path(SECTION_KEY, key);
         let Some(target) = problems.ok_or_add(*position, SECTION_KEY, key.parse()) else {
             continue;
@@ -126,21 +126,16 @@ fn parse_attachment(
     let fields = parse_mapping_with_known_keys(node, path, &ATTACHMENT_KEYS, problems)?;
     let initial_problem_count = problems.count();
 
+    // Parse every key before giving up, so that all problems are reported at once.
     let target = parse_target(&fields, target, problems);
     let link: Option<LinkArg> = fields.parse_one("link", problems);
     fields.require_key("link", "specify the link: link: br0", problems);
 
-    let mut addresses: Vec<AddressSpec> = fields.parse_comma_list("address", problems);
-    if fields.value_node("address").is_none() {
-        let hint = "specify one, a list, `auto`, or `none` for a bare link";
-        match link {
-            Some(LinkArg::Network(_)) => addresses.push(AddressSpec::Auto),
-            _ => fields.report_missing_key("address", hint, problems),
-        }
-    }
+    let addresses = parse_addresses(&fields, link.as_ref(), problems);
 
     let config = parse_attach_link_options(&fields, problems);
-    let shapes = ["shape", "peer-shape"].map(|key| parse_traffic_shape(&fields, key, problems));
+    let shape = parse_traffic_shape(&fields, "shape", problems);
+    let peer_shape = parse_traffic_shape(&fields, "peer-shape", problems);
     let wait = fields
         .parse_one_with("wait", problems, parse_wait_as_bool_or_seconds)
         .flatten();
@@ -151,14 +146,10 @@ fn parse_attachment(
     let mut request =
         build_attach_request(target.into_target_as_container(), &link, addresses, config);
 
-    request.shape = shapes[0];
-    let mut peer_keys = ["peer-ifname", "peer-address", "peer-mac", "peer-shape"].into_iter();
-    if let Some(peer) = &mut request.peer {
-        peer.shape = shapes[1];
-    } else if let Some(key) = peer_keys.find(|key| fields.value_node(key).is_some()) {
-        let error = Error::usage(format!("`{key}` needs the link `veth:TARGET`"))
-            .with_hint("specify the other target as the link: link: veth:TARGET");
-        fields.report_error_at_key("link", problems, error);
+    request.shape = shape;
+    match &mut request.peer {
+        Some(peer) => peer.shape = peer_shape,
+        None => reject_peer_keys(&fields, problems),
     }
 
     if problems.count() > initial_problem_count {
@@ -168,7 +159,9 @@ fn parse_attachment(
     // Validate as if `net:NAME` had `default-route` set. A managed network provides the default
     // route that `metric` needs, and only the host knows whether the network is managed.
     let requested_default_route = request.default_route;
-    request.default_route |= matches!(link, LinkArg::Network(_));
+    if matches!(link, LinkArg::Network(_)) {
+        request.default_route = true;
+    }
     let mut request = problems.ok_or_add(fields.position, &fields.path, request.validated())?;
     request.default_route = requested_default_route;
 
@@ -180,6 +173,33 @@ fn parse_attachment(
         is_host_word,
         wait,
     })
+}
+
+/// Parses the `address` key. The key is required, except that `net:NAME` defaults to `auto`.
+fn parse_addresses(
+    fields: &MappingFields<'_>,
+    link: Option<&LinkArg>,
+    problems: &mut FileProblems,
+) -> Vec<AddressSpec> {
+    let mut addresses: Vec<AddressSpec> = fields.parse_comma_list("address", problems);
+    if fields.value_node("address").is_none() {
+        let hint = "specify one, a list, `auto`, or `none` for a bare link";
+        match link {
+            Some(LinkArg::Network(_)) => addresses.push(AddressSpec::Auto),
+            _ => fields.report_missing_key("address", hint, problems),
+        }
+    }
+    addresses
+}
+
+/// Reports the first `peer-*` key of an attachment whose link has no peer.
+fn reject_peer_keys(fields: &MappingFields<'_>, problems: &mut FileProblems) {
+    let mut peer_keys = ["peer-ifname", "peer-address", "peer-mac", "peer-shape"].into_iter();
+    if let Some(key) = peer_keys.find(|key| fields.value_node(key).is_some()) {
+        let error = Error::usage(format!("`{key}` needs the link `veth:TARGET`"))
+            .with_hint("specify the other target as the link: link: veth:TARGET");
+        fields.report_error_at_key("link", problems, error);
+    }
 }
 
 /// Returns an attachment's target: either the mapping key above the attachment, or its `target`
@@ -263,11 +283,7 @@ pub fn add_link_config_to_yaml(out: &mut MappingBuilder, config: &AttachLinkOpti
 
 /// Parses the `sysctl` key, which is either a list of `KEY=VALUE` strings or a mapping.
 fn parse_sysctls(fields: &MappingFields<'_>, problems: &mut FileProblems) -> Vec<Sysctl> {
-    let Some(YamlNode {
-        value: YamlValue::Map(entries),
-        ..
-    }) = fields.value_node("sysctl")
-    else {
+    let Some(YamlValue::Map(entries)) = fields.value_node("sysctl").map(|node| &node.value) else {
         return fields.parse_list("sysctl", problems);
     };
 

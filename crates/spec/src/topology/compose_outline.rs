@@ -27,10 +27,8 @@ fn find_yaml_mapping_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n Yaml
 pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> {
     files.iter().rev().find_map(|text| {
         let root = yaml_tree::parse(text, &mut FileProblems::default())?;
-        let service = find_yaml_mapping_value(
-            find_yaml_mapping_value(&root, "services")?,
-            service.as_str(),
-        )?;
+        let services = find_yaml_mapping_value(&root, "services")?;
+        let service = find_yaml_mapping_value(services, service.as_str())?;
         match &find_yaml_mapping_value(service, "mac_address")?.value {
             YamlValue::Text(text) => text.parse().ok(),
             _ => None,
@@ -38,11 +36,18 @@ pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> 
     })
 }
 
+fn count_post_start_hooks(service: &YamlNode) -> usize {
+    match find_yaml_mapping_value(service, "post_start").map(|node| &node.value) {
+        Some(YamlValue::List(hooks)) => hooks.len(),
+        _ => 0,
+    }
+}
+
 impl PostStartHookCountByService {
     /// Parses and merges a project's files. Returns `None` if a file is invalid or has a tag such
     /// as `!reset`, which may remove services or hooks.
     pub fn parse(files: &[String]) -> Option<Self> {
-        let mut outline = Self::default();
+        let mut hook_counts: BTreeMap<ComposeName, usize> = BTreeMap::new();
         for text in files {
             let root = yaml_tree::parse(text, &mut FileProblems::default())?;
             let Some(YamlValue::Map(services)) =
@@ -52,17 +57,12 @@ impl PostStartHookCountByService {
             };
 
             for service in services {
-                let hooks = match find_yaml_mapping_value(&service.node, "post_start")
-                    .map(|node| &node.value)
-                {
-                    Some(YamlValue::List(hooks)) => hooks.len(),
-                    _ => 0,
-                };
-                let max_hooks = outline.0.entry(service.key.parse().ok()?).or_default();
-                *max_hooks = hooks.max(*max_hooks);
+                let name = service.key.parse().ok()?;
+                let max_count = hook_counts.entry(name).or_default();
+                *max_count = count_post_start_hooks(&service.node).max(*max_count);
             }
         }
-        Some(outline)
+        Some(Self(hook_counts))
     }
 }
 

@@ -14,7 +14,9 @@ pub(super) fn check_topology(topology: &Topology, problems: &mut FileProblems) {
     check_veths_defined_once(topology, problems);
     check_unique_addresses(topology, problems);
     check_network_bridges_and_subnets(topology, problems);
-    check_host_link_conflicts(topology, problems);
+    check_unique_host_link_names(topology, problems);
+    check_ports_have_one_bridge(topology, problems);
+    check_link_stacking_cycles(topology, problems);
 }
 
 /// Checks that no interface name is used twice within a target, and no `host-ifname` twice on the
@@ -85,20 +87,20 @@ fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
 /// may have very many networks.
 struct NetworkIndex<'t> {
     names: HashSet<&'t NetworkName>,
-    /// For each bridge and VLAN, the first network on it and the number of networks on it.
-    by_bridge_and_vlan: HashMap<(&'t IfName, Option<VlanId>), (&'t NetworkName, usize)>,
+    /// The networks on each bridge and VLAN.
+    by_bridge_and_vlan: HashMap<(&'t IfName, Option<VlanId>), Vec<&'t NetworkName>>,
 }
 
 impl<'t> NetworkIndex<'t> {
     fn new(topology: &'t Topology) -> Self {
-        let mut by_bridge_and_vlan = HashMap::new();
+        let mut by_bridge_and_vlan: HashMap<_, Vec<_>> = HashMap::new();
         for network in &topology.networks {
             let spec = &network.request.spec;
             if let Some(bridge) = &spec.bridge
                 && !network.request.auto_vlan
             {
                 let entry = by_bridge_and_vlan.entry((bridge, spec.vlan));
-                entry.or_insert((&network.name, 0)).1 += 1;
+                entry.or_default().push(&network.name);
             }
         }
 
@@ -128,10 +130,11 @@ impl<'t> NetworkIndex<'t> {
 
         let vlan = item.request.vlan;
         let default_network = NetworkName::default_for_link(&link.name, vlan);
-        Some(match self.by_bridge_and_vlan.get(&(&link.name, vlan)) {
-            Some((only, 1)) if !self.names.contains(&default_network) => only.to_string(),
-            _ => default_network.to_string(),
-        })
+        let networks_on_link = self.by_bridge_and_vlan.get(&(&link.name, vlan));
+        match networks_on_link.map(Vec::as_slice) {
+            Some([only]) if !self.names.contains(&default_network) => Some(only.to_string()),
+            _ => Some(default_network.to_string()),
+        }
     }
 }
 
@@ -217,9 +220,8 @@ fn declared_host_links(
     bridges.chain(tunnels)
 }
 
-/// Checks that bridges and tunnels have distinct names, that no link is a port of two bridges, and
-/// that no link is stacked on itself.
-fn check_host_link_conflicts(topology: &Topology, problems: &mut FileProblems) {
+/// Checks that bridges and tunnels have distinct names.
+fn check_unique_host_link_names(topology: &Topology, problems: &mut FileProblems) {
     let mut sections: HashMap<&IfName, &str> = HashMap::new();
     for (name, position, section) in declared_host_links(topology) {
         let Some(first) = sections.get(name) else {
@@ -230,7 +232,10 @@ fn check_host_link_conflicts(topology: &Topology, problems: &mut FileProblems) {
             .with_hint("give each link of the host its own name");
         problems.add(position, &format!("{section}.{name}"), error);
     }
+}
 
+/// Checks that no link is a port of two bridges.
+fn check_ports_have_one_bridge(topology: &Topology, problems: &mut FileProblems) {
     let mut bridge_by_port: HashMap<&IfName, &IfName> = HashMap::new();
     for bridge in &topology.bridges {
         for port in &bridge.ports {
@@ -244,23 +249,21 @@ fn check_host_link_conflicts(topology: &Topology, problems: &mut FileProblems) {
     }
 
     for tunnel in &topology.tunnels {
-        if let (Some(bridge), name) = (&tunnel.spec.bridge, &tunnel.spec.name)
-            && bridge_by_port
-                .get(name)
-                .is_some_and(|other| *other != bridge)
+        let name = &tunnel.spec.name;
+        if let Some(bridge) = &tunnel.spec.bridge
+            && let Some(listing_bridge) = bridge_by_port.get(name)
+            && *listing_bridge != bridge
         {
             let error = Error::usage(format!("`{name}` is a port of another bridge in this file"));
             let path = format!("tunnels.{name}.bridge");
             problems.add(tunnel.position, &path, error);
         }
     }
-
-    check_link_stacking_cycles(topology, problems);
 }
 
-/// Reports each cycle in the stacking of the file's links, in which a bridge is above its ports and
-/// a tunnel is above its `dev`.
-fn check_link_stacking_cycles(topology: &Topology, problems: &mut FileProblems) {
+/// Maps each link to the links directly below it. A bridge is above its ports, and a tunnel is
+/// above its `dev`.
+fn collect_lower_links(topology: &Topology) -> HashMap<&IfName, Vec<&IfName>> {
     let mut lower_links: HashMap<&IfName, Vec<&IfName>> = HashMap::new();
     for bridge in &topology.bridges {
         let ports = bridge.ports.iter().map(|port| &port.name);
@@ -274,7 +277,12 @@ fn check_link_stacking_cycles(topology: &Topology, problems: &mut FileProblems) 
             lower_links.entry(bridge).or_default().push(&spec.name);
         }
     }
+    lower_links
+}
 
+/// Reports each link that would be stacked on itself, directly or through other links.
+fn check_link_stacking_cycles(topology: &Topology, problems: &mut FileProblems) {
+    let lower_links = collect_lower_links(topology);
     let declarations: HashMap<&IfName, (FilePosition, &str)> = declared_host_links(topology)
         .map(|(name, position, section)| (name, (position, section)))
         .collect();
@@ -292,23 +300,24 @@ fn check_link_stacking_cycles(topology: &Topology, problems: &mut FileProblems) 
                 continue;
             };
 
-            let others: Vec<_> = others
-                .iter()
-                .take(CYCLE_REPORT_LIMIT)
-                .map(|name| name.as_str())
-                .collect();
-            let via = if others.is_empty() {
-                String::new()
-            } else {
-                format!(", by way of {}", others.join(", "))
-            };
-            let error = Error::usage(format!("`{top}` would be on top of itself{via}"))
-                .with_hint("change the parent or the bridge of one of them");
             if let Some((position, section)) = declarations.get(top) {
+                let error = stacking_cycle_error(top, others);
                 problems.add(*position, &format!("{section}.{top}"), error);
             }
         }
     }
+}
+
+/// Builds the error for the link `top`, which is stacked on itself through the links `others`.
+fn stacking_cycle_error(top: &IfName, others: &[&IfName]) -> Error {
+    let via = if others.is_empty() {
+        String::new()
+    } else {
+        let names = crate::join_with_commas(others.iter().take(CYCLE_REPORT_LIMIT));
+        format!(", by way of {names}")
+    };
+    Error::usage(format!("`{top}` would be on top of itself{via}"))
+        .with_hint("change the parent or the bridge of one of them")
 }
 
 /// The maximum number of links named in a cycle's message, and of cycles reported from one starting
@@ -337,22 +346,20 @@ fn find_link_stacking_cycles<'t>(
             .get(*name)
             .and_then(|children| children.get(*next_child));
         *next_child += 1;
-        match child.copied() {
-            None => {
-                stack_indexes.remove(*name);
-                stack.pop();
+        let Some(&child) = child else {
+            stack_indexes.remove(*name);
+            stack.pop();
+            continue;
+        };
+
+        if let Some(&index) = stack_indexes.get(child) {
+            // The child is already on the path, so it closes a cycle.
+            if cycles.len() < CYCLE_REPORT_LIMIT {
+                cycles.push(stack[index..].iter().map(|(name, _)| *name).collect());
             }
-            Some(child) => match stack_indexes.get(child) {
-                Some(index) if cycles.len() < CYCLE_REPORT_LIMIT => {
-                    cycles.push(stack[*index..].iter().map(|(name, _)| *name).collect());
-                }
-                Some(_) => {}
-                None if visited.insert(child) => {
-                    stack_indexes.insert(child, stack.len());
-                    stack.push((child, 0));
-                }
-                None => {}
-            },
+        } else if visited.insert(child) {
+            stack_indexes.insert(child, stack.len());
+            stack.push((child, 0));
         }
     }
     cycles

@@ -60,7 +60,7 @@ pub(super) fn find_similar_key<'w>(
     known_keys
         .map(|known_key| (strsim::jaro_winkler(&key, known_key), known_key))
         .filter(|(score, _)| *score >= MIN_TYPO_SIMILARITY)
-        .max_by(|a, b| a.0.total_cmp(&b.0))
+        .max_by(|(a, _), (b, _)| a.total_cmp(b))
         .map(|(_, known_key)| known_key)
 }
 
@@ -105,17 +105,21 @@ pub(super) fn parse_mapping_with_known_keys<'n>(
         let key = allowed_keys
             .iter()
             .find(|key| key.name == entry.key || key.plural == Some(entry.key.as_str()));
-        match key {
-            Some(key) if known_entries.iter().any(|(name, _)| *name == key.name) => {
-                let plural = key.plural.unwrap_or(key.name);
-                let error = Error::usage(format!("both `{}` and `{plural}` are given", key.name))
-                    .with_hint("they mean the same: specify one, with a list");
-                problems.add(entry.position, path, error);
-            }
-            Some(key) => known_entries.push((key.name, entry)),
-            None => problems.add_lazily(entry.position, path, || {
+        let Some(key) = key else {
+            problems.add_lazily(entry.position, path, || {
                 unknown_key_error(&entry.key, allowed_keys)
-            }),
+            });
+            continue;
+        };
+
+        // The YAML tree has no duplicate keys, so a repetition must be the key's other spelling.
+        if known_entries.iter().any(|(name, _)| *name == key.name) {
+            let plural = key.plural.unwrap_or(key.name);
+            let error = Error::usage(format!("both `{}` and `{plural}` are given", key.name))
+                .with_hint("they mean the same: specify one, with a list");
+            problems.add(entry.position, path, error);
+        } else {
+            known_entries.push((key.name, entry));
         }
     }
 

@@ -153,27 +153,34 @@ pub(super) fn parse_networks(
     node: Option<&YamlNode>,
     problems: &mut FileProblems,
 ) -> Vec<NetworkItem> {
-    parse_named_entries(node, "networks", problems, |entry, path, problems| {
-        let name: Option<NetworkName> = problems.ok_or_add(entry.position, path, entry.key.parse());
-        let fields = parse_mapping_with_known_keys(&entry.node, path, &NETWORK_KEYS, problems)?;
+    parse_named_entries(node, "networks", problems, parse_network)
+}
 
-        let initial_problem_count = problems.count();
-        let options = NETWORK_OPTIONS.read_options(&fields, &[], problems)?;
-        if !options.nat && fields.value_node("tenant").is_none() {
-            let hint = "specify one, such as subnet: 10.1.0.0/24, or a list for dual stack";
-            fields.require_key("subnet", hint, problems);
-        }
-        if problems.count() > initial_problem_count {
-            return None;
-        }
+fn parse_network(
+    entry: &YamlMapEntry,
+    path: &str,
+    problems: &mut FileProblems,
+) -> Option<NetworkItem> {
+    let name: Option<NetworkName> = problems.ok_or_add(entry.position, path, entry.key.parse());
+    let fields = parse_mapping_with_known_keys(&entry.node, path, &NETWORK_KEYS, problems)?;
 
-        let request = options.into_request().and_then(NetworkRequest::validated);
-        let request = problems.ok_or_add(fields.position, path, request);
-        Some(NetworkItem {
-            position: entry.position,
-            name: name?,
-            request: request?,
-        })
+    let initial_problem_count = problems.count();
+    let options = NETWORK_OPTIONS.read_options(&fields, &[], problems)?;
+    let is_managed = options.nat || fields.value_node("tenant").is_some();
+    if !is_managed {
+        let hint = "specify one, such as subnet: 10.1.0.0/24, or a list for dual stack";
+        fields.require_key("subnet", hint, problems);
+    }
+    if problems.count() > initial_problem_count {
+        return None;
+    }
+
+    let request = options.into_request().and_then(NetworkRequest::validated);
+    let request = problems.ok_or_add(fields.position, path, request)?;
+    Some(NetworkItem {
+        position: entry.position,
+        name: name?,
+        request,
     })
 }
 
@@ -181,26 +188,34 @@ pub(super) fn parse_bridges(
     node: Option<&YamlNode>,
     problems: &mut FileProblems,
 ) -> Vec<BridgeItem> {
-    parse_named_entries(node, "bridges", problems, |entry, path, problems| {
-        let initial_problem_count = problems.count();
-        let name: Option<LinkSpec> = problems.ok_or_add(entry.position, path, entry.key.parse());
-        let fields = parse_mapping_with_known_keys(&entry.node, path, &BRIDGE_KEYS, problems)?;
-        let options = BRIDGE_OPTIONS.read_options(&fields, &["port"], problems)?;
-        let ports = parse_bridge_ports(&fields, problems);
+    parse_named_entries(node, "bridges", problems, parse_bridge)
+}
 
-        if fields.value_node("vlan-protocol").is_some() && !options.vlan_filtering {
-            let error =
-                Error::usage("`vlan-protocol` applies only to a bridge with VLAN filtering")
-                    .with_hint("specify vlan-filtering: true as well");
-            fields.report_error_at_key("vlan-protocol", problems, error);
-        }
+fn parse_bridge(
+    entry: &YamlMapEntry,
+    path: &str,
+    problems: &mut FileProblems,
+) -> Option<BridgeItem> {
+    let initial_problem_count = problems.count();
+    let name: Option<LinkSpec> = problems.ok_or_add(entry.position, path, entry.key.parse());
+    let fields = parse_mapping_with_known_keys(&entry.node, path, &BRIDGE_KEYS, problems)?;
+    let options = BRIDGE_OPTIONS.read_options(&fields, &["port"], problems)?;
+    let ports = parse_bridge_ports(&fields, problems);
 
-        let item = BridgeItem {
-            position: entry.position,
-            ports,
-            ..problems.ok_or_add(fields.position, path, options.into_bridge_item(&name?))?
-        };
-        (problems.count() == initial_problem_count).then_some(item)
+    if fields.value_node("vlan-protocol").is_some() && !options.vlan_filtering {
+        let error = Error::usage("`vlan-protocol` applies only to a bridge with VLAN filtering")
+            .with_hint("specify vlan-filtering: true as well");
+        fields.report_error_at_key("vlan-protocol", problems, error);
+    }
+
+    let item = problems.ok_or_add(fields.position, path, options.into_bridge_item(&name?))?;
+    if problems.count() > initial_problem_count {
+        return None;
+    }
+    Some(BridgeItem {
+        position: entry.position,
+        ports,
+        ..item
     })
 }
 
@@ -287,27 +302,34 @@ pub(super) fn parse_port_vlans(
     node: Option<&YamlNode>,
     problems: &mut FileProblems,
 ) -> Vec<PortVlanItem> {
-    parse_named_entries(node, "vlans", problems, |entry, path, problems| {
-        let port = problems.ok_or_add(entry.position, path, entry.key.parse());
-        let fields = parse_mapping_with_known_keys(&entry.node, path, &VLAN_KEYS, problems)?;
-        fields.require_key("bridge", "specify the port's bridge", problems);
+    parse_named_entries(node, "vlans", problems, parse_port_vlan_item)
+}
 
-        let mut added = PortVlans::default();
-        for (key, untagged) in [("tagged", false), ("untagged", true)] {
-            let vlans = fields.parse_joined_list(key, ",", problems, str::parse);
-            added.add(&vlans.unwrap_or_default(), untagged);
-        }
-        added.pvid = fields.parse_one("pvid", problems);
-        if added.pvid.is_some_and(|id| !added.contains(id)) {
-            let error = Error::usage("the port is not in this VLAN");
-            fields.report_error_at_key("pvid", problems, error.with_hint("add it to `untagged`"));
-        }
+fn parse_port_vlan_item(
+    entry: &YamlMapEntry,
+    path: &str,
+    problems: &mut FileProblems,
+) -> Option<PortVlanItem> {
+    let port = problems.ok_or_add(entry.position, path, entry.key.parse());
+    let fields = parse_mapping_with_known_keys(&entry.node, path, &VLAN_KEYS, problems)?;
+    fields.require_key("bridge", "specify the port's bridge", problems);
 
-        let no_default = fields.parse_flag("no-default", problems);
-        Some(PortVlanItem {
-            bridge: fields.parse_one("bridge", problems)?,
-            port: port?,
-            edits: VlanEdits { added, no_default },
-        })
+    let mut added = PortVlans::default();
+    let tagged = fields.parse_joined_list("tagged", ",", problems, str::parse);
+    added.add_tagged(&tagged.unwrap_or_default());
+    let untagged = fields.parse_joined_list("untagged", ",", problems, str::parse);
+    added.add_untagged(&untagged.unwrap_or_default());
+
+    added.pvid = fields.parse_one("pvid", problems);
+    if added.pvid.is_some_and(|id| !added.contains(id)) {
+        let error = Error::usage("the port is not in this VLAN");
+        fields.report_error_at_key("pvid", problems, error.with_hint("add it to `untagged`"));
+    }
+
+    let no_default = fields.parse_flag("no-default", problems);
+    Some(PortVlanItem {
+        bridge: fields.parse_one("bridge", problems)?,
+        port: port?,
+        edits: VlanEdits { added, no_default },
     })
 }

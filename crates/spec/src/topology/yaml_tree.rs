@@ -21,6 +21,9 @@ const MAX_DEPTH: usize = 16;
 /// The maximum number of nodes in a document, counting every alias as fully expanded.
 const MAX_NODES: usize = 1 << 19;
 
+/// The anchor ID that the YAML parser reports for a node without an anchor.
+const NO_ANCHOR: usize = 0;
+
 /// A node of the YAML document: a scalar, a list or a mapping.
 #[derive(Debug)]
 pub(super) struct YamlNode {
@@ -98,12 +101,18 @@ enum CollectionItems {
     Map(OpenMapping),
 }
 
+/// A mapping key whose value has not been parsed yet.
+struct PendingKey {
+    position: FilePosition,
+    text: String,
+    is_merge_key: bool,
+}
+
 #[derive(Default)]
 struct OpenMapping {
     entries: Vec<YamlMapEntry>,
     keys: HashSet<String>,
-    /// The key that awaits its value: its position, its text, and whether it is the merge key `<<`.
-    pending_key: Option<(FilePosition, String, bool)>,
+    pending_key: Option<PendingKey>,
     /// The values of `<<` keys, which are merged once all of the mapping's explicit keys are known.
     merge_values: Vec<(FilePosition, Rc<YamlNode>)>,
 }
@@ -115,21 +124,30 @@ impl OpenMapping {
         node: Rc<YamlNode>,
         problems: &mut FileProblems,
     ) -> Result<(), FatalParseError> {
-        match self.pending_key.take() {
-            None => self.pending_key = Some((node.position, key_text(&node)?, node.is_merge_key)),
-            Some((position, _, true)) => self.merge_values.push((position, node)),
-            Some((position, key, _)) if self.keys.insert(key.clone()) => {
-                self.entries.push(YamlMapEntry {
-                    position,
-                    key,
-                    node,
-                });
-            }
-            Some((position, key, _)) => {
-                let error = Error::usage(format!("`{}` is given twice", escape_and_truncate(&key)))
-                    .with_hint("use only one of them");
-                problems.add(position, "", error);
-            }
+        let Some(pending_key) = self.pending_key.take() else {
+            self.pending_key = Some(PendingKey {
+                position: node.position,
+                text: key_text(&node)?,
+                is_merge_key: node.is_merge_key,
+            });
+            return Ok(());
+        };
+
+        let position = pending_key.position;
+        let key = pending_key.text;
+        if pending_key.is_merge_key {
+            self.merge_values.push((position, node));
+        } else if self.keys.contains(&key) {
+            let error = Error::usage(format!("`{}` is given twice", escape_and_truncate(&key)))
+                .with_hint("use only one of them");
+            problems.add(position, "", error);
+        } else {
+            self.keys.insert(key.clone());
+            self.entries.push(YamlMapEntry {
+                position,
+                key,
+                node,
+            });
         }
         Ok(())
     }
@@ -144,7 +162,7 @@ pub(super) fn parse(text: &str, problems: &mut FileProblems) -> Option<Rc<YamlNo
     let mut builder = TreeBuilder {
         stack: Vec::new(),
         anchors: HashMap::new(),
-        nodes: 0,
+        node_count: 0,
         root: None,
         problems,
     };
@@ -187,10 +205,12 @@ fn marker_to_position(mark: Marker) -> FilePosition {
     }
 }
 
+/// Builds the tree from the YAML parser's events.
 struct TreeBuilder<'p> {
+    /// The collections that are still open, the innermost last.
     stack: Vec<OpenCollection>,
     anchors: HashMap<usize, CompletedNode>,
-    nodes: usize,
+    node_count: usize,
     root: Option<Rc<YamlNode>>,
     problems: &'p mut FileProblems,
 }
@@ -247,7 +267,7 @@ impl TreeBuilder<'_> {
             ));
         };
         self.add_to_node_count(position, completed.node_count)?;
-        self.add_completed_node(completed, 0)
+        self.add_completed_node(completed, NO_ANCHOR)
     }
 
     /// Adds `count` to the document's node count, and fails if the total exceeds `MAX_NODES`.
@@ -256,8 +276,8 @@ impl TreeBuilder<'_> {
         position: FilePosition,
         count: usize,
     ) -> Result<(), FatalParseError> {
-        self.nodes += count;
-        if self.nodes <= MAX_NODES {
+        self.node_count += count;
+        if self.node_count <= MAX_NODES {
             return Ok(());
         }
         Err((
@@ -331,13 +351,13 @@ impl TreeBuilder<'_> {
     }
 
     /// Adds a completed node to the innermost open collection, or makes it the root. Also registers
-    /// the node's anchor, if `anchor` is not 0.
+    /// the node's anchor, if it has one.
     fn add_completed_node(
         &mut self,
         completed: CompletedNode,
         anchor: usize,
     ) -> Result<(), FatalParseError> {
-        if anchor != 0 {
+        if anchor != NO_ANCHOR {
             self.anchors.insert(anchor, completed.clone());
         }
 
@@ -387,19 +407,18 @@ fn apply_merge_key(
     position: FilePosition,
     node: &YamlNode,
 ) -> Result<(), FatalParseError> {
+    let is_mapping = |item: &Rc<YamlNode>| matches!(item.value, YamlValue::Map(_));
     match &node.value {
         YamlValue::Map(merged_entries) => {
-            let new_entries = merged_entries
-                .iter()
-                .filter(|entry| keys.insert(entry.key.clone()));
-            entries.extend(new_entries.cloned());
+            for entry in merged_entries {
+                let is_new_key = keys.insert(entry.key.clone());
+                if is_new_key {
+                    entries.push(entry.clone());
+                }
+            }
             Ok(())
         }
-        YamlValue::List(list)
-            if list
-                .iter()
-                .all(|item| matches!(item.value, YamlValue::Map(_))) =>
-        {
+        YamlValue::List(list) if list.iter().all(is_mapping) => {
             for item in list {
                 apply_merge_key(entries, keys, position, item)?;
             }
@@ -423,19 +442,17 @@ fn reject_unsupported_yaml_tag(
     tag: Option<&Tag>,
 ) -> Result<(), FatalParseError> {
     const ALLOWED_TAGS: [&str; 6] = ["str", "int", "bool", "null", "map", "seq"];
-    match tag {
-        Some(tag)
-            if !(tag.is_yaml_core_schema() && ALLOWED_TAGS.contains(&tag.suffix.as_str())) =>
-        {
-            Err((
-                position,
-                Error::usage(format!(
-                    "the tag `{}` is not supported",
-                    escape_and_truncate(&tag.to_string())
-                ))
-                .with_hint("omit it; quote a string that starts with `!`"),
-            ))
-        }
-        _ => Ok(()),
+    let Some(tag) = tag else {
+        return Ok(());
+    };
+    if tag.is_yaml_core_schema() && ALLOWED_TAGS.contains(&tag.suffix.as_str()) {
+        return Ok(());
     }
+
+    let error = Error::usage(format!(
+        "the tag `{}` is not supported",
+        escape_and_truncate(&tag.to_string())
+    ))
+    .with_hint("omit it; quote a string that starts with `!`");
+    Err((position, error))
 }

@@ -143,16 +143,21 @@ impl YamlOutputNode {
                         out.push_str(&pad);
                     }
                     let _ = write!(out, "{}:", quote_if_needed(key));
-                    if node.is_single_line() {
-                        out.push(' ');
-                        node.append_yaml(out, indent, true);
-                        out.push('\n');
-                    } else {
-                        out.push('\n');
-                        node.append_yaml(out, indent + 2, false);
-                    }
+                    node.append_as_mapping_value(out, indent);
                 }
             }
+        }
+    }
+
+    /// Appends the node after the `key:` of a mapping that is indented by `indent` spaces.
+    fn append_as_mapping_value(&self, out: &mut String, indent: usize) {
+        if self.is_single_line() {
+            out.push(' ');
+            self.append_yaml(out, indent, true);
+            out.push('\n');
+        } else {
+            out.push('\n');
+            self.append_yaml(out, indent + 2, false);
         }
     }
 }
