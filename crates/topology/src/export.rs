@@ -73,11 +73,8 @@ pub fn host_state_to_topology_yaml(
     let mut file = MappingBuilder::new();
     file.add_value("version", 1);
 
-    let mut topologies = exporter.exported_topologies.iter();
-    let first = topologies.next().cloned().flatten();
-    // Name the file only if all of its objects belong to the same topology.
-    let common_topology = first.filter(|name| topologies.all(|other| other.as_ref() == Some(name)));
-    file.add_optional("name", topology_filter.cloned().or(common_topology));
+    let name = topology_filter.or_else(|| exporter.common_topology());
+    file.add_optional("name", name);
 
     file.add_section("networks", networks);
     file.add_section("bridges", bridges);
@@ -96,6 +93,16 @@ impl Exporter<'_> {
             self.exported_topologies.push(topology.cloned());
         }
         is_selected
+    }
+
+    /// Returns the topology to which all exported objects belong, if there is such a topology.
+    fn common_topology(&self) -> Option<&TopologyName> {
+        let (first, others) = self.exported_topologies.split_first()?;
+        if others.iter().all(|other| other == first) {
+            first.as_ref()
+        } else {
+            None
+        }
     }
 
     fn networks_section(&mut self) -> Result<MappingBuilder> {
@@ -127,20 +134,12 @@ impl Exporter<'_> {
             let Ok(name) = linux_bridge.link.name.parse::<IfName>() else {
                 continue;
             };
-
-            // An automatic bridge is recreated by its attachments and tunnels, so it needs an entry
-            // only if it has recorded port VLANs or NIC ports.
-            let needs_entry = linux_bridge.link.alias.as_deref()
-                == Some(PERMANENT_BRIDGE_OWNER_MARK)
-                || linux_bridge.is_owned_by_netpipe()
-                    && (bridge::bridge_record::find(ctx, &name)?
-                        .is_some_and(|record| !record.port_vlans.is_empty())
-                        || !port::list_nic_port_records_of_bridge(ctx, &name)?.is_empty());
-            if needs_entry && self.select_if_in_topology(topology_by_bridge.get(&name)) {
-                section.add_node(
-                    &name,
-                    linux_bridge_to_yaml(ctx, &name, &linux_bridge)?.into(),
-                );
+            if !needs_bridge_entry(ctx, &name, &linux_bridge)? {
+                continue;
+            }
+            if self.select_if_in_topology(topology_by_bridge.get(&name)) {
+                let entry = linux_bridge_to_yaml(ctx, &name, &linux_bridge)?;
+                section.add_node(&name, entry.into());
             }
         }
 
@@ -150,10 +149,10 @@ impl Exporter<'_> {
                     continue;
                 };
                 let is_permanent = state.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK);
-                if is_netpipe_bridge(&state.bridge)
-                    && is_permanent
-                    && self.select_if_in_topology(topology_by_bridge.get(&name))
-                {
+                if !is_netpipe_bridge(&state.bridge) || !is_permanent {
+                    continue;
+                }
+                if self.select_if_in_topology(topology_by_bridge.get(&name)) {
                     section.add_node(&name, ovs_bridge_to_yaml(ctx, &name, &state)?.into());
                 }
             }
@@ -208,26 +207,25 @@ impl Exporter<'_> {
         let ctx = self.ctx;
         let mut section = MappingBuilder::new();
         let unrecorded = ovs_tunnel::list_unrecorded(ctx)?.into_iter().map(Ok);
-        for record in ctx
-            .registry()?
-            .tunnel_record_results()?
-            .into_iter()
-            .chain(unrecorded)
-        {
-            match record {
-                Ok(record)
-                    if record.removing || !self.select_if_in_topology(record.topology.as_ref()) => {
+        let records = ctx.registry()?.tunnel_record_results()?;
+
+        for result in records.into_iter().chain(unrecorded) {
+            let record = match result {
+                Ok(record) if record.removing => continue,
+                Ok(record) => record,
+                Err((_, error)) => {
+                    ctx.warn(format!("left out: {error}"));
+                    continue;
                 }
-                Ok(record) => {
-                    section.add_node(&record.name, tunnel_to_yaml(&record).into());
-                    if let Some(bridge) = &record.bridge
-                        && !record.vlans.is_empty()
-                        && record.vlans.as_trunk().is_none()
-                    {
-                        vlans.add_node(&record.name, port_vlans_to_yaml(bridge, &record.vlans));
-                    }
-                }
-                Err((_, error)) => ctx.warn(format!("left out: {error}")),
+            };
+            if !self.select_if_in_topology(record.topology.as_ref()) {
+                continue;
+            }
+
+            section.add_node(&record.name, tunnel_to_yaml(&record).into());
+            let needs_vlans_entry = !record.vlans.is_empty() && record.vlans.as_trunk().is_none();
+            if needs_vlans_entry && let Some(bridge) = &record.bridge {
+                vlans.add_node(&record.name, port_vlans_to_yaml(bridge, &record.vlans));
             }
         }
         Ok(section)
@@ -242,30 +240,15 @@ impl Exporter<'_> {
         }
 
         let networks = registry.networks()?;
-        let links = links::list(&mut ctx.open_host_netlink()?)?;
-
-        // An automatic bridge got its MTU from its first attachment, so count the bridge as having
-        // the default MTU. An attachment with another MTU then exports it explicitly.
-        let mtus = links.into_iter().map(|link| {
-            let is_auto_bridge = link.alias.as_deref().is_some_and(is_auto_bridge_mark);
-            (
-                link.name,
-                if is_auto_bridge {
-                    DEFAULT_MTU
-                } else {
-                    link.mtu
-                },
-            )
-        });
-        let mtus: HashMap<String, u32> = mtus.collect();
+        let mtus = read_inheritable_mtus(ctx)?;
 
         let mut targets: BTreeMap<String, Vec<YamlOutputNode>> = BTreeMap::new();
         for record in attachments.records {
             let is_engine_link = record.engine_network.is_some();
-            if record.detaching
-                || is_engine_link
-                || !self.select_if_in_topology(record.topology.as_ref())
-            {
+            if record.detaching || is_engine_link {
+                continue;
+            }
+            if !self.select_if_in_topology(record.topology.as_ref()) {
                 continue;
             }
 
@@ -280,6 +263,40 @@ impl Exporter<'_> {
         }
         Ok(section)
     }
+}
+
+/// Returns whether a Linux bridge needs an entry in the file. An automatic bridge is recreated by
+/// its attachments and tunnels, so it needs one only if it has recorded port VLANs or NIC ports.
+fn needs_bridge_entry(ctx: &Context, name: &IfName, linux_bridge: &LinuxBridge) -> Result<bool> {
+    if linux_bridge.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK) {
+        return Ok(true);
+    }
+    if !linux_bridge.is_owned_by_netpipe() {
+        return Ok(false);
+    }
+
+    let record = bridge::bridge_record::find(ctx, name)?;
+    let has_port_vlans = record.is_some_and(|record| !record.port_vlans.is_empty());
+    Ok(has_port_vlans || !port::list_nic_port_records_of_bridge(ctx, name)?.is_empty())
+}
+
+/// Returns the MTU that a new attachment would inherit from each host link, by link name.
+fn read_inheritable_mtus(ctx: &Context) -> Result<HashMap<String, u32>> {
+    let links = links::list(&mut ctx.open_host_netlink()?)?;
+
+    let mut mtus = HashMap::new();
+    for link in links {
+        // An automatic bridge got its MTU from its first attachment, so count the bridge as having
+        // the default MTU. An attachment with another MTU then exports it explicitly.
+        let is_auto_bridge = link.alias.as_deref().is_some_and(is_auto_bridge_mark);
+        let mtu = if is_auto_bridge {
+            DEFAULT_MTU
+        } else {
+            link.mtu
+        };
+        mtus.insert(link.name, mtu);
+    }
+    Ok(mtus)
 }
 
 /// Returns a target's key in the file, spelled so that this host cannot be confused with a
@@ -329,7 +346,9 @@ fn linux_bridge_to_yaml(
         .filter(|ip| !is_moved_from_port(*ip) && !nat_gateways.contains(ip));
 
     let link = &linux_bridge.link;
-    let mac = link.mac.filter(|mac| *mac != default_mac(ctx, name));
+    let custom_mac = link.mac.filter(|mac| *mac != default_mac(ctx, name));
+    // A bridge that took over a NIC's addresses also took over its MAC.
+    let mac = if moved.is_empty() { custom_mac } else { None };
     let protocol = link.vlan_filtering.then_some(link.vlan_protocol);
     let mut out = MappingBuilder::new();
     out.add_options(&BridgeOptions {
@@ -337,7 +356,7 @@ fn linux_bridge_to_yaml(
         datapath: None,
         addresses: own_addresses.map(Into::into).collect(),
         mtu: (link.mtu != DEFAULT_MTU).then_some(Mtu(link.mtu)),
-        mac: mac.filter(|_| moved.is_empty()).map(LiteralOrHashedMac),
+        mac: mac.map(LiteralOrHashedMac),
         stp: link.stp,
         vlan_filtering: link.vlan_filtering,
         vlan_protocol: protocol.unwrap_or_default(),
@@ -452,20 +471,31 @@ fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
         .into_iter()
         .filter_map(|link| link.encap.remote);
     let has_default_port = encap.port == encap.kind.default_udp_port();
+    let port = if has_default_port { None } else { encap.port };
+    let (key, vni) = if encap.kind.is_gre() {
+        (encap.id.map(TunnelKey), None)
+    } else {
+        (None, encap.id.map(Vni))
+    };
+    // Omit a local address that netpipe chose, because the file would otherwise pin it.
+    let local = if record.chosen_local.is_some() {
+        None
+    } else {
+        encap.local
+    };
 
     let mut out = MappingBuilder::new();
     out.add_value("kind", encap.kind);
     out.add_options(&TunnelEncapOptions {
-        // Omit a local address that netpipe chose, because the file would otherwise pin it.
-        local: encap.local.filter(|_| record.chosen_local.is_none()),
+        local,
         remote: remotes.filter(|ip| !ip.is_multicast()).collect(),
         group: encap.remote.filter(IpAddr::is_multicast),
-        key: encap.id.filter(|_| encap.kind.is_gre()).map(TunnelKey),
-        vni: encap.id.filter(|_| !encap.kind.is_gre()).map(Vni),
+        key,
+        vni,
         dev: record.dev.clone(),
         ttl: TunnelTtl(encap.ttl),
         tos: TunnelTos(encap.tos),
-        port: encap.port.filter(|_| !has_default_port).map(UdpPort),
+        port: port.map(UdpPort),
         mtu: (!record.ovs).then_some(Mtu(record.mtu)),
     });
     out.sort_keys("kind local remote group key vni ttl tos port");
@@ -478,7 +508,9 @@ fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
         addresses: record.addresses.iter().copied().map(Into::into).collect(),
         routes: record.routes.clone(),
     });
-    out.add_values("peer", record.peers.iter().filter(|_| !record.is_mesh()));
+    if !record.is_mesh() {
+        out.add_values("peer", &record.peers);
+    }
     out
 }
 
@@ -501,6 +533,7 @@ fn attachment_to_yaml(
     let gateway_network =
         network.filter(|(_, spec)| managed_network::is_on_gateway_link(record, spec));
 
+    // Find the network that `attach` would choose by default.
     let link = LinkSpec {
         kind: None,
         name: record.link.clone(),
@@ -510,10 +543,11 @@ fn attachment_to_yaml(
     let default_network =
         network::choose_network_name_by_link_and_vlan(networks, &request, &record.link).ok();
 
+    // Omit the settings that the link argument implies.
     let mut config = request.config;
-    config
-        .network
-        .take_if(|name| gateway_network.is_some() || default_network.as_ref() == Some(name));
+    if gateway_network.is_some() || config.network == default_network {
+        config.network = None;
+    }
     if gateway_network.is_some() && !config.vlan_filtering {
         (config.vlan, config.trunk, config.svlan) = (None, None, None);
     }
@@ -525,18 +559,7 @@ fn attachment_to_yaml(
         |(name, _)| format!("net:{name}"),
     );
     out.add_value("link", link);
-
-    let leases = record
-        .leasing
-        .requested_kinds
-        .iter()
-        .map(ToString::to_string);
-    let addresses = record.addresses.iter().map(ToString::to_string);
-    let mut addresses: Vec<String> = addresses.chain(leases).collect();
-    if addresses.is_empty() {
-        addresses.push("none".into());
-    }
-    out.add_values("address", addresses);
+    out.add_values("address", format_address_args(record));
 
     out.add_section("shape", shape_to_yaml(record.shape));
     let peer = record.peer.as_ref();
@@ -546,6 +569,21 @@ fn attachment_to_yaml(
     );
     add_link_config_to_yaml(&mut out, &config);
     Ok(out)
+}
+
+/// Formats the attachment's ADDRESS arguments: its addresses and kinds of lease, or else `none`.
+fn format_address_args(record: &AttachmentRecord) -> Vec<String> {
+    let addresses = record.addresses.iter().map(ToString::to_string);
+    let leases = record
+        .leasing
+        .requested_kinds
+        .iter()
+        .map(ToString::to_string);
+    let mut args: Vec<String> = addresses.chain(leases).collect();
+    if args.is_empty() {
+        args.push("none".into());
+    }
+    args
 }
 
 /// Formats the attachment's LINK argument, with a kind prefix if the name does not imply the kind.
@@ -576,7 +614,9 @@ fn clear_default_link_options(
 ) -> Result<()> {
     let host_ifname = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
     config.host_ifname.take_if(|name| *name == host_ifname);
-    config.ifname.take_if(|_| record.is_host_target());
+    if record.is_host_target() {
+        config.ifname = None;
+    }
     let default_mode = NicSubinterfaceMode::default_for_link_kind(record.kind).map(LinkMode::Nic);
     config.mode.take_if(|mode| Some(*mode) == default_mode);
 

@@ -63,6 +63,7 @@ pub(super) fn apply_plans(
     }
 }
 
+/// Records any pending signal in the report. Returns whether the apply has been interrupted.
 fn note_pending_signal_in_report(ctx: &Context, report: &mut ApplyReport) -> bool {
     report.signal = pending_signal(ctx).or(report.signal);
     report.signal.is_some()
@@ -74,14 +75,19 @@ fn pending_signal(ctx: &Context) -> Option<i32> {
 
 /// Returns whether the plan has only plain new attachments, and fits into one transaction.
 fn is_target_plan_batchable(plan: &TargetChangePlan) -> bool {
-    let mut op_count = 0;
+    let is_plain_and_new = |task: &AttachmentTask| {
+        matches!(task.action, AttachmentAction::New) && group::is_request_batchable(&task.request)
+    };
     plan.resolved_target.is_ok()
-        && plan.tasks.iter().all(|task| {
-            op_count += group::count_txn_ops(&task.request);
-            matches!(task.action, AttachmentAction::New)
-                && group::is_request_batchable(&task.request)
-        })
-        && op_count <= MAX_TXN_OPS
+        && plan.tasks.iter().all(is_plain_and_new)
+        && count_plan_txn_ops(plan) <= MAX_TXN_OPS
+}
+
+fn count_plan_txn_ops(plan: &TargetChangePlan) -> usize {
+    plan.tasks
+        .iter()
+        .map(|task| group::count_txn_ops(&task.request))
+        .sum()
 }
 
 /// Removes and returns the next plans that fit into one transaction, and whose targets do not share
@@ -92,18 +98,16 @@ fn take_next_batch(plans: &mut VecDeque<TargetChangePlan>) -> Option<Vec<TargetC
     let mut remaining_ops = MAX_TXN_OPS;
 
     while let Some(plan) = plans.front() {
-        let op_count: usize = plan
-            .tasks
-            .iter()
-            .map(|task| group::count_txn_ops(&task.request))
-            .sum();
-        let resolved_target = plan.resolved_target.as_ref().ok();
-        let has_own_lock = resolved_target.is_none_or(|resolved_target| {
-            lock_buckets.insert(lock::hash_name_to_lock_bucket(
-                &resolved_target.target.to_string(),
-            ))
-        });
-        if !batch.is_empty() && (op_count > remaining_ops || !has_own_lock) {
+        let op_count = count_plan_txn_ops(plan);
+        let has_own_lock = match &plan.resolved_target {
+            Ok(resolved_target) => {
+                let bucket = lock::hash_name_to_lock_bucket(&resolved_target.target.to_string());
+                lock_buckets.insert(bucket)
+            }
+            Err(_) => true,
+        };
+        let fits_into_batch = op_count <= remaining_ops && has_own_lock;
+        if !fits_into_batch && !batch.is_empty() {
             break;
         }
 
@@ -188,11 +192,13 @@ fn add_batch_results_to_report(
         finished_count += tasks.len();
         let changes = tasks.into_iter().map(|task| task.change);
         match outcome {
-            Ok(attach_outcomes) => report.changes.extend(
-                changes
-                    .zip(attach_outcomes)
-                    .map(|(change, outcome)| (change, ChangeResult::Attached(Box::new(outcome)))),
-            ),
+            Ok(attach_outcomes) => {
+                for (change, outcome) in changes.zip(attach_outcomes) {
+                    report
+                        .changes
+                        .push((change, ChangeResult::Attached(Box::new(outcome))));
+                }
+            }
             Err(error) => add_target_failure_to_report(changes, error, report),
         }
     }
@@ -202,20 +208,18 @@ fn add_batch_results_to_report(
 /// Reports that all of a target's changes failed together. The first change carries the error, and
 /// the other changes count as rolled back.
 fn add_target_failure_to_report(
-    changes: impl Iterator<Item = super::ResourceChange>,
+    mut changes: impl Iterator<Item = super::ResourceChange>,
     error: Error,
     report: &mut ApplyReport,
 ) {
     report.signal = error_to_signal(&error).or(report.signal);
 
-    let mut error = Some(error);
-    let results = changes.map(|change| {
-        let result = error
-            .take()
-            .map_or(ChangeResult::RolledBack, ChangeResult::Failed);
-        (change, result)
-    });
-    report.changes.extend(results);
+    if let Some(first) = changes.next() {
+        report.changes.push((first, ChangeResult::Failed(error)));
+    }
+    for change in changes {
+        report.changes.push((change, ChangeResult::RolledBack));
+    }
 }
 
 /// Moves a rejected task to the front, so that the target fails before anything is changed.
@@ -262,19 +266,13 @@ fn apply_target_plan(
                 let (error, signal) = roll_back_target(ctx, undos, error);
                 report.signal = report.signal.or(signal);
 
-                let rolled_back = results
-                    .into_iter()
-                    .map(|(change, _)| (change, ChangeResult::RolledBack));
-                report.changes.extend(rolled_back);
+                for (change, _) in results {
+                    report.changes.push((change, ChangeResult::RolledBack));
+                }
                 report
                     .changes
                     .push((task.change, ChangeResult::Failed(error)));
-
-                let not_run = tasks.into_iter().map(|task| match task.action {
-                    AttachmentAction::Rejected(error) => (task.change, ChangeResult::Failed(error)),
-                    _ => (task.change, ChangeResult::RolledBack),
-                });
-                report.changes.extend(not_run);
+                add_skipped_tasks_to_report(tasks, report);
                 return;
             }
         }
@@ -283,12 +281,23 @@ fn apply_target_plan(
     report.changes.extend(results);
 }
 
+/// Reports the tasks that did not run, because an earlier task of the same target failed.
+fn add_skipped_tasks_to_report(tasks: VecDeque<AttachmentTask>, report: &mut ApplyReport) {
+    for task in tasks {
+        let result = match task.action {
+            AttachmentAction::Rejected(error) => ChangeResult::Failed(error),
+            _ => ChangeResult::RolledBack,
+        };
+        report.changes.push((task.change, result));
+    }
+}
+
 /// Rolls back a target's changes, even if a signal is pending. Returns the error with a hint for
 /// each failed rollback, and the signal.
 fn roll_back_target(
     ctx: &Context,
     undos: Vec<AttachmentUndo>,
-    error: Error,
+    mut error: Error,
 ) -> (Error, Option<i32>) {
     let signal = pending_signal(ctx).or(error_to_signal(&error));
     if undos.is_empty() {
@@ -296,16 +305,13 @@ fn roll_back_target(
     }
 
     ctx.interrupt.clear_received_signal();
-    let error = undos.into_iter().rev().fold(error, |error, undo| {
+    for undo in undos.into_iter().rev() {
         let description = format!("{undo:?}");
-        match undo.run(ctx) {
-            Ok(()) => error,
-            Err(undo_error) => {
-                tracing::warn!(what = description, "cannot roll back a change");
-                error.with_hint(format!("not rolled back: {undo_error}"))
-            }
+        if let Err(undo_error) = undo.run(ctx) {
+            tracing::warn!(what = description, "cannot roll back a change");
+            error = error.with_hint(format!("not rolled back: {undo_error}"));
         }
-    });
+    }
 
     (error, signal.or(pending_signal(ctx)))
 }
@@ -321,6 +327,7 @@ fn apply_one_attachment_change(
     let missing_record_error = || Error::failed("there is no record of it");
     let mut record = task.record.clone();
 
+    // The attach creates any missing services, so a rollback must remove them.
     let new_services = services::allocate::find_missing_services(
         ctx,
         request.network.as_ref(),
@@ -384,8 +391,10 @@ fn rerun_attach_and_update_services(
     let record = task.record.as_ref();
     let record_topology = record.and_then(|record| record.topology.as_ref());
     let mut request = task.request.clone();
-    request.replace |= options.replace
-        || record_topology.is_some() && record_topology == ctx.origin.topology_name();
+    let is_owned = record_topology.is_some() && record_topology == ctx.origin.topology_name();
+    if options.replace || is_owned {
+        request.replace = true;
+    }
 
     if let Some((before, services)) = record.zip(task.services.as_ref()) {
         request.ifname = Some(before.owner.ifname.clone());
@@ -443,8 +452,12 @@ fn apply_traffic_shaping(
         task.action,
         AttachmentAction::Reshape | AttachmentAction::Replace
     );
+    let needs_change = |actual: Option<TrafficShape>, desired: Option<TrafficShape>| {
+        actual != desired && (desired.is_some() || may_clear)
+    };
+
     let desired_shape = task.request.shape;
-    if outcome.record.shape != desired_shape && (desired_shape.is_some() || may_clear) {
+    if needs_change(outcome.record.shape, desired_shape) {
         let before = outcome.record.shape;
         shape::set_or_clear_shaping(ctx, &owner.target, &owner.ifname, desired_shape)?;
         undos.push(AttachmentUndo::Reshape(owner.target, owner.ifname, before));
@@ -453,8 +466,7 @@ fn apply_traffic_shaping(
 
     let peers = (outcome.record.peer.clone(), task.request.peer.as_ref());
     if let (Some(actual_peer), Some(requested_peer)) = peers
-        && actual_peer.shape != requested_peer.shape
-        && (requested_peer.shape.is_some() || may_clear)
+        && needs_change(actual_peer.shape, requested_peer.shape)
     {
         shape::set_or_clear_shaping(
             ctx,
@@ -630,48 +642,50 @@ pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChang
         plan.resolved_target.is_ok() && !plan.tasks.iter().any(|task| is_rejected(&task.action))
     };
 
-    let tasks = plans
-        .iter()
-        .filter(|plan| can_run(plan))
-        .flat_map(|plan| &plan.tasks);
-    let requested_ports: Vec<(String, PortMapping)> = tasks
-        .flat_map(|task| {
-            task.request
-                .publish
-                .iter()
-                .map(|port| (task.change.name.clone(), *port))
-        })
-        .collect();
+    let mut requested_ports = Vec::new();
+    let runnable_plans = plans.iter().filter(|plan| can_run(plan));
+    for task in runnable_plans.flat_map(|plan| &plan.tasks) {
+        for port in &task.request.publish {
+            requested_ports.push((task.change.name.clone(), *port));
+        }
+    }
 
-    let plans = plans.iter_mut().filter(|plan| can_run(plan));
-    for task in plans.flat_map(|plan| &mut plan.tasks) {
+    let runnable_plans = plans.iter_mut().filter(|plan| can_run(plan));
+    for task in runnable_plans.flat_map(|plan| &mut plan.tasks) {
         let (AttachmentAction::Replace, Some(record)) = (&task.action, &task.record) else {
             continue;
         };
+        let kept_ports = ports_not_reassigned(task, record, &requested_ports);
+        if kept_ports.len() == record.publish.len() {
+            continue;
+        }
 
-        // Backends of one service may share its ports, so the task's own ports are no conflict
-        // while its service stays the same.
-        let shared_ports = if record.published_ports_service() == task.request.services.first() {
-            task.request.publish.as_slice()
-        } else {
-            &[]
-        };
-        let mut kept_ports = record.publish.clone();
-        kept_ports.retain(|port| {
-            !requested_ports.iter().any(|(name, requested_port)| {
-                *name != task.change.name
-                    && !shared_ports.contains(requested_port)
-                    && requested_port.conflicting_host_port(port).is_some()
-            })
-        });
-
-        if kept_ports.len() < record.publish.len() {
-            match ctx.run_unless_interrupted(|| {
-                publish::replace_published_ports(ctx, record, kept_ports)
-            }) {
-                Ok(updated) => task.record = Some(updated),
-                Err(error) => ctx.warn(format!("{} keeps its ports: {error}", task.change.name)),
-            }
+        let result = ctx
+            .run_unless_interrupted(|| publish::replace_published_ports(ctx, record, kept_ports));
+        match result {
+            Ok(updated) => task.record = Some(updated),
+            Err(error) => ctx.warn(format!("{} keeps its ports: {error}", task.change.name)),
         }
     }
+}
+
+/// Returns the record's published ports that no other attachment requests. `requested_ports` has
+/// each port in the file, with the name of the attachment that requests it.
+fn ports_not_reassigned(
+    task: &AttachmentTask,
+    record: &AttachmentRecord,
+    requested_ports: &[(String, PortMapping)],
+) -> Vec<PortMapping> {
+    // Backends of one service may share its ports, so the task's own ports are no conflict while
+    // its service stays the same.
+    let keeps_service = record.published_ports_service() == task.request.services.first();
+    let is_shared = |port: &PortMapping| keeps_service && task.request.publish.contains(port);
+
+    let mut kept_ports = record.publish.clone();
+    for (name, requested_port) in requested_ports {
+        if *name != task.change.name && !is_shared(requested_port) {
+            kept_ports.retain(|port| requested_port.conflicting_host_port(port).is_none());
+        }
+    }
+    kept_ports
 }

@@ -179,9 +179,7 @@ fn desired_access_lists(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AccessLists {
-    if host_records
-        .should_prune_settings(host_records.is_owned_by_topology(record.topology.as_ref()))
-    {
+    if host_records.should_prune_settings_of(record.topology.as_ref()) {
         request
             .access_lists()
             .with_host_default_deny(&request.target)
@@ -199,9 +197,7 @@ pub(super) fn desired_services(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<ServiceName> {
-    if host_records
-        .should_prune_settings(host_records.is_owned_by_topology(record.topology.as_ref()))
-        && record.at_start.is_none()
+    if host_records.should_prune_settings_of(record.topology.as_ref()) && record.at_start.is_none()
     {
         request.services.clone()
     } else {
@@ -243,6 +239,7 @@ fn plan_attachments_of_target(
         })
         .collect();
 
+    // Pair each request with an existing record, and load the target's kernel state.
     let canonical_target = resolved_target
         .as_ref()
         .map_or(target, |resolved_target| &resolved_target.target);
@@ -257,37 +254,33 @@ fn plan_attachments_of_target(
         Err(_) => Ok(()),
     };
 
+    // Decide each attachment's action. An error rejects only that attachment.
     let mut tasks: Vec<AttachmentTask> = Vec::new();
     for ((request, index), item) in requests.into_iter().zip(record_indexes).zip(items) {
         let record = index.and_then(|index| records.get(index));
         let request = request.and_then(|request| {
             with_label_access_lists(ctx, resolved_target.as_ref().ok(), request)
         });
-        let (request, decision) = match (
-            request,
-            &preload_result,
-            record.zip(resolved_target.as_ref().ok()),
-        ) {
-            (Err(error), ..) => (item.request.clone(), Err(error)),
-            (Ok(request), Err(error), _) => (request, Err(Error::failed(error.to_string()))),
-            (Ok(request), Ok(()), None) => (request, Ok((AttachmentAction::New, Vec::new()))),
-            (Ok(request), Ok(()), Some((record, resolved_target))) => {
-                let decision = decide_attachment_action(
-                    host_records,
-                    checker,
-                    resolved_target,
-                    &request,
-                    record,
-                );
+        let (request, decision) = match request {
+            Err(error) => (item.request.clone(), Err(error)),
+            Ok(request) => {
+                let decision = match (&preload_result, &resolved_target, record) {
+                    (Err(error), ..) => Err(Error::failed(error.to_string())),
+                    (Ok(()), Ok(resolved_target), Some(record)) => decide_attachment_action(
+                        host_records,
+                        checker,
+                        resolved_target,
+                        &request,
+                        record,
+                    ),
+                    _ => Ok((AttachmentAction::New, Vec::new())),
+                };
                 (request, decision)
             }
         };
-        tasks.extend(build_attachment_task(
-            host_records,
-            request,
-            record,
-            decision,
-        ));
+        if let Some(task) = build_attachment_task(host_records, request, record, decision) {
+            tasks.push(task);
+        }
     }
 
     if let Ok(resolved_target) = &resolved_target {
@@ -329,10 +322,47 @@ fn build_attachment_report_entry(
     }
 }
 
-/// Pairs requests with records one to one, and returns each request's record index. Matching takes
-/// four passes: requests that name an interface, then requests that a record satisfies, then
-/// requests that differ only in prefix length, and last requests that can take over a link that
-/// would be pruned.
+/// A criterion by which a request is paired with a record.
+#[derive(Clone, Copy)]
+enum MatchingPass {
+    /// The request names the record's interface.
+    Ifname,
+    /// The record satisfies the request.
+    Satisfied,
+    /// The request differs from the record only in prefix lengths.
+    PrefixLength,
+    /// The request can take over a link that would otherwise be pruned.
+    Reuse,
+}
+
+impl MatchingPass {
+    /// The passes, from the strictest to the loosest.
+    const ALL: [Self; 4] = [
+        Self::Ifname,
+        Self::Satisfied,
+        Self::PrefixLength,
+        Self::Reuse,
+    ];
+
+    fn accepts(
+        self,
+        host_records: &HostRecordsSnapshot<'_>,
+        request: &AttachRequest,
+        record: &AttachmentRecord,
+    ) -> bool {
+        match (self, &request.ifname) {
+            (Self::Ifname, Some(ifname)) => record.owner.ifname == *ifname,
+            (Self::Satisfied, None) => compare::link_satisfies_request(request, record),
+            (Self::PrefixLength, None) => {
+                diff_request_against_record(request, record).only_prefix_lengths_conflict()
+            }
+            (Self::Reuse, None) => can_reuse_pruned_attachment(host_records, request, record),
+            _ => false,
+        }
+    }
+}
+
+/// Pairs requests with records one to one, and returns each request's record index.
 pub(super) fn match_requests_to_records(
     host_records: &HostRecordsSnapshot<'_>,
     requests: &[Result<AttachRequest>],
@@ -341,39 +371,15 @@ pub(super) fn match_requests_to_records(
     let mut is_matched = vec![false; records.len()];
     let mut record_indexes = vec![None; requests.len()];
 
-    for (has_ifname, ignore_prefix_length) in [(true, false), (false, false), (false, true)] {
-        for (request_index, request) in requests.iter().enumerate() {
+    for pass in MatchingPass::ALL {
+        for (request, record_index) in requests.iter().zip(&mut record_indexes) {
             let Ok(request) = request else { continue };
-            if request.ifname.is_some() != has_ifname || record_indexes[request_index].is_some() {
+            if record_index.is_some() {
                 continue;
             }
 
-            let is_match = |record: &AttachmentRecord| match &request.ifname {
-                Some(ifname) => record.owner.ifname == *ifname,
-                None if ignore_prefix_length => {
-                    diff_request_against_record(request, record).only_prefix_lengths_conflict()
-                }
-                None => compare::link_satisfies_request(request, record),
-            };
-            let matching_index = records
-                .iter()
-                .enumerate()
-                .position(|(index, record)| !is_matched[index] && is_match(record));
-            if let Some(index) = matching_index {
-                is_matched[index] = true;
-                record_indexes[request_index] = Some(index);
-            }
-        }
-    }
-
-    for (request, record_index) in requests.iter().zip(&mut record_indexes) {
-        if let Ok(request) = request
-            && request.ifname.is_none()
-            && record_index.is_none()
-        {
-            *record_index = (0..records.len()).find(|index| {
-                !is_matched[*index]
-                    && can_reuse_pruned_attachment(host_records, request, &records[*index])
+            *record_index = (0..records.len()).find(|&index| {
+                !is_matched[index] && pass.accepts(host_records, request, &records[index])
             });
             if let Some(index) = *record_index {
                 is_matched[index] = true;
@@ -391,52 +397,60 @@ fn can_reuse_pruned_attachment(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> bool {
-    if !host_records
-        .should_prune_settings(host_records.is_owned_by_topology(record.topology.as_ref()))
-        || !may_replace(host_records, request, record)
-    {
-        return false;
-    }
+    host_records.should_prune_settings_of(record.topology.as_ref())
+        && may_replace(host_records, request, record)
+        && !blocks_other_attachment(host_records, request, record)
+        && is_network_left_unchanged(host_records, record)
+        && omitted_options::can_change_in_place(
+            request,
+            record,
+            &host_records.networks_after_apply(),
+        )
+}
 
+/// Returns whether an attachment in the file needs an address that the record has and the request
+/// drops. Another attachment of the same target also needs the address's subnet.
+fn blocks_other_attachment(
+    host_records: &HostRecordsSnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> bool {
     let mut freed_addresses = record.addresses.clone();
     freed_addresses.retain(|freed_address| {
         request
             .static_addresses()
             .all(|address| address.ip != *freed_address)
     });
-    let blocks_other_attachment = host_records.topology.attachments.iter().any(|item| {
+    host_records.topology.attachments.iter().any(|item| {
         let is_sibling =
             item.request.target == request.target && item.request.addresses != request.addresses;
         let is_needed = |freed_address: &IpNetwork| {
             item.request
                 .static_ips_of_both_ends()
-                .any(|ip| ip == freed_address.ip() || is_sibling && freed_address.contains(ip))
+                .any(|ip| ip == freed_address.ip() || (is_sibling && freed_address.contains(ip)))
         };
         freed_addresses.iter().any(is_needed)
-    });
+    })
+}
 
-    let keeps_network = record.network.as_ref().is_none_or(|name| {
-        let declared = host_records
-            .topology
-            .networks
-            .iter()
-            .find(|network| network.name == *name);
-        match (host_records.find_network(name), declared) {
-            (Some(registered), Some(declared)) => registered.spec == declared.request.spec,
-            (Some(registered), None) => !host_records.should_prune_settings(
-                host_records.is_owned_by_topology(registered.topology.as_ref()),
-            ),
-            (None, declared) => declared.is_none(),
+/// Returns whether the apply neither creates, changes nor prunes the attachment's network.
+fn is_network_left_unchanged(
+    host_records: &HostRecordsSnapshot<'_>,
+    record: &AttachmentRecord,
+) -> bool {
+    let Some(name) = &record.network else {
+        return true;
+    };
+
+    let networks = &host_records.topology.networks;
+    let declared = networks.iter().find(|network| network.name == *name);
+    match (host_records.find_network(name), declared) {
+        (Some(registered), Some(declared)) => registered.spec == declared.request.spec,
+        (Some(registered), None) => {
+            !host_records.should_prune_settings_of(registered.topology.as_ref())
         }
-    });
-
-    !blocks_other_attachment
-        && keeps_network
-        && omitted_options::can_change_in_place(
-            request,
-            record,
-            &host_records.networks_after_apply(),
-        )
+        (None, declared) => declared.is_none(),
+    }
 }
 
 /// Builds the error for an attachment that would have to be recreated, but does not belong to this
@@ -482,9 +496,7 @@ fn diff_request_with_record(
 ) -> AttachRequestDiff {
     let mut diff = diff_request_against_record(request, record);
 
-    if host_records
-        .should_prune_settings(host_records.is_owned_by_topology(record.topology.as_ref()))
-    {
+    if host_records.should_prune_settings_of(record.topology.as_ref()) {
         let networks = host_records.network_specs();
         diff.conflicts
             .extend(omitted_options::describe_unrequested_settings(
@@ -568,9 +580,9 @@ fn decide_attachment_action(
         return Ok((AttachmentAction::Reattach, vec![reason]));
     }
 
-    let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
-    let is_exact =
-        host_records.should_prune_settings(is_owned) && may_replace(host_records, request, record);
+    let prunes_settings = host_records.should_prune_settings_of(record.topology.as_ref());
+    let is_replaceable = may_replace(host_records, request, record);
+    let is_exact = prunes_settings && is_replaceable;
     if record.is_unfinished() {
         let action = if is_exact {
             AttachmentAction::Replace
@@ -581,14 +593,9 @@ fn decide_attachment_action(
     }
 
     let diff = diff_request_with_record(host_records, request, record);
-    let mut list_differences = record
-        .own_access_lists()
-        .describe_differences(&desired_access_lists(host_records, request, record));
-    let services = desired_services(host_records, request, record);
-    list_differences.extend(ServiceName::describe_list_difference(
-        &record.service_names(),
-        &services,
-    ));
+    let list_differences = describe_list_differences(host_records, request, record);
+    let shape_difference = describe_shape_difference(request, record, prunes_settings);
+    let mut reasons = describe_addresses_to_add(&diff);
 
     // Prefer an in-place change to running the attach again: an in-place change also updates the
     // routes of addresses and services, and is finished after a crash.
@@ -596,29 +603,18 @@ fn decide_attachment_action(
         && (diff.adds_addresses() || !list_differences.is_empty())
         && omitted_options::can_change_in_place(request, record, &host_records.network_specs());
     if !diff.conflicts.is_empty() || changes_in_place {
-        if may_replace(host_records, request, record) {
-            let missing = describe_addresses_to_add(&diff);
-            list_differences.extend(describe_shape_difference(
-                request,
-                record,
-                host_records.should_prune_settings(is_owned),
-            ));
-            return Ok((
-                AttachmentAction::Replace,
-                [diff.conflicts, missing, list_differences].concat(),
-            ));
+        if !is_replaceable {
+            return Err(not_owned_error(record, &diff.conflicts));
         }
-        return Err(not_owned_error(record, &diff.conflicts));
+        let shape_differences = Vec::from_iter(shape_difference);
+        let reasons = [diff.conflicts, reasons, list_differences, shape_differences].concat();
+        return Ok((AttachmentAction::Replace, reasons));
     }
-
-    if !list_differences.is_empty()
-        && record.topology.is_some()
-        && !may_replace(host_records, request, record)
-    {
+    if !list_differences.is_empty() && record.topology.is_some() && !is_replaceable {
         return Err(not_owned_error(record, &list_differences));
     }
 
-    let mut reasons = describe_addresses_to_add(&diff);
+    // The record does not contradict the file, so compare the record with the kernel.
     let drift = netpipe_reconcile::compare_object_with_host(
         checker,
         &netpipe_reconcile::AttachmentObject(record.clone()),
@@ -627,26 +623,44 @@ fn decide_attachment_action(
     // A repair does not know whether the file pins the interface name or turns probing off, so
     // those cases need an attach. Also, only an attach waits for the peer's target.
     let pins_ifname = drift.restarted && request.ifname.is_some() && record.named != Some(true);
-    let needs_request = pins_ifname || request.no_probe && !record.leasing.no_probe;
-    let action = match drift.remedy {
-        Some(DriftRemedy::Repair) if reasons.is_empty() && !needs_request => {
-            AttachmentAction::Repair
-        }
-        _ => AttachmentAction::Reattach,
-    };
+    let turns_probing_off = request.no_probe && !record.leasing.no_probe;
+    let needs_attach = pins_ifname || turns_probing_off || !reasons.is_empty();
+    let can_repair = matches!(drift.remedy, Some(DriftRemedy::Repair)) && !needs_attach;
     reasons.extend(drift.lines);
 
-    let (action, reasons) = match describe_shape_difference(
-        request,
-        record,
-        host_records.should_prune_settings(is_owned),
-    ) {
-        _ if !reasons.is_empty() => (action, reasons),
-        Some(reason) => (AttachmentAction::Reshape, vec![reason]),
-        None if !list_differences.is_empty() => (AttachmentAction::Update, Vec::new()),
-        None => (AttachmentAction::Unchanged, Vec::new()),
+    let action = if !reasons.is_empty() {
+        if can_repair {
+            AttachmentAction::Repair
+        } else {
+            AttachmentAction::Reattach
+        }
+    } else if let Some(reason) = shape_difference {
+        reasons.push(reason);
+        AttachmentAction::Reshape
+    } else if !list_differences.is_empty() {
+        AttachmentAction::Update
+    } else {
+        AttachmentAction::Unchanged
     };
     Ok((action, [reasons, list_differences].concat()))
+}
+
+/// Describes how the attachment's access lists and services differ from those that it is to have.
+fn describe_list_differences(
+    host_records: &HostRecordsSnapshot<'_>,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> Vec<String> {
+    let lists = desired_access_lists(host_records, request, record);
+    let mut differences = record.own_access_lists().describe_differences(&lists);
+
+    let services = desired_services(host_records, request, record);
+    if let Some(difference) =
+        ServiceName::describe_list_difference(&record.service_names(), &services)
+    {
+        differences.push(difference);
+    }
+    differences
 }
 
 /// Describes how the traffic shaping of an attachment or its peer differs from the request. Returns
@@ -658,10 +672,10 @@ fn describe_shape_difference(
 ) -> Option<String> {
     let describe =
         |actual: Option<TrafficShape>, desired: Option<TrafficShape>| match (actual, desired) {
-            (actual, Some(desired)) if actual != Some(desired) => Some(match actual {
-                Some(actual) => format!("its traffic shaping is {actual}, not {desired}"),
-                None => "it has no traffic shaping".into(),
-            }),
+            (Some(actual), Some(desired)) if actual != desired => {
+                Some(format!("its traffic shaping is {actual}, not {desired}"))
+            }
+            (None, Some(_)) => Some("it has no traffic shaping".to_owned()),
             (Some(actual), None) if prunes => Some(format!("its traffic shaping is {actual}")),
             _ => None,
         };

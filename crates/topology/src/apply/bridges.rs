@@ -102,7 +102,9 @@ fn options_missing_from_record(
     additions
         .datapath
         .take_if(|kind| recorded.datapath == Some(*kind));
-    additions.stp &= !recorded.stp;
+    if recorded.stp {
+        additions.stp = false;
+    }
 
     let sets_value =
         additions.mtu.is_some() || additions.mac.is_some() || additions.datapath.is_some();
@@ -133,81 +135,116 @@ fn build_bridge_task(
         commands: Vec::new(),
     };
 
+    // Pruning its settings reconfigures the bridge. Otherwise add only what its record lacks.
     let is_owned =
         record.is_some_and(|record| host_records.is_owned_by_topology(record.topology.as_ref()));
     let all_options = build_exact_request(item, record);
     if host_records.should_prune_settings(is_owned) {
-        let mut immediate_config = all_options.clone();
-        immediate_config
-            .addresses
-            .retain(|ip| !will_attachment_release_ip(host_records, name, ip.ip()));
-        task.exact_change = change::reclaim_ips_and_plan_change(ctx, &immediate_config)?;
-        if task
-            .exact_change
-            .as_ref()
-            .is_some_and(|exact| exact.commands.is_empty())
-            && only_restates_current_settings(host_records, &immediate_config, record)?
-        {
-            task.exact_change = None;
-        }
+        task.exact_change = plan_exact_change(host_records, &all_options, record)?;
     }
-
     if task.exact_change.is_some() {
         task.additions = Some(all_options);
-    } else if let Some(record) = record
-        && let Some(recorded) = record
-            .config
-            .as_ref()
-            .filter(|recorded| recorded.ovs == item.ovs)
-    {
-        let additions = options_missing_from_record(recorded, DesiredBridgeConfig::from(item));
-        // If the file changes a missing or automatic bridge, create the bridge as the file says and
-        // replace its record.
-        let keeps_record = match &additions {
-            Some(additions) => {
-                !host_records.is_bridge_to_be_created(name)
-                    && bridge::is_existing_permanent_bridge(ctx, additions)?
-            }
-            None => {
-                !host_records.is_bridge_to_be_created(name)
-                    || !host_records.should_prune_settings(is_owned)
-                    || change::describe_options_not_in_request(recorded, &all_options).is_empty()
-            }
-        };
-        if keeps_record {
-            task.vanished_ports = list_vanished_ports(ctx, item, recorded)?;
-            task.additions = additions;
-            // Read the record again, because applying the file's VLANs may have changed it since
-            // the snapshot.
-            let current_record = bridge::bridge_record::find(ctx, name)?;
-            task.repairs.add_if_drifted(
-                ctx,
-                ObjectKind::Bridge,
-                current_record.as_ref().unwrap_or(record),
-            )?;
-        }
+    } else if let Some(record) = record {
+        plan_additions_to_record(host_records, item, record, &all_options, &mut task)?;
     }
 
     if let Some(additions) = &mut task.additions {
-        let all_addresses = std::mem::take(&mut additions.addresses).into_iter();
-        let (addresses, immediate_addresses): (Vec<_>, _) =
-            all_addresses.partition(|ip| will_attachment_release_ip(host_records, name, ip.ip()));
-        additions.addresses = immediate_addresses;
-        // Leave the MTU and MAC out of the deferred change: a tunnel may have lowered the MTU by
-        // then.
-        task.deferred_addresses = (!addresses.is_empty()).then(|| DesiredBridgeConfig {
-            addresses,
-            mtu: None,
-            mac: None,
-            ..additions.clone()
-        });
+        task.deferred_addresses = split_off_deferred_addresses(host_records, additions);
     }
-
     if !item.ports.is_empty() {
         plan_nic_port_adds_and_repairs(ctx, item, &mut task)?;
     }
     task.commands = dry_run_commands(ctx, &task)?;
     Ok(task)
+}
+
+/// Plans the reconfiguration that gives a bridge exactly `all_options`, except for addresses that
+/// attachments have yet to release. Returns `None` if the bridge needs no reconfiguration.
+fn plan_exact_change(
+    host_records: &HostRecordsSnapshot<'_>,
+    all_options: &DesiredBridgeConfig,
+    record: Option<&BridgeRecord>,
+) -> Result<Option<PlannedBridgeChange>> {
+    let mut config = all_options.clone();
+    config
+        .addresses
+        .retain(|ip| !will_attachment_release_ip(host_records, &all_options.name, ip.ip()));
+
+    let Some(exact) = change::reclaim_ips_and_plan_change(host_records.ctx, &config)? else {
+        return Ok(None);
+    };
+    if exact.commands.is_empty() && only_restates_current_settings(host_records, &config, record)? {
+        return Ok(None);
+    }
+    Ok(Some(exact))
+}
+
+/// Reduces the task to the settings that the bridge's record lacks, and to repairs. Leaves the task
+/// unchanged if the bridge must be created as the file says.
+fn plan_additions_to_record(
+    host_records: &HostRecordsSnapshot<'_>,
+    item: &BridgeItem,
+    record: &BridgeRecord,
+    all_options: &DesiredBridgeConfig,
+    task: &mut BridgeTask,
+) -> Result<()> {
+    let ctx = host_records.ctx;
+    let recorded = match &record.config {
+        Some(recorded) if recorded.ovs == item.ovs => recorded,
+        _ => return Ok(()),
+    };
+
+    // If the file changes a missing or automatic bridge, create the bridge as the file says and
+    // replace its record.
+    let additions = options_missing_from_record(recorded, DesiredBridgeConfig::from(item));
+    let exists = !host_records.is_bridge_to_be_created(&item.name);
+    let keeps_record = match &additions {
+        Some(additions) => exists && bridge::is_existing_permanent_bridge(ctx, additions)?,
+        None => {
+            exists
+                || !host_records.should_prune_settings_of(record.topology.as_ref())
+                || change::describe_options_not_in_request(recorded, all_options).is_empty()
+        }
+    };
+    if !keeps_record {
+        return Ok(());
+    }
+
+    task.vanished_ports = list_vanished_ports(ctx, item, recorded)?;
+    task.additions = additions;
+
+    // Read the record again, because applying the file's VLANs may have changed it since the
+    // snapshot.
+    let current_record = bridge::bridge_record::find(ctx, &item.name)?;
+    task.repairs.add_if_drifted(
+        ctx,
+        ObjectKind::Bridge,
+        current_record.as_ref().unwrap_or(record),
+    )?;
+    Ok(())
+}
+
+/// Moves the addresses that attachments have yet to release from `additions` into a separate
+/// change. Returns `None` if there are no such addresses.
+fn split_off_deferred_addresses(
+    host_records: &HostRecordsSnapshot<'_>,
+    additions: &mut DesiredBridgeConfig,
+) -> Option<DesiredBridgeConfig> {
+    let (deferred, immediate): (Vec<_>, _) = std::mem::take(&mut additions.addresses)
+        .into_iter()
+        .partition(|ip| will_attachment_release_ip(host_records, &additions.name, ip.ip()));
+    additions.addresses = immediate;
+    if deferred.is_empty() {
+        return None;
+    }
+
+    // Leave the MTU and MAC out of the deferred change: a tunnel may have lowered the MTU by then.
+    Some(DesiredBridgeConfig {
+        addresses: deferred,
+        mtu: None,
+        mac: None,
+        ..additions.clone()
+    })
 }
 
 /// Returns whether an attachment on the bridge has the address `ip` now, but will lose it when the
@@ -366,15 +403,17 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
             Ok(port_commands) => follow_up_commands.extend(port_commands),
             // The dry run fails because the bridge's other changes have not been applied, so show
             // the equivalent command instead.
-            Err(_) if is_changed => follow_up_commands.push(format!(
-                "netpipe bridge port add {name} {}{}",
-                request.nic,
-                if request.take_addresses {
+            Err(_) if is_changed => {
+                let option = if request.take_addresses {
                     " --take-address"
                 } else {
                     ""
-                }
-            )),
+                };
+                follow_up_commands.push(format!(
+                    "netpipe bridge port add {name} {}{option}",
+                    request.nic
+                ));
+            }
             Err(error) => return Err(error),
         }
     }

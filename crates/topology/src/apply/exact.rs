@@ -188,23 +188,25 @@ fn select_attachment_to_change<'r>(
             .iter()
             .filter(|record| is_on_requested_link(request, record)),
     );
-    let all_records = Vec::from_iter(records);
-    match (on_link.as_slice(), all_records.as_slice()) {
-        ([only], _) | ([], [only]) => Ok(Some(only)),
-        ([], []) => Ok(None),
-        ([], several) | (several, _) => {
-            let names = several
-                .iter()
-                .map(|record| format!("{} in {}", record.owner.ifname, record.link_label()));
-            let target = &request.target;
-            let message = format!(
-                "`{target}` has several attachments: {}",
-                join_with_commas(names)
-            );
-            Err(Error::usage(message)
-                .with_hint("pass -i with the name of the interface to change or add"))
-        }
+    // Without an attachment on the requested link, all attachments are candidates.
+    let candidates = if on_link.is_empty() {
+        Vec::from_iter(records)
+    } else {
+        on_link
+    };
+    if candidates.len() <= 1 {
+        return Ok(candidates.first().copied());
     }
+
+    let names = candidates
+        .iter()
+        .map(|record| format!("{} in {}", record.owner.ifname, record.link_label()));
+    let target = &request.target;
+    let message = format!(
+        "`{target}` has several attachments: {}",
+        join_with_commas(names)
+    );
+    Err(Error::usage(message).with_hint("pass -i with the name of the interface to change or add"))
 }
 
 fn is_on_requested_link(request: &AttachRequest, record: &AttachmentRecord) -> bool {

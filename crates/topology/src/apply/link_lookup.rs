@@ -24,6 +24,28 @@ fn declared_bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> 
     })
 }
 
+/// Fails if creating or changing the network failed earlier in this apply.
+fn require_network_was_applied(
+    host_records: &HostRecordsSnapshot<'_>,
+    network: &NetworkItem,
+) -> Result<()> {
+    let name = &network.name;
+    let spec = &network.request.spec;
+    let record = match host_records.find_network(name) {
+        Some(record) => record,
+        None if spec.is_managed() => {
+            return Err(Error::failed(format!("network `{name}` was not created")));
+        }
+        None => return Ok(()),
+    };
+
+    let applied_spec = network::resolve_bridge_altname(host_records.ctx, record.spec.clone())?;
+    if applied_spec.bridge != spec.bridge || applied_spec.vlan != spec.vlan {
+        return Err(Error::failed(format!("network `{name}` was not changed")));
+    }
+    Ok(())
+}
+
 /// Returns the link for attachments to a network that the file defines: the network's bridge, or
 /// the uplink of its tenant's router.
 fn bridge_or_router_of_declared_network(
@@ -33,32 +55,21 @@ fn bridge_or_router_of_declared_network(
     let name = &network.name;
     let spec = &network.request.spec;
 
-    // Fail if creating or changing the network failed earlier in this apply.
-    if spec.is_managed()
-        && host_records.are_networks_applied
-        && host_records.find_network(name).is_none()
-    {
-        return Err(Error::failed(format!("network `{name}` was not created")));
-    }
-    if host_records.are_networks_applied
-        && let Some(record) = host_records.find_network(name)
-    {
-        let applied_spec = network::resolve_bridge_altname(host_records.ctx, record.spec.clone())?;
-        if applied_spec.bridge != spec.bridge || applied_spec.vlan != spec.vlan {
-            return Err(Error::failed(format!("network `{name}` was not changed")));
-        }
+    if host_records.are_networks_applied {
+        require_network_was_applied(host_records, network)?;
     }
 
     if let Some(tenant) = &spec.tenant
         && spec.is_routed()
     {
+        let tenant_number = allocation::choose_tenant_number(
+            tenant,
+            &host_records.networks,
+            &host_records.tenant_numbers,
+        )?;
         return Ok(LinkSpec {
             kind: Some(LinkKind::Routed),
-            name: names::host_uplink_ifname(allocation::choose_tenant_number(
-                tenant,
-                &host_records.networks,
-                &host_records.tenant_numbers,
-            )?),
+            name: names::host_uplink_ifname(tenant_number),
         });
     }
 
@@ -87,24 +98,31 @@ pub(super) fn file_item_to_attach_request(
     let topology = host_records.topology;
     let mut request = item.request.clone();
 
-    let is_requested_network = |network: &&NetworkItem| matches!(&item.link, LinkArg::Network(name) if network.name == *name);
-    let (vlan, gives_default_route) =
-        if let Some(network) = topology.networks.iter().find(is_requested_network) {
-            request.link = bridge_or_router_of_declared_network(host_records, network)?;
-            let spec = &network.request.spec;
-            (spec.vlan, spec.gives_default_route())
-        } else if let LinkArg::Link(link) = &item.link {
-            request.link.kind = link
-                .kind
-                .or_else(|| declared_bridge_kind(topology, &link.name));
-            (None, false)
-        } else {
-            let resolved = network::resolve_attach_link_arg(ctx, item.link.clone())?;
-            request.link = resolved.link;
-            (resolved.vlan, resolved.gives_default_route)
-        };
+    let declared_network = match &item.link {
+        LinkArg::Network(name) => topology
+            .networks
+            .iter()
+            .find(|network| network.name == *name),
+        _ => None,
+    };
+    let (vlan, gives_default_route) = if let Some(network) = declared_network {
+        request.link = bridge_or_router_of_declared_network(host_records, network)?;
+        let spec = &network.request.spec;
+        (spec.vlan, spec.gives_default_route())
+    } else if let LinkArg::Link(link) = &item.link {
+        request.link.kind = link
+            .kind
+            .or_else(|| declared_bridge_kind(topology, &link.name));
+        (None, false)
+    } else {
+        let resolved = network::resolve_attach_link_arg(ctx, item.link.clone())?;
+        request.link = resolved.link;
+        (resolved.vlan, resolved.gives_default_route)
+    };
 
-    request.default_route |= gives_default_route && request.metric.is_some();
+    if gives_default_route && request.metric.is_some() {
+        request.default_route = true;
+    }
     request.inherit_network_vlan(vlan)?;
     host_target::validate_and_adapt_request(&mut request)?;
     request.validated()

@@ -188,11 +188,9 @@ pub struct ApplyReport {
 
 impl ApplyReport {
     fn add_result(&mut self, change: ResourceChange, result: Result<()>) {
-        self.signal = result
-            .as_ref()
-            .err()
-            .and_then(error_to_signal)
-            .or(self.signal);
+        if let Err(error) = &result {
+            self.signal = error_to_signal(error).or(self.signal);
+        }
         let change_result = result.map_or_else(ChangeResult::Failed, |()| ChangeResult::Done);
         self.changes.push((change, change_result));
     }
@@ -229,6 +227,7 @@ pub fn apply(
     let ctx = &context_with_topology_as_owner(ctx, topology);
     let mut report = ApplyReport::default();
 
+    // Prune the objects whose names or addresses a new object may need.
     let mut host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
     let to_prune = prune::select_objects_to_prune(&host_records)?;
     if to_prune.has_early_removals() {
@@ -253,6 +252,7 @@ pub fn apply(
     attachment_apply::unpublish_reassigned_ports(ctx, &mut plans);
     attachment_apply::apply_plans(ctx, plans, options, &mut report, progress);
 
+    // Finish with the changes that had to wait for the attachments.
     services::prune_services_left_by_backends(&host_records, &report);
     deferred_ports.add_to_bridges(ctx, &mut report);
     to_prune.remove_after_apply(ctx, &mut report);

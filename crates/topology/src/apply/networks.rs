@@ -81,17 +81,16 @@ pub(super) fn plan_changes(
                 Ok(NetworkTask::Add(name.clone(), Box::new(spec.clone())))
             }
             Some(record) if specs_match(host_records.ctx, &record.spec, spec) => {
-                let repairs_result =
-                    plan_router_and_nat_repairs(host_records, spec, &mut compared_objects)
-                        .and_then(|repairs| {
-                            change.reasons =
-                                describe_member_updates(host_records.ctx, name, record)?;
-                            change.reasons.extend_from_slice(&repairs.reasons);
-                            Ok(repairs)
-                        });
-                if change.reasons.is_empty()
-                    && repairs_result.as_ref().is_ok_and(PendingRepairs::is_empty)
-                {
+                let repairs_result = plan_repairs(
+                    host_records,
+                    name,
+                    record,
+                    spec,
+                    &mut compared_objects,
+                    &mut change.reasons,
+                );
+                let needs_no_repair = repairs_result.as_ref().is_ok_and(PendingRepairs::is_empty);
+                if needs_no_repair && change.reasons.is_empty() {
                     unchanged_count += 1;
                     continue;
                 }
@@ -105,6 +104,22 @@ pub(super) fn plan_changes(
         tasks.push((change, task));
     }
     (tasks, unchanged_count)
+}
+
+/// Plans the repairs of a network whose record matches the file. Adds the reasons for them, and for
+/// updates of this host's attachments, to `reasons`.
+fn plan_repairs(
+    host_records: &HostRecordsSnapshot<'_>,
+    name: &NetworkName,
+    record: &NetworkRecord,
+    spec: &NetworkSpec,
+    compared_objects: &mut BTreeSet<ObjectId>,
+    reasons: &mut Vec<String>,
+) -> Result<PendingRepairs> {
+    let repairs = plan_router_and_nat_repairs(host_records, spec, compared_objects)?;
+    reasons.extend(describe_member_updates(host_records.ctx, name, record)?);
+    reasons.extend_from_slice(&repairs.reasons);
+    Ok(repairs)
 }
 
 /// Plans the change of a registered network, and adds the change's effects on this host's
@@ -163,11 +178,8 @@ pub(super) fn list_members_given_new_link_or_route(
                 .map(|item| file_item_to_attach_request(host_records, item)),
         );
 
-        for (request, index) in
-            requests
-                .iter()
-                .zip(match_requests_to_records(host_records, &requests, records))
-        {
+        let record_indexes = match_requests_to_records(host_records, &requests, records);
+        for (request, index) in requests.iter().zip(record_indexes) {
             let (Ok(request), Some(record)) = (request, index.and_then(|index| records.get(index)))
             else {
                 continue;
@@ -180,7 +192,7 @@ pub(super) fn list_members_given_new_link_or_route(
             let drops_route = record.default_route
                 && !request.default_route
                 && host_records.should_prune_settings(is_owned);
-            if may_replace && (changes_link || keeps_segment && drops_route) {
+            if may_replace && (changes_link || (keeps_segment && drops_route)) {
                 moved.push(record.owner.clone());
             }
         }
@@ -201,11 +213,8 @@ pub(super) fn with_kept_access_lists_and_excludes(
         return spec;
     };
 
-    for ip in record
-        .engine_exclusions
-        .iter()
-        .map(|exclusion| exclusion.ip)
-    {
+    for exclusion in &record.engine_exclusions {
+        let ip = exclusion.ip;
         let is_excluded =
             spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip));
         if is_excluded {
@@ -221,9 +230,7 @@ pub(super) fn with_kept_access_lists_and_excludes(
         }
     }
 
-    if host_records
-        .should_prune_settings(host_records.is_owned_by_topology(record.topology.as_ref()))
-    {
+    if host_records.should_prune_settings_of(record.topology.as_ref()) {
         return spec;
     }
     spec.with_access_lists(
@@ -250,9 +257,8 @@ fn plan_router_and_nat_repairs(
 
     let mut repairs = PendingRepairs::default();
     for id in ids {
-        if compared_objects.insert(id.clone())
-            && let Some(object) = id.load_object(ctx)?
-        {
+        let is_first_use = compared_objects.insert(id.clone());
+        if is_first_use && let Some(object) = id.load_object(ctx)? {
             repairs.add_if_drifted(ctx, id.kind, &*object)?;
         }
     }

@@ -26,42 +26,38 @@ fn list_objects_in_file(topology: &Topology) -> Vec<NetworkBridgeOrTunnelName> {
     networks.chain(bridges).chain(tunnels).collect()
 }
 
-/// Returns the recorded tunnels, bridges and networks, each with its owning topology and its other
-/// users.
-fn list_objects_with_owners<'s>(
+/// A recorded tunnel, bridge or network, with its owning topology and its other users.
+struct RecordedObject<'s> {
+    object: NetworkBridgeOrTunnelName,
+    owner: Option<&'s TopologyName>,
+    sharing: &'s SharedObjectOwnership,
+}
+
+fn list_recorded_objects<'s>(
     host_records: &'s HostRecordsSnapshot<'_>,
-) -> impl Iterator<
-    Item = (
-        NetworkBridgeOrTunnelName,
-        Option<&'s TopologyName>,
-        &'s SharedObjectOwnership,
-    ),
-> {
-    let tunnels = host_records.tunnels.iter().map(|record| {
-        (
-            NetworkBridgeOrTunnelName::Tunnel(record.name.clone()),
-            record.topology.as_ref(),
-            &record.sharing,
-        )
+) -> impl Iterator<Item = RecordedObject<'s>> {
+    let tunnels = host_records.tunnels.iter().map(|record| RecordedObject {
+        object: NetworkBridgeOrTunnelName::Tunnel(record.name.clone()),
+        owner: record.topology.as_ref(),
+        sharing: &record.sharing,
     });
     let bridges = host_records
         .bridges
         .iter()
-        .filter(|record| record.records_bridge_itself());
-    let bridges = bridges.map(|record| {
-        (
-            NetworkBridgeOrTunnelName::Bridge(record.name.clone()),
-            record.topology.as_ref(),
-            &record.sharing,
-        )
-    });
-    let networks = host_records.networks.iter().map(|(name, record)| {
-        (
-            NetworkBridgeOrTunnelName::Network(name.clone()),
-            record.topology.as_ref(),
-            &record.sharing,
-        )
-    });
+        .filter(|record| record.records_bridge_itself())
+        .map(|record| RecordedObject {
+            object: NetworkBridgeOrTunnelName::Bridge(record.name.clone()),
+            owner: record.topology.as_ref(),
+            sharing: &record.sharing,
+        });
+    let networks = host_records
+        .networks
+        .iter()
+        .map(|(name, record)| RecordedObject {
+            object: NetworkBridgeOrTunnelName::Network(name.clone()),
+            owner: record.topology.as_ref(),
+            sharing: &record.sharing,
+        });
     tunnels.chain(bridges).chain(networks)
 }
 
@@ -69,26 +65,12 @@ fn build_report_entry_for_object(
     object: &NetworkBridgeOrTunnelName,
     description: String,
 ) -> ResourceChange {
-    match object {
-        NetworkBridgeOrTunnelName::Network(name) => ResourceChange::new(
-            ChangeAction::Change,
-            ResourceKind::Network,
-            name,
-            description,
-        ),
-        NetworkBridgeOrTunnelName::Bridge(name) => ResourceChange::new(
-            ChangeAction::Change,
-            ResourceKind::Bridge,
-            name,
-            description,
-        ),
-        NetworkBridgeOrTunnelName::Tunnel(name) => ResourceChange::new(
-            ChangeAction::Change,
-            ResourceKind::Tunnel,
-            name,
-            description,
-        ),
-    }
+    let (kind, name) = match object {
+        NetworkBridgeOrTunnelName::Network(name) => (ResourceKind::Network, name.as_str()),
+        NetworkBridgeOrTunnelName::Bridge(name) => (ResourceKind::Bridge, name.as_str()),
+        NetworkBridgeOrTunnelName::Tunnel(name) => (ResourceKind::Tunnel, name.as_str()),
+    };
+    ResourceChange::new(ChangeAction::Change, kind, &name, description)
 }
 
 /// Claims the file's objects that another topology or command created, so that their creators no
@@ -111,15 +93,14 @@ pub(super) fn claim_shared_objects_in_file(
     // topology.
     let claims_from_topologies = host_records.ctx.origin.topology_name().is_some()
         || host_records.options.prune == PruneMode::Settings;
-    let objects: Vec<_> = list_objects_with_owners(host_records)
-        .filter(|(object, owner, _)| {
-            !host_records.is_owned_by_topology(*owner)
-                && defined.contains(object)
-                && !has_failed(object)
-        })
-        .filter(|(_, owner, _)| owner.is_none() || claims_from_topologies)
-        .map(|(object, ..)| object)
-        .collect();
+    let mut objects = Vec::new();
+    for RecordedObject { object, owner, .. } in list_recorded_objects(host_records) {
+        let is_foreign = !host_records.is_owned_by_topology(owner);
+        let may_claim = owner.is_none() || claims_from_topologies;
+        if is_foreign && may_claim && defined.contains(&object) && !has_failed(&object) {
+            objects.push(object);
+        }
+    }
 
     if let Some(first) = objects.first()
         && let Err(error) = object_claims::claim_for_topology_or_command(host_records.ctx, &objects)
@@ -145,11 +126,13 @@ pub(super) fn find_objects_dropped_from_file(
 ) -> Result<ObjectsDroppedFromFile> {
     let defined = list_objects_in_file(host_records.topology);
     let undefined =
-        list_objects_with_owners(host_records).filter(|(object, ..)| !defined.contains(object));
+        list_recorded_objects(host_records).filter(|recorded| !defined.contains(&recorded.object));
     let mut dropped = ObjectsDroppedFromFile::default();
 
     if host_records.options.prune == PruneMode::All {
-        dropped.unused.extend(undefined.map(|(object, ..)| object));
+        dropped
+            .unused
+            .extend(undefined.map(|recorded| recorded.object));
         return Ok(dropped);
     }
     let Some(name) = host_records.ctx.origin.topology_name() else {
@@ -166,10 +149,16 @@ pub(super) fn find_objects_dropped_from_file(
     }));
 
     let mut usage_reader = ObjectUsageReader::new(host_records.ctx);
-    for (object, owner, sharing) in undefined {
+    for recorded in undefined {
+        let RecordedObject {
+            object,
+            owner,
+            sharing,
+        } = recorded;
         let is_owner = owner == Some(name);
+        let is_user = is_owner || sharing.topologies.contains(name);
         let is_claimed_with_tunnel = !sharing.is_empty() && bridges_of_tunnels.contains(&object);
-        if is_claimed_with_tunnel || !(is_owner || sharing.topologies.contains(name)) {
+        if !is_user || is_claimed_with_tunnel {
             continue;
         }
 

@@ -125,12 +125,11 @@ fn dry_run_target_changes(
     let resolved_target = match plan.resolved_target {
         Ok(resolved_target) => resolved_target,
         Err(error) => {
-            let mut error = Some(error);
-            let changes = plan.tasks.into_iter().map(|task| {
-                let commands = error.take().map_or(Ok(Vec::new()), Err);
-                (task.change, commands)
-            });
-            return changes.collect();
+            // Only the first change carries the error.
+            let commands =
+                std::iter::once(Err(error)).chain(std::iter::repeat_with(|| Ok(Vec::new())));
+            let changes = plan.tasks.into_iter().map(|task| task.change);
+            return changes.zip(commands).collect();
         }
     };
 
@@ -204,7 +203,9 @@ impl<'a> SimulatedTarget<'a> {
         }
 
         match task.action {
-            AttachmentAction::New if !request.needs_peer_nic_or_lease() => {}
+            AttachmentAction::New if !request.needs_peer_nic_or_lease() => {
+                self.simulate_new_attachment(host_records, new_bridges, &request)
+            }
             AttachmentAction::Replace => {
                 request.replace = true;
                 let mut host_snapshot =
@@ -214,49 +215,53 @@ impl<'a> SimulatedTarget<'a> {
                 {
                     host_snapshot.insert_planned_link(&request, attach_point);
                 }
-                return attach::dry_run_exact_attach(
-                    ctx,
-                    &request,
-                    host_snapshot,
-                    |address_record| host_records.may_free_address(address_record),
-                );
+                attach::dry_run_exact_attach(ctx, &request, host_snapshot, |address_record| {
+                    host_records.may_free_address(address_record)
+                })
             }
-            AttachmentAction::Repair | AttachmentAction::Update => return Ok(Vec::new()),
+            AttachmentAction::Repair | AttachmentAction::Update => Ok(Vec::new()),
             AttachmentAction::Reshape => {
                 let Some(record) = &task.record else {
                     return Ok(Vec::new());
                 };
                 let owner = &record.owner;
-                return shape::dry_run_shaping(ctx, &owner.target, &owner.ifname, request.shape);
+                shape::dry_run_shaping(ctx, &owner.target, &owner.ifname, request.shape)
             }
-            _ => return attach::dry_run_attach(ctx, &request, None),
+            _ => attach::dry_run_attach(ctx, &request, None),
         }
+    }
 
+    /// Plans a new attachment against the predicted state, adds the attachment to that state, and
+    /// returns its commands.
+    fn simulate_new_attachment(
+        &mut self,
+        host_records: &HostRecordsSnapshot<'_>,
+        new_bridges: &HashMap<IfName, Link>,
+        request: &AttachRequest,
+    ) -> Result<Vec<String>> {
+        let ctx = host_records.ctx;
         let resolved_target = self.open_target.resolved_target;
-        let attach_point = match predict_planned_bridge_or_router(
-            ctx,
-            new_bridges,
-            &self.host_snapshot,
-            &request,
-        )? {
-            Some(attach_point) => attach_point,
-            None => self.host_snapshot.resolve_link_cached(
-                ctx,
-                &mut self.open_target.host_netlink,
-                &request,
-            )?,
-        };
+        let attach_point =
+            match predict_planned_bridge_or_router(ctx, new_bridges, &self.host_snapshot, request)?
+            {
+                Some(attach_point) => attach_point,
+                None => self.host_snapshot.resolve_link_cached(
+                    ctx,
+                    &mut self.open_target.host_netlink,
+                    request,
+                )?,
+            };
 
         let open_target = &mut self.open_target;
         let draft = AttachmentDraft::new(
             ctx,
             open_target,
-            &request,
+            request,
             &self.records,
             attach_point,
             &self.host_snapshot,
         )?;
-        let planned = draft.choose_addresses_and_plan(ctx, open_target, &request)?;
+        let planned = draft.choose_addresses_and_plan(ctx, open_target, request)?;
         address::check_attachment_ips_for_dry_run(
             ctx,
             &planned.record,
@@ -348,7 +353,7 @@ pub(super) fn list_prunable_objects(
 
     // Discard the second plan's warnings, because they repeat the first plan's.
     let warnings = ctx.take_warnings();
-    let prune_plan = self::build_plan(ctx, topology, &prune_options);
+    let prune_plan = build_plan(ctx, topology, &prune_options);
     let _ = ctx.take_warnings();
     for warning in warnings {
         ctx.warn(warning);
@@ -361,6 +366,7 @@ pub(super) fn list_prunable_objects(
         .collect()
 }
 
+/// Describes the part of a change under `--prune` that the `planned` changes do not include.
 fn describe_prune_only_changes(
     (change, commands): &ChangeWithCommands,
     planned: &[ChangeWithCommands],

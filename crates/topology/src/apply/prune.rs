@@ -1,5 +1,7 @@
 //! Removes objects that are no longer in the file.
 
+use std::collections::BTreeMap;
+
 use super::attachment_plan::{group_by_target, match_requests_to_records};
 use super::link_lookup::file_item_to_attach_request;
 use super::snapshot::HostRecordsSnapshot;
@@ -21,18 +23,28 @@ use netpipe_tenants::object_claims::{
     self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser, RecordedObjectUsers,
 };
 
+/// One detach command: the selected interfaces of a target, and their records.
+#[derive(Debug)]
+struct PlannedDetach {
+    target: Target,
+    selector: InterfaceSelector,
+    records: Vec<AttachmentRecord>,
+}
+
+/// The objects that an apply removes.
 #[derive(Debug, Default)]
 pub(super) struct PruneSet {
-    attachments: Vec<(Target, InterfaceSelector, Vec<AttachmentRecord>)>,
+    attachments: Vec<PlannedDetach>,
     tunnels: Vec<IfName>,
     /// The bridge and port of each recorded VLAN setting to remove.
     vlans: Vec<(IfName, IfName)>,
     bridges: Vec<IfName>,
     pub networks: Vec<NetworkName>,
-    /// The managed networks among `networks`, each with whether it will have no attachments. A
-    /// managed network occupies subnets and VLANs, and has links in its bridge, so it is removed
-    /// early if it will be unused.
-    managed: Vec<(NetworkName, bool)>,
+    /// The managed networks among `networks` that will have no attachments. A managed network
+    /// occupies subnets and VLANs, and has links in its bridge, so these are removed early.
+    early_managed: Vec<NetworkName>,
+    /// The other managed networks among `networks`, which are removed after the apply.
+    late_managed: Vec<NetworkName>,
     /// The objects that stay because they have other users.
     shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
     /// The topology that releases the objects. `None` if the objects are removed regardless of
@@ -60,14 +72,26 @@ impl PruneSet {
         }
         Ok(())
     }
+
+    /// Divides the pruned managed networks into those removed before and after the apply.
+    fn schedule_managed_networks(&mut self, host_records: &HostRecordsSnapshot<'_>) {
+        for name in &self.networks {
+            let record = host_records.find_network(name);
+            if !record.is_some_and(|record| record.spec.is_managed()) {
+                continue;
+            }
+
+            if will_network_be_unused(host_records, self, name) {
+                self.early_managed.push(name.clone());
+            } else {
+                self.late_managed.push(name.clone());
+            }
+        }
+    }
 }
 
 pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) -> Result<PruneSet> {
-    let topology = host_records.topology;
-    if matches!(
-        host_records.options.prune,
-        PruneMode::No | PruneMode::Settings
-    ) {
+    if !host_records.options.prune.removes_objects() {
         return Ok(PruneSet::default());
     }
 
@@ -76,24 +100,17 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
         prunes_all || host_records.is_owned_by_topology(topology_name)
     };
     let dropped = ownership::find_objects_dropped_from_file(host_records)?;
+    let user = if prunes_all {
+        None
+    } else {
+        host_records.ctx.origin.topology_name().cloned()
+    };
     let mut to_prune = PruneSet {
         shared: dropped.shared,
-        user: host_records
-            .ctx
-            .origin
-            .topology_name()
-            .filter(|_| !prunes_all)
-            .cloned(),
+        user,
         attachments: select_attachments_to_prune(host_records, &is_prunable),
+        vlans: select_port_vlans_to_prune(host_records, &is_prunable),
         ..PruneSet::default()
-    };
-
-    let is_in_file = |name: &IfName| {
-        topology.bridges.iter().any(|bridge| bridge.name == *name)
-            || topology
-                .tunnels
-                .iter()
-                .any(|tunnel| tunnel.spec.name == *name)
     };
 
     for object in dropped.unused {
@@ -113,45 +130,40 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
         .bridges
         .retain(|name| !to_prune.tunnels.contains(name));
 
-    for bridge in &host_records.bridges {
-        for port_vlans in bridge
-            .port_vlans
-            .iter()
-            .filter(|port_vlans| is_prunable(port_vlans.topology.as_ref()))
-        {
-            if !topology
-                .vlans
-                .iter()
-                .any(|item| item.bridge == bridge.name && item.port == port_vlans.port)
-            {
-                to_prune
-                    .vlans
-                    .push((bridge.name.clone(), port_vlans.port.clone()));
-            }
-        }
-    }
-
     for names in [&mut to_prune.tunnels, &mut to_prune.bridges] {
-        names.retain(|name| !is_in_file(name));
+        names.retain(|name| !is_bridge_or_tunnel_in_file(host_records, name));
         names.sort();
         names.dedup();
     }
 
-    let is_managed = |name: &&NetworkName| {
-        host_records
-            .find_network(name)
-            .is_some_and(|record| record.spec.is_managed())
-    };
-    let managed = to_prune.networks.iter().filter(is_managed);
-    to_prune.managed = managed
-        .map(|name| {
-            (
-                name.clone(),
-                will_network_be_unused(host_records, &to_prune, name),
-            )
-        })
-        .collect();
+    to_prune.schedule_managed_networks(host_records);
     Ok(to_prune)
+}
+
+fn is_bridge_or_tunnel_in_file(host_records: &HostRecordsSnapshot<'_>, name: &IfName) -> bool {
+    let bridges = &host_records.topology.bridges;
+    let tunnels = &host_records.topology.tunnels;
+    bridges.iter().any(|bridge| bridge.name == *name)
+        || tunnels.iter().any(|tunnel| tunnel.spec.name == *name)
+}
+
+/// Returns the bridge and port of each prunable VLAN setting that the file no longer has.
+fn select_port_vlans_to_prune(
+    host_records: &HostRecordsSnapshot<'_>,
+    is_prunable: &dyn Fn(Option<&TopologyName>) -> bool,
+) -> Vec<(IfName, IfName)> {
+    let mut to_prune = Vec::new();
+    for bridge in &host_records.bridges {
+        for port_vlans in &bridge.port_vlans {
+            let mut items = host_records.topology.vlans.iter();
+            let is_in_file =
+                items.any(|item| item.bridge == bridge.name && item.port == port_vlans.port);
+            if !is_in_file && is_prunable(port_vlans.topology.as_ref()) {
+                to_prune.push((bridge.name.clone(), port_vlans.port.clone()));
+            }
+        }
+    }
+    to_prune
 }
 
 /// Returns whether a network will have no attachments: all of its current attachments are pruned,
@@ -168,11 +180,9 @@ fn will_network_be_unused(
         && !items.any(|item| item.request.network.as_ref() == Some(name))
 }
 
-fn select_attachments_to_prune(
-    host_records: &HostRecordsSnapshot<'_>,
-    is_prunable: &dyn Fn(Option<&TopologyName>) -> bool,
-) -> Vec<(Target, InterfaceSelector, Vec<AttachmentRecord>)> {
-    let mut kept_by_target: Vec<(Target, Vec<usize>)> = Vec::new();
+/// Returns for each target in the file the indexes of its records that the file still requests.
+fn find_kept_records(host_records: &HostRecordsSnapshot<'_>) -> BTreeMap<Target, Vec<usize>> {
+    let mut kept_by_target: BTreeMap<Target, Vec<usize>> = BTreeMap::new();
     for (target, items) in group_by_target(host_records.topology) {
         let resolved_target = host_records.ctx.resolve_target(&target, None);
         let name = resolved_target
@@ -184,45 +194,56 @@ fn select_attachments_to_prune(
 
         let records = host_records.attachments.get(&name).map(Vec::as_slice);
         let records = records.unwrap_or_default();
-        let kept = if requests.iter().all(Result::is_ok) {
+        let kept: Vec<usize> = if requests.iter().all(Result::is_ok) {
             let record_indexes = match_requests_to_records(host_records, &requests, records);
             record_indexes.into_iter().flatten().collect()
         } else {
             // Keep all of the target's attachments: an invalid request must not cause a removal.
             (0..records.len()).collect()
         };
-        kept_by_target.push((name, kept));
-    }
-
-    let mut to_prune = Vec::new();
-    for (target, records) in &host_records.attachments {
         // Combine all matches, because the file may refer to one container by both its name and its
         // ID.
-        let kept_indexes: Vec<usize> = kept_by_target
-            .iter()
-            .filter(|(name, _)| name == target)
-            .flat_map(|(_, kept)| kept)
-            .copied()
-            .collect();
-        let mut pruned: Vec<_> = records.iter().enumerate().collect();
-        pruned.retain(|(index, record)| {
-            !kept_indexes.contains(index) && is_prunable(record.topology.as_ref())
-        });
+        kept_by_target.entry(name).or_default().extend(kept);
+    }
+    kept_by_target
+}
 
+fn select_attachments_to_prune(
+    host_records: &HostRecordsSnapshot<'_>,
+    is_prunable: &dyn Fn(Option<&TopologyName>) -> bool,
+) -> Vec<PlannedDetach> {
+    let kept_by_target = find_kept_records(host_records);
+
+    let mut detaches = Vec::new();
+    for (target, records) in &host_records.attachments {
+        let mut pruned = Vec::new();
+        for (index, record) in records.iter().enumerate() {
+            let is_kept = kept_by_target
+                .get(target)
+                .is_some_and(|kept| kept.contains(&index));
+            if !is_kept && is_prunable(record.topology.as_ref()) {
+                pruned.push(record.clone());
+            }
+        }
+
+        // If a target loses all of several attachments, one command detaches them together.
         if pruned.len() == records.len() && pruned.len() > 1 {
-            let pruned = pruned
-                .into_iter()
-                .map(|(_, record)| record.clone())
-                .collect();
-            to_prune.push((target.clone(), InterfaceSelector::All, pruned));
+            detaches.push(PlannedDetach {
+                target: target.clone(),
+                selector: InterfaceSelector::All,
+                records: pruned,
+            });
             continue;
         }
-        to_prune.extend(pruned.into_iter().rev().map(|(_, record)| {
-            let selector = InterfaceSelector::Named(record.owner.ifname.clone());
-            (target.clone(), selector, vec![record.clone()])
-        }));
+        for record in pruned.into_iter().rev() {
+            detaches.push(PlannedDetach {
+                target: target.clone(),
+                selector: InterfaceSelector::Named(record.owner.ifname.clone()),
+                records: vec![record],
+            });
+        }
     }
-    to_prune
+    detaches
 }
 
 fn build_removal_report_entry(kind: ResourceKind, name: &dyn ToString) -> ResourceChange {
@@ -242,7 +263,7 @@ fn build_detach_report_entry(record: &AttachmentRecord) -> ResourceChange {
 
 impl PruneSet {
     fn attachment_records(&self) -> impl Iterator<Item = &AttachmentRecord> {
-        self.attachments.iter().flat_map(|(.., records)| records)
+        self.attachments.iter().flat_map(|planned| &planned.records)
     }
 
     pub fn will_detach(&self, owner: &AttachmentId) -> bool {
@@ -256,41 +277,29 @@ impl PruneSet {
     }
 
     pub fn is_network_removed_early(&self, network: &NetworkName) -> bool {
-        self.managed_networks(true).any(|name| name == network)
-    }
-
-    fn managed_networks(&self, early: bool) -> impl Iterator<Item = &NetworkName> {
-        self.managed
-            .iter()
-            .filter(move |(_, is_unused)| *is_unused == early)
-            .map(|(name, _)| name)
+        self.early_managed.contains(network)
     }
 
     fn unmanaged_networks(&self) -> impl Iterator<Item = &NetworkName> {
         self.networks
             .iter()
-            .filter(|name| self.managed.iter().all(|(managed, _)| managed != *name))
+            .filter(|name| !self.early_managed.contains(name) && !self.late_managed.contains(name))
     }
 
     /// Returns whether anything is removed before new objects are created.
     pub fn has_early_removals(&self) -> bool {
-        !self.attachments.is_empty()
-            || !self.tunnels.is_empty()
-            || self.managed_networks(true).next().is_some()
+        !self.attachments.is_empty() || !self.tunnels.is_empty() || !self.early_managed.is_empty()
     }
 
     /// Removes the pruned attachments and tunnels, and the managed networks that are unused
     /// afterwards.
     pub fn remove_before_apply(&self, ctx: &Context, report: &mut ApplyReport) {
-        for (target, selector, records) in &self.attachments {
+        for planned in &self.attachments {
             let result = ctx.run_unless_interrupted(|| {
-                detach::detach_interfaces(ctx, target, selector).map(drop)
+                detach::detach_interfaces(ctx, &planned.target, &planned.selector).map(drop)
             });
-            add_same_result_to_report(
-                records.iter().map(build_detach_report_entry),
-                result,
-                report,
-            );
+            let changes = planned.records.iter().map(build_detach_report_entry);
+            add_same_result_to_report(changes, result, report);
         }
 
         for name in &self.tunnels {
@@ -303,7 +312,7 @@ impl PruneSet {
             );
         }
 
-        self.remove_networks(ctx, self.managed_networks(true), report);
+        self.remove_networks(ctx, self.early_managed.iter(), report);
     }
 
     /// Removes the remaining pruned networks, port VLANs and bridges, and releases the claims on
@@ -313,7 +322,7 @@ impl PruneSet {
             return;
         }
 
-        self.remove_networks(ctx, self.managed_networks(false), report);
+        self.remove_networks(ctx, self.late_managed.iter(), report);
         for (bridge, port) in &self.vlans {
             let result =
                 ctx.run_unless_interrupted(|| remove_recorded_port_vlans(ctx, bridge, port, false));
@@ -408,74 +417,63 @@ impl PruneSet {
         &self,
         ctx: &Context,
     ) -> (Vec<ChangeWithCommands>, Vec<ChangeWithCommands>) {
-        let mut early = Vec::new();
-        for (target, selector, records) in &self.attachments {
-            let mut commands = Some(dry_run::plan_detach_commands(ctx, target, selector));
-            early.extend(records.iter().map(|record| {
-                let record_commands = commands.take().unwrap_or_else(|| Ok(Vec::new()));
-                (build_detach_report_entry(record), record_commands)
-            }));
-        }
-
-        for name in &self.tunnels {
-            early.push((
-                build_removal_report_entry(ResourceKind::Tunnel, name),
-                tunnels::dry_run_delete(ctx, name),
-            ));
-        }
-
-        let bridges = self.bridges.iter().map(|name| {
-            (
-                build_removal_report_entry(ResourceKind::Bridge, name),
-                dry_run_bridge_deletion(ctx, name),
-            )
-        });
         let network_removal = |name: &NetworkName| {
             let change = build_removal_report_entry(ResourceKind::Network, name);
             (change, Ok(vec![format!("netpipe network del {name}")]))
         };
-        early.extend(self.managed_networks(true).map(network_removal));
 
-        let vlans = self.vlans.iter().map(|(bridge, port)| {
-            (
-                build_removal_report_entry(ResourceKind::Vlan, port),
-                remove_recorded_port_vlans(ctx, bridge, port, true),
-            )
-        });
-        let late = self
-            .managed_networks(false)
-            .map(network_removal)
-            .chain(vlans)
-            .chain(bridges);
-        let shared = self
-            .shared
-            .iter()
-            .map(|(_, change)| (change.clone(), Ok(Vec::new())));
+        let mut early = Vec::new();
+        for planned in &self.attachments {
+            // The first record's entry carries the commands of the whole detach.
+            let mut commands =
+                dry_run::plan_detach_commands(ctx, &planned.target, &planned.selector);
+            for record in &planned.records {
+                early.push((build_detach_report_entry(record), commands));
+                commands = Ok(Vec::new());
+            }
+        }
+        for name in &self.tunnels {
+            let change = build_removal_report_entry(ResourceKind::Tunnel, name);
+            early.push((change, tunnels::dry_run_delete(ctx, name)));
+        }
+        early.extend(self.early_managed.iter().map(network_removal));
 
-        (
-            early,
-            late.chain(self.unmanaged_networks().map(network_removal))
-                .chain(shared)
-                .collect(),
-        )
+        let mut late = Vec::from_iter(self.late_managed.iter().map(network_removal));
+        for (bridge, port) in &self.vlans {
+            let change = build_removal_report_entry(ResourceKind::Vlan, port);
+            late.push((change, remove_recorded_port_vlans(ctx, bridge, port, true)));
+        }
+        for name in &self.bridges {
+            let change = build_removal_report_entry(ResourceKind::Bridge, name);
+            late.push((change, dry_run_bridge_deletion(ctx, name)));
+        }
+        late.extend(self.unmanaged_networks().map(network_removal));
+        for (_, change) in &self.shared {
+            late.push((change.clone(), Ok(Vec::new())));
+        }
+
+        (early, late)
     }
 }
 
 /// Reports one result for several changes. On failure, only the first change carries the error.
 fn add_same_result_to_report(
-    changes: impl Iterator<Item = ResourceChange>,
+    mut changes: impl Iterator<Item = ResourceChange>,
     result: Result<()>,
     report: &mut ApplyReport,
 ) {
-    let mut error = result.err();
-    let failed = error.is_some();
+    let is_done = result.is_ok();
+    if let Some(first) = changes.next() {
+        report.add_result(first, result);
+    }
+
     for change in changes {
-        match (failed, error.take()) {
-            (false, _) => report.add_result(change, Ok(())),
-            (true, Some(error)) => report.add_result(change, Err(error)),
-            (true, None) => report
+        if is_done {
+            report.add_result(change, Ok(()));
+        } else {
+            report
                 .changes
-                .push((change, super::ChangeResult::NotStarted)),
+                .push((change, super::ChangeResult::NotStarted));
         }
     }
 }

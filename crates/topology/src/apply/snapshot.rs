@@ -169,6 +169,11 @@ impl<'a> HostRecordsSnapshot<'a> {
         }
     }
 
+    /// Like `should_prune_settings`, for an object whose record names the topology `owner`.
+    pub fn should_prune_settings_of(&self, owner: Option<&TopologyName>) -> bool {
+        self.should_prune_settings(self.is_owned_by_topology(owner))
+    }
+
     /// Returns whether an object recorded for `owner` belongs to the topology being applied.
     pub fn is_owned_by_topology(&self, owner: Option<&TopologyName>) -> bool {
         owner.is_some() && owner == self.ctx.origin.topology_name()

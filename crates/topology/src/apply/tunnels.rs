@@ -72,27 +72,27 @@ fn plan_existing_tunnel_change(
     mut change: ResourceChange,
 ) -> Option<(ResourceChange, Result<TunnelTask>)> {
     let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
+    let prunes_settings = host_records.should_prune_settings(is_owned);
     let error_prefix = format!("cannot change tunnel `{}`", item.spec.name);
     let difference = tunnels::find_request_mismatch(record, &task.spec);
     let contradicts = difference.is_some();
-    change
-        .reasons
-        .extend(difference.iter().map(ToString::to_string));
 
-    if !is_owned
-        && !host_records.options.replace
-        && let Some(difference) = difference
-    {
-        let error = difference
-            .with_prefix(&error_prefix)
-            .with_hint("this topology does not own it, so `apply` also needs --replace");
-        return Some((change, Err(error)));
-    }
-    if contradicts && !host_records.should_prune_settings(is_owned) {
-        task.spec = with_existing_peers_and_vlans(host_records.ctx, record, &item.spec);
+    // Only the tunnel's owner, or `--replace`, may contradict the record.
+    if let Some(difference) = difference {
+        change.reasons.push(difference.to_string());
+        if !is_owned && !host_records.options.replace {
+            let error = difference
+                .with_prefix(&error_prefix)
+                .with_hint("this topology does not own it, so `apply` also needs --replace");
+            return Some((change, Err(error)));
+        }
+        if !prunes_settings {
+            task.spec = with_existing_peers_and_vlans(host_records.ctx, record, &item.spec);
+        }
     }
 
-    if contradicts || host_records.should_prune_settings(is_owned) {
+    // Give the tunnel exactly the task's settings, if they differ from the record.
+    if contradicts || prunes_settings {
         match exact::build_new_record_if_options_differ(host_records.ctx, record, &task.spec) {
             Ok(planned) => {
                 change.reasons = planned.map(|planned| planned.reasons).unwrap_or_default();
@@ -108,16 +108,10 @@ fn plan_existing_tunnel_change(
         }
     }
 
-    let after = amend::with_requested_peers_and_vlans(record, &task.spec);
-    let new_peers = after.peers.iter().filter(|ip| !record.peers.contains(ip));
+    // Otherwise the tunnel only gains peers and VLANs, and is repaired.
     change
         .reasons
-        .extend(new_peers.map(|ip| format!("it has no peer {ip}")));
-    if after.vlans != record.vlans {
-        change
-            .reasons
-            .push(format!("its VLANs are {}", record.vlans.added));
-    }
+        .extend(describe_missing_peers_and_vlans(record, &task.spec));
 
     let mut repairs = PendingRepairs::default();
     if let Err(error) = repairs.add_if_drifted(host_records.ctx, ObjectKind::Tunnel, record) {
@@ -135,6 +129,17 @@ fn plan_existing_tunnel_change(
     }
 
     (!change.reasons.is_empty()).then_some((change, Ok(task)))
+}
+
+/// Describes the peers and VLANs that `spec` adds to the recorded tunnel.
+fn describe_missing_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
+    let after = amend::with_requested_peers_and_vlans(record, spec);
+    let new_peers = after.peers.iter().filter(|ip| !record.peers.contains(ip));
+    let mut reasons = Vec::from_iter(new_peers.map(|ip| format!("it has no peer {ip}")));
+    if after.vlans != record.vlans {
+        reasons.push(format!("its VLANs are {}", record.vlans.added));
+    }
+    reasons
 }
 
 /// Adds the tunnel's existing peers and tagged VLANs to the request, because only pruning removes
@@ -160,11 +165,10 @@ fn with_existing_peers_and_vlans(
         merged.vlans.added.add(&vlans.tagged, false);
     }
 
-    let merged = merged
-        .validated()
-        .ok()
-        .filter(|merged| merged.bridge == record.bridge);
-    merged.unwrap_or_else(|| spec.clone())
+    match merged.validated() {
+        Ok(merged) if merged.bridge == record.bridge => merged,
+        _ => spec.clone(),
+    }
 }
 
 pub(super) fn apply_planned_tunnel_change(ctx: &Context, task: &TunnelTask) -> Result<()> {
@@ -194,11 +198,14 @@ fn dry_run_with_future_bridge(ctx: &Context, task: &TunnelTask) -> Result<Vec<St
         tunnels::ExistingTunnelPolicy::ignore_if(task.is_exact),
     )?;
 
-    let bridge = task.spec.bridge.as_ref();
-    commands.extend(bridge.map(|bridge| format!("ip link set {name} master {bridge}")));
-    let vlan = task.spec.vlan;
-    commands
-        .extend(vlan.map(|vlan| format!("bridge vlan add dev {name} vid {vlan} pvid untagged")));
+    if let Some(bridge) = &task.spec.bridge {
+        commands.push(format!("ip link set {name} master {bridge}"));
+    }
+    if let Some(vlan) = task.spec.vlan {
+        commands.push(format!(
+            "bridge vlan add dev {name} vid {vlan} pvid untagged"
+        ));
+    }
     Ok(commands)
 }
 
@@ -221,7 +228,10 @@ pub(super) fn dry_run_commands(
         .iter()
         .find(|record| record.name == *name);
 
-    if let Some(record) = existing.filter(|_| task.is_exact) {
+    // An exact change happens in place, unless the tunnel moves to a bridge that does not exist yet.
+    if task.is_exact
+        && let Some(record) = existing
+    {
         if new_bridge.is_none() {
             return messages::with_error_context(&format!("cannot change tunnel `{name}`"), || {
                 let planned = exact::build_new_record_if_options_differ(ctx, record, spec)?;
@@ -233,8 +243,8 @@ pub(super) fn dry_run_commands(
         commands.extend(tunnels::dry_run_delete(ctx, name)?);
     }
 
-    match (existing.filter(|_| task.repairs.is_some()), new_bridge) {
-        (Some(record), _) => {
+    match (existing, new_bridge) {
+        (Some(record), _) if task.repairs.is_some() => {
             let steps = PeerAndVlanChange::new(
                 ctx,
                 record,
@@ -243,12 +253,12 @@ pub(super) fn dry_run_commands(
             .plan_steps(ctx)?;
             commands.extend(messages::steps_to_shell_commands(&steps, ""));
         }
-        (None, None) => commands.extend(tunnels::dry_run_add(
+        (_, None) => commands.extend(tunnels::dry_run_add(
             ctx,
             spec,
             tunnels::ExistingTunnelPolicy::ignore_if(task.is_exact),
         )?),
-        (None, Some(bridge)) => {
+        (_, Some(bridge)) => {
             commands.extend(if bridge.ovs {
                 vec![format!(
                     "ovs-vsctl add-port {} {name} -- set Interface {name} type={}",

@@ -36,12 +36,14 @@ pub(super) fn plan_change(
         .find(|record| record.name == item.bridge);
     let topology = record.and_then(|record| record.vlans_of_port(&item.port)?.topology.as_ref());
     let mut desired = item.clone();
-    if !host_records.should_prune_settings(host_records.is_owned_by_topology(topology)) {
+    if !host_records.should_prune_settings_of(topology) {
         // If the file sets a PVID, drop the old PVID's VLAN. Otherwise frames of the tenant in the
         // old VLAN would still leave the port.
         let mut kept = recorded.clone();
-        let replaced_pvid = item.edits.added.pvid.and(recorded.added.pvid);
-        kept.added.remove(&replaced_pvid.into_iter().collect());
+        if item.edits.added.pvid.is_some() {
+            kept.added
+                .remove(&recorded.added.pvid.into_iter().collect());
+        }
         desired.edits = kept.merged_with(&item.edits);
     }
 
@@ -60,20 +62,19 @@ pub(super) fn dry_run_commands(
         edits,
     } = item;
     let is_in_file = host_records.topology.bridges.iter().any(|bridge_item| {
-        bridge_item.name == *bridge
-            && (port == bridge
-                || bridge_item
-                    .ports
-                    .iter()
-                    .any(|port_item| port_item.name == *port))
+        let has_port = bridge_item
+            .ports
+            .iter()
+            .any(|port_item| port_item.name == *port);
+        bridge_item.name == *bridge && (port == bridge || has_port)
     });
 
     match vlan::require_editable_port(host_records.ctx, bridge, port) {
         Err(error) if error.kind() == ErrorKind::NotFound && is_in_file => {
             Ok(dry_run_for_new_port(port, port == bridge, edits))
         }
-        result => result
-            .and_then(|_| vlan::replace_port_vlans(host_records.ctx, bridge, port, edits, true)),
+        Err(error) => Err(error),
+        Ok(_) => vlan::replace_port_vlans(host_records.ctx, bridge, port, edits, true),
     }
 }
 

@@ -78,7 +78,9 @@ fn has_custom_ifname(record: &AttachmentRecord) -> bool {
 fn copy_security_options(request: &mut AttachRequest, other: AttachLinkOptions) {
     request.inbound = other.inbound.or(request.inbound.take());
     request.outbound = other.outbound.or(request.outbound.take());
-    request.port_security |= other.port_security && !request.no_port_security;
+    if other.port_security && !request.no_port_security {
+        request.port_security = true;
+    }
 }
 
 impl LockedProjectHooks {
@@ -169,6 +171,10 @@ impl LockedProjectHooks {
         request_with_network: &AttachRequestWithNetwork,
         record: &AttachmentRecord,
     ) -> Vec<AttachHook> {
+        if !request_with_network.shares_segment(record) {
+            return Vec::new();
+        }
+
         let current_hook = &self.record.hooks[position];
         let has_predecessor = current_hook.find_requested_link(&record.owner).is_none();
 
@@ -183,10 +189,9 @@ impl LockedProjectHooks {
                     .any(|link| link.matches_attachment(&record.owner))
         });
 
-        let additions = other_hooks
+        other_hooks
             .skip(has_predecessor.into())
-            .filter(|hook| !hook.expired && request_with_network.shares_segment(record));
-        additions
+            .filter(|hook| !hook.expired)
             .filter_map(|hook| hook.as_attach().cloned())
             .collect()
     }
@@ -215,12 +220,17 @@ impl LockedProjectHooks {
         );
         let records = registry.attachments_of_target(target)?;
 
-        if let AttachMode::Overwrite(record) =
-            self.choose_attach_mode(position, &request_with_network, &records)
-            && request_with_network.shares_segment(record)
-            && request_with_network.request.wants_auto_address()
-            && request_with_network.request.access_lists() == record.own_access_lists()
-            && (record.has_port_security() || !request_with_network.request.port_security)
+        let mode = self.choose_attach_mode(position, &request_with_network, &records);
+        let AttachMode::Overwrite(record) = mode else {
+            return Ok(());
+        };
+
+        let request = &request_with_network.request;
+        let is_equally_protected = request.access_lists() == record.own_access_lists()
+            && (record.has_port_security() || !request.port_security);
+        if request_with_network.shares_segment(record)
+            && request.wants_auto_address()
+            && is_equally_protected
         {
             self.record.hooks[position].links.push(HookedInterface {
                 target: target.clone(),
@@ -281,7 +291,22 @@ impl LockedProjectHooks {
         if matching.is_some_and(|record| !self.is_attachment_outdated(position, record)) {
             return AttachMode::AsTyped(matching);
         }
+        match self.find_link_to_overwrite(position, request_with_network, records, matching) {
+            Some(record) => AttachMode::Overwrite(record),
+            None => AttachMode::AsTyped(None),
+        }
+    }
 
+    /// Returns the existing link that a new or edited hook takes over. The candidates are, best
+    /// first: the `matching` link, a link that blocks the request, and a link on the same segment.
+    fn find_link_to_overwrite<'r>(
+        &self,
+        position: usize,
+        request_with_network: &AttachRequestWithNetwork,
+        records: &'r [AttachmentRecord],
+        matching: Option<&'r AttachmentRecord>,
+    ) -> Option<&'r AttachmentRecord> {
+        let request = &request_with_network.request;
         let fits_name = |record: &&AttachmentRecord| match &request.ifname {
             Some(name) => *name == record.owner.ifname,
             None => !has_custom_ifname(record),
@@ -299,17 +324,16 @@ impl LockedProjectHooks {
                 && self.is_attachment_outdated(position, record)
         });
 
-        let replaced = matching
+        let blocking_on_segment = blocking
+            .clone()
+            .filter(|record| request_with_network.shares_segment(record));
+
+        matching
             .into_iter()
-            .chain(
-                blocking
-                    .clone()
-                    .filter(|record| request_with_network.shares_segment(record)),
-            )
+            .chain(blocking_on_segment)
             .chain(blocking)
             .chain(on_segment)
-            .find(fits_name);
-        replaced.map_or(AttachMode::AsTyped(None), AttachMode::Overwrite)
+            .find(fits_name)
     }
 
     /// Frees the addresses, names and ports that the request needs from outdated attachments, so
@@ -381,6 +405,7 @@ fn restore_links_of_recreated_container(
     let is_inherited = |record: &AttachmentRecord| {
         record.container != resolved_target.container && record.engine_network.is_none()
     };
+    let is_fatal = |kind| matches!(kind, ErrorKind::Interrupted(_) | ErrorKind::Unreachable);
 
     for record in registry
         .attachments_of_target(&resolved_target.target)?
@@ -392,14 +417,7 @@ fn restore_links_of_recreated_container(
             key: keys::attachment_key(&record.owner),
         };
         match repairs::reconcile_object_with_record(ctx, &id) {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::Interrupted(_) | ErrorKind::Unreachable
-                ) =>
-            {
-                return Err(error);
-            }
+            Err(error) if is_fatal(error.kind()) => return Err(error),
             // Continue anyway: the hook may correct the setting that cannot be restored, and its
             // `attach` drops the old record.
             Err(error) => tracing::debug!(%error, "the predecessor's link cannot be restored"),

@@ -54,8 +54,10 @@ impl AttachRequestWithNetwork {
             LinkKind::Veth => request.format_link_arg() == record.link_label(),
             LinkKind::Routed => self.network == record.network,
             _ => {
-                request.link.name == record.link && request.port_vlan() == record.vlan
-                    || self.network.is_some() && self.network == record.network
+                let is_on_same_link =
+                    request.link.name == record.link && request.port_vlan() == record.vlan;
+                let is_in_same_network = self.network.is_some() && self.network == record.network;
+                is_on_same_link || is_in_same_network
             }
         }
     }
@@ -73,18 +75,18 @@ impl AttachRequestWithNetwork {
             return true;
         }
 
-        let modes = request
-            .nic_mode()
-            .or(NicSubinterfaceMode::default_for_link_kind(kind))
-            .zip(record.nic_mode());
-        request.port_vlan() == record.vlan
-            && modes.is_some_and(|(requested_mode, existing_mode)| {
-                let is_shared = !requested_mode.shares_parent_mac()
-                    && !existing_mode.shares_parent_mac()
-                    || requested_mode == existing_mode
-                        && existing_mode.link_kind() == LinkKind::Ipvlan;
-                !is_shared
-            })
+        let default_mode = NicSubinterfaceMode::default_for_link_kind(kind);
+        let (Some(requested), Some(existing)) =
+            (request.nic_mode().or(default_mode), record.nic_mode())
+        else {
+            return false;
+        };
+
+        let have_own_macs = !requested.shares_parent_mac() && !existing.shares_parent_mac();
+        let have_same_ipvlan_mode =
+            requested == existing && existing.link_kind() == LinkKind::Ipvlan;
+        let can_share = have_own_macs || have_same_ipvlan_mode;
+        request.port_vlan() == record.vlan && !can_share
     }
 
     /// Returns whether the request's link cannot coexist with this attachment, which may belong to
@@ -99,13 +101,23 @@ impl AttachRequestWithNetwork {
         let has_port_name =
             request.host_ifname.is_some() && request.host_ifname == record.host_ifname;
 
-        if self.competes_for_nic(record)
+        let clashes_on_segment = (has_address || has_mac) && self.shares_segment(record);
+
+        clashes_on_segment
             || has_port_name
-            || (has_address || has_mac) && self.shares_segment(record)
-        {
-            return true;
+            || self.competes_for_nic(record)
+            || self.clashes_within_target(record)
+    }
+
+    /// Returns whether the attachment is in the request's target, and has an interface name, a
+    /// subnet, a route or a published port that the request needs.
+    fn clashes_within_target(&self, record: &AttachmentRecord) -> bool {
+        let request = &self.request;
+        if request.target != record.owner.target {
+            return false;
         }
 
+        let existing_addresses = record.static_and_leased_addresses();
         let has_pool = !request.same_subnet
             && self.pools.iter().any(|pool| {
                 existing_addresses
@@ -122,12 +134,7 @@ impl AttachRequestWithNetwork {
         });
         let has_port = self.list_nonconflicting_ports(record) != record.publish;
 
-        request.target == record.owner.target
-            && (has_name
-                || has_pool
-                || has_route
-                || has_port
-                || subnet_overlaps_attachment(request, record))
+        has_name || has_pool || has_route || has_port || subnet_overlaps_attachment(request, record)
     }
 
     /// Returns the attachment's published ports that do not conflict with the request. Backends of

@@ -65,16 +65,19 @@ impl LockedProjectHooks {
         );
         replicas.dedup_by_key(|container| container.name.clone());
 
-        let (exclusive, owners) = self.find_exclusive_resource(position)?.unzip();
-        let owners = owners.unwrap_or_default();
-        let Some((resource, owner)) =
-            exclusive.zip(choose_replica_for_exclusive_hook(&replicas, &owners))
-        else {
-            targets.selected.extend(
-                replicas
-                    .iter()
-                    .map(|container| Target::Container(container.name.clone())),
-            );
+        // Without an exclusive setting, or a container to give it to, every replica is a target.
+        let exclusive = self
+            .find_exclusive_resource(position)?
+            .and_then(|(resource, owners)| {
+                let owner = choose_replica_for_exclusive_hook(&replicas, &owners)?;
+                Some((resource, owner))
+            });
+        let Some((resource, owner)) = exclusive else {
+            for container in &replicas {
+                targets
+                    .selected
+                    .push(Target::Container(container.name.clone()));
+            }
             return Ok(targets);
         };
 
@@ -112,8 +115,9 @@ impl LockedProjectHooks {
         for (index, hook) in self.record.hooks.iter().enumerate() {
             // Compare run numbers first: an edited hook is recorded after the hooks that its run
             // has yet to repeat.
-            let comes_first = hook.run.number > current_hook.run.number
-                || hook.run.number == current_hook.run.number && index <= position;
+            let is_in_later_run = hook.run.number > current_hook.run.number;
+            let is_earlier_in_run = hook.run.number == current_hook.run.number && index <= position;
+            let comes_first = is_in_later_run || is_earlier_in_run;
             let is_sibling = comes_first && !hook.expired && hook.target() == current_hook.target();
             if is_sibling
                 && let Some(args) = hook.as_attach().map(parse_hook_args).transpose()?
@@ -259,9 +263,10 @@ impl LockedProjectHooks {
         let mut interfaces = self.ctx.list_target_interfaces(target)?;
         interfaces.retain(|record| is_declared(record) || record.peer.is_some());
 
-        let has_attach_hook = self.list_other_current_hooks(position).any(
-            |other_hook| matches!(&other_hook.request, HookCommand::Attach(attach) if attach.target == hook.target),
-        );
+        let has_attach_hook = self
+            .list_other_current_hooks(position)
+            .filter_map(|other_hook| other_hook.as_attach())
+            .any(|attach| attach.target == hook.target);
         match (&hook.ifname, interfaces.as_slice()) {
             (_, []) if has_attach_hook => Ok(None),
             (Some(name), [first, ..])

@@ -56,8 +56,9 @@ impl HostObjectReplacedByHook {
                 };
                 // Never displace a network that stores a connection limit. A tenant's limit is
                 // deleted with its last network, and no hook would restore it.
-                let mut networks = registry.networks_with_revision()?.1.into_iter();
+                let (_, networks) = registry.networks_with_revision()?;
                 networks
+                    .into_iter()
                     .find(|(old, record)| {
                         old != name
                             && record.max_connections.is_none()
@@ -175,7 +176,7 @@ impl LockedProjectHooks {
         let new_ports = request.list_bridge_ports();
         for record in self.list_attachments()? {
             let occupies_nic = record.kind == LinkKind::Phys
-                || record.nic_mode().is_some() && record.vlan.is_none();
+                || (record.nic_mode().is_some() && record.vlan.is_none());
             if occupies_nic
                 && new_ports.contains(&&record.link)
                 && self.is_attachment_outdated(position, &record)
@@ -195,13 +196,10 @@ impl LockedProjectHooks {
         &mut self,
         position: usize,
     ) -> Result<Option<HostObjectReplacedByHook>> {
-        let Some(args) = self.record.hooks[position]
-            .as_attach()
-            .map(parse_hook_args)
-            .transpose()?
-        else {
+        let Some(hook) = self.record.hooks[position].as_attach() else {
             return Ok(None);
         };
+        let args = parse_hook_args(hook)?;
 
         // A hook with a VLAN does not conflict, because a bridge port can still carry a VLAN
         // interface.

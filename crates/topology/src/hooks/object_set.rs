@@ -127,26 +127,36 @@ pub(super) fn subtract_objects(
     objects: &[HookHostObjectId],
     removed: &[HookHostObjectId],
 ) -> Vec<HookHostObjectId> {
-    let mut remaining = objects.to_vec();
-    remaining.retain_mut(|object| {
-        let HookHostObjectId::Vlans { bridge, port, ids } = object else {
-            return !removed.contains(object);
-        };
-        for other in removed {
-            if let HookHostObjectId::Vlans {
-                bridge: other_bridge,
-                port: other_port,
-                ids: other_ids,
-            } = other
-                && other_bridge == bridge
-                && other_port == port
-            {
-                ids.remove_all(other_ids);
-            }
+    objects
+        .iter()
+        .filter_map(|object| remainder_of_object(object, removed))
+        .collect()
+}
+
+/// Returns what remains of `object` without `removed`. A set of VLANs may remain in part, while any
+/// other object remains whole or not at all.
+fn remainder_of_object(
+    object: &HookHostObjectId,
+    removed: &[HookHostObjectId],
+) -> Option<HookHostObjectId> {
+    let mut remainder = object.clone();
+    let HookHostObjectId::Vlans { bridge, port, ids } = &mut remainder else {
+        return (!removed.contains(object)).then_some(remainder);
+    };
+
+    for other in removed {
+        if let HookHostObjectId::Vlans {
+            bridge: other_bridge,
+            port: other_port,
+            ids: other_ids,
+        } = other
+            && other_bridge == bridge
+            && other_port == port
+        {
+            ids.remove_all(other_ids);
         }
-        !ids.is_empty()
-    });
-    remaining
+    }
+    (!ids.is_empty()).then_some(remainder)
 }
 
 pub(super) fn intersect_objects(

@@ -61,15 +61,11 @@ pub(super) fn filter_existing_on_host(
                 netpipe_host::bridge::bridge_record::find(ctx, name)?.is_some()
             }
             HookHostObjectId::Port { bridge, nic } => {
-                let netlink = &mut ctx.open_host_netlink()?;
-                let master = links::find(netlink, nic)?.and_then(|link| link.master);
-                links::find(netlink, bridge)?.is_some_and(|link| Some(link.index) == master)
-                    || port::list_nic_port_records_of_bridge(ctx, bridge)?
-                        .iter()
-                        .any(|record| record.nic == *nic)
+                is_current_or_recorded_port(ctx, bridge, nic)?
             }
             HookHostObjectId::Vlans { bridge, port, ids } => {
-                *ids = ids.without(&ids.without(&read_port_vlans(ctx, bridge, port)?));
+                let missing_ids = ids.without(&read_port_vlans(ctx, bridge, port)?);
+                ids.remove_all(&missing_ids);
                 !ids.is_empty()
             }
         };
@@ -78,6 +74,18 @@ pub(super) fn filter_existing_on_host(
         }
     }
     Ok(existing)
+}
+
+/// Returns whether `nic` is a port of `bridge`, in the kernel or in a record.
+fn is_current_or_recorded_port(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
+    let netlink = &mut ctx.open_host_netlink()?;
+    let master = links::find(netlink, nic)?.and_then(|link| link.master);
+    if links::find(netlink, bridge)?.is_some_and(|link| Some(link.index) == master) {
+        return Ok(true);
+    }
+
+    let records = port::list_nic_port_records_of_bridge(ctx, bridge)?;
+    Ok(records.iter().any(|record| record.nic == *nic))
 }
 
 /// Returns a port's VLANs: the recorded VLANs, and any that another program has added.
@@ -187,7 +195,9 @@ impl LockedProjectHooks {
             return self.release_shared(&shared);
         }
 
-        match filter_existing_on_host(ctx, &self.filter_unshared(from_ref(object))?)?.pop() {
+        // Remove only what still exists, and what no other project's hooks name.
+        let unshared = self.filter_unshared(from_ref(object))?;
+        match filter_existing_on_host(ctx, &unshared)?.pop() {
             Some(HookHostObjectId::DirectRoute(subnet)) => {
                 direct_route::delete_route_to_host_subnet(ctx, subnet)
             }
@@ -198,8 +208,10 @@ impl LockedProjectHooks {
                 let is_last_remote = ctx.registry()?.tunnel(&tunnel)?.is_some_and(|record| {
                     record.encap.remote == Some(address) && record.peers.is_empty()
                 });
-                Ok(!is_last_remote
-                    && netpipe_tenants::guarded_host_tunnel::delete_peer(ctx, &tunnel, address)?)
+                if is_last_remote {
+                    return Ok(false);
+                }
+                netpipe_tenants::guarded_host_tunnel::delete_peer(ctx, &tunnel, address)
             }
             Some(HookHostObjectId::Vlans { bridge, port, ids })
                 if !is_tunnel_used_by_engine(ctx, &port)? =>

@@ -158,13 +158,12 @@ impl LockedProjectHooks {
 
     /// Marks an interface as stale, so that all of its hooks are applied to it again.
     pub fn mark_link_stale(&mut self, owner: &AttachmentId) {
-        for link in self
-            .record
-            .hooks
-            .iter_mut()
-            .flat_map(|hook| &mut hook.links)
-        {
-            link.stale |= link.matches_attachment(owner);
+        for hook in &mut self.record.hooks {
+            for link in &mut hook.links {
+                if link.matches_attachment(owner) {
+                    link.stale = true;
+                }
+            }
         }
     }
 }

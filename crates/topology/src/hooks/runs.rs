@@ -1,4 +1,5 @@
-//! Decides which recorded hooks a new run of a sidecar replaces. Does no I/O.
+//! Decides which recorded hooks a new run of a sidecar replaces. The sidecar is the Compose service
+//! whose `post_start` hooks call netpipe, and a run is one start of its container. Does no I/O.
 
 use netpipe_containers::compose::{OwnSidecarContainer, ProjectContainer};
 use netpipe_registry::compose_hooks::{HookCommand, RecordedHook, SidecarRun};
@@ -14,8 +15,8 @@ pub(super) fn current_or_next_sidecar_run(
     // A `docker compose run` container may exit before its last hook, so it only adds to its
     // service's latest run.
     let is_current = |run: &&SidecarRun| {
-        run.container == sidecar.id && run.started == sidecar.started
-            || sidecar.is_one_off && run.service == sidecar.service
+        let is_same_start = run.container == sidecar.id && run.started == sidecar.started;
+        is_same_start || (sidecar.is_one_off && run.service == sidecar.service)
     };
 
     runs()
@@ -76,14 +77,17 @@ pub(super) fn upsert_hook_in_list(
 
     hook.run = run.clone();
     // An expired hook is not a repeat, because another hook may have overwritten its effects.
-    let is_repeat = !std::mem::take(&mut hook.expired);
+    let is_repeat = !hook.expired;
+    hook.expired = false;
     hooks.insert(position, hook);
     (position, is_repeat)
 }
 
-/// Returns the service names under which the sidecar ran before it was renamed. Such a service has
-/// no container, which is also true of a second sidecar after a prune. Only a former name also has
-/// hooks for the same targets or objects as this run.
+/// Returns the service names that the sidecar had before it was renamed.
+///
+/// A former name has no container. That is not enough to identify it, because a project's other
+/// sidecar has no container either once that container is pruned. So a name counts only if one of
+/// its hooks has the same target or object as a hook of this run.
 fn old_service_names_of_renamed_sidecar(
     hooks: &[RecordedHook],
     run: &SidecarRun,
@@ -112,10 +116,13 @@ pub(super) fn mark_unrepeated_hooks_expired(
     let has_hooks = hooks.iter().any(|hook| hook.run == *run);
     let services = old_service_names_of_renamed_sidecar(hooks, run, containers);
 
-    for hook in hooks.iter_mut().filter(|hook| {
-        (hook.run.service == run.service || services.contains(&hook.run.service))
-            && hook.run != *run
-    }) {
+    for hook in hooks {
+        let is_same_sidecar =
+            hook.run.service == run.service || services.contains(&hook.run.service);
+        if !is_same_sidecar || hook.run == *run {
+            continue;
+        }
+
         let is_from_running_replica = hook.run.container != run.container
             && containers
                 .iter()
@@ -123,7 +130,9 @@ pub(super) fn mark_unrepeated_hooks_expired(
         // A run without hooks counts as an edit only if the definition changed: tools other than
         // Compose recreate a container without running its hooks.
         let is_edited = has_hooks || hook.run.config_hash != run.config_hash;
-        hook.expired |= is_edited && !is_from_running_replica;
+        if is_edited && !is_from_running_replica {
+            hook.expired = true;
+        }
     }
 }
 

@@ -73,14 +73,14 @@ impl OwnComposeSidecarContext {
     /// Looks up the container that this process runs in. Returns `None` if Compose did not create
     /// the container.
     pub fn find_for_own_container(ctx: &Context) -> Result<Option<Self>> {
-        Ok(ctx
-            .connect_engine()?
-            .find_own_sidecar(&ctx.interrupt)?
-            .map(|sidecar| Self {
-                declared_hook_counts: count_hooks_in_compose_files(&sidecar.files)
-                    .unwrap_or_default(),
-                sidecar,
-            }))
+        let Some(sidecar) = ctx.connect_engine()?.find_own_sidecar(&ctx.interrupt)? else {
+            return Ok(None);
+        };
+        let declared_hook_counts = count_hooks_in_compose_files(&sidecar.files).unwrap_or_default();
+        Ok(Some(Self {
+            sidecar,
+            declared_hook_counts,
+        }))
     }
 
     /// Returns the project's services with their containers. A service without a container is
@@ -415,9 +415,9 @@ impl LockedProjectHooks {
     /// that the failed hook changed.
     fn roll_back(&mut self, before: ProjectHooksRecord, position: usize) -> Result<()> {
         self.ctx.interrupt.clear_received_signal();
-        let failed_hook = std::mem::replace(&mut self.record, before)
-            .hooks
-            .swap_remove(position);
+        let mut failed_record = std::mem::replace(&mut self.record, before);
+        let failed_hook = failed_record.hooks.swap_remove(position);
+
         if matches!(failed_hook.request, HookCommand::Shape(_)) {
             for link in &failed_hook.links {
                 self.remove_traffic_shaping(link, &self.record.hooks)?;
@@ -429,6 +429,7 @@ impl LockedProjectHooks {
             return self.save();
         }
 
+        // Detach the links that the hook created, and apply the earlier hooks to the others.
         for owner in std::mem::take(&mut self.created) {
             detach_and_update_neighbour_mtus(&self.ctx, &owner)?;
         }

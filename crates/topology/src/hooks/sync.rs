@@ -82,7 +82,9 @@ fn for_each_locked_project(
             other => other.map(drop),
         };
         ctx.interrupt.fail_if_interrupted()?;
-        report.errors.extend(result.err());
+        if let Err(error) = result {
+            report.errors.push(error);
+        }
     }
     Ok(report)
 }
@@ -96,9 +98,10 @@ impl LockedProjectHooks {
         if was_taken_down || self.containers.is_empty() {
             self.remove_unused_hooks(report)?;
         }
-        if self.record.prunes {
-            let result = self.undo_expired_hooks(report);
-            report.errors.extend(result.err());
+        if self.record.prunes
+            && let Err(error) = self.undo_expired_hooks(report)
+        {
+            report.errors.push(error);
         }
 
         self.apply_pending_hooks(report)?;
@@ -125,24 +128,32 @@ impl LockedProjectHooks {
                 if is_blocked || !self.is_hook_pending_for(position, &target) {
                     continue;
                 }
-                match self.apply_hook(position, &target) {
-                    Ok(Some(AttachOrShapeOutcome::Attached(outcome)))
-                        if outcome.change != AttachChangeKind::Unchanged =>
-                    {
-                        let record = &outcome.record;
-                        report.changes.push(format!(
-                            "attached: {target} {} in {}",
-                            record.owner.ifname,
-                            record.link_label()
-                        ));
-                    }
-                    Ok(_) => {}
-                    Err(error) => {
-                        report.errors.push(error);
-                        failed_targets.push(target);
-                    }
+                if let Err(error) = self.apply_hook_and_report(position, &target, report) {
+                    report.errors.push(error);
+                    failed_targets.push(target);
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Applies a hook to one target, and reports the attachment if the hook has changed it.
+    fn apply_hook_and_report(
+        &mut self,
+        position: usize,
+        target: &Target,
+        report: &mut SyncReport,
+    ) -> Result<()> {
+        let outcome = self.apply_hook(position, target)?;
+        if let Some(AttachOrShapeOutcome::Attached(outcome)) = outcome
+            && outcome.change != AttachChangeKind::Unchanged
+        {
+            let record = &outcome.record;
+            report.changes.push(format!(
+                "attached: {target} {} in {}",
+                record.owner.ifname,
+                record.link_label()
+            ));
         }
         Ok(())
     }
@@ -163,17 +174,18 @@ impl LockedProjectHooks {
     /// failure or a crash.
     fn undo_expired_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         for attachment in self.list_attachments()? {
-            if self
+            let is_requested = self
                 .record
                 .hooks
                 .iter()
-                .all(|hook| hook.find_requested_link(&attachment.owner).is_none())
-            {
+                .any(|hook| hook.find_requested_link(&attachment.owner).is_some());
+            if !is_requested {
                 self.detach(&attachment, report)?;
             }
         }
         self.release_unreferenced_objects(report)?;
 
+        // Remove the expired hooks' settings from the bridges and links that stay.
         let (expired, valid): (Vec<_>, Vec<_>) = self
             .record
             .hooks
@@ -327,13 +339,8 @@ impl LockedProjectHooks {
     /// already have inherited an attachment, and is detached too.
     fn detach_containers(&mut self, report: &mut SyncReport) -> Result<()> {
         for attachment in self.list_attachments()? {
-            if self.find_container(&attachment.owner.target).is_some()
-                || attachment.container.is_some()
-                    && matches!(
-                        target_state::query_for_record(&self.ctx, &attachment)?,
-                        TargetState::Gone(_)
-                    )
-            {
+            let has_successor = self.find_container(&attachment.owner.target).is_some();
+            if has_successor || self.is_container_removed(&attachment)? {
                 self.detach(&attachment, report)?;
             }
         }
@@ -347,6 +354,15 @@ impl LockedProjectHooks {
             hook.links.retain(|link| !successors.contains(&link.target));
         }
         Ok(())
+    }
+
+    /// Returns whether the attachment's target is a container that no longer exists.
+    fn is_container_removed(&self, attachment: &AttachmentRecord) -> Result<bool> {
+        if attachment.container.is_none() {
+            return Ok(false);
+        }
+        let state = target_state::query_for_record(&self.ctx, attachment)?;
+        Ok(matches!(state, TargetState::Gone(_)))
     }
 
     /// Deletes the hooks that have lost all their containers. The project's tunnels are kept,

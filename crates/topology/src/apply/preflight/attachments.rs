@@ -88,28 +88,27 @@ fn list_requested_attachments<'s>(
 
         for ((request, index), item) in requests.into_iter().zip(record_indexes).zip(items) {
             let record = index.and_then(|index| records.get(index));
-            match request {
-                Ok(mut request) => {
-                    if let Some(record) = record {
-                        request.config.services =
-                            attachment_plan::desired_services(host_records, &request, record);
+            let mut request = match request {
+                Ok(request) => request,
+                Err(error) => {
+                    if error.kind() == ErrorKind::Usage {
+                        problems.add(item.position, &item.path, error);
                     }
-                    requested.push(RequestedAttachment {
-                        item,
-                        service: publish::choose_service_owning_ports(
-                            &request,
-                            tenant_of(&request),
-                            None,
-                        ),
-                        request,
-                        record,
-                    });
+                    continue;
                 }
-                Err(error) if error.kind() == ErrorKind::Usage => {
-                    problems.add(item.position, &item.path, error);
-                }
-                Err(_) => {}
+            };
+
+            if let Some(record) = record {
+                request.config.services =
+                    attachment_plan::desired_services(host_records, &request, record);
             }
+            let service = publish::choose_service_owning_ports(&request, tenant_of(&request), None);
+            requested.push(RequestedAttachment {
+                item,
+                request,
+                record,
+                service,
+            });
         }
     }
 
@@ -139,12 +138,9 @@ fn list_remaining_port_owners(
         .filter_map(|attachment| attachment.record)
         .collect();
 
+    let registry = host_records.ctx.registry()?;
     let mut port_owners = Vec::new();
-    for record in host_records
-        .ctx
-        .registry()?
-        .attachments_publishing_ports()?
-    {
+    for record in registry.attachments_publishing_ports()? {
         let loses_ports = to_prune.will_detach(&record.owner)
             || replaced
                 .iter()
@@ -193,26 +189,25 @@ fn check_request_fits_network(
         }
     };
 
-    match networks
+    let network = networks
         .iter()
         .find(|(network_name, _)| Some(network_name) == name.as_ref())
-    {
-        // Skip a managed network that could not be completed: its own error has already been
-        // reported.
-        Some((_, spec)) if spec.is_managed() && spec.gateways.is_empty() => Ok(()),
-        entry => {
-            let network = entry.map(|(name, spec)| (name, spec));
-            managed_network::check_request_fits_network(request, network)?;
-            access::validate::validate_access_lists(ctx, &request.access_lists(), network)?;
-            let static_ips = Vec::from_iter(request.static_addresses().map(|address| address.ip));
-            services::allocate::check_services_can_be_allocated(
-                ctx,
-                &request.services,
-                network,
-                &static_ips,
-            )
-        }
+        .map(|(name, spec)| (name, spec));
+
+    // Skip a managed network that could not be completed: its own error has already been reported.
+    if network.is_some_and(|(_, spec)| spec.is_managed() && spec.gateways.is_empty()) {
+        return Ok(());
     }
+
+    managed_network::check_request_fits_network(request, network)?;
+    access::validate::validate_access_lists(ctx, &request.access_lists(), network)?;
+    let static_ips = Vec::from_iter(request.static_addresses().map(|address| address.ip));
+    services::allocate::check_services_can_be_allocated(
+        ctx,
+        &request.services,
+        network,
+        &static_ips,
+    )
 }
 
 fn reject_duplicate_ports(
@@ -255,25 +250,22 @@ fn reject_ports_in_use(
     let service = attachment.service.as_ref();
     fabric_port::validate_fabric_ports(&ports, service)?;
 
-    let same_service_record = attachment
-        .record
-        .filter(|record| record.published_ports_service_id() == attachment.service);
-    ports.retain(|port| !same_service_record.is_some_and(|record| record.publish.contains(port)));
+    // Ports that the attachment already publishes for the same service need no check.
+    if let Some(record) = attachment.record
+        && record.published_ports_service_id() == attachment.service
+    {
+        ports.retain(|port| !record.publish.contains(port));
+    }
 
-    let all_owners = port_owners.iter();
-    publish::reject_ports_of_other_attachments(
-        host_records.ctx,
-        &ports,
-        service,
-        all_owners.filter(|port_owner| {
-            attachment
-                .record
-                .is_none_or(|record| record.owner != port_owner.owner)
-        }),
-    )?;
+    let own_id = attachment.record.map(|record| &record.owner);
+    let other_owners = port_owners
+        .iter()
+        .filter(|other| Some(&other.owner) != own_id);
+    publish::reject_ports_of_other_attachments(host_records.ctx, &ports, service, other_owners)?;
 
     let mut ports =
         fabric_port::check_ports_against_other_hosts(host_records.ctx, &ports, service)?;
+    // An address that the file has yet to create cannot be checked now.
     ports.retain(|port| port.address.is_none_or(|ip| !future_host_ips.contains(&ip)));
     publish::check_host_ip_and_port_available(host_records.ctx, &ports)
 }

@@ -87,14 +87,12 @@ fn copy_exit_to_tenant_specs(
         }
     }
 
+    // Keep each recorded exit that is not pruned. The file's exits take precedence.
     for (name, NetworkRecord { spec, topology, .. }) in &host_records.networks {
         let is_covered = host_records.options.prune != PruneMode::Settings
             || items.iter().any(|item| item.name == *name);
-        if let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.clone())
-            && !(is_covered
-                && host_records
-                    .should_prune_settings(host_records.is_owned_by_topology(topology.as_ref())))
-        {
+        let is_pruned = is_covered && host_records.should_prune_settings_of(topology.as_ref());
+        if !is_pruned && let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.clone()) {
             exits.entry(tenant).or_insert(exit);
         }
     }
@@ -165,11 +163,8 @@ fn link_ips_and_vlans_as_fake_networks(
     let tunnels = topology.tunnels.iter().map(|item| {
         let addresses = item.spec.addresses.iter().map(|address| address.ip);
         let link = item.spec.bridge.as_ref().unwrap_or(&item.spec.name);
-        (
-            link,
-            item.spec.vlan.filter(|_| include_vlans),
-            addresses.collect(),
-        )
+        let vlan = if include_vlans { item.spec.vlan } else { None };
+        (link, vlan, addresses.collect())
     });
     let ports = topology
         .attachments
@@ -220,13 +215,13 @@ fn complete_and_check_spec(
 
     // Skip checks that depend on addresses that pruning has yet to free, or on an exit that the
     // file has yet to create. The operation itself checks those cases later.
+    let is_after_bridges = is_applied_after_bridges(host_records, item);
+    let awaits_exit = spec
+        .exit
+        .as_ref()
+        .is_some_and(|exit| is_exit_link_or_ip_in_file(host_records.topology, exit));
     let can_check_now =
-        is_applied_after_bridges(host_records, item) && !to_prune.will_detach_from_network(name);
-    let can_check_now = can_check_now
-        && !spec
-            .exit
-            .as_ref()
-            .is_some_and(|exit| is_exit_link_or_ip_in_file(host_records.topology, exit));
+        is_after_bridges && !to_prune.will_detach_from_network(name) && !awaits_exit;
 
     let desired = with_kept_access_lists_and_excludes(host_records, record, &spec);
     match record {
@@ -238,7 +233,7 @@ fn complete_and_check_spec(
         // Check now that the network's attachments can follow the change. Otherwise the file's own
         // attachments would leave the network first, and the network's change could then fail.
         Some(record)
-            if !is_applied_after_bridges(host_records, item)
+            if !is_after_bridges
                 && check_ownership_allows_change(host_records, name, record, &desired).is_ok() =>
         {
             check_members_can_follow_edit(host_records, to_prune, name, record, &desired)?;
@@ -284,9 +279,12 @@ fn check_members_can_follow_edit(
     Ok(())
 }
 
-/// Checks a network's subnets against the addresses of the file's bridges and tunnels, as
-/// `network add` will once the host has those addresses. A NAT network adopts its bridge's address
-/// as its gateway, and any other overlap is a conflict.
+/// Rejects a subnet that overlaps an address that the topology file gives to a bridge or tunnel.
+/// `network add` would reject it too, but only after the host has that address.
+///
+/// One overlap is allowed: a NAT network may contain its own bridge's address, if the prefix
+/// lengths match. That address becomes the subnet's gateway, unless the subnet already has a
+/// gateway.
 fn use_bridge_ip_as_gateway_or_reject(
     topology: &Topology,
     request: &mut NetworkRequest,
@@ -301,7 +299,9 @@ fn use_bridge_ip_as_gateway_or_reject(
             else {
                 continue;
             };
-            if !spec.nat || spec.bridge != link.bridge || address.prefix() != subnet.prefix() {
+            let is_own_bridge_address =
+                spec.nat && spec.bridge == link.bridge && address.prefix() == subnet.prefix();
+            if !is_own_bridge_address {
                 return Err(Error::conflict(format!(
                     "subnet {subnet} overlaps a network of the host, which gets the address \
                      {address} in this file"
